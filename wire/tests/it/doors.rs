@@ -113,8 +113,7 @@ async fn expired_certificates_are_refused() {
         };
         let error = refused(&expired(Role::Client), &pair.to, Service::Brick).await;
         assert!(matches!(error, NetError::Expired { whose: Whose::Ours, .. }), "{error:?}");
-        let refusals = pair.brick.counters().callers_refused.get();
-        assert_eq!(refusals, 1, "the server has noticed");
+        until("the refusal is counted", || pair.brick.counters().callers_refused.get() == 1).await;
         let old = expired(Role::Brick);
         let serving = old.serve(&listen, Service::Brick, pair.watched.clone()).await.unwrap();
         let error = refused(&pair.client, &serving.endpoint(), Service::Brick).await;

@@ -120,7 +120,7 @@ async fn handshakes_end() {
     pair.echo("served meanwhile").await;
     assert_eq!(all_it_says(&mut rude).await, b"");
     assert_eq!(all_it_says(&mut mute).await, b"");
-    assert_eq!(pair.brick.counters().callers_refused.get(), 2);
+    until("both refusals are counted", || pair.brick.counters().callers_refused.get() == 2).await;
 }
 
 fn request_bytes(text: &'static str, payload: usize) -> Vec<u8> {
