@@ -112,9 +112,17 @@ pub fn try_range_lock(file: &File, kind: RangeLock, start: i64, length: i64) -> 
 
 /// fcntl(F_SETLKW): waits until the lock is given.
 pub fn range_lock(file: &File, kind: RangeLock, start: i64, length: i64) -> io::Result<()> {
-    let lock = range(kind, start, length);
+    wait_for_lock(file, libc::F_SETLKW, range(kind, start, length))
+}
+
+/// fcntl(F_OFD_SETLKW): the same of a lock that belongs to the open file, not to the process.
+pub fn ofd_lock(file: &File, kind: RangeLock, start: i64, length: i64) -> io::Result<()> {
+    wait_for_lock(file, libc::F_OFD_SETLKW, range(kind, start, length))
+}
+
+fn wait_for_lock(file: &File, command: libc::c_int, lock: libc::flock) -> io::Result<()> {
     // SAFETY: the call reads one `flock` structure that outlives it.
-    match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLKW, &lock) } {
+    match unsafe { libc::fcntl(file.as_raw_fd(), command, &lock) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }

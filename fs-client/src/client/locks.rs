@@ -11,6 +11,8 @@
 //!    (`who_lost_a_lock_writes_no_more`).
 //! 5. Before the namespace may give up a session that it does not hear, whoever holds locks here writes no more, and waits: for being told that
 //!    they are held, or lost (`who_may_be_about_to_lose_a_lock_waits`).
+//! 6. The kernel does not wait until locks of a file that is closed are given up, so who meets one on this mount does
+//!    (`a_lock_of_a_closed_file_is_in_nobodys_way`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -37,6 +39,10 @@ const WAIT_MS: u32 = 2_000;
 pub(super) const AGAIN: Duration = Duration::from_secs(1);
 /// Pause of an open file that asks for more than what it is about to lose.
 const SOON: Duration = Duration::from_millis(100);
+/// Longest wait for the locks of a closed file to be given up: that may itself wait for bricks that are away.
+const CLOSED_WITHIN: Duration = Duration::from_secs(2);
+/// Pause between two looks at such a lock.
+const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 
 /// A lock that is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,10 +130,10 @@ impl Locks {
         self.has(ino, |_| true)
     }
 
-    /// The open file that a broken lock was taken through, if it is still open.
-    pub(super) fn file_of(&self, recall: Recall) -> Option<Arc<File>> {
+    /// The open file that a lock was taken through, if it is still open.
+    pub(super) fn file_of(&self, ino: Ino, handle: LockHandle) -> Option<Arc<File>> {
         let taken = locked(&self.taken);
-        taken.get(&recall.ino)?.iter().find(|t| t.handle == recall.handle)?.file.upgrade()
+        taken.get(&ino)?.iter().find(|t| t.handle == handle)?.file.upgrade()
     }
 
     /// Whether a broken lock is not being given up already.
@@ -223,7 +229,7 @@ impl Client {
     /// # Errors
     /// If the namespace does not answer.
     pub async fn test_lock(&self, file: &Arc<File>, lock: Lock) -> Result<Option<(LockHeld, bool)>, Error> {
-        match self.shared.fs(FsRequest::TestLock(lock.wish(file))).await? {
+        match self.shared.ask_past_closed(FsRequest::TestLock, lock.wish(file)).await? {
             FsReply::LockedBy(held) => Ok(held.map(|held| (held, held.session == self.shared.session.id()))),
             _ => Err(Error::unexpected("the namespace", "a lock")),
         }
@@ -238,6 +244,27 @@ impl Client {
 impl Shared {
     pub(crate) fn lock_handle(&self) -> LockHandle {
         LockHandle(self.lock_handles.fetch_add(1, Ordering::Relaxed) + 1)
+    }
+
+    /// Asks for a lock, or about one, until what is in the way is no lock of a file that was closed here (rule 6).
+    async fn ask_past_closed(
+        &self,
+        verb: fn(LockWish) -> FsRequest,
+        wish: LockWish,
+    ) -> Result<FsReply, Error> {
+        let until = Instant::now() + CLOSED_WITHIN;
+        loop {
+            let reply = self.fs(verb(wish)).await?;
+            let FsReply::LockedBy(Some(held)) = &reply else { return Ok(reply) };
+            let is_closed = held.session == self.session.id()
+                && self
+                    .locks
+                    .file_of(wish.ino, held.handle)
+                    .is_none_or(|file| file.closed.load(Ordering::Acquire));
+            if !is_closed || Instant::now() >= until || !self.sleep_unless_stopping(CLOSED_PAUSE).await {
+                return Ok(reply);
+            }
+        }
     }
 
     async fn lock(
@@ -255,7 +282,7 @@ impl Shared {
             // Before it is granted: whoever closes the file meanwhile gives it up.
             self.locks.note(file, &lock);
             let session = self.session.id();
-            match self.fs(FsRequest::Lock(wish)).await? {
+            match self.ask_past_closed(FsRequest::Lock, wish).await? {
                 FsReply::Locked { generation, map } => {
                     if file.closed.load(Ordering::Acquire) {
                         self.drop_locks(file).await?;

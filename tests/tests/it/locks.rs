@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::kernel::{RangeLock, range_lock_holder, try_range_lock};
+use brickyard_tests::kernel::{RangeLock, ofd_lock, range_lock_holder, try_range_lock};
 use brickyard_tests::{Place, Run, wait};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -131,4 +131,26 @@ pub(crate) fn ranges_exclude(here: &Path, there: &Path) -> Result<()> {
     })?;
     drop(file);
     Ok(())
+}
+
+/// `close` returns before the mount hears of it; who asks next finds the lock gone all the same (xfstests generic/478).
+#[test]
+fn a_lock_of_a_closed_file_is_in_nobodys_way() -> Result<()> {
+    let place = Place::shared()?;
+    let asks = File::create(place.join("file"))?;
+    for round in 0..100 {
+        let holds = File::options().write(true).open(place.join("file"))?;
+        ofd_lock(&holds, RangeLock::Write, 0, 10)?;
+        ensure!(
+            range_lock_holder(&asks, RangeLock::Write, 0, 10)?.is_some(),
+            "round {round}: it is not held"
+        );
+        drop(holds);
+        ensure!(
+            range_lock_holder(&asks, RangeLock::Write, 0, 10)?.is_none(),
+            "round {round}: it is held still"
+        );
+    }
+    drop(asks);
+    place.finish()
 }
