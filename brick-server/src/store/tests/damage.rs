@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn rotten_and_stray_blocks_are_detected() {
     let mut met = [0u32; 3];
-    for seed in seeds(0, 1_000) {
+    for seed in seeds(0, 10_000) {
         let told = Told(seed);
         let mut random = Random(seed);
         let mut machine = machine();
@@ -67,7 +67,7 @@ fn rotten_and_stray_blocks_are_detected() {
         drop(told);
     }
     if !is_chosen() {
-        assert!(met.iter().all(|n| *n > 50), "the seeds no longer meet every case: {met:?}");
+        assert!(met.iter().all(|n| *n > 500), "the seeds no longer meet every case: {met:?}");
     }
 }
 
@@ -76,7 +76,7 @@ fn rotten_and_stray_blocks_are_detected() {
 #[test]
 fn damaged_journals_are_detected() {
     let mut refused = 0;
-    for seed in seeds(0, 500) {
+    for seed in seeds(0, 10_000) {
         let told = Told(seed);
         let mut random = Random(seed);
         let machine = machine();
@@ -112,5 +112,5 @@ fn damaged_journals_are_detected() {
         }
         drop(told);
     }
-    assert!(is_chosen() || refused > 300, "{refused}");
+    assert!(is_chosen() || refused > 6_000, "{refused}");
 }
