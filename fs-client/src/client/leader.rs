@@ -64,7 +64,6 @@ impl Outside {
                 },
                 found = doubt, if self.members.count() > 1 => {
                     if let Some(leader) = found {
-                        tracing::info!(silent = %endpoint, %leader, "another member of the namespace leads");
                         break CallError::Status(Status::NotLeader(Some(leader)));
                     }
                     next = Instant::now() + pause;
@@ -96,7 +95,9 @@ impl Outside {
             found = said.ok().flatten();
         }
         *last = Some(Instant::now());
-        found
+        found.inspect(
+            |leader| tracing::info!(silent = %than, %leader, "another member of the namespace leads"),
+        )
     }
 
     /// This member, if it leads.
