@@ -250,13 +250,15 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
                 member::run(&options)
             }
         },
-        Command::Brick(options) => match options.order {
-            Some(order) => brick_admin::run(order),
-            None => {
-                logging::start(&cli.log)?;
-                brick::run(options)
+        Command::Brick(mut options) => {
+            match options.verb.take() {
+                Some(brick::Verb::Order(order)) => return brick_admin::run(order),
+                Some(brick::Verb::Add(bricks)) => (options.bricks, options.prepare) = (bricks, true),
+                None => {}
             }
-        },
+            logging::start(&cli.log)?;
+            brick::run(options)
+        }
         Command::Status(options) => status::run(&options),
         Command::Stuck(options) => stuck::run(&options),
         Command::Session(order) => session_admin::run(order),

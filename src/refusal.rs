@@ -73,19 +73,12 @@ fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Option<
     Some(format!("{what}; see \"{} --help\"", called(command, args)))
 }
 
-/// How to do what `brick add` and `namespace add` would be: nobody is added from elsewhere.
+/// How to do what `namespace add` would be: no member is added from elsewhere.
 fn joins_by_itself(args: &[OsString]) -> Option<&'static str> {
-    args.windows(2).find_map(|pair| match [pair[0].to_str()?, pair[1].to_str()?] {
-        ["brick", "add"] => Some(
-            "a brick joins by itself: make a token with `brickyard token brick`, and on the machine with the disk say `brickyard brick \
-             --dir DIR --listen ADDR:PORT --join NAMESPACE --token TOKEN`",
-        ),
-        ["namespace", "add"] => Some(
-            "a member joins by itself: make a token with `brickyard token namespace`, and on its machine say `brickyard namespace --dir DIR \
-             --listen ADDR:PORT --join NAMESPACE --token TOKEN`",
-        ),
-        _ => None,
-    })
+    args.windows(2).any(|pair| pair == ["namespace", "add"]).then_some(
+        "a member joins by itself: make a token with `brickyard token namespace`, and on its machine say `brickyard namespace --dir DIR \
+         --listen ADDR:PORT --join NAMESPACE --token TOKEN`",
+    )
 }
 
 /// What the parser says, without the usage that follows it, and of its tips only names that were nearly met.
@@ -156,7 +149,8 @@ mod tests {
             ("brickyard check --join 10.0.0.1:1", &["--cred"]),
             ("brickyard --log info brick drain x", &["'x'", "see \"brickyard brick drain --help\""]),
             ("brickyard token --cred c", &["<ROLE>", "see \"brickyard token --help\""]),
-            ("brickyard brick add", &["token brick`", "brick --dir DIR", "see \"brickyard brick --help\""]),
+            ("brickyard brick add", &["--dir", "--join", "see \"brickyard brick add --help\""]),
+            ("brickyard brick --dir d --copy-rate 100", &["1M or more"]),
             ("brickyard namespace add 10.0.0.1", &["token namespace`", "namespace --dir DIR", "--join"]),
         ] {
             let said = refused(line).unwrap_or_default();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brick_server::store::dir;
-use clap::Args;
+use clap::{Args, Subcommand};
 use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ClusterId, MapEpoch, StoreId};
 use wire::join::Replaced;
@@ -21,18 +21,46 @@ use super::life::{self, Ending};
 use super::server::{self, Looked, Place, Server};
 use super::{addresses, is_ours, joining, listen_address, place, reachable};
 use crate::admin::Admin;
-use crate::{brick_admin, refusal};
+use crate::{brick_admin, refusal, sizes};
 use serve::Prepared;
 
 /// Longest wait for a namespace to show whose it is.
 const FIRST_LOOK: Duration = Duration::from_secs(3);
+
+/// Least `--copy-rate`, in bytes a second.
+const SLOWEST_COPIES: u64 = 1 << 20;
 
 /// Options of `brickyard brick`.
 #[derive(Debug, Clone, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Options {
     #[command(subcommand)]
-    pub order: Option<brick_admin::Order>,
+    pub verb: Option<Verb>,
+    #[command(flatten)]
+    pub bricks: Bricks,
+    /// The same as `brickyard brick add`
+    #[arg(long, requires = "join")]
+    pub prepare: bool,
+    /// Most that each brick sends in a second to resync, repair, drain or rebalance, such as 500M [default: 64M]
+    #[arg(long, value_name = "SIZE", env = "BRICKYARD_COPY_RATE", value_parser = copy_rate)]
+    pub copy_rate: Option<u64>,
+    #[command(flatten)]
+    pub metrics: exporter::Options,
+}
+
+/// What `brickyard brick` does instead of serving.
+#[derive(Debug, Clone, Subcommand)]
+pub enum Verb {
+    /// Make bricks of directories on this machine and have them join, then exit: what comes before a service is started
+    #[command(mut_arg("join", |join| join.required(true)))]
+    Add(Bricks),
+    #[command(flatten)]
+    Order(brick_admin::Order),
+}
+
+/// Which bricks, and how new ones join.
+#[derive(Debug, Clone, Args)]
+pub struct Bricks {
     /// Directory of a brick, best a disk of its own; repeat it for several
     #[arg(long = "dir", value_name = "DIR", required = true)]
     pub dirs: Vec<PathBuf>,
@@ -50,14 +78,16 @@ pub struct Options {
     /// With --replace: also if nobody else has all of that brick's data, which is given up then
     #[arg(long, requires = "replace")]
     pub lose_data: bool,
-    /// Only join and make the bricks, then exit: what comes before a service is started
-    #[arg(long, requires = "join")]
-    pub prepare: bool,
     /// Name of the machine: copies are kept on different ones [default: the host name]; remembered
     #[arg(long, value_name = "NAME", value_parser = super::host_name)]
     pub host: Option<String>,
-    #[command(flatten)]
-    pub metrics: exporter::Options,
+}
+
+fn copy_rate(text: &str) -> Result<u64, String> {
+    match sizes::bytes(text)? {
+        ..SLOWEST_COPIES => Err(format!("at {text} a second no disk would ever be copied: give 1M or more")),
+        rate => Ok(rate),
+    }
 }
 
 /// Runs the bricks until told to end.
@@ -65,7 +95,7 @@ pub struct Options {
 /// # Errors
 /// What keeps all of them from running, in one line; directories that were refused are as they were.
 pub fn run(options: Options) -> Result<ExitCode> {
-    let looked = server::look(&options.dirs)?;
+    let looked = server::look(&options.bricks.dirs)?;
     life::run(async {
         let mut ending = Ending::new()?;
         let exporter = Exporter::bind(&options.metrics).await?;
@@ -106,7 +136,7 @@ fn first_good<T>(found: impl Iterator<Item = Result<Option<T>>>) -> Result<Optio
 /// Sees to it that every directory is a brick, as far as it can be one, and the server a member of their cluster.
 async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     let Looked { mut places, mut unfit } = looked;
-    let namespaces = options.join.as_deref().map(addresses).transpose()?;
+    let namespaces = options.bricks.join.as_deref().map(addresses).transpose()?;
     if namespaces.is_none() {
         unfit.extend(places.extract_if(.., |place| place.brick.is_none()).map(|place| place.missing()));
     }
@@ -117,13 +147,13 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     }
     let Some(first) = places.first() else { bail!("give at least one --dir") };
     let remembered = first_good(places.iter().map(Place::server))?;
-    let host = match (&options.host, &remembered) {
+    let host = match (&options.bricks.host, &remembered) {
         (Some(host), _) => host.clone(),
         (None, Some(server)) => server.host.clone(),
         (None, None) => control::config::hostname(),
     };
     let known = first_good(places.iter().map(Place::credential))?;
-    match (options.replace, new) {
+    match (options.bricks.replace, new) {
         (Some(brick), 0) => bail!("{}", no_place_for(brick, &places)),
         (Some(brick), 2..) => {
             bail!("--replace {brick}: give exactly one directory that holds no brick, not {new}")
@@ -145,14 +175,14 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
         place.refuse_without_parent()?;
         dir::ensure_room(&place.dir)?;
     }
-    let listen = match (options.listen, &remembered) {
+    let listen = match (options.bricks.listen, &remembered) {
         (Some(listen), _) => reachable(listen)?,
         (None, Some(server)) => server.listen,
         (None, None) => {
             bail!("give --listen ADDR:PORT: the address that the other machines reach this one at")
         }
     };
-    let token = options.token.read()?;
+    let token = options.bricks.token.read()?;
     if let Some(token) = &token {
         for place in &places {
             place.check_cluster(token.cluster, "the join token")?;
@@ -160,7 +190,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     }
     if new > 0 && (token.is_some() || known.is_some()) {
         // Whose place is taken may be alive, which says more than that its port is.
-        is_ours(listen, !options.prepare && options.replace.is_none())?;
+        is_ours(listen, !options.prepare && options.bricks.replace.is_none())?;
     }
     let is_new_here = known.is_none();
     let credential = match (known, &namespaces, token) {
@@ -174,8 +204,9 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
                 first.prepare()?;
                 let file = first.credential_file();
                 let replaces = options
+                    .bricks
                     .replace
-                    .map(|brick| Replaced { brick: BrickId(brick), lose_data: options.lose_data });
+                    .map(|brick| Replaced { brick: BrickId(brick), lose_data: options.bricks.lose_data });
                 let wish = joining::Wish { role: Role::Brick, host: &host, replaces };
                 joining::obtain(&file, namespaces, &token, wish, joining::PATIENCE).await
             };
@@ -204,16 +235,16 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
             place.remember_server(&server)?;
             let admin = Admin::over(net.clone(), credential.namespaces().to_vec())?;
             let store = place.store_to_be()?;
-            let number = match options.replace {
-                Some(brick) => {
-                    replaced(&admin, BrickId(brick), store, options.lose_data).await.map_err(|error| {
+            let number = match options.bricks.replace {
+                Some(brick) => replaced(&admin, BrickId(brick), store, options.bricks.lose_data)
+                    .await
+                    .map_err(|error| {
                         place::unmake(&made);
                         match is_new_here {
                             false => error,
                             true => anyhow!("{}", joined_all_the_same(&error, &place)),
                         }
-                    })?
-                }
+                    })?,
                 None => added(&admin, store, &server, &credential).await?,
             };
             make_brick(&mut place, number, store, cluster).await?;
@@ -229,7 +260,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     if options.prepare {
         bricks.iter().try_for_each(|place| remember_for_later(place, &server))?;
     }
-    Ok(Prepared { net, credential, server, places: bricks, unfit })
+    Ok(Prepared { copy_rate: options.copy_rate, net, credential, server, places: bricks, unfit })
 }
 
 /// Notes where a brick is to be served that is only prepared: one that is served now knows nothing of that.

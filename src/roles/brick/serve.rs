@@ -60,6 +60,8 @@ pub struct Prepared {
     pub places: Vec<Place>,
     /// The others.
     pub unfit: Vec<Unfit>,
+    /// See [`brick_server::Config::copy_bytes_per_second`]; none: as usual.
+    pub copy_rate: Option<u64>,
 }
 
 impl Prepared {
@@ -69,7 +71,7 @@ impl Prepared {
     }
 
     fn config(&self, dir: &Path, brick: BrickId) -> brick_server::Config {
-        brick_server::Config::new(
+        let usual = brick_server::Config::new(
             dir.to_owned(),
             brick,
             self.credential.identity().cluster,
@@ -77,7 +79,9 @@ impl Prepared {
             self.server.host.clone(),
             Endpoint::Tls(self.server.listen),
             self.credential.namespaces().to_vec(),
-        )
+        );
+        let copy_bytes_per_second = self.copy_rate.unwrap_or(usual.copy_bytes_per_second);
+        brick_server::Config { copy_bytes_per_second, ..usual }
     }
 }
 

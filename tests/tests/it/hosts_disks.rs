@@ -326,3 +326,23 @@ fn a_disk_that_hangs_at_the_start_keeps_no_other_from_it() -> Result<()> {
     }
     cluster.finish()
 }
+
+/// A brick that was away gets what it lacks no faster than the other one is told to send.
+#[test]
+fn copies_are_made_at_the_rate_that_is_set() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    cluster.allow_log("");
+    cluster.bricks[0].stop()?;
+    cluster.bricks[0].set_env("BRICKYARD_COPY_RATE", "4M");
+    cluster.bricks[0].start()?;
+    cluster.wait_whole(LIMIT)?;
+    cluster.bricks[1].stop()?;
+    std::fs::write(cluster.mountpoint().join("file"), seed::bytes(1, 0, 32 << 20))?;
+    let begun = std::time::Instant::now();
+    cluster.bricks[1].start()?;
+    cluster.wait_whole(LIMIT)?;
+    // Eight seconds, but for what is sent before anybody pauses; at the usual rate half of one.
+    ensure!(begun.elapsed() > Duration::from_secs(5), "32 MiB were copied in {:?}", begun.elapsed());
+    cluster.check(true)?;
+    cluster.finish()
+}
