@@ -503,7 +503,9 @@ impl Namespace {
                 self.await_lock(session.ok_or(Status::Malformed)?, wish, wait_ms).await
             }
             FsRequest::Watch { dir, after, most, wait_ms } => self.watch(dir, after, most, wait_ms).await,
-            FsRequest::TakeEnd { ino } => self.take_end(session.ok_or(Status::Malformed)?, ino).await,
+            FsRequest::TakeEnd { ino, appended_in } => {
+                self.take_end(session.ok_or(Status::Malformed)?, ino, appended_in).await
+            }
             FsRequest::GiveEnd { ino, turn } => {
                 Ok(self.give_end(session.ok_or(Status::Malformed)?, ino, turn))
             }

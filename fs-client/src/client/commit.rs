@@ -73,7 +73,7 @@ impl Client {
         shared
             .operations
             .run("fsync", file.ino(), async {
-                let known = shared.known_losses();
+                let told = shared.estates.losses.told();
                 let others = locked(&file.inode.state).others_wrote_lately();
                 let synced = shared.sync_inode(&file.inode).await;
                 let synced = match synced {
@@ -84,7 +84,7 @@ impl Client {
                 file.not_lost()?;
                 synced?;
                 // Its name is as durable as what is in it. What was lost of names is told by an `fsync` that has nothing else to tell.
-                shared.sync_names(known).await
+                shared.sync_names(told, Some((file.ino(), &file.seen_losses))).await
             })
             .await
     }
@@ -191,8 +191,8 @@ impl Shared {
 
     /// Has all that was done here made durable.
     pub(crate) async fn sync_everything(self: &Arc<Self>) -> Result<(), Error> {
-        let known = self.known_losses();
-        self.sync_data().await.and(self.sync_names(known).await)
+        let told = self.estates.losses.told();
+        self.sync_data().await.and(self.sync_names(told, None).await)
     }
 
     /// Flush, commit and report of all that is dirty.

@@ -303,13 +303,13 @@ impl Shared {
         loop {
             let (changed, renewed) = (inode.changed.notified(), self.session.renewed.notified());
             let session = self.session.id();
-            let (own, denied) = {
+            let (own, denied, appended_in) = {
                 let mut state = locked(&inode.state);
                 let own = state.end.own.filter(|own| own.session == session);
                 if own.is_none() {
                     state.end.lose();
                 }
-                (own, state.end.denied)
+                (own, state.end.denied, state.end.appended.map(|appended| appended.session))
             };
             match own {
                 Some(own) if !own.wanted => return Ok(()),
@@ -332,8 +332,9 @@ impl Shared {
                 }
                 None => {}
             }
-            let (attr, map) = match self.fs_until(FsRequest::TakeEnd { ino: inode.ino }, deadline).await {
-                Ok(FsReply::End { attr, map }) => (attr, map),
+            let request = FsRequest::TakeEnd { ino: inode.ino, appended_in };
+            let (attr, map, left_at) = match self.fs_until(request, deadline).await {
+                Ok(FsReply::End { attr, map, left_at }) => (attr, map, left_at),
                 Ok(_) => return Err(Error::unexpected("the namespace", "the end of a file")),
                 // It does not think that the file is open here.
                 Err(Error::Fs(FsError::Invalid)) => {
@@ -346,8 +347,11 @@ impl Shared {
             self.reach_map(map).await?;
             let is_adrift = locked(&inode.state).end.is_adrift();
             // Where that can't be read it is appended, perhaps once more.
-            let known =
-                if is_adrift { self.known_of_appended(inode, &attr).await.ok().flatten() } else { None };
+            let known = if is_adrift {
+                self.known_of_appended(inode, &attr, left_at).await.ok().flatten()
+            } else {
+                None
+            };
             let mut state = locked(&inode.state);
             // Given up meanwhile, since nobody here knew of it.
             if self.session.id() != session || state.end.denied != denied {
@@ -376,8 +380,13 @@ impl Shared {
     }
 
     /// Waits for all that was appended and is under way to come back, and finds out how far the namespace knows of it: its answer to the
-    /// last report may have been lost with the session.
-    async fn known_of_appended(&self, inode: &OpenInode, attr: &Attr) -> Result<Option<u64>, Error> {
+    /// last report may have been lost with the session. What lies behind `left_at` others have appended, be it the same bytes.
+    async fn known_of_appended(
+        &self,
+        inode: &OpenInode,
+        attr: &Attr,
+        left_at: Option<u64>,
+    ) -> Result<Option<u64>, Error> {
         // A report that is under way.
         drop(inode.gate.lock().await);
         loop {
@@ -400,7 +409,8 @@ impl Shared {
                 written.extend(state.gather.overlapping(part.start, part.end));
                 (part.end, written)
             };
-            state.end.doubtful_parts(attr.size).into_iter().map(written).collect()
+            let size = left_at.map_or(attr.size, |left_at| left_at.min(attr.size));
+            state.end.doubtful_parts(size).into_iter().map(written).collect()
         };
         let (mut known, mut is_seen) = (None, false);
         for (until, parts) in &told {

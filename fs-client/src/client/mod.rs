@@ -66,6 +66,7 @@ use wire::map::ClusterMap;
 use wire::net::{Members, Net};
 
 pub use broken::LockList;
+pub(crate) use estates::SeenLosses;
 pub use locks::Lock;
 pub use names::DirPage;
 pub use open::{Created, File, OpenOptions, SyncMode};

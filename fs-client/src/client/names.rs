@@ -20,7 +20,7 @@ use wire::meta::{
 use super::inode::OpenInode;
 use super::open::{File, Occasion};
 use super::table::User;
-use super::{Client, Shared};
+use super::{Client, SeenLosses, Shared};
 use crate::error::Error;
 use crate::locked;
 use crate::stuck::part_of_operation;
@@ -371,13 +371,18 @@ impl Client {
         if is_clean { self.shared.rename_here(from, to, mode) } else { None }
     }
 
-    /// Returns when all names that were changed through this client are durable.
+    /// For a directory that is opened now: see [`Client::sync_dir`].
+    pub(crate) fn seen_losses(&self) -> SeenLosses {
+        self.shared.estates.losses.seen()
+    }
+
+    /// `fsync` of an open directory: returns when all names that were changed through this client are durable.
     ///
     /// # Errors
     /// [`Error::Deadline`], and what came of changes that were lost with a session.
-    pub(crate) async fn sync_names(&self) -> Result<(), Error> {
-        let work = self.shared.sync_names(self.shared.known_losses());
-        self.shared.operations.run("fsync", Ino::ROOT, work).await
+    pub(crate) async fn sync_dir(&self, ino: Ino, seen: &SeenLosses) -> Result<(), Error> {
+        let work = self.shared.sync_names(self.shared.estates.losses.told(), Some((ino, seen)));
+        self.shared.operations.run("fsync", ino, work).await
     }
 }
 

@@ -21,6 +21,7 @@ use wire::meta::{
 use wire::status::FsError;
 
 use super::again::Order;
+use super::estates::SeenLosses;
 use super::inode::{BeenCut, Late, OpenInode, State, Told, joined};
 use super::readahead::Readahead;
 use super::table::{Creation, User};
@@ -96,6 +97,7 @@ pub struct File {
     pub(crate) failures_at_write: AtomicU64,
     /// The same of its closes.
     pub(crate) failures_at_close: AtomicU64,
+    pub(crate) seen_losses: SeenLosses,
     pub(crate) readahead: Mutex<Readahead>,
     /// What locks taken through it are known by.
     pub(crate) handle: LockHandle,
@@ -363,6 +365,7 @@ impl Shared {
             known_failures: AtomicU64::new(known),
             failures_at_write: AtomicU64::new(known),
             failures_at_close: AtomicU64::new(known),
+            seen_losses: self.estates.losses.seen(),
             readahead: Mutex::default(),
             handle: self.lock_handle(),
             lost: AtomicBool::new(false),

@@ -6,7 +6,7 @@
 use wire::id::{DirCookie, Ino};
 use wire::meta::DirEntry;
 
-use crate::client::{Client, DirPage};
+use crate::client::{Client, DirPage, SeenLosses};
 use crate::error::Error;
 
 /// Entries asked for at once.
@@ -20,6 +20,7 @@ const DOTS: u64 = 2;
 #[derive(Debug)]
 pub(crate) struct DirHandle {
     pub(crate) ino: Ino,
+    pub(crate) seen_losses: SeenLosses,
     page: tokio::sync::Mutex<Page>,
 }
 
@@ -61,8 +62,8 @@ impl Page {
 }
 
 impl DirHandle {
-    pub(crate) fn new(ino: Ino) -> Self {
-        Self { ino, page: tokio::sync::Mutex::default() }
+    pub(crate) fn new(ino: Ino, seen_losses: SeenLosses) -> Self {
+        Self { ino, seen_losses, page: tokio::sync::Mutex::default() }
     }
 
     /// Hands the lines after `position` to `take` until it is full (says true) or the listing

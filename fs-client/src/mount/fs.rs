@@ -1007,7 +1007,7 @@ impl Handler for Adapter {
             O::ListXattr { size } => self.listxattr((ino, request.uid), size, reply),
             O::RemoveXattr { name } => self.removexattr(ino, name, reply),
             O::OpenDir => {
-                let handle = self.dirs.insert(Arc::new(DirHandle::new(ino)));
+                let handle = self.dirs.insert(Arc::new(DirHandle::new(ino, self.client.seen_losses())));
                 if !reply.opened(handle, 0) {
                     self.dirs.remove(handle);
                 }
@@ -1018,7 +1018,13 @@ impl Handler for Adapter {
                 self.dirs.remove(handle);
                 reply.ok();
             }
-            O::FsyncDir => self.spawn_nothing(reply, |client| async move { client.sync_names().await }),
+            O::FsyncDir { handle } => {
+                let dir = or_bad_handle!(reply, self.dirs.get(handle));
+                self.spawn_nothing(
+                    reply,
+                    |client| async move { client.sync_dir(ino, &dir.seen_losses).await },
+                );
+            }
             O::FAllocate { handle, offset, len, mode } => self.fallocate(handle, offset, len, mode, reply),
             O::LSeek { handle, offset, whence } => self.lseek(handle, offset, whence, reply),
             O::CopyRange { from, from_offset, to, to_offset, len } => {

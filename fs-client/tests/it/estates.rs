@@ -51,7 +51,7 @@ async fn until_owned(m: &Mounted, dir: &'static str) -> u64 {
 }
 
 /// What was done while the mount was not heard, and can't be done any more since others were there, comes out of the next `fsync` of whatever
-/// file, or out of all that wait for it, and out of nothing else; what others have made stays theirs.
+/// file, or out of all that wait for it, and out of that of its directory; what others have made stays theirs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_is_lost_is_told_once() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
@@ -93,6 +93,9 @@ async fn a_name_that_is_lost_is_told_once() {
         };
         let lost = Some(Errno::IO.raw_os_error());
         assert_eq!(told, [lost, lost.filter(|_| dir == "second"), None], "{dir}");
+        let syncs =
+            m.run(move |root| [(); 2].map(|()| File::open(root.join(dir)).unwrap().sync_all().is_ok()));
+        assert_eq!(syncs.await, [false, true], "{dir} says so itself, whoever has heard of it before");
         let there = other.resolve(path.as_bytes(), true).await.unwrap();
         assert_eq!((there.ino, there.size), (ino, 6), "{dir}");
     }

@@ -286,7 +286,7 @@ impl Inner {
         self.turns += 1;
         self.ends.insert(ino, (session, self.turns));
         let attr = self.node(ino)?.attr.clone();
-        Ok(Some(FsReply::End { attr, map: MapEpoch(0) }))
+        Ok(Some(FsReply::End { attr, map: MapEpoch(0), left_at: None }))
     }
 
     fn is_open(&self, ino: Ino) -> bool {
@@ -895,7 +895,7 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
                     }
                     let answer = match request {
                         FsRequest::TakeEnd { .. } if self.no_ends.load(Ordering::SeqCst) => Err(Status::Busy),
-                        FsRequest::TakeEnd { ino } => self.end(&call, *ino).await,
+                        FsRequest::TakeEnd { ino, .. } => self.end(&call, *ino).await,
                         _ => self.fs(&call, request),
                     };
                     if matches!(request, FsRequest::GetAttr { .. } | FsRequest::Lookup { .. }) {

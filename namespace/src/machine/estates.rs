@@ -8,6 +8,8 @@
 //!    (`a_silent_session_loses_only_its_estates`).
 //! 5. What was written to a small file takes the place of nothing that others have written, or are about to, and where it is lost the file takes
 //!    no other one's place (`what_was_written_is_told_without_harm`).
+//! 6. What comes late and can't have its name gets another one beside it: who has made it may have removed what it is a copy of
+//!    (`what_cannot_have_its_name_is_set_aside`).
 //!
 //! What is made in an estate is nobody else's because nobody else can have found it: no record says so.
 
@@ -102,16 +104,28 @@ pub fn forget(txn: &mut Txn<'_>, dir: Ino) {
 }
 
 /// A session is over: what it had is everybody's.
-pub fn end(txn: &mut Txn<'_>, session: SessionId) {
+pub fn end(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
     let had = txn.estates.iter().filter(|(_, holder)| **holder == session);
     let dirs: Vec<Ino> = had.map(|(dir, _)| *dir).collect();
+    if dirs.is_empty() {
+        return Ok(());
+    }
     dirs.into_iter().for_each(|dir| forget(txn, dir));
+    let now = txn.at;
+    txn.put(keys::ESTATES_LOST.to_vec(), &now)
+}
+
+/// The `ctime` for what was written `at` a time by its writer's clock: later than all steps that may come late, however far that clock is behind
+/// (`what_others_write_is_not_removed_late`).
+pub fn after_late_steps(txn: &Txn<'_>, at: Timestamp) -> Do<Timestamp> {
+    let lost: Option<Timestamp> = txn.load(keys::ESTATES_LOST)?;
+    Ok(lost.filter(|lost| (at..=txn.at).contains(lost)).unwrap_or(at))
 }
 
 /// A session is not heard, and others need what it has for itself: all of that is everybody's. Steps that it took before come late.
 pub fn lose(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
     if txn.estates.values().any(|holder| *holder == session) {
-        end(txn, session);
+        end(txn, session)?;
         let now = txn.at;
         txn.put(keys::lost_estates(session), &now)?;
     }
@@ -157,8 +171,10 @@ pub fn follow(
         let done = match telling.as_ref().and_then(|telling| telling.answer(number)) {
             None => {
                 let done = txn.step(|txn| take_step(txn, session, step, is_late))?;
-                if let (Err(_), Deed::Write { ino, .. }) = (&done, &step.deed) {
-                    leave_to_others(txn, *ino, now)?;
+                match (&done, &step.deed) {
+                    (Err(_), Deed::Write { ino, .. }) => leave_to_others(txn, *ino, now)?,
+                    (Err(Status::Fs(_)), _) if is_late => set_aside(txn, session, step)?,
+                    _ => {}
                 }
                 done
             }
@@ -215,7 +231,9 @@ fn take_step(
     is_late: bool,
 ) -> Do<Option<(Ino, FileLayout)>> {
     let untouched = |txn: &Txn<'_>, ino: Ino| -> Do<()> {
-        if is_late && is_anothers(txn, step.at, ino)? { Err(FsError::Stale.into()) } else { Ok(()) }
+        let is_theirs =
+            is_late && (is_anothers(txn, step.at, ino)? || content::others_write(txn, session, ino)?);
+        if is_theirs { Err(FsError::Stale.into()) } else { Ok(()) }
     };
     match &step.deed {
         Deed::Create { parent, name, ino, new, is_open } => {
@@ -294,6 +312,16 @@ fn take_step(
         }
     }
     Ok(None)
+}
+
+/// Gives what a refused step was to give a name another one in the same directory, see [`Deed::set_aside`].
+fn set_aside(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<()> {
+    let Some(deed) = step.deed.set_aside() else { return Ok(()) };
+    match txn.step(|txn| take_step(txn, session, &Step { deed, ..*step }, false))? {
+        // Others have removed it or the directory; or it is a directory itself, which keeps the name that it has.
+        Ok(_) | Err(Status::Fs(_)) => Ok(()),
+        Err(status) => Err(status.into()),
+    }
 }
 
 /// Keeps what was written to a small file, unless others are writing to it.

@@ -8,6 +8,7 @@ use wire::meta::{
 };
 use wire::status::FsError;
 
+use crate::machine::estates;
 use crate::machine::trims::{self, Targets};
 use crate::machine::txn::{Do, Txn};
 use crate::machine::{acl, content, dirs, journal};
@@ -287,7 +288,7 @@ pub fn report(
     if is_written || inode != before {
         // The change was made when it was written, and was seen as such by then; a report of it is
         // no change of its own.
-        inode.ctime = if written_at > inode.ctime { written_at } else { inode.ctime.next() };
+        inode.ctime = estates::after_late_steps(txn, written_at)?.max(inode.ctime.next());
         txn.put_inode(ino, &inode)?;
         journal::note_inode(txn, ino, inode.kind, What::Write)?;
     }

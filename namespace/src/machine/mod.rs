@@ -24,6 +24,7 @@ pub mod estates;
 pub mod files;
 pub mod inodes;
 pub mod journal;
+pub mod left_open;
 pub mod lineage;
 pub mod locks;
 pub mod looks;

@@ -6,11 +6,11 @@
 //!    was silent for longest is forgotten (`tellers_are_forgotten`).
 
 use wire::id::{BootId, NodeId, SessionId};
-use wire::meta::{MAX_STEPS, Timestamp};
+use wire::meta::MAX_STEPS;
 use wire::status::{FsError, Status};
 
 use crate::machine::txn::{Do, Txn};
-use crate::store::records::{Session, Teller, decode};
+use crate::store::records::{Session, Teller};
 use crate::store::{Read, keys};
 
 /// Most mounts that are remembered.
@@ -54,7 +54,7 @@ impl Telling {
     pub fn end(self, txn: &mut Txn<'_>, steps: usize, failures: &[(u32, FsError)]) -> Do<()> {
         let key = keys::teller(self.client);
         if txn.get(&key)?.is_none() {
-            make_room(txn)?;
+            txn.make_room(keys::TELLERS, MOST, |teller: Teller| teller.at)?;
         }
         let upto = self.before.upto.max(self.first - 1 + steps as u64);
         let step = |number: u32| self.first + u64::from(number);
@@ -67,23 +67,4 @@ impl Telling {
 /// A mount has told all, and is gone.
 pub fn forget(txn: &mut Txn<'_>, client: NodeId) {
     txn.delete(keys::teller(client));
-}
-
-/// Forgets who was silent for longest, if there is no room for another one.
-fn make_room(txn: &mut Txn<'_>) -> Do<()> {
-    let tellers = txn.all(keys::TELLERS)?;
-    if tellers.len() < MOST {
-        return Ok(());
-    }
-    let mut oldest: Option<(Timestamp, Vec<u8>)> = None;
-    for (key, value) in tellers {
-        let Teller { at, .. } = decode(&key, &value)?;
-        if oldest.as_ref().is_none_or(|(first, _)| at < *first) {
-            oldest = Some((at, key));
-        }
-    }
-    if let Some((_, key)) = oldest {
-        txn.delete(key);
-    }
-    Ok(())
 }

@@ -272,6 +272,24 @@ impl<'a> Txn<'a> {
         self.set(key, None);
     }
 
+    /// Deletes the oldest record behind a prefix, if there are `most` of them; `at` says of when one is.
+    pub fn make_room<T: DeserializeOwned>(
+        &mut self,
+        prefix: &[u8],
+        most: usize,
+        at: impl Fn(T) -> Timestamp,
+    ) -> Do<()> {
+        let records = self.all(prefix)?;
+        if records.len() < most {
+            return Ok(());
+        }
+        let dated = records.into_iter().map(|(key, value)| Ok((at(decode(&key, &value)?), key)));
+        if let Some((_, oldest)) = dated.collect::<Result<Vec<_>, Error>>()?.into_iter().min() {
+            self.delete(oldest);
+        }
+        Ok(())
+    }
+
     /// A record, if it is there.
     pub fn load<T: DeserializeOwned>(&self, key: &[u8]) -> Do<Option<T>> {
         Ok(load(self, key)?)

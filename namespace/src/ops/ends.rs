@@ -14,6 +14,7 @@ use wire::meta::{FsReply, FsRequest};
 use wire::status::{FsError, Status};
 
 use crate::error::Error;
+use crate::machine::left_open;
 use crate::namespace::{Namespace, lock};
 use crate::store::maps::decode_epoch;
 use crate::store::{Read, keys};
@@ -49,7 +50,12 @@ impl Namespace {
     }
 
     /// Gives a session the end of a file that it has open for writing, once nobody else has it.
-    pub(crate) async fn take_end(&self, session: SessionId, ino: Ino) -> Result<FsReply, Status> {
+    pub(crate) async fn take_end(
+        &self,
+        session: SessionId,
+        ino: Ino,
+        appended_in: Option<SessionId>,
+    ) -> Result<FsReply, Status> {
         let until = Instant::now() + PATIENCE;
         let line = lock(&self.watchers.ends).line(ino);
         // Who has it and asks again has not heard of that, or needs it to tell what it has appended: those in line wait for that.
@@ -79,8 +85,10 @@ impl Namespace {
         self.forget_ends();
         // After it was looked who writes: whoever is over is blocked by this one.
         let map = self.map_epoch().map_err(|error| self.failed(&error))?;
+        let left_at = appended_in.map_or(Ok(None), |ended| left_open::size(&*self.db, ended, ino));
+        let left_at = left_at.map_err(|error| self.failed(&error))?;
         match self.look(&FsRequest::GetAttr { ino }).await? {
-            FsReply::Attr(attr) => Ok(FsReply::End { attr, map }),
+            FsReply::Attr(attr) => Ok(FsReply::End { attr, map, left_at }),
             _ => Err(Status::Malformed),
         }
     }

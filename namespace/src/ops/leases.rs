@@ -90,7 +90,7 @@ impl Namespace {
         let mut about = match &request {
             FsRequest::Lookup { parent: ino, .. }
             | FsRequest::GetAttr { ino }
-            | FsRequest::TakeEnd { ino }
+            | FsRequest::TakeEnd { ino, .. }
             | FsRequest::GiveEnd { ino, .. } => vec![*ino],
             _ => Vec::new(),
         };

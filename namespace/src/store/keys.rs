@@ -47,6 +47,8 @@ pub const LIMITED: &[u8] = b"Climited";
 pub const COUNTS_USAGE: &[u8] = b"Cusage";
 /// Directories that say what becomes of files that lose their last name.
 pub const TRASHES: &[u8] = b"Ctrash";
+/// When a session last lost estates that it had not given up.
+pub const ESTATES_LOST: &[u8] = b"Cestateslost";
 
 /// Before every batch of numbers of inodes that a mount was given ahead.
 pub const AHEAD: &[u8] = b"n";
@@ -56,6 +58,8 @@ pub const ESTATES: &[u8] = b"d";
 pub const MARKS: &[u8] = b"M";
 /// Before every mount that has told what it did in estates.
 pub const TELLERS: &[u8] = b"t";
+/// Before every session that left files open.
+pub const LEFT_OPEN: &[u8] = b"w";
 
 fn numbered(tag: u8, number: u64, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(9 + rest.len());
@@ -155,6 +159,11 @@ pub fn estate(dir: Ino) -> Vec<u8> {
 /// `e session`: when it lost its estates last, if it ever did.
 pub fn lost_estates(session: SessionId) -> Vec<u8> {
     numbered(b'e', session.0, &[])
+}
+
+/// `w session`.
+pub fn left_open(session: SessionId) -> Vec<u8> {
+    numbered(b'w', session.0, &[])
 }
 
 /// `A session`.

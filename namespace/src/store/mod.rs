@@ -21,6 +21,7 @@
 //!   A session         -> CallSeq      answers below this number were received
 //!   U session seq     -> Answer       answer of a call, for its retry
 //!   W ino session     -> ()           open for writing
+//!   w session         -> LeftOpen     how long those files were when it ended without a goodbye
 //!   L ino kind        -> [LockHeld]   locks of a kind on a file
 //!   H session ino     -> ()           the session holds locks on it
 //!   B session ino     -> [handle]     open files of which a lock was broken, and that hold it still
@@ -39,6 +40,7 @@
 //!   C "tallies"       -> u64          how often numbers of things were counted right; missing where they never were wrong
 //!   C "usage"         -> ()           sums of directories and users are kept; missing in old directories, until they are opened
 //!   C "limited"       -> {Ino}        directories that have limits
+//!   C "estateslost"   -> Timestamp    when a session last lost estates; missing where none ever did
 //!   C "raft"          -> (LogId, members)   last entry of the log; missing where there is one member
 //! ```
 //!

@@ -240,6 +240,15 @@ pub struct Teller {
     pub at: Timestamp,
 }
 
+/// What a session had open for writing when it ended without a goodbye.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeftOpen {
+    /// When that was.
+    pub at: Timestamp,
+    /// How long each file was then, in bytes.
+    pub sizes: BTreeMap<Ino, u64>,
+}
+
 /// A join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
@@ -386,6 +395,7 @@ mod tests {
             Teller { life: BootId(300), upto: 9, refused: vec![(8, FsError::Exists)], at: time(1) },
             "01ac02090108010205",
         );
+        golden(LeftOpen { at: time(1), sizes: BTreeMap::from([(Ino(300), 9)]) }, "01020501ac0209");
         let redeemed = vec![NodeId([7; 16])];
         golden(
             TokenRecord { role: Role::Client, expires: time(1), uses_left: 2, redeemed },

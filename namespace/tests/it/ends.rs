@@ -13,8 +13,8 @@ use crate::cluster::{Client, Cluster, LONG, until};
 
 /// Takes the end; the size that it knows then.
 async fn take(client: &Client, ino: Ino) -> Result<(u64, MapEpoch), Status> {
-    match client.fs(FsRequest::TakeEnd { ino }).await? {
-        FsReply::End { attr, map } => Ok((attr.size, map)),
+    match client.fs(FsRequest::TakeEnd { ino, appended_in: None }).await? {
+        FsReply::End { attr, map, .. } => Ok((attr.size, map)),
         other => panic!("{other:?}"),
     }
 }
@@ -95,6 +95,26 @@ async fn a_silent_machine_loses_the_end() {
     let blocked = cluster.map().await.blocked;
     assert_eq!(silent.renew(None).await, Err(Status::SessionGone));
     assert!(blocked.since(silent.session).is_some_and(|since| since <= map));
+}
+
+/// Rule 1 of what is left open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_comes_back_hears_where_it_left_the_file() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let before = cluster.client(1).await;
+    let ino = before.create("journal", Access::Write).await;
+    report(&before, ino, 300).await;
+    // Another session of the same mount ends that one.
+    let back = cluster.client(1).await;
+    open(&back, ino).await;
+    report(&back, ino, 500).await;
+    for (session, expected) in [(before.session, Some(300)), (back.session, None)] {
+        match back.fs(FsRequest::TakeEnd { ino, appended_in: Some(session) }).await {
+            Ok(FsReply::End { attr, left_at, .. }) => assert_eq!((attr.size, left_at), (500, expected)),
+            other => panic!("{other:?}"),
+        }
+    }
+    cluster.sound().await;
 }
 
 /// Rule 2 of the verbs.

@@ -74,6 +74,19 @@ impl World {
         }
     }
 
+    /// Tells steps that were taken before the session lost its estates and `others` did something; which of them could not be taken.
+    fn follow_late(&mut self, deeds: &[Deed], others: impl FnOnce(&mut Self)) -> Vec<u32> {
+        let (session, at) = (self.session, at(self.now));
+        let other = self.open_session(2);
+        self.op(Op::LoseEstates(session)).unwrap();
+        self.as_session(other, others);
+        let steps = deeds.iter().map(|deed| Step { at, session, deed: deed.clone() }).collect();
+        match self.fs(FsRequest::FollowOnce { life: BootId(7), first: 1, steps, numbers: 0 }) {
+            Ok(FsReply::Followed { failures, .. }) => failures.iter().map(|(number, _)| *number).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
     /// What the names of a directory stand for.
     fn names(&mut self, dir: Ino) -> Vec<(Name, Ino)> {
         let (entries, _) = self.page(dir, DirCookie(0), 100);
@@ -344,6 +357,69 @@ fn what_is_told_late_undoes_nothing() {
     }
     assert_eq!(world.lookup(dir, "kept").unwrap().mode, 0o600);
     assert!(world.lookup(dir, "gone").is_err() && world.lookup(dir, "moved").is_ok());
+    world.sound();
+}
+
+/// Rule 6 of the machine: each of these took the last name of a file that was durable, or of its only copy.
+#[test]
+fn what_cannot_have_its_name_is_set_aside() {
+    let mut world = World::new();
+    let dir = world.mkdir(ROOT, "dir");
+    let [f, src, original, log, log_1] =
+        ["f", "src", "original", "log", "log.1"].map(|text| world.file(dir, text));
+    let out = world.estate(dir, 2);
+    let (copy, long, now) = (Ino(out.0 + 1), "c".repeat(MAX_NAME_BYTES), at(world.now));
+    let unlink = |text, ino| Deed::Unlink { parent: dir, name: name(text), ino };
+    let rename = |from, ino, to| Deed::Rename {
+        parent: dir,
+        name: name(from),
+        ino,
+        new_parent: dir,
+        new_name: name(to),
+    };
+    let deeds = [
+        Deed::Link { parent: dir, name: name("g"), ino: f },
+        unlink("f", f),
+        Deed::Mkdir { parent: dir, name: name("out"), ino: out, new: new(0o755) },
+        Deed::Link { parent: out, name: name("src"), ino: src },
+        unlink("src", src),
+        create(dir, &long, copy, true),
+        Deed::Write { ino: copy, content: "hello".into(), of: now, mtime: now.next() },
+        unlink("original", original),
+        rename("log.1", log_1, "log.2"),
+        rename("log", log, "log.1"),
+    ];
+    let mut theirs = Vec::new();
+    let refused = world.follow_late(&deeds, |world| {
+        theirs.extend(["g", "out", &long, "log.2"].map(|text| (text, world.file(dir, text))));
+    });
+    assert_eq!(refused, [0, 2, 5, 8]);
+    for ((text, theirs), ours) in theirs.into_iter().zip([f, out, copy, log_1]) {
+        let aside = format!("{:.MAX_NAME_BYTES$}", format!(".lost-{}-{text}", ours.0));
+        assert_eq!([text, &aside].map(|text| world.lookup(dir, text).unwrap().ino), [theirs, ours]);
+    }
+    assert_eq!((world.lookup(out, "src").unwrap().ino, world.attr(copy).size), (src, 5));
+    world.sound();
+}
+
+/// Rule 4 of the machine, where others have only opened a file so far, or have written to it by a clock that is behind.
+#[test]
+fn what_others_write_is_not_removed_late() {
+    let mut world = World::new();
+    let dir = world.mkdir(ROOT, "dir");
+    let files = ["open", "written", "untouched"].map(|text| (text, world.file(dir, text)));
+    world.estate(dir, 0);
+    let deeds = files.map(|(text, ino)| Deed::Unlink { parent: dir, name: name(text), ino });
+    let refused = world.follow_late(&deeds, |world| {
+        let [(_, open), (_, written), _] = files;
+        for ino in [open, written] {
+            world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
+        }
+        let report = WriteReport { end: 9, mtime: at(1), ..WriteReport::NOTHING };
+        world.fs(FsRequest::ReportWrite { ino: written, report, then: None, closes: true }).unwrap();
+    });
+    assert_eq!(refused, [0, 1]);
+    assert_eq!(files.map(|(text, _)| world.lookup(dir, text).is_ok()), [true, true, false]);
     world.sound();
 }
 

@@ -180,3 +180,27 @@ fn who_dies_while_appending_is_not_waited_for_for_ever() -> Result<()> {
     drop((file, other));
     cluster.finish()
 }
+
+/// A machine does not hear whether its line is known, and another one appends the same bytes: it does not take those for its own.
+#[test]
+fn the_same_line_of_two_machines_is_there_twice() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    cluster.allow_log("");
+    let (here, there) = (cluster.mountpoint().join("log"), cluster.add_mount()?.join("log"));
+    let unmuter = cluster.client().unmuter()?;
+    let tick = |mut file: &File| file.write_all(b"tick\n").and_then(|()| file.sync_all());
+    let ours = File::options().create(true).append(true).open(&here)?;
+    tick(&ours)?;
+    // It reaches the bricks still.
+    cluster.client().keep_from(cluster.namespace_address().port())?;
+    let waits = std::thread::spawn(move || tick(&ours));
+    tick(&File::options().append(true).open(&there)?)?;
+    unmuter.go()?;
+    waits.join().map_err(|_| anyhow::anyhow!("it panicked"))??;
+    for path in [here, there] {
+        let text = std::fs::read_to_string(path)?;
+        ensure!(text == "tick\n".repeat(3), "{text:?}");
+    }
+    cluster.check(true)?;
+    cluster.finish()
+}

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Ino, SessionId};
-use crate::meta::{AttrChanges, FileKind, Name, NewInode, Timestamp};
+use crate::meta::{AttrChanges, FileKind, MAX_NAME_BYTES, Name, NewInode, Timestamp};
 
 /// Most steps of one call.
 pub const MAX_STEPS: usize = 1024;
@@ -161,6 +161,29 @@ impl Deed {
             Deed::Write { content, .. } => content.len(),
             Deed::SetAttr { .. } | Deed::Close { .. } => 0,
         }
+    }
+
+    /// What is done in its place where it comes late and is refused, if it gives a name: the inode is called `.lost-INODE-NAME` there, as much of
+    /// that as a name may be long, and keeps the names that it has.
+    pub fn set_aside(&self) -> Option<Deed> {
+        let mut deed = match self.clone() {
+            Deed::Rename { ino, new_parent: parent, new_name: name, .. } => Deed::Link { parent, name, ino },
+            Deed::Create { parent, name, ino, new, .. } => {
+                Deed::Create { parent, name, ino, new, is_open: false }
+            }
+            deed => deed,
+        };
+        let (Deed::Create { name, ino, .. }
+        | Deed::Mkdir { name, ino, .. }
+        | Deed::Symlink { name, ino, .. }
+        | Deed::Link { name, ino, .. }) = &mut deed
+        else {
+            return None;
+        };
+        let mut aside = [format!(".lost-{}-", ino.0).as_bytes(), name.as_bytes()].concat();
+        aside.truncate(MAX_NAME_BYTES);
+        *name = Name::new(aside).ok()?;
+        Some(deed)
     }
 
     /// Inodes that it is about.

@@ -479,6 +479,8 @@ pub enum FsRequest {
     TakeEnd {
         /// The file.
         ino: Ino,
+        /// The session in which this mount has appended something without hearing that it is known.
+        appended_in: Option<SessionId>,
     },
     /// This session does not have the end of a file, or not any more, and has told all that it appended. -> `Done`
     GiveEnd {
@@ -626,6 +628,8 @@ pub enum FsReply {
         attr: Attr,
         /// By this map whoever had it before is blocked, if that one is over.
         map: MapEpoch,
+        /// The size in bytes at which that session left the file, if it ended while it had it open: what lies behind that is others'.
+        left_at: Option<u64>,
     },
     /// A directory belongs to this session from now on.
     Estate {
@@ -777,7 +781,7 @@ impl FsRequest {
             | GetContent { ino }
             | TakeContent { ino }
             | DropContent { ino, .. }
-            | TakeEnd { ino } => Some(*ino),
+            | TakeEnd { ino, .. } => Some(*ino),
             Lock(wish) | TestLock(wish) | AwaitLock { wish, .. } => Some(wish.ino),
             Watch { dir, .. } => Some(*dir),
             GetQuota(QuotaOf::Dir(ino)) | SetQuota { of: QuotaOf::Dir(ino), .. } => Some(*ino),

@@ -19,6 +19,7 @@
 
 mod here;
 mod hold;
+mod losses;
 mod told;
 mod trees;
 
@@ -37,6 +38,8 @@ use super::{Client, Shared};
 use crate::error::Error;
 use crate::locked;
 use hold::{Changes, Errand, Root};
+use losses::Losses;
+pub(crate) use losses::SeenLosses;
 use trees::{Trees, When};
 
 #[derive(Debug, Default)]
@@ -74,10 +77,6 @@ struct State {
     /// Nothing is taken before.
     not_before: Option<Instant>,
     errands: Vec<Errand>,
-    /// How many steps could not be taken.
-    losses: u64,
-    /// The same when somebody was told last.
-    known_losses: u64,
 }
 
 /// See the module's head.
@@ -90,6 +89,7 @@ pub(crate) struct Estates {
     /// Whether there is one.
     has_any: AtomicBool,
     state: Mutex<State>,
+    pub(super) losses: Losses,
     /// How many steps the namespace knows of.
     told: watch::Sender<u64>,
     /// There are some that it does not.
@@ -109,6 +109,7 @@ impl Default for Estates {
             is_wanted: AtomicBool::new(false),
             has_any: AtomicBool::new(false),
             state: Mutex::default(),
+            losses: Losses::default(),
             told: watch::Sender::new(0),
             untold: Notify::new(),
             hurry: Notify::new(),

@@ -10,7 +10,7 @@ use wire::layout::FileLayout;
 use wire::meta::{Deed, FsReply, FsRequest, MAX_STEPS, Step};
 
 use super::super::session::Asked;
-use super::Shared;
+use super::{SeenLosses, Shared};
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
@@ -43,21 +43,18 @@ impl Shared {
         })
     }
 
-    /// How many steps could not be taken of which somebody was told.
-    pub(in crate::client) fn known_losses(&self) -> u64 {
-        locked(&self.estates.state).known_losses
-    }
-
-    /// Returns when all names that were changed here are durable. `known`: [`Shared::known_losses`] as it was when the caller began to wait.
+    /// Returns when all names that were changed here are durable. For the arguments see [`Losses::tell`](super::Losses::tell).
     ///
     /// # Errors
-    /// [`Error::SessionOver`] if steps could not be taken: to all who wait then, or to the next one.
-    pub(in crate::client) async fn sync_names(&self, known: u64) -> Result<(), Error> {
+    /// [`Error::SessionOver`] if steps could not be taken, and the caller is to hear of it.
+    pub(in crate::client) async fn sync_names(
+        &self,
+        told: u64,
+        through: Option<(Ino, &SeenLosses)>,
+    ) -> Result<(), Error> {
         let taken = locked(&self.estates.state).taken;
         self.until_told_in_time(taken).await?;
-        let mut state = locked(&self.estates.state);
-        state.known_losses = state.losses;
-        if state.losses > known { Err(Error::SessionOver) } else { Ok(()) }
+        if self.estates.losses.tell(told, through) { Err(Error::SessionOver) } else { Ok(()) }
     }
 
     /// Tells of steps, until the client stops.
@@ -171,12 +168,14 @@ impl Shared {
 
     /// Something that a program was told is done is not: others were there, after the session was over.
     fn could_not(&self, step: Option<&Step>, error: &Error) {
+        self.estates.losses.note(step.iter().flat_map(|step| step.deed.inodes()));
         if let Some(Step { deed: Deed::Write { ino, content, .. }, .. }) = step {
             return self.could_not_write(*ino, content.len(), error);
         }
         tracing::error!(
             step = ?step.map(|step| &step.deed), %error,
-            "a change of names is lost: it was made while this machine was not heard, and others have changed the directory since"
+            "a change of names is lost: it was made while this machine was not heard, and others have changed the directory since; \
+             what was to get a name is called .lost-INODE-NAME there"
         );
         add(&self.outside.metrics.lost_pieces, 1);
         if let Some(Step { deed: Deed::Create { ino, .. }, .. }) = step
@@ -192,7 +191,6 @@ impl Shared {
             }
             inode.changed.notify_waiters();
         }
-        locked(&self.estates.state).losses += 1;
     }
 
     /// The same of what was written to a small file.
@@ -204,6 +202,5 @@ impl Shared {
         add(&self.outside.metrics.lost_pieces, 1);
         add(&self.outside.metrics.lost_bytes, bytes as u64);
         self.lose_kept(ino);
-        locked(&self.estates.state).losses += 1;
     }
 }

@@ -1,0 +1,102 @@
+//! Who hears of steps that could not be taken. The idea is that of Linux's `errseq_t`.
+//!
+//! 1. Each file or directory that a lost step was about says so at its next `fsync`: once through each handle that was open then, and through
+//!    a later one if nobody has heard of it yet (`a_loss_is_told_to_whom_it_concerns`).
+//! 2. So does the next `fsync` of whatever, or all that wait then: it vouches for all names before it (`a_name_that_is_lost_is_told_once`).
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use wire::id::Ino;
+use wire::meta::MAX_UNTOLD;
+
+use crate::locked;
+
+/// At least so many of the last losses are remembered with their inodes, and at most twice as many.
+const REMEMBERED: u64 = 4 * MAX_UNTOLD as u64;
+
+/// How many steps had been lost when a handle was opened, or synced last.
+#[derive(Debug)]
+pub(crate) struct SeenLosses(AtomicU64);
+
+/// The last lost step that was about an inode.
+#[derive(Debug)]
+struct Loss {
+    number: u64,
+    is_told: bool,
+}
+
+#[derive(Debug, Default)]
+struct Lost {
+    count: u64,
+    /// The same when somebody was told last.
+    told: u64,
+    of: HashMap<Ino, Loss>,
+}
+
+/// See the module's head. No other lock is taken under this one.
+#[derive(Debug, Default)]
+pub(crate) struct Losses(Mutex<Lost>);
+
+impl Losses {
+    /// A step is lost that was about these.
+    pub(super) fn note(&self, inodes: impl IntoIterator<Item = Ino>) {
+        let mut lost = locked(&self.0);
+        lost.count += 1;
+        let number = lost.count;
+        lost.of.extend(inodes.into_iter().map(|ino| (ino, Loss { number, is_told: false })));
+        if number.is_multiple_of(REMEMBERED) {
+            lost.of.retain(|_, loss| loss.number + REMEMBERED > number);
+        }
+    }
+
+    /// For a handle that is opened now.
+    pub(crate) fn seen(&self) -> SeenLosses {
+        SeenLosses(AtomicU64::new(locked(&self.0).count))
+    }
+
+    /// Of how many somebody was told.
+    pub(crate) fn told(&self) -> u64 {
+        locked(&self.0).told
+    }
+
+    /// Whether an `fsync` has to tell of one, which began when so many were `told`; with the handle that it came `through`.
+    pub(super) fn tell(&self, told: u64, through: Option<(Ino, &SeenLosses)>) -> bool {
+        let mut lost = locked(&self.0);
+        lost.told = lost.count;
+        let concerns = through.is_some_and(|(ino, seen)| {
+            let seen = seen.0.swap(lost.count, Ordering::Relaxed);
+            lost.of
+                .get_mut(&ino)
+                .is_some_and(|loss| !std::mem::replace(&mut loss.is_told, true) || loss.number > seen)
+        });
+        concerns || lost.count > told
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rule 1.
+    #[test]
+    fn a_loss_is_told_to_whom_it_concerns() {
+        let (losses, [dir, file, elsewhere]) = (Losses::default(), [2, 3, 4].map(Ino));
+        let twice = |ino, seen| [(); 2].map(|()| losses.tell(losses.told(), Some((ino, &seen))));
+        let [first, second, third, fourth] = [(); 4].map(|()| losses.seen());
+        losses.note([dir, file]);
+        assert_eq!(twice(elsewhere, first), [true, false], "whoever comes next");
+        assert_eq!(twice(elsewhere, second), [false, false]);
+        assert_eq!([twice(dir, third), twice(dir, fourth)], [[true, false]; 2], "all who had it open");
+        assert_eq!(twice(dir, losses.seen()), [false, false]);
+        assert_eq!(twice(file, losses.seen()), [true, false], "nobody has heard of it yet");
+    }
+
+    #[test]
+    fn old_losses_are_forgotten() {
+        let losses = Losses::default();
+        (0..3 * REMEMBERED).for_each(|number| losses.note([Ino(number)]));
+        assert_eq!(locked(&losses.0).of.keys().min(), Some(&Ino(2 * REMEMBERED)));
+    }
+}
