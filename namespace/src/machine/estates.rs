@@ -30,7 +30,7 @@ use crate::machine::command::Op;
 use crate::machine::content::{self, Brought};
 use crate::machine::tellers::Telling;
 use crate::machine::txn::{Do, Txn};
-use crate::machine::{dirs, files, inodes, rename, trash, usage};
+use crate::machine::{dirs, files, inodes, rename, repair, trash, usage};
 use crate::store::records::{Estates, Inode, decode};
 use crate::store::{Read, keys};
 
@@ -314,11 +314,24 @@ fn take_step(
     Ok(None)
 }
 
-/// Gives what a refused step was to give a name another one in the same directory, see [`Deed::set_aside`].
+/// Gives what a refused step was to give a name another one, see [`Deed::set_aside`]: in the same directory, or in `/lost+found` if others have
+/// removed that.
 fn set_aside(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<()> {
-    let Some(deed) = step.deed.set_aside() else { return Ok(()) };
-    match txn.step(|txn| take_step(txn, session, &Step { deed, ..*step }, false))? {
-        // Others have removed it or the directory; or it is a directory itself, which keeps the name that it has.
+    let Some(mut deed) = step.deed.set_aside() else { return Ok(()) };
+    let done = txn.step(|txn| {
+        if let Deed::Create { parent, .. }
+        | Deed::Mkdir { parent, .. }
+        | Deed::Symlink { parent, .. }
+        | Deed::Link { parent, .. } = &mut deed
+            && txn.load::<Inode>(&keys::inode(*parent))?.is_none_or(|dir| dir.nlink == 0)
+        {
+            repair::make_lost_found(txn)?;
+            *parent = repair::lost_found(txn)?.ok_or(FsError::NotFound)?;
+        }
+        take_step(txn, session, &Step { deed, ..*step }, false)
+    })?;
+    match done {
+        // Others have removed it; or it is a directory, which keeps the name that it has.
         Ok(_) | Err(Status::Fs(_)) => Ok(()),
         Err(status) => Err(status.into()),
     }

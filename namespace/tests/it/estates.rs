@@ -402,6 +402,28 @@ fn what_cannot_have_its_name_is_set_aside() {
     world.sound();
 }
 
+/// Rule 6 of the machine, where others have removed the directory, which looked empty to them.
+#[test]
+fn what_has_lost_its_directory_is_in_lost_and_found() {
+    let mut world = World::new();
+    let dir = world.mkdir(ROOT, "dir");
+    let (sub, ino) = (world.mkdir(dir, "sub"), world.file(dir, "f"));
+    let copy = world.estate(dir, 1);
+    let deeds = [
+        create(sub, "copy", copy, false),
+        Deed::Link { parent: sub, name: name("g"), ino },
+        Deed::Unlink { parent: dir, name: name("f"), ino },
+    ];
+    let refused = world.follow_late(&deeds, |world| {
+        world.fs(FsRequest::Rmdir { parent: dir, name: name("sub") }).unwrap();
+    });
+    assert_eq!(refused, [0, 1]);
+    let found = world.lookup(ROOT, "lost+found").unwrap();
+    let aside = |text, ino: Ino| (name(&format!(".lost-{}-{text}", ino.0)), ino);
+    assert_eq!((found.mode, world.names(found.ino)), (0o700, vec![aside("copy", copy), aside("g", ino)]));
+    world.sound();
+}
+
 /// Rule 4 of the machine, where others have only opened a file so far, or have written to it by a clock that is behind.
 #[test]
 fn what_others_write_is_not_removed_late() {

@@ -175,7 +175,7 @@ impl Shared {
         tracing::error!(
             step = ?step.map(|step| &step.deed), %error,
             "a change of names is lost: it was made while this machine was not heard, and others have changed the directory since; \
-             what was to get a name is called .lost-INODE-NAME there"
+             look for .lost-INODE-NAME there, or in /lost+found"
         );
         add(&self.outside.metrics.lost_pieces, 1);
         if let Some(Step { deed: Deed::Create { ino, .. }, .. }) = step

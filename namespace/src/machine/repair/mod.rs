@@ -67,7 +67,11 @@ fn tell_of_none(done: &mut Done, what: String) {
 pub fn mend(txn: &mut Txn<'_>, flaw: &Flaw) -> Do<Outcome> {
     let mut done = Done::new();
     let mended = match flaw {
-        Flaw::LostFound => make_lost_found(txn, &mut done),
+        Flaw::LostFound => make_lost_found(txn).map(|made| {
+            if let Some(ino) = made {
+                tell(&mut done, ino, "a directory was made for what has lost its place".to_owned());
+            }
+        }),
         Flaw::NextIno(ino) => numbers::next_ino(txn, *ino, &mut done),
         Flaw::Dir(lost) => entries::make_anew(txn, lost, &mut done),
         Flaw::Entry { parent, name } => entries::entry(txn, *parent, name, &mut done),
@@ -117,15 +121,15 @@ pub fn lost_found(state: &dyn Read) -> Result<Option<Ino>, Error> {
     Ok(entry.filter(|entry| entry.kind == FileKind::Directory).map(|entry| entry.ino))
 }
 
-fn make_lost_found(txn: &mut Txn<'_>, done: &mut Done) -> Do<()> {
+/// Makes it, for root only; its inode, unless something has that name already.
+pub fn make_lost_found(txn: &mut Txn<'_>) -> Do<Option<Ino>> {
     let name = lost_found_name()?;
     if txn.entry(Ino::ROOT, &name)?.is_some() {
-        return Ok(());
+        return Ok(None);
     }
     let new = NewInode { mode: 0o700, umask: 0, uid: 0, gid: 0 };
     let (ino, _) = dirs::make(txn, Ino::ROOT, &name, &new, FileKind::Directory, |_| {})?;
-    tell(done, ino, "a directory was made for what has lost its place".to_owned());
-    Ok(())
+    Ok(Some(ino))
 }
 
 /// Gives an inode that has no name one in [`LOST_FOUND`]. The caller writes the inode, and says what is in it.
