@@ -94,7 +94,7 @@ impl Shared {
     }
 
     async fn give_up_broken(self: Arc<Self>, recall: Recall, session: SessionId) {
-        let file = self.locks.file_of(recall.ino, recall.handle);
+        let file = self.locks.file_of(recall);
         if let Some(file) = &file {
             self.locks.note_lost(file);
         }

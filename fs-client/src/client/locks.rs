@@ -41,6 +41,8 @@ pub(super) const AGAIN: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_millis(100);
 /// Longest wait for the locks of a closed file to be given up: that may itself wait for bricks that are away.
 const CLOSED_WITHIN: Duration = Duration::from_secs(2);
+/// That a descriptor was the last one of its file is heard within this time after it was closed, also on a busy machine.
+const RELEASED_WITHIN: Duration = Duration::from_millis(250);
 /// Pause between two looks at such a lock.
 const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 
@@ -75,6 +77,16 @@ struct Taken {
     file: Weak<File>,
     /// It was told so; else it may be about to be.
     granted: bool,
+    /// When a descriptor of the file was closed last.
+    flushed: Option<Instant>,
+}
+
+impl Taken {
+    /// Whether its file is known to have been open still when somebody `asked`.
+    fn is_open(&self, asked: Instant) -> bool {
+        let may_be_closed = self.flushed.is_some_and(|at| at.min(asked).elapsed() < RELEASED_WITHIN);
+        !may_be_closed && self.file.upgrade().is_some_and(|file| !file.closed.load(Ordering::Acquire))
+    }
 }
 
 /// An open file that lost a lock.
@@ -101,7 +113,7 @@ impl Locks {
         let of_file = taken.entry(file.ino()).or_default();
         if !of_file.iter().any(|t| (t.kind, t.owner, t.handle) == (kind, owner, handle)) {
             let file = Arc::downgrade(file);
-            of_file.push(Taken { kind, owner, handle, file, granted: false });
+            of_file.push(Taken { kind, owner, handle, file, granted: false, flushed: None });
         }
     }
 
@@ -130,10 +142,10 @@ impl Locks {
         self.has(ino, |_| true)
     }
 
-    /// The open file that a lock was taken through, if it is still open.
-    pub(super) fn file_of(&self, ino: Ino, handle: LockHandle) -> Option<Arc<File>> {
+    /// The open file that a broken lock was taken through, if it is still open.
+    pub(super) fn file_of(&self, recall: Recall) -> Option<Arc<File>> {
         let taken = locked(&self.taken);
-        taken.get(&ino)?.iter().find(|t| t.handle == handle)?.file.upgrade()
+        taken.get(&recall.ino)?.iter().find(|t| t.handle == recall.handle)?.file.upgrade()
     }
 
     /// Whether a broken lock is not being given up already.
@@ -235,6 +247,13 @@ impl Client {
         }
     }
 
+    /// A descriptor of the file is being closed; the kernel does not say whether it is the last one.
+    pub(crate) fn note_flush(&self, file: &File) {
+        let mut taken = locked(&self.shared.locks.taken);
+        let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
+        of_file.filter(|t| t.handle == file.handle).for_each(|t| t.flushed = Some(Instant::now()));
+    }
+
     /// Whether an owner may hold locks of a kind on a file.
     pub fn may_hold(&self, ino: Ino, kind: LockKind, owner: LockOwner) -> bool {
         self.shared.locks.has(ino, |taken| (taken.kind, taken.owner) == (kind, owner))
@@ -252,17 +271,24 @@ impl Shared {
         verb: fn(LockWish) -> FsRequest,
         wish: LockWish,
     ) -> Result<FsReply, Error> {
-        let until = Instant::now() + CLOSED_WITHIN;
+        let begun = Instant::now();
         loop {
             let reply = self.fs(verb(wish)).await?;
-            let FsReply::LockedBy(Some(held)) = &reply else { return Ok(reply) };
-            let is_closed = held.session == self.session.id()
-                && self
-                    .locks
-                    .file_of(wish.ino, held.handle)
-                    .is_none_or(|file| file.closed.load(Ordering::Acquire));
-            if !is_closed || Instant::now() >= until || !self.sleep_unless_stopping(CLOSED_PAUSE).await {
-                return Ok(reply);
+            let handle = match &reply {
+                FsReply::LockedBy(Some(held)) if held.session == self.session.id() => held.handle,
+                _ => return Ok(reply),
+            };
+            loop {
+                let stays = self.locks.has(wish.ino, |taken| taken.handle == handle && taken.is_open(begun));
+                if stays
+                    || begun.elapsed() >= CLOSED_WITHIN
+                    || !self.sleep_unless_stopping(CLOSED_PAUSE).await
+                {
+                    return Ok(reply);
+                }
+                if !self.locks.has(wish.ino, |taken| taken.handle == handle) {
+                    break;
+                }
             }
         }
     }
@@ -282,7 +308,11 @@ impl Shared {
             // Before it is granted: whoever closes the file meanwhile gives it up.
             self.locks.note(file, &lock);
             let session = self.session.id();
-            match self.ask_past_closed(FsRequest::Lock, wish).await? {
+            let reply = match cancelled {
+                Some(_) => self.fs(FsRequest::Lock(wish)).await?,
+                None => self.ask_past_closed(FsRequest::Lock, wish).await?,
+            };
+            match reply {
                 FsReply::Locked { generation, map } => {
                     if file.closed.load(Ordering::Acquire) {
                         self.drop_locks(file).await?;
@@ -303,8 +333,11 @@ impl Shared {
                     }
                     return Ok(generation);
                 }
-                FsReply::LockedBy(Some(held)) if (held.session, held.handle) == (session, file.handle) => {
-                    // One of its own, which was broken: it is about to hear of that.
+                FsReply::LockedBy(Some(held))
+                    if (held.session, held.handle, held.owner) == (session, file.handle, lock.owner) =>
+                {
+                    // One of its own, which was broken: it is about to hear of that. Processes that share the open file are owners like
+                    // others (`processes_that_share_an_open_file_exclude_each_other`).
                     if !self.sleep_unless_stopping(SOON).await {
                         return Err(Error::Stopping);
                     }

@@ -596,6 +596,7 @@ impl Adapter {
 
     fn flush(&self, handle: u64, owner: LockOwner, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(handle));
+        self.client.note_flush(&file);
         let written = file.options().write && !self.client.is_flushed(&file);
         // Whatever it was opened by: a process that closes a file holds none of its ranges any more.
         let locks = self.client.may_hold(file.ino(), LockKind::Range, owner);
@@ -604,6 +605,8 @@ impl Adapter {
         }
         self.spawn_nothing(reply, |client| async move {
             let flushed = if written { client.flush(&file).await } else { Ok(()) };
+            // Once more: that may have taken long.
+            client.note_flush(&file);
             if !locks {
                 return flushed;
             }

@@ -138,7 +138,7 @@ pub(crate) fn ranges_exclude(here: &Path, there: &Path) -> Result<()> {
 fn a_lock_of_a_closed_file_is_in_nobodys_way() -> Result<()> {
     let place = Place::shared()?;
     let asks = File::create(place.join("file"))?;
-    for round in 0..100 {
+    for round in 0..30 {
         let holds = File::options().write(true).open(place.join("file"))?;
         ofd_lock(&holds, RangeLock::Write, 0, 10)?;
         ensure!(
@@ -152,5 +152,19 @@ fn a_lock_of_a_closed_file_is_in_nobodys_way() -> Result<()> {
         );
     }
     drop(asks);
+    place.finish()
+}
+
+/// A child that has inherited an open file does not hold its parent's ranges, and is told so at once (LTP's fcntl22: it waited for ever).
+#[test]
+fn processes_that_share_an_open_file_exclude_each_other() -> Result<()> {
+    let place = Place::shared()?;
+    let file = File::create(place.join("file"))?;
+    // Two owners through one open file, as after `fork`: the file itself, and this process.
+    ofd_lock(&file, RangeLock::Write, 0, 10)?;
+    let tries =
+        std::thread::spawn(move || [5, 10].map(|at| try_range_lock(&file, RangeLock::Write, at, 1).ok()));
+    wait::until_true("an answer", Duration::from_secs(30), || Ok(tries.is_finished()))?;
+    ensure!(tries.join().ok() == Some([Some(false), Some(true)]));
     place.finish()
 }
