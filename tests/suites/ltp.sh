@@ -64,7 +64,11 @@ find "$kernel/syscalls" "$kernel/fs" "$kernel/io" -name '*.c' -o -name '*.sh' -o
             }
         }
         { for (i = 2; i <= NF; i++) if ($i in places) { print places[$i], $0; break } }' >"$work/tests"
-PATH=$PATH:$checkout/testcases/lib:$kernel/fs/doio:$kernel/fs/doio/rwtest
+# rwtest looks for its programs where they would be installed.
+mkdir -p "$work/testcases/bin" && install "$kernel/fs/doio/doio" "$kernel/fs/doio/iogen" "$kernel/fs/doio/rwtest" "$work/testcases/bin" ||
+    die "$1 was not built to its end: run make there"
+export LTPROOT=$work
+PATH=$PATH:$checkout/testcases/lib:$work/testcases/bin
 # In a mount namespace of its own each test works on /mnt, which all users reach. On a slow machine
 # LTP's own limits are too short.
 export TMPDIR=/mnt LTP_TIMEOUT_MUL=10

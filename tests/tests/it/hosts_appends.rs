@@ -5,9 +5,11 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::kernel::own_files;
 use brickyard_tests::{HostCluster, Shape, still};
 
 const LINES: usize = 400;
@@ -187,15 +189,27 @@ fn the_same_line_of_two_machines_is_there_twice() -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     cluster.allow_log("");
     let (here, there) = (cluster.mountpoint().join("log"), cluster.add_mount()?.join("log"));
-    let unmuter = cluster.client().unmuter()?;
-    let tick = |mut file: &File| file.write_all(b"tick\n").and_then(|()| file.sync_all());
-    let ours = File::options().create(true).append(true).open(&here)?;
-    tick(&ours)?;
+    let tick = |path: &Path| -> Result<File> {
+        let mut file = File::options().create(true).append(true).open(path)?;
+        file.write_all(b"tick\n")?;
+        Ok(file)
+    };
+    tick(&here)?.sync_all()?;
+    let ((written, is_written), (cut, is_cut), path) = (channel(), channel(), here.clone());
+    let waits = std::thread::spawn(move || -> Result<()> {
+        // Or the program that cuts the link would close it, and have the line told by that.
+        own_files()?;
+        let file = tick(&path)?;
+        written.send(())?;
+        is_cut.recv()?;
+        Ok(file.sync_all()?)
+    });
+    is_written.recv()?;
     // It reaches the bricks still.
     cluster.client().keep_from(cluster.namespace_address().port())?;
-    let waits = std::thread::spawn(move || tick(&ours));
-    tick(&File::options().append(true).open(&there)?)?;
-    unmuter.go()?;
+    cut.send(())?;
+    tick(&there)?.sync_all()?;
+    cluster.client().unmute()?;
     waits.join().map_err(|_| anyhow::anyhow!("it panicked"))??;
     for path in [here, there] {
         let text = std::fs::read_to_string(path)?;
