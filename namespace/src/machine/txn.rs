@@ -15,7 +15,7 @@ use wire::status::{FsError, Status};
 use crate::error::Error;
 use crate::machine::command::Effects;
 use crate::store::records::{Counters, Entry, Estates, Inode, Trashes, decode, encode};
-use crate::store::{Read, Visit, keys};
+use crate::store::{Changes, Read, Visit, keys};
 
 /// Why a command stopped.
 #[derive(Debug)]
@@ -46,9 +46,6 @@ impl From<Error> for Fail {
 
 /// Result of a step of a command.
 pub type Do<T> = Result<T, Fail>;
-
-/// Changes by key; none deletes.
-pub type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// A record of the state, if it is there.
 ///

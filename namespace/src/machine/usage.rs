@@ -19,9 +19,9 @@ use wire::status::{FsError, Status};
 use crate::error::Error;
 use crate::machine::command::{Op, Outcome};
 use crate::machine::repair::Flaw;
-use crate::machine::txn::{Changes, Do, Fail, Former, Txn, load};
+use crate::machine::txn::{Do, Fail, Former, Txn, load};
 use crate::store::records::{Entry, Inode, Owned, Place, Tree, decode, encode};
-use crate::store::{Read, Write, keys};
+use crate::store::{Changes, Read, Write, keys};
 
 /// Directories that are followed upwards at most: more are a ring, which `check` finds.
 const MAX_DEPTH: usize = 1 << 16;

@@ -3,11 +3,11 @@
 //! 1. The directory of the database is `db`, or what the file `CURRENT-DB` says: another database
 //!    takes its place by one rename, whatever crash comes (`another_state_takes_the_place`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
@@ -19,8 +19,10 @@ use wire::reached::Reached;
 
 use crate::config::{BLOCK_CACHE_BYTES, WRITE_BUFFER_BYTES};
 use crate::error::Error;
+use crate::namespace::lock;
 use crate::store::hold::Hold;
-use crate::store::{Read, Visit, Witness, Write, identity, keys};
+use crate::store::recent::Recent;
+use crate::store::{Changes, Read, Visit, Witness, Write, identity, keys};
 
 /// File that names the directory of the database, where it is not [`identity::DB`].
 pub const POINTER: &str = "CURRENT-DB";
@@ -40,6 +42,8 @@ pub struct Db {
     durability: Durability,
     cache: Cache,
     db: RwLock<Arc<DB>>,
+    /// Locked before `db`.
+    recent: Mutex<Recent>,
     /// Where it is noted how far the database's own log has come, if that is what makes batches durable.
     reached: Option<Reached>,
     witness: OnceLock<Arc<dyn Witness>>,
@@ -82,6 +86,9 @@ fn options(cache: &Cache, create: bool, durability: Durability) -> Options {
     options.set_compression_type(rocksdb::DBCompressionType::Lz4);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(3);
+    // Most commands ask for several records that are not there.
+    options.set_memtable_whole_key_filtering(true);
+    options.set_memtable_prefix_bloom_ratio(0.02);
     options.set_max_background_jobs(2);
     options.set_max_open_files(512);
     options.set_max_total_wal_size(4 * WRITE_BUFFER_BYTES as u64);
@@ -145,8 +152,8 @@ impl Db {
             Durability::Log => None,
         };
         let db = RwLock::new(Arc::new(db));
-        let witness = OnceLock::new();
-        let this = Self { dir: dir.to_owned(), durability, cache, db, reached, witness, _hold: hold };
+        let (recent, witness) = Default::default();
+        let this = Self { dir: dir.to_owned(), durability, cache, db, recent, reached, witness, _hold: hold };
         this.remove_others(&path);
         Ok(this)
     }
@@ -160,10 +167,38 @@ impl Db {
         self.db.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Gives RocksDB what it does not have yet.
+    fn pass_on(&self, recent: &mut Recent) -> Result<(), rocksdb::Error> {
+        recent.pass_on(|changes| {
+            let mut options = WriteOptions::default();
+            options.disable_wal(true);
+            self.now().write_opt(batch_of(changes), &options)
+        })
+    }
+
+    /// Writes a batch that a log has.
+    fn write_logged(&self, changes: &Changes) -> Result<(), Error> {
+        let mut recent = lock(&self.recent);
+        if recent.add(changes) {
+            self.pass_on(&mut recent)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a batch that is nowhere else.
+    fn write_flushed(&self, changes: &Changes, reached: &Reached) -> Result<(), Error> {
+        let (db, mut options) = (self.now(), WriteOptions::default());
+        options.set_sync(true);
+        db.write_opt(batch_of(changes), &options)?;
+        let noted = reached.note(db.latest_sequence_number());
+        noted.map_err(|source| Error::Io { path: self.dir.join(REACHED), source })
+    }
+
     /// Shows a moment of the database, for reads that belong together.
     pub fn at_moment<T>(&self, read: impl FnOnce(&Moment<'_>) -> T) -> T {
+        let passed_on = self.pass_on(&mut lock(&self.recent));
         let db = self.now();
-        read(&Moment { db: &db, snapshot: db.snapshot() })
+        read(&Moment { db: &db, snapshot: passed_on.map(|()| db.snapshot()) })
     }
 
     /// Writes everything out of memory, so that the next start has no log to read.
@@ -171,6 +206,7 @@ impl Db {
     /// # Errors
     /// If the disk fails.
     pub fn flush(&self) -> Result<(), Error> {
+        self.pass_on(&mut lock(&self.recent))?;
         Ok(self.now().flush()?)
     }
 
@@ -179,8 +215,8 @@ impl Db {
     /// # Errors
     /// If it exists, or the disk fails.
     pub fn checkpoint(&self, to: &Path) -> Result<(), Error> {
+        self.flush()?;
         let db = self.now();
-        db.flush()?;
         Ok(Checkpoint::new(&db)?.create_checkpoint(to)?)
     }
 
@@ -214,7 +250,11 @@ impl Db {
         out.write_all(name.as_bytes()).and_then(|()| out.sync_all()).map_err(io(&draft))?;
         fs::rename(&draft, self.dir.join(POINTER)).map_err(io(&draft))?;
         sync_dir()?;
-        *self.db.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(db);
+        {
+            let mut recent = lock(&self.recent);
+            *recent = Recent::default();
+            *self.db.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(db);
+        }
         self.remove_others(&path);
         Ok(())
     }
@@ -262,66 +302,70 @@ fn walk(
 
 impl Read for Db {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        Ok(self.now().get(key)?)
+        let recent = lock(&self.recent).get(key);
+        recent.map_or_else(|| Ok(self.now().get(key)?), Ok)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
+        {
+            let mut recent = lock(&self.recent);
+            if recent.has_any(from, to) {
+                self.pass_on(&mut recent)?;
+            }
+        }
         walk(&self.now(), ReadOptions::default(), from, to, visit)
     }
 }
 
 /// Inodes of which the attributes change, or a name in them.
-fn touched(changes: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> BTreeSet<Ino> {
+fn touched(changes: &Changes) -> BTreeSet<Ino> {
     let of = |tag: &[u8]| changes.range(tag.to_vec()..keys::after(tag));
     of(b"D").chain(of(b"I")).filter_map(|(key, _)| keys::first(key).map(Ino)).collect()
 }
 
+fn batch_of(changes: &Changes) -> WriteBatch {
+    let mut batch = WriteBatch::default();
+    for (key, value) in changes {
+        match value {
+            Some(value) => batch.put(key, value),
+            None => batch.delete(key),
+        }
+    }
+    batch
+}
+
 impl Write for Db {
-    fn write(&self, changes: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Result<(), Error> {
-        let mut batch = WriteBatch::default();
-        for (key, value) in changes {
-            match value {
-                Some(value) => batch.put(key, value),
-                None => batch.delete(key),
-            }
-        }
-        let mut options = WriteOptions::default();
-        match self.durability {
-            Durability::Flush => options.set_sync(true),
-            Durability::Log => options.disable_wal(true),
-        }
-        let db = self.now();
+    fn write(&self, changes: &Changes) -> Result<(), Error> {
         let touched = self.witness.get().map(|witness| (witness, touched(changes)));
         if let Some((witness, inodes)) = &touched {
             witness.changing(inodes);
         }
-        let written = db.write_opt(batch, &options);
+        let written = match &self.reached {
+            Some(reached) => self.write_flushed(changes, reached),
+            None => self.write_logged(changes),
+        };
         if let Some((witness, inodes)) = &touched {
             witness.changed(inodes);
         }
-        written?;
-        if let Some(reached) = &self.reached {
-            let noted = reached.note(db.latest_sequence_number());
-            noted.map_err(|source| Error::Io { path: self.dir.join(REACHED), source })?;
-        }
-        Ok(())
+        written
     }
 }
 
 /// A moment of a [`Db`].
 pub struct Moment<'a> {
     db: &'a DB,
-    snapshot: rocksdb::Snapshot<'a>,
+    /// Or why there is none.
+    snapshot: Result<rocksdb::Snapshot<'a>, rocksdb::Error>,
 }
 
 impl Read for Moment<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        Ok(self.snapshot.get(key)?)
+        Ok(self.snapshot.as_ref().map_err(Clone::clone)?.get(key)?)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
         let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
+        options.set_snapshot(self.snapshot.as_ref().map_err(Clone::clone)?);
         walk(self.db, options, from, to, visit)
     }
 }

@@ -52,9 +52,10 @@ pub mod hold;
 pub mod identity;
 pub mod keys;
 pub mod maps;
+mod recent;
 pub mod records;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use wire::id::Ino;
@@ -63,6 +64,9 @@ use crate::error::Error;
 
 /// Key and value of one record.
 pub type Pair = (Vec<u8>, Vec<u8>);
+
+/// Changes by key; none deletes.
+pub type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Is shown keys with their values, and says whether to go on.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Error> + 'a;
@@ -123,5 +127,5 @@ pub trait Write: Read {
     ///
     /// # Errors
     /// If the disk fails; then nothing is known of what is on it.
-    fn write(&self, changes: &std::collections::BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Result<(), Error>;
+    fn write(&self, changes: &Changes) -> Result<(), Error>;
 }

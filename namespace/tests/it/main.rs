@@ -8,6 +8,7 @@ mod behind;
 mod bricks;
 mod cluster;
 mod content;
+mod database;
 mod ends;
 mod estates;
 mod fuzz;

@@ -7,13 +7,14 @@
 //! 1. There are always as many who get it at once as a majority needs, unless others do not answer: then everybody does
 //!    (`whoever_is_needed_does_not_wait`).
 //! 2. Those are chosen who answer fastest, and kept while they do (`who_becomes_slow_is_replaced`).
+//! 3. With entries nobody is told that more is decided than is, or less than was [`GATHER`] ago (`what_is_decided_is_told_in_steps`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::types::MemberId;
+use super::types::{LogId, MemberId};
 
 /// Least time between two messages with entries to a member that is not needed for a majority.
 pub const GATHER: Duration = Duration::from_millis(10);
@@ -103,6 +104,18 @@ impl Pace {
     }
 }
 
+/// What a member was last told to be decided, and when. It applies what it is told, and many entries together cost it much less than each by itself.
+#[derive(Debug, Default)]
+pub struct Decided(Option<(Option<LogId>, Instant)>);
+
+impl Decided {
+    /// What to tell with the next entries, when so much is decided.
+    pub fn tell(&mut self, decided: Option<LogId>, now: Instant) -> Option<LogId> {
+        self.0.take_if(|(_, told_at)| now.duration_since(*told_at) >= GATHER);
+        self.0.get_or_insert((decided, now)).0
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -150,6 +163,18 @@ mod tests {
         pace.set_voters(BTreeSet::from([2]));
         exchange(&mut pace, 2, MS, now);
         assert_eq!(needed(&mut pace, now + PATIENCE), [2], "of two");
+    }
+
+    /// Rule 3.
+    #[test]
+    fn what_is_decided_is_told_in_steps() {
+        let (mut decided, begun) = (Decided::default(), Instant::now());
+        let id = |index| Some(openraft::testing::log_id::<super::super::types::Types>(1, 7, index));
+        for (index, after, told) in
+            [(1, Duration::ZERO, 1), (2, GATHER - MS, 1), (3, GATHER, 3), (4, GATHER + MS, 3)]
+        {
+            assert_eq!(decided.tell(id(index), begun + after), id(told));
+        }
     }
 
     /// Rule 2.

@@ -3,7 +3,7 @@
 //! 1. A call names the member it is for: another one at the same address does not answer it
 //!    (`a_member_answers_only_for_itself`).
 //! 2. A snapshot is installed only when all of it has come; see [`super::snapshot`].
-//! 3. What is decided by now is told with the next entries or the next heartbeat: a message for that alone would cost as much as one with
+//! 3. What is decided by now is told with entries ([`Decided`]) or the next heartbeat: a message for that alone would cost as much as one with
 //!    entries, and those that come meanwhile would wait behind it (`what_is_decided_is_told_with_what_comes_next`).
 //! 4. Who has just started votes for nobody for a while: it may have answered a leader a moment ago, who counts on that, and does not
 //!    know it any more (`who_has_just_started_votes_for_nobody`).
@@ -29,7 +29,7 @@ use wire::net::{CallError, Delivery, Endpoint, Net};
 use wire::status::Status;
 
 use super::heard::Heard;
-use super::pace::{GATHER, Pace};
+use super::pace::{Decided, GATHER, Pace};
 use super::replica::{Replica, Snapshot};
 use super::snapshot::{Dir, FileInfo, Incoming, Place, list, part};
 use super::types::{Member, MemberId, SnapshotMeta, Types, Vote};
@@ -90,7 +90,13 @@ impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: MemberId, node: &Member) -> Peer {
-        Peer { net: self.net.clone(), target, to: node.endpoint, pace: self.pace.clone() }
+        Peer {
+            net: self.net.clone(),
+            target,
+            to: node.endpoint,
+            pace: self.pace.clone(),
+            decided: Decided::default(),
+        }
     }
 }
 
@@ -100,6 +106,7 @@ pub struct Peer {
     target: MemberId,
     to: Endpoint,
     pace: Arc<Mutex<Pace>>,
+    decided: Decided,
 }
 
 type Rpc<T> = Result<T, RPCError<Types>>;
@@ -227,12 +234,14 @@ impl RaftNetworkV2<Types> for Peer {
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Types>,
+        mut rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Rpc<AppendEntriesResponse<Types>> {
         let is_measured = !rpc.entries.is_empty();
         if is_measured {
-            lock(&self.pace).asked(self.target, Instant::now());
+            let now = Instant::now();
+            lock(&self.pace).asked(self.target, now);
+            rpc.leader_commit = self.decided.tell(rpc.leader_commit, now);
         }
         let answer = self.ask(Call::Append(rpc), option.soft_ttl()).await;
         if is_measured {

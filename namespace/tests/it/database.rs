@@ -1,0 +1,85 @@
+//! The database beneath a log, which keeps recent changes to itself, against a store in memory.
+
+use namespace::store::db::{Db, Durability};
+use namespace::store::hold::Hold;
+use namespace::store::{Changes, Read, Write};
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
+
+use crate::store::MemStore;
+
+#[derive(Debug, Clone)]
+enum Step {
+    Write(Changes),
+    Get(Vec<u8>),
+    Scan(u8),
+    /// What is written during a moment is not seen in it.
+    Moment(Changes),
+    /// A checkpoint is made, this is written, and the checkpoint takes the database's place.
+    GoBack(Changes),
+    /// It is closed without a flush, and opened.
+    Crash,
+}
+
+/// Enough of them for more than is kept.
+fn key() -> impl Strategy<Value = Vec<u8>> {
+    (0..4u8, any::<u8>()).prop_map(|(group, number)| vec![b'k', group, number])
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let batch = |most| btree_map(key(), proptest::option::of(vec(any::<u8>(), 0..4)), 1..most);
+    prop_oneof![
+        8 => batch(4).prop_map(Step::Write),
+        8 => batch(400).prop_map(Step::Write),
+        16 => key().prop_map(Step::Get),
+        4 => (0..5u8).prop_map(Step::Scan),
+        1 => batch(700).prop_map(Step::Moment),
+        1 => batch(4).prop_map(Step::GoBack),
+        1 => Just(Step::Crash),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn what_is_read_is_what_was_written(steps in vec(step(), 1..80)) {
+        let dir = tempfile::tempdir()?;
+        let open = || Db::open_with(dir.path(), Durability::Log, Hold::default());
+        let (mut db, model) = (open()?, MemStore::default());
+        // Each batch, with the state before it.
+        let mut log = Vec::new();
+        for step in steps {
+            let before = model.all(b"k")?;
+            match &step {
+                Step::Write(batch) => db.write(batch)?,
+                Step::Get(key) => prop_assert_eq!(db.get(key)?, model.get(key)?),
+                Step::Scan(group) => prop_assert_eq!(db.all(&[b'k', *group])?, model.all(&[b'k', *group])?),
+                Step::Moment(batch) => {
+                    let seen = db.at_moment(|moment| db.write(batch).and_then(|()| moment.all(b"k")))?;
+                    prop_assert_eq!(&seen, &before);
+                }
+                Step::GoBack(batch) => {
+                    let checkpoint = dir.path().join("checkpoint");
+                    db.checkpoint(&checkpoint)?;
+                    log.clear();
+                    db.write(batch)?;
+                    db.replace(&checkpoint)?;
+                }
+                Step::Crash => {
+                    drop(db);
+                    db = open()?;
+                    let left = db.all(b"k")?;
+                    let lost = log.iter().position(|(state, _)| *state == left).unwrap_or(log.len());
+                    prop_assert!(lost < log.len() || left == before, "a state that there never was");
+                    log[lost..].iter().try_for_each(|(_, batch)| db.write(batch))?;
+                }
+            }
+            if let Step::Write(batch) | Step::Moment(batch) = step {
+                model.write(&batch)?;
+                log.push((before, batch));
+            }
+        }
+        prop_assert_eq!(db.all(b"k")?, model.all(b"k")?);
+    }
+}
