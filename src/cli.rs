@@ -76,7 +76,7 @@ enum Command {
     /// Run a namespace member (names, the cluster map, who is alive), or look after those of a running cluster
     ///
     /// Three or five members go on when one or two are gone. The first is made by `brickyard init`, the
-    /// others with --listen, --join and --token; from then on --dir is enough.
+    /// others by `add`, or by starting them with --listen, --join and --token; from then on --dir is enough.
     Namespace(member::NamespaceOptions),
     /// Serve one or more bricks, or look after those of a running cluster
     ///
@@ -243,8 +243,12 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
             member::init(&options)
         }
         Command::Token(options) => token::run(&options),
-        Command::Namespace(mut options) => match options.order.take() {
-            Some(order) => member_admin::run(order),
+        Command::Namespace(mut options) => match options.verb.take() {
+            Some(member::Verb::Order(order)) => member_admin::run(order),
+            Some(member::Verb::Add(member)) => {
+                logging::start(&cli.log)?;
+                member::add(&member)
+            }
             None => {
                 logging::start(&cli.log)?;
                 member::run(&options)

@@ -1,5 +1,5 @@
-//! `brickyard namespace list|remove|lead|recover|adopt|free-lost`: who the members of the namespace are. A member is added by
-//! starting it with `--join`. `brickyard namespace journal`: how much of its change journal it keeps.
+//! `brickyard namespace list|remove|lead|recover|adopt|free-lost`: who the members of the namespace are. A member is added on
+//! its own machine ([`member::add`]). `brickyard namespace journal`: how much of its change journal it keeps.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -66,19 +66,8 @@ fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Option<
     if help.contains(&error.kind()) {
         return None;
     }
-    let what = match joins_by_itself(args) {
-        Some(how) => how.to_owned(),
-        None => condensed(&error.render().to_string()).replace(WHICH, WAYS),
-    };
+    let what = condensed(&error.render().to_string()).replace(WHICH, WAYS);
     Some(format!("{what}; see \"{} --help\"", called(command, args)))
-}
-
-/// How to do what `namespace add` would be: no member is added from elsewhere.
-fn joins_by_itself(args: &[OsString]) -> Option<&'static str> {
-    args.windows(2).any(|pair| pair == ["namespace", "add"]).then_some(
-        "a member joins by itself: make a token with `brickyard token namespace`, and on its machine say `brickyard namespace --dir DIR \
-         --listen ADDR:PORT --join NAMESPACE --token TOKEN`",
-    )
 }
 
 /// What the parser says, without the usage that follows it, and of its tips only names that were nearly met.
@@ -151,7 +140,7 @@ mod tests {
             ("brickyard token --cred c", &["<ROLE>", "see \"brickyard token --help\""]),
             ("brickyard brick add", &["--dir", "--join", "see \"brickyard brick add --help\""]),
             ("brickyard brick --dir d --copy-rate 100", &["1M or more"]),
-            ("brickyard namespace add 10.0.0.1", &["token namespace`", "namespace --dir DIR", "--join"]),
+            ("brickyard namespace add", &["--dir", "--listen", "--join", "namespace add --help"]),
         ] {
             let said = refused(line).unwrap_or_default();
             assert_eq!(said.lines().count(), 1, "{line}: {said:?}");

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::Args;
+use clap::{Args, Subcommand};
 use namespace::config::MemberConfig;
 use namespace::log::raft::MemberId;
 use serde::{Deserialize, Serialize};
@@ -75,7 +75,28 @@ pub struct InitOptions {
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct NamespaceOptions {
     #[command(subcommand)]
-    pub order: Option<member_admin::Order>,
+    pub verb: Option<Verb>,
+    #[command(flatten)]
+    pub member: Member,
+    #[command(flatten)]
+    pub metrics: exporter::Options,
+}
+
+/// What `brickyard namespace` does instead of serving.
+#[derive(Debug, Clone, Subcommand)]
+pub enum Verb {
+    /// Make a further member of a directory on this machine, then exit: what comes before its service is started
+    ///
+    /// It gets everything from the others, and counts, when it is started. Until then it is not listed, and nobody waits for it.
+    #[command(mut_arg("join", |join| join.required(true)), mut_arg("listen", |listen| listen.required(true)))]
+    Add(Member),
+    #[command(flatten)]
+    Order(member_admin::Order),
+}
+
+/// Which member, and how a new one joins.
+#[derive(Debug, Clone, Args)]
+pub struct Member {
     /// Directory made by `brickyard init`; empty or new with --join
     #[arg(long, value_name = "DIR", required = true)]
     pub dir: Option<PathBuf>,
@@ -87,8 +108,14 @@ pub struct NamespaceOptions {
     pub join: Option<String>,
     #[command(flatten)]
     pub token: super::joining::TokenOptions,
-    #[command(flatten)]
-    pub metrics: exporter::Options,
+}
+
+impl Member {
+    fn dir(&self) -> Result<&Path> {
+        let dir = self.dir.as_ref().context("give --dir")?;
+        place::refuse_unfit(dir).context("--dir")?;
+        Ok(dir)
+    }
 }
 
 /// What `member.json` says.
@@ -224,15 +251,32 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Makes the directory of a further member.
+///
+/// # Errors
+/// If it is not empty, or the cluster does not let it in; in one line.
+pub fn add(member: &Member) -> Result<ExitCode> {
+    let dir = member.dir()?;
+    let shown = dir.display();
+    ensure!(
+        !is_member(dir),
+        "{shown} holds a member already: start it with `brickyard namespace --dir {shown}`"
+    );
+    join(dir, member)?;
+    println!(
+        "a new member is in {shown}, and counts when it runs\nstart it:  brickyard namespace --dir {shown}"
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Runs a namespace member until it is told to end.
 ///
 /// # Errors
 /// What keeps it from running, in one line.
 pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
-    let dir = options.dir.as_ref().context("give --dir")?;
-    place::refuse_unfit(dir).context("--dir")?;
-    if options.join.is_some() && !is_member(dir) {
-        join(dir, options)?;
+    let dir = options.member.dir()?;
+    if options.member.join.is_some() && !is_member(dir) {
+        join(dir, &options.member)?;
     }
     let Some(mut identity) = place::read::<Identity>(&dir.join(IDENTITY), KIND)? else {
         bail!(
@@ -242,7 +286,7 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
         );
     };
     let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{} is damaged", IDENTITY))?;
-    if let Some(listen) = options.listen.filter(|listen| *listen != identity.listen) {
+    if let Some(listen) = options.member.listen.filter(|listen| *listen != identity.listen) {
         bail!(
             "this cluster's machines look for its namespace at {}, not at {listen}: leave --listen away",
             identity.listen
@@ -323,12 +367,13 @@ pub async fn recover(dir: &Path) -> Result<u64> {
 }
 
 /// Makes the directory of a further member: everything but its state, which it gets from the others.
-fn join(dir: &Path, options: &NamespaceOptions) -> Result<()> {
+fn join(dir: &Path, options: &Member) -> Result<()> {
     let namespaces = addresses(options.join.as_deref().unwrap_or_default())?;
     let listen = options
         .listen
         .context("give --listen ADDR:PORT: the address that the other machines reach this one at")?;
     let listen = reachable(listen)?;
+    is_ours(listen, false)?;
     let ours = ["lock", "server.cred", "server.cred.key", "ca.pem"];
     if let Some(what) = place::stranger(dir, &ours)? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());

@@ -54,21 +54,25 @@ fn steps(page: &str, title: &str) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Set-up in six commands, adding a server, replacing a disk, an upgrade: done on six machines, with a file that must
+/// Set-up in six commands, adding a server, replacing a disk, an upgrade, two more members: done on eight machines, with a file that must
 /// survive all of it.
 #[test]
 fn the_admin_page_is_true() -> Result<()> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/admin.md");
     let page = std::fs::read_to_string(&page)?;
-    let steps = [steps(&page, "Running a cluster on several machines")?, steps(&page, "Upgrades")?];
-    for (steps, commands) in steps.iter().zip([15, 9]) {
+    let steps = [
+        steps(&page, "Running a cluster on several machines")?,
+        steps(&page, "Upgrades")?,
+        steps(&page, "Three members of the namespace")?,
+    ];
+    for (steps, commands) in steps.iter().zip([15, 9, 6]) {
         ensure!(steps.iter().filter(|step| matches!(step, Step::Run(..))).count() >= commands, "{steps:?}");
     }
     let workshop = Workshop::new()?;
     let mut world = World::new()?;
     let mut machines = BTreeMap::new();
     // In the order of the addresses on the page.
-    for name in ["master1", "disk1", "disk2", "disk3", "disk4", "node1"] {
+    for name in ["master1", "disk1", "disk2", "disk3", "disk4", "node1", "master2", "master3"] {
         let dir = workshop.dir(name)?;
         let mut machine = Machine::new(name, &world.host()?, &dir)?;
         if name.starts_with("disk") {
@@ -87,6 +91,9 @@ fn the_admin_page_is_true() -> Result<()> {
                 let said = machine.shell(&line)?;
                 if line.contains(" status ") {
                     ensure!(said.contains("healthy"), "status says:\n{said}");
+                }
+                if line.contains(" namespace list ") {
+                    ensure!(said.matches("follows").count() == 2, "the members are:\n{said}");
                 }
                 if line.contains("umount") {
                     stored = false;
@@ -131,7 +138,7 @@ fn the_admin_page_is_true() -> Result<()> {
     let master = machines.get_mut("master1").context("no master")?;
     master.shell("brickyard check --data-too --cred /srv/brickyard/namespace/admin.cred")?;
     machines.get_mut("node1").context("no client")?.shell("umount /mnt/brickyard")?;
-    for name in ["node1", "disk1", "disk2", "disk3", "disk4", "master1"] {
+    for name in ["node1", "disk1", "disk2", "disk3", "disk4", "master3", "master2", "master1"] {
         machines.get_mut(name).context("no machine")?.stop()?;
     }
     Ok(())
