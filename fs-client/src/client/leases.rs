@@ -479,7 +479,7 @@ impl Client {
         if let Some(own) = known.as_ref().and_then(|attr| self.shared.attr_here(attr.ino)) {
             return Some(Some(own));
         }
-        if known.as_ref().is_some_and(|attr| self.is_in_use(attr)) {
+        if known.as_ref().is_some_and(|attr| self.knows_better(attr)) {
             return None;
         }
         self.use_leases();
@@ -491,13 +491,18 @@ impl Client {
         if let Some(own) = self.shared.attr_here(ino) {
             return Some(own);
         }
-        let known = self.shared.leases.get(ino).filter(|attr| !self.is_in_use(attr))?;
+        let known = self.shared.leases.get(ino).filter(|attr| !self.knows_better(attr))?;
         self.use_leases();
         Some(known)
     }
 
-    fn is_in_use(&self, attr: &Attr) -> bool {
-        attr.kind == FileKind::File && self.shared.in_use(attr.ino).is_some()
+    /// Whether it is of a file that is in use here, and known otherwise from that, or about to be.
+    fn knows_better(&self, attr: &Attr) -> bool {
+        attr.kind == FileKind::File
+            && self.shared.in_use(attr.ino).is_some_and(|inode| {
+                let state = locked(&inode.state);
+                !state.is_clean() || state.view() != *attr
+            })
     }
 
     /// What is known is of use: it is to stay so.

@@ -1,7 +1,7 @@
 //! What machines know without asking the namespace: nobody ever sees anything old.
 
 use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -157,6 +157,38 @@ fn a_file_that_moves_is_always_somewhere() -> Result<()> {
             moving.join().map_err(|_| anyhow::anyhow!("it panicked"))??;
             Ok(())
         })?;
+    }
+    cluster.finish()
+}
+
+/// A file that is open is known by a lease, too: until it is written to here, or changed elsewhere.
+#[test]
+fn an_open_file_is_never_old() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let (here, there) = (cluster.mountpoint().to_owned(), cluster.add_mount()?);
+    // Each time another one: what was recalled is not leased for a while.
+    for name in (0..20).map(|round| format!("file-{round}")) {
+        let file = std::fs::File::create_new(here.join(&name))?;
+        let holds = |expected: &[u8]| {
+            // The second time it is known.
+            for _ in 0..2 {
+                let length = file.metadata()?.len();
+                ensure!(length == expected.len() as u64, "{name}: {length} bytes, not {}", expected.len());
+                let mut read = vec![0; expected.len()];
+                file.read_exact_at(&mut read, 0)?;
+                ensure!(read == expected, "{name}: old bytes");
+            }
+            Ok(())
+        };
+        holds(&[])?;
+        file.write_all_at(&[1; 9000], 0)?;
+        holds(&[1; 9000])?;
+        file.sync_all()?;
+        holds(&[1; 9000])?;
+        std::fs::File::options().write(true).open(there.join(&name))?.write_all_at(&[2; 9000], 0)?;
+        holds(&[2; 9000])?;
+        std::fs::write(there.join(&name), [3; 100])?;
+        holds(&[3; 100])?;
     }
     cluster.finish()
 }
