@@ -6,14 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, OFlags, RenameFlags, XattrFlags};
+use rustix::fs::{FallocateFlags, OFlags, RenameFlags};
 use rustix::io::Errno;
 use tokio::sync::watch;
 use wire::id::{Ino, LockOwner};
-use wire::meta::{
-    ACL_ACCESS, ACL_DEFAULT, Attr, AttrChanges, FileKind, LockKind, LockRange, MAX_NAME_BYTES, NewInode,
-    RenameMode, XattrMode,
-};
+use wire::meta::{Attr, AttrChanges, FileKind, LockKind, LockRange, MAX_NAME_BYTES, NewInode, RenameMode};
 use wire::status::FsError;
 
 use super::by_name::ByName;
@@ -27,7 +24,7 @@ use super::kernel::{
 use super::removed::Removed;
 use super::same_call::SameCall;
 use super::trash::{self, InTrash};
-use super::{lock_attributes, quota_attributes};
+use super::xattrs::is_neither;
 use crate::client::{Client, Created, FallocateMode, File, Lock, OpenOptions, Position, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
@@ -144,20 +141,6 @@ fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
     NewInode { mode, umask, uid: request.uid, gid: request.gid }
 }
 
-/// Attributes of the system's that are none of ours.
-fn is_foreign(name: &[u8]) -> bool {
-    name.starts_with(b"system.") && !is_acl(name)
-}
-
-fn is_acl(name: &[u8]) -> bool {
-    name == ACL_ACCESS || name == ACL_DEFAULT
-}
-
-/// Whether `setxattr` is to make an attribute only, and to replace one only.
-fn is_neither(flags: u32) -> bool {
-    XattrFlags::from_bits_retain(flags).contains(XattrFlags::CREATE | XattrFlags::REPLACE)
-}
-
 /// How the kernel is to treat a handle; `maps_direct`: see [`Handler::begin`].
 fn open_flags(options: OpenOptions, (sharing, maps_direct): (Sharing, bool)) -> OpenFlags {
     let mut flags = 0;
@@ -202,16 +185,6 @@ fn answer_written(reply: Reply, bytes: usize, result: Result<(), Error>) {
     match result {
         // One request is far below 4 GiB.
         Ok(()) => reply.count(bytes as u32),
-        Err(error) => reply.error(errno(&error)),
-    }
-}
-
-/// An extended attribute's value or a list of names, or how long it is.
-fn answer_xattr(reply: Reply, size: u32, result: Result<Bytes, Error>) {
-    match result {
-        Ok(value) if size == 0 => reply.count(value.len() as u32),
-        Ok(value) if value.len() > size as usize => reply.error(Errno::RANGE),
-        Ok(value) => reply.data(&value),
         Err(error) => reply.error(errno(&error)),
     }
 }
@@ -328,7 +301,7 @@ impl Adapter {
     }
 
     /// Answers whether it was done.
-    fn spawn_nothing<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
+    pub(super) fn spawn_nothing<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
     {
@@ -680,131 +653,6 @@ impl Adapter {
         });
     }
 
-    fn setxattr(
-        &self,
-        (ino, uid): (Ino, u32),
-        attribute: &[u8],
-        value: &[u8],
-        (flags, drops_group_id): (u32, bool),
-        reply: Reply,
-    ) {
-        if is_foreign(attribute) {
-            return reply.error(Errno::OPNOTSUPP);
-        }
-        if lock_attributes::is_own(attribute) {
-            let (attribute, value) = (attribute.to_vec(), value.to_vec());
-            return self.spawn_nothing(reply, |client| async move {
-                if quota_attributes::is_one(&attribute) {
-                    return quota_attributes::set(&client, ino, &attribute, &value, uid).await;
-                }
-                lock_attributes::set(&client, ino, &attribute, &value, uid).await
-            });
-        }
-        let flags = XattrFlags::from_bits_retain(flags);
-        let mode = if flags.contains(XattrFlags::CREATE) {
-            XattrMode::Create
-        } else if flags.contains(XattrFlags::REPLACE) {
-            XattrMode::Replace
-        } else {
-            XattrMode::Any
-        };
-        let attribute = Bytes::copy_from_slice(attribute);
-        let value = Bytes::copy_from_slice(value);
-        self.spawn_nothing(reply, move |client| async move {
-            client.setxattr(ino, attribute, value, mode).await?;
-            if drops_group_id { client.drop_group_id(ino).await } else { Ok(()) }
-        });
-    }
-
-    /// `setxattr` of what must not be there and must be: nothing is changed, and the answer is which of the two was wrong, as
-    /// on other filesystems.
-    fn set_neither(&self, (ino, uid, thread): (Ino, u32, u32), attribute: &[u8], reply: Reply) {
-        if is_foreign(attribute) {
-            return reply.error(Errno::OPNOTSUPP);
-        }
-        let attribute = attribute.to_vec();
-        self.spawn_nothing(reply, |client| async move {
-            let found = if trash::is_own(&attribute) {
-                trash::get(&client, ino, &attribute, uid).await
-            } else if quota_attributes::is_one(&attribute) {
-                quota_attributes::get(&client, ino, &attribute, uid).await
-            } else if lock_attributes::is_own(&attribute) {
-                lock_attributes::get(&client, ino, &attribute, thread).await
-            } else {
-                client.getxattr(ino, Bytes::from(attribute)).await
-            };
-            found.and(Err(Error::Fs(FsError::Exists)))
-        });
-    }
-
-    pub(super) fn getxattr(
-        &self,
-        (ino, uid, thread): (Ino, u32, u32),
-        attribute: &[u8],
-        size: u32,
-        reply: Reply,
-    ) {
-        if is_foreign(attribute) {
-            return reply.error(Errno::OPNOTSUPP);
-        }
-        if lock_attributes::is_own(attribute) {
-            let attribute = attribute.to_vec();
-            return self.spawn(reply, |client, reply| async move {
-                let value = match quota_attributes::is_one(&attribute) {
-                    true => quota_attributes::get(&client, ino, &attribute, uid).await,
-                    false => lock_attributes::get(&client, ino, &attribute, thread).await,
-                };
-                answer_xattr(reply, size, value);
-            });
-        }
-        // The kernel asks for these before every write, and with many a look at a file.
-        let often = attribute == b"security.capability" || is_acl(attribute);
-        if often && self.client.has_no_xattrs(ino) {
-            return reply.error(Errno::NODATA);
-        }
-        let attribute = Bytes::copy_from_slice(attribute);
-        self.spawn(reply, |client, reply| async move {
-            answer_xattr(reply, size, client.getxattr(ino, attribute).await);
-        });
-    }
-
-    fn listxattr(&self, (ino, uid): (Ino, u32), size: u32, reply: Reply) {
-        self.spawn(reply, |client, reply| async move {
-            let names = client.listxattr(ino).await.map(|names| {
-                let mut list = Vec::new();
-                // The kernel lets nobody but root read those, and leaves it to us to hide them.
-                for one in names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted.")) {
-                    list.extend_from_slice(&one);
-                    list.push(0);
-                }
-                Bytes::from(list)
-            });
-            answer_xattr(reply, size, names);
-        });
-    }
-
-    fn removexattr(&self, ino: Ino, attribute: &[u8], reply: Reply) {
-        if is_foreign(attribute) {
-            return reply.error(Errno::OPNOTSUPP);
-        }
-        let attribute = Bytes::copy_from_slice(attribute);
-        self.spawn_nothing(reply, |client| async move { client.removexattr(ino, attribute).await });
-    }
-
-    fn set_trash(&self, (ino, uid): (Ino, u32), attribute: &[u8], value: Option<&[u8]>, reply: Reply) {
-        let (attribute, value) = (attribute.to_vec(), value.map(<[u8]>::to_vec));
-        self.spawn_nothing(reply, |client| async move {
-            trash::set(&client, ino, &attribute, value.as_deref(), uid).await
-        });
-    }
-
-    fn get_trash(&self, (ino, uid): (Ino, u32), attribute: &[u8], size: u32, reply: Reply) {
-        let attribute = attribute.to_vec();
-        self.spawn(reply, |client, reply| async move {
-            answer_xattr(reply, size, trash::get(&client, ino, &attribute, uid).await);
-        });
-    }
-
     fn fallocate(&self, handle: u64, offset: u64, len: u64, mode: u32, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(handle));
         let flags = FallocateFlags::from_bits_retain(mode);
@@ -1028,6 +876,7 @@ impl Handler for Adapter {
                     |client| async move { client.sync_dir(ino, &dir.seen_losses).await },
                 );
             }
+            O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_all().await }),
             O::FAllocate { handle, offset, len, mode } => self.fallocate(handle, offset, len, mode, reply),
             O::LSeek { handle, offset, whence } => self.lseek(handle, offset, whence, reply),
             O::CopyRange { from, from_offset, to, to_offset, len } => {

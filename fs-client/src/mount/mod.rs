@@ -20,6 +20,7 @@ mod quota_attributes;
 mod removed;
 mod same_call;
 mod trash;
+mod xattrs;
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;

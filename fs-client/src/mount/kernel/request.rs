@@ -187,6 +187,8 @@ pub(in crate::mount) enum Operation<'a> {
     ReleaseDir {
         handle: u64,
     },
+    /// `syncfs`, of a kernel that passes it on: Linux 6.18 does only for filesystems on block devices and of virtual machines.
+    SyncFs,
     FsyncDir {
         handle: u64,
     },
@@ -366,6 +368,7 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: u64) -> Option<Opera
         abi::READDIR => O::ReadDir { handle: input.u64()?, offset: input.u64()?, size: input.u32()? },
         abi::READDIRPLUS => O::ReadDirPlus { handle: input.u64()?, offset: input.u64()?, size: input.u32()? },
         abi::RELEASEDIR => O::ReleaseDir { handle: input.u64()? },
+        abi::SYNCFS => O::SyncFs,
         abi::FSYNCDIR => O::FsyncDir { handle: input.u64()? },
         abi::FALLOCATE => {
             O::FAllocate { handle: input.u64()?, offset: input.u64()?, len: input.u64()?, mode: input.u32()? }
@@ -624,6 +627,7 @@ mod tests {
             ),
             (abi::RELEASE, sent().n64(&[1]).n32(&[2, 0]).n64(&[3]), O::Release { handle: 1 }),
             (abi::FSYNC, sent().n64(&[1]).n32(&[1, 0]), O::Fsync { handle: 1 }),
+            (abi::SYNCFS, sent().n64(&[0]), O::SyncFs),
             (abi::FSYNCDIR, sent().n64(&[1]).n32(&[1, 0]), O::FsyncDir { handle: 1 }),
             (abi::LISTXATTR, sent().n32(&[64, 0]), O::ListXattr { size: 64 }),
             (
