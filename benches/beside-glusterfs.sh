@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Names made, looked at, renamed and removed, beside GlusterFS on the same machine and disk: three members of the namespace, which flush
-# every reply on a majority, and two bricks, against a volume of two copies with its default options. Everything runs in a network
+# every reply on a majority, against a volume with its default options; two copies on both sides. Everything runs in a network
 # namespace of its own; ARGS go to brickyard-bench. BRICKYARD_MOUNT_OPTIONS=dirsync measures names that are durable at once.
+# BRICKYARD_BRICKS: how many on each side, six unless told. GlusterFS is fastest with two: it asks every pair about a directory.
 #
 # usage: beside-glusterfs.sh DIRECTORY-OF-THE-PROGRAMS [ARGS]
 set -euo pipefail
@@ -15,7 +16,7 @@ fi
 
 dir=$(mktemp -d "${TMPDIR:-/var/tmp}/brickyard-bench.XXXXXX")
 net=bybench-$$ address=10.78.0.1
-pids=()
+bricks=${BRICKYARD_BRICKS:-6}
 there() { nsenter --net="/run/netns/$net" -- "$@"; }
 clean() {
   set +e
@@ -35,7 +36,7 @@ ip netns add "$net"
 there ip link set lo up
 # GlusterFS refuses 127.0.0.1.
 there ip address add "$address/32" dev lo
-mkdir "$dir"/{brickyard,glusterfs,volume1,volume2,state}
+mkdir "$dir"/{brickyard,glusterfs,state}
 
 # --- Brickyard ---
 
@@ -49,18 +50,17 @@ serve() { # NAME ARGS: starts a process and waits until it serves
   local name=$1
   shift
   there "$programs/brickyard" --log warn "$@" >"$dir/$name.out" 2>&1 &
-  pids+=($!)
   until_ready $! "$dir/$name.out"
 }
 admin=$dir/master1/admin.cred
 token() { there "$programs/brickyard" token --cred "$admin" "$1"; }
-there "$programs/brickyard" init --dir "$dir/master1" --listen "$address:7000" --replicas 2 --bricks 2 >/dev/null
+there "$programs/brickyard" init --dir "$dir/master1" --listen "$address:7000" --replicas 2 --bricks "$bricks" >/dev/null
 serve master1 namespace --dir "$dir/master1"
 for number in 2 3; do
   serve "master$number" namespace --dir "$dir/master$number" --listen "$address:700$number" --join "$address:7000" --token "$(token namespace)"
 done
-for number in 1 2; do
-  serve "brick$number" brick --dir "$dir/brick$number" --listen "$address:710$number" --host "disk$number" --join "$address:7000" --token "$(token brick)"
+for number in $(seq "$bricks"); do
+  serve "brick$number" brick --dir "$dir/brick$number" --listen "$address:$((7100 + number))" --host "disk$number" --join "$address:7000" --token "$(token brick)"
 done
 ln -s "$programs/brickyard" "$dir/mount.brickyard"
 there "$dir/mount.brickyard" "$address:7000,$address:7002,$address:7003:/" "$dir/brickyard" -f \
@@ -71,9 +71,10 @@ until_ready $! "$dir/mount.out"
 
 there unshare --mount sh -c 'mount --bind "$1/state" /var/lib/glusterd && exec glusterd --no-daemon --log-level ERROR' sh "$dir" >/dev/null 2>&1 &
 for _ in $(seq 100); do there gluster --mode=script volume list >/dev/null 2>&1 && break; sleep 0.2; done
-there gluster --mode=script volume create bench replica 2 "$address:$dir/volume1" "$address:$dir/volume2" force >/dev/null
+mapfile -t volumes < <(seq -f "$address:$dir/volume%g" "$bricks")
+there gluster --mode=script volume create bench replica 2 "${volumes[@]}" force >/dev/null
 there gluster --mode=script volume start bench >/dev/null
 there mount -t glusterfs "$address:/bench" "$dir/glusterfs"
 
-echo "beside: $(glusterd --version | head -n 1)"
+echo "beside: $(glusterd --version | head -n 1), $bricks bricks on each side"
 "$programs/brickyard-bench" --mount "$dir/brickyard" --local "$dir/glusterfs" --only thread "$@"

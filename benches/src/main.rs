@@ -29,6 +29,9 @@ struct Options {
     /// Repetitions of everything [default: 3, or 1 with --quick]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=99))]
     repetitions: Option<u8>,
+    /// Names that each thread makes [default: 1000, or 100 with --quick]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    names: Option<u32>,
     /// Only workloads whose name contains this
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
@@ -51,6 +54,9 @@ fn run(options: &Options) -> Result<()> {
     let mut scale = if options.quick { Scale::QUICK } else { Scale::FULL };
     if let Some(repetitions) = options.repetitions {
         scale.repetitions = usize::from(repetitions);
+    }
+    if let Some(names) = options.names {
+        scale.names = names as usize;
     }
     let workloads = chosen(options.only.as_deref())?;
     ensure_apart(&options.mount, &options.local)?;

@@ -63,6 +63,10 @@ impl Phase {
                 Self::List => {}
             }
         }
+        // Only what is durable counts: a mount may answer before it is.
+        if self != Self::Stat {
+            File::open(dir)?.sync_all()?;
+        }
         Ok(())
     }
 

@@ -49,6 +49,8 @@ pub struct Figures {
     pub files: Vec<f64>,
     /// The same where only the processors limit it; of readers.
     pub unbound: Vec<f64>,
+    /// The share of their time that the processors were busy while files were read over the limited links, 0 to 1.
+    pub busy: Vec<f64>,
 }
 
 fn median(values: &[f64]) -> f64 {
@@ -64,6 +66,7 @@ impl fmt::Display for Figures {
         if self.unbound.is_empty() {
             return Ok(());
         }
+        write!(f, ", processors {:.0} % busy", median(&self.busy) * 100.0)?;
         write!(f, "; as much as the processors can {unbound:.1} MB/s: {:.1} %", files / unbound * 100.0)
     }
 }
@@ -108,7 +111,10 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     for round in 0..plan.rounds {
         limit(&mut cluster, &hosts, plan.mbit)?;
         figures.links.push(iperf(&pairs, true)?);
+        let before = ticks()?;
         figures.files.push(read_together(&readers, 2 * round, plan.mib)?);
+        let after = ticks()?;
+        figures.busy.push(1.0 - (after.idle - before.idle) / (after.all - before.all));
         limit(&mut cluster, &hosts, UNBOUND_MBIT)?;
         figures.unbound.push(read_together(&readers, 2 * round + 1, plan.mib)?);
     }
@@ -118,6 +124,21 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     cluster.allow_log("");
     cluster.finish()?;
     Ok(figures)
+}
+
+/// Time of all processors since the machine was started.
+struct Ticks {
+    /// Waiting for a disk, too.
+    idle: f64,
+    all: f64,
+}
+
+fn ticks() -> Result<Ticks> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    // User, nice, system, idle, iowait, irq, softirq.
+    let kinds: Vec<f64> =
+        stat.split_whitespace().skip(1).take(7).map(str::parse).collect::<Result<_, _>>()?;
+    Ok(Ticks { idle: kinds.iter().skip(3).take(2).sum(), all: kinds.iter().sum() })
 }
 
 /// Each reads a file of its own, of the files for this turn; all of them, in MB/s.
