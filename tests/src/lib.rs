@@ -20,6 +20,7 @@
 
 pub mod cluster;
 pub mod disks;
+pub mod history;
 pub mod hosts;
 pub mod kernel;
 pub mod links;

@@ -54,7 +54,7 @@ fn parse_verdict(text: &str) -> Result<Verdict> {
 /// Runs fsx on a file in a directory.
 pub fn fsx(dir: &Path, operations: u64, seed: u64) -> Result<()> {
     let run = Run::new(own_file("suites/fsx.sh")).arg(dir).arg(operations.to_string()).arg(seed.to_string());
-    run.limit(Duration::from_secs(500)).ok()?;
+    run.limit(Duration::from_secs(500).max(Duration::from_millis(25 * operations))).ok()?;
     Ok(())
 }
 

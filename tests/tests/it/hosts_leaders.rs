@@ -15,10 +15,11 @@
 //! 3. With each name comes a file that is written beside it, closed, and renamed: whoever sees the one sees the other, with all its bytes.
 //! 4. All members come to the same state, byte for byte, whatever was done to them.
 //! 5. In the end all names are where they were acknowledged to be, and nothing else is there.
+//! 6. The change journal, replayed, has each change once; all answers, of all names and mounts, fit the order of its indexes ([`history`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::cluster::binary;
+use brickyard_tests::history::{self, Call, Stretch};
 use brickyard_tests::kernel::{own_files, write_and_close};
 use brickyard_tests::netns::Host;
 use brickyard_tests::place::setting;
@@ -36,6 +38,8 @@ use namespace::store::Read;
 use namespace::store::db::{Db, Durability};
 use namespace::store::hold::Hold;
 use rustix::process::Signal;
+
+use crate::watch::Watch;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MOUNTS: usize = 3;
@@ -59,8 +63,27 @@ struct Claim {
     owned: bool,
 }
 
+/// What a mount asks about a name.
+#[derive(Debug, Clone, Copy)]
+enum Question {
+    Claim,
+    TakeHome,
+    /// Of one that is known to have been made.
+    IsShared,
+    IsOwned,
+}
+
+/// What it hears.
+#[derive(Debug, Clone, Copy)]
+struct Heard {
+    question: Question,
+    name: usize,
+    yes: bool,
+}
+
 #[derive(Debug, Default)]
 struct Board {
+    calls: Mutex<Vec<Call<Heard>>>,
     claims: Mutex<Vec<Claim>>,
     /// The longest call since it was asked for.
     longest: Mutex<Duration>,
@@ -149,13 +172,26 @@ impl Worker {
         outcome
     }
 
-    fn try_claim(&mut self, number: usize) -> Result<()> {
-        let path = claim(&self.dir, number);
-        let won = match self.timed(|| fs::create_dir(&path)) {
-            Ok(()) => true,
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
-            Err(error) => return Err(error).with_context(|| format!("claiming {number}")),
+    /// Makes a call, and notes whether the answer is yes.
+    fn ask<T>(&self, question: Question, name: usize, call: impl FnOnce() -> io::Result<T>) -> Result<bool> {
+        let no = match question {
+            Question::Claim => Some(ErrorKind::AlreadyExists),
+            Question::IsShared | Question::IsOwned => Some(ErrorKind::NotFound),
+            Question::TakeHome => None,
         };
+        let begun = Instant::now();
+        let yes = match self.timed(call) {
+            Ok(_) => true,
+            Err(error) if Some(error.kind()) == no => false,
+            Err(error) => return Err(error).with_context(|| format!("{question:?} of {name}")),
+        };
+        let call = Call { begun, ended: Instant::now(), what: Heard { question, name, yes } };
+        self.board.calls.lock().unwrap_or_else(PoisonError::into_inner).push(call);
+        Ok(yes)
+    }
+
+    fn try_claim(&mut self, number: usize) -> Result<()> {
+        let won = self.ask(Question::Claim, number, || fs::create_dir(claim(&self.dir, number)))?;
         let me = self.me;
         self.board.change(number, |claim| {
             claim.tried += 1;
@@ -188,25 +224,22 @@ impl Worker {
             self.timed(|| write_and_close(&new, &bytes)).with_context(|| format!("writing for {number}"))?;
             self.timed(|| fs::rename(&new, &file))
                 .with_context(|| format!("renaming the file of {number}"))?;
-            self.timed(|| fs::rename(&from, &to)).with_context(|| format!("renaming {number}"))?;
+            self.ask(Question::TakeHome, number, || fs::rename(&from, &to))?;
             self.board.change(number, |claim| claim.owned = true);
             self.won.pop_front();
         }
         Ok(())
     }
 
-    /// Looks at a name of before.
+    /// Looks at a name of before; as often at one of the last, with which others are still at work.
     fn look(&mut self, below: usize) -> Result<()> {
-        let number = self.rng.below(below as u64) as usize;
+        let among = if self.rng.chance(50) { below } else { below.min(4) };
+        let number = below - 1 - self.rng.below(among as u64) as usize;
         let before = self.board.change(number, |claim| claim.clone());
         let Some(winner) = before.winner else { return Ok(()) };
-        let exists = |path: PathBuf| match fs::symlink_metadata(&path) {
-            Ok(_) => Ok(true),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(error).with_context(|| path.display().to_string()),
-        };
         let (shared, owned) = (claim(&self.dir, number), own(&self.dir, winner, number));
-        let (at_first, then) = (self.timed(|| exists(shared))?, self.timed(|| exists(owned))?);
+        let at_first = self.ask(Question::IsShared, number, || fs::symlink_metadata(shared))?;
+        let then = self.ask(Question::IsOwned, number, || fs::symlink_metadata(owned))?;
         let after = self.board.change(number, |claim| claim.clone());
         let me = self.me;
         if before.owned && (at_first || !then) {
@@ -304,6 +337,37 @@ fn strike(cluster: &mut HostCluster, fault: Fault, rng: &mut Rng) -> Result<()> 
         }
     }
     Ok(())
+}
+
+/// Rule 6, when so many names have been taken home.
+fn answers_fit_the_journal(dir: &Path, names: usize, calls: &[Call<Heard>]) -> Result<()> {
+    // Nothing comes after it.
+    fs::create_dir(claim(dir, names))?;
+    let journal = Watch::start(&dir.join("shared"), &["--since", "0"])?;
+    let mut indexes = vec![Vec::new(); names];
+    loop {
+        let line = journal.next()?;
+        let name: usize = line["name"].as_str().context("no name")?.parse()?;
+        let Some(so_far) = indexes.get_mut(name) else { break };
+        let next = ["mkdir", "rename_from"].get(so_far.len()).copied();
+        ensure!(line["what"].as_str() == next, "{line} after {so_far:?}");
+        so_far.push(line["index"].as_u64().context("no index")?);
+    }
+    journal.end(Signal::TERM)?;
+    let lacking = indexes.iter().position(|both| both.len() != 2);
+    ensure!(lacking.is_none(), "the journal lacks a change of {lacking:?}");
+    eprintln!("{} answers are held against {} changes", calls.len(), 2 * names);
+    history::check(calls, |heard| {
+        let (made, moved) = (indexes[heard.name][0], indexes[heard.name][1]);
+        match (heard.question, heard.yes) {
+            (Question::Claim, true) => Stretch::at(made),
+            (Question::TakeHome, _) => Stretch::at(moved),
+            (Question::Claim | Question::IsOwned, false) | (Question::IsShared, true) => {
+                Stretch::between(made, moved)
+            }
+            (Question::IsShared, false) | (Question::IsOwned, true) => Stretch::after(moved),
+        }
+    })
 }
 
 /// How much of the log a member says that it has.
@@ -459,6 +523,11 @@ fn three_mounts_claim_names_while_leaders_die() -> Result<()> {
             );
         }
     }
+    answers_fit_the_journal(
+        &mounts[0],
+        claims.len(),
+        &board.calls.lock().unwrap_or_else(PoisonError::into_inner),
+    )?;
     ensure!(claims.len() > seconds as usize, "hardly anything was done: {} names", claims.len());
     ensure!(longest.1 <= LONGEST_STALL, "somebody waited: {faults:?}");
     cluster.check(false)?;

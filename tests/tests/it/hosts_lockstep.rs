@@ -1,9 +1,10 @@
 //! One file on two machines, in lock step: whoever opens it after the other one has closed it sees all that was done.
 
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::Mapping;
@@ -12,19 +13,36 @@ use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::{HostCluster, Shape};
 use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 
-/// Longest file: its bytes are in three chunks.
-const LONGEST: u64 = 9 << 20;
-/// Most bytes of one operation.
-const MOST: u64 = 200_000;
-/// So often all of the file is read on both machines.
-const LOOK_EVERY: u64 = 50;
+/// How large everything is.
+#[derive(Clone, Copy)]
+struct Sizes {
+    /// Longest file, but for what is appended, in bytes.
+    longest: u64,
+    /// Most bytes of one operation.
+    most: u64,
+    /// Most operations of a turn: from opening the file on one machine to closing it.
+    turn: u64,
+    /// After so many turns all of the file is read on both machines.
+    look_every: u64,
+}
+
+/// Its bytes are in three chunks.
+const LARGE: Sizes = Sizes { longest: 9 << 20, most: 200_000, turn: 1, look_every: 50 };
+/// File and operations as fsx has them unless it is told otherwise.
+const AS_FSX: Sizes = Sizes { longest: 256 << 10, most: 64 << 10, turn: 16, look_every: 1 };
+/// So many operations before a wrong one are told.
+const TOLD: usize = 40;
 
 /// The file, and what is to be in it.
 struct Lockstep {
     mounts: [PathBuf; 2],
     model: Vec<u8>,
     rng: Rng,
+    sizes: Sizes,
     step: u64,
+    turns: u64,
+    /// The last operations.
+    done: VecDeque<String>,
 }
 
 impl Lockstep {
@@ -34,15 +52,16 @@ impl Lockstep {
 
     /// A range that begins in the file, or a little behind its end.
     fn range(&mut self) -> (u64, usize) {
-        let at = self.rng.below((self.model.len() as u64 + MOST).min(LONGEST - MOST));
-        (at, self.rng.between(1, MOST) as usize)
+        let Sizes { longest, most, .. } = self.sizes;
+        let at = self.rng.below((self.model.len() as u64 + most).min(longest - most));
+        (at, self.rng.between(1, most) as usize)
     }
 
     /// One that is in the file; none if it is empty.
     fn inner_range(&mut self) -> Option<(u64, usize)> {
         let size = self.model.len() as u64;
         let at = self.rng.below(size);
-        (size > 0).then(|| (at, self.rng.between(1, MOST.min(size - at) + 1) as usize))
+        (size > 0).then(|| (at, self.rng.between(1, self.sizes.most.min(size - at) + 1) as usize))
     }
 
     fn note(&mut self, at: u64, bytes: &[u8]) {
@@ -53,14 +72,30 @@ impl Lockstep {
         self.model[at..end].copy_from_slice(bytes);
     }
 
-    /// Does something on one of the mounts; what.
-    fn step(&mut self) -> Result<String> {
-        self.step += 1;
+    /// One of the machines opens the file, works on it and closes it; then both look.
+    fn turn(&mut self) -> Result<()> {
+        self.turns += 1;
         let mount = self.rng.below(2) as usize;
-        let mut open = OpenOptions::new();
+        let file = OpenOptions::new().read(true).write(true).open(self.path(mount))?;
+        for _ in 0..=self.rng.below(self.sizes.turn) {
+            let done = self.step(mount, &file)?;
+            if self.done.len() == TOLD {
+                self.done.pop_front();
+            }
+            self.done.push_back(format!("turn {}, mount {mount}: {done}", self.turns));
+        }
+        if self.rng.chance(30) {
+            file.sync_all()?;
+        }
+        drop(file);
+        self.look()
+    }
+
+    /// Does something with the file; what.
+    fn step(&mut self, mount: usize, file: &File) -> Result<String> {
+        self.step += 1;
         let path = self.path(mount);
-        let file = open.read(true).write(true).open(&path)?;
-        let done = match self.rng.below(20) {
+        Ok(match self.rng.below(20) {
             0..6 => {
                 let (at, length) = self.range();
                 let bytes = seed::bytes(self.step, at, length);
@@ -77,14 +112,14 @@ impl Lockstep {
                 format!("append {length} at {at}")
             }
             9..11 => {
-                let size = self.rng.below(LONGEST);
+                let size = self.rng.below(self.sizes.longest);
                 file.set_len(size)?;
                 self.model.resize(size as usize, 0);
                 format!("truncate to {size}")
             }
             11..13 => {
                 let (at, length) = self.range();
-                fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length as u64)?;
+                fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, length as u64)?;
                 let end = (at as usize + length).min(self.model.len());
                 if let Some(hole) = self.model.get_mut(at as usize..end) {
                     hole.fill(0);
@@ -93,14 +128,14 @@ impl Lockstep {
             }
             13 => {
                 let (at, length) = self.range();
-                fallocate(&file, FallocateFlags::ZERO_RANGE, at, length as u64)?;
+                fallocate(file, FallocateFlags::ZERO_RANGE, at, length as u64)?;
                 self.note(at, &vec![0; length]);
                 format!("zeros for {length} at {at}")
             }
             14..16 => match self.inner_range() {
                 None => "nothing: it is empty".to_owned(),
                 Some((at, length)) => {
-                    let mut mapping = Mapping::shared(&file, self.model.len())?;
+                    let mut mapping = Mapping::shared(file, self.model.len())?;
                     let bytes = seed::bytes(self.step, at, length);
                     mapping.write(at as usize, &bytes);
                     mapping.sync()?;
@@ -114,7 +149,7 @@ impl Lockstep {
                     // Not onto itself: that is refused.
                     let to = self.model.len() as u64;
                     let (mut from, mut target) = (at, to);
-                    let copied = copy_file_range(&file, Some(&mut from), &file, Some(&mut target), length)?;
+                    let copied = copy_file_range(file, Some(&mut from), file, Some(&mut target), length)?;
                     let bytes = self.model[at as usize..at as usize + copied].to_vec();
                     self.note(to, &bytes);
                     format!("copy {copied} of {length} from {at} to {to}")
@@ -139,12 +174,7 @@ impl Lockstep {
                     format!("read {length} at {at}")
                 }
             },
-        };
-        if self.rng.chance(30) {
-            file.sync_all()?;
-        }
-        drop(file);
-        Ok(format!("mount {mount}: {done}"))
+        })
     }
 
     /// Its size is right on both machines, and every so often each byte.
@@ -154,9 +184,12 @@ impl Lockstep {
             let mut file = File::open(&path)?;
             let size = file.seek(SeekFrom::End(0))?;
             ensure!(size == self.model.len() as u64, "mount {mount}: {size} bytes, not {}", self.model.len());
-            if self.step.is_multiple_of(LOOK_EVERY) {
+            if self.turns.is_multiple_of(self.sizes.look_every) {
                 let read = std::fs::read(&path)?;
-                if let Some(at) = (0..read.len()).find(|at| read[*at] != self.model[*at]) {
+                ensure!(read.len() as u64 == size, "mount {mount}: {} bytes are read of {size}", read.len());
+                if read != self.model
+                    && let Some(at) = (0..read.len()).find(|at| read[*at] != self.model[*at])
+                {
                     anyhow::bail!("mount {mount}: byte {at} is {}, not {}", read[at], self.model[at]);
                 }
             }
@@ -165,35 +198,32 @@ impl Lockstep {
     }
 }
 
-fn run(mounts: [&Path; 2], steps: u64, seed: u64) -> Result<()> {
-    let mounts = mounts.map(Path::to_owned);
-    let mut both = Lockstep { mounts, model: Vec::new(), rng: Rng::new(seed), step: 0 };
-    File::create(both.path(0))?;
-    let mut done: Vec<String> = Vec::new();
-    while both.step < steps {
-        let step = both.step();
-        let last = step.and_then(|step| both.look().with_context(|| format!("after {step}")).map(|()| step));
-        let tail = || {
-            format!(
-                "step {}, seed {seed}; before it:\n{}",
-                both.step,
-                done[done.len().saturating_sub(10)..].join("\n")
-            )
-        };
-        let last = last.with_context(tail)?;
-        done.push(last);
-    }
-    Ok(())
-}
-
-/// Random operations, each on one of two machines, against a model; `./dev lockstep` asks for a million.
-#[test]
-fn two_machines_see_one_file() -> Result<()> {
-    let (steps, seed) = (setting("BRICKYARD_LOCKSTEP_OPS", 600)?, setting("BRICKYARD_SEED", 42)?);
+/// Random operations on two machines, against a model: so many, unless `BRICKYARD_LOCKSTEP_OPS` says how many.
+fn run(sizes: Sizes, steps: u64) -> Result<()> {
+    let (steps, seed) = (setting("BRICKYARD_LOCKSTEP_OPS", steps)?, setting("BRICKYARD_SEED", 42)?);
     let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 2 })?;
-    let there = cluster.add_mount()?;
-    let here = cluster.mountpoint().to_owned();
-    run([&here, &there], steps, seed)?;
+    let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount()?];
+    let (rng, done) = (Rng::new(seed), VecDeque::new());
+    let mut both = Lockstep { mounts, model: Vec::new(), rng, sizes, step: 0, turns: 0, done };
+    File::create(both.path(0))?;
+    while both.step < steps {
+        let turn = both.turn();
+        turn.with_context(|| format!("step {}, seed {seed}; the last ones: {:#?}", both.step, both.done))?;
+        if both.turns.is_multiple_of(5000) || both.step >= steps {
+            eprintln!("{} operations in {} turns, all as they must be", both.step, both.turns);
+        }
+    }
     cluster.check(true)?;
     cluster.finish()
+}
+
+#[test]
+fn two_machines_see_one_file() -> Result<()> {
+    run(LARGE, 600)
+}
+
+/// `./dev lockstep` asks for a million.
+#[test]
+fn two_machines_exercise_a_file_in_turns() -> Result<()> {
+    run(AS_FSX, 4000)
 }
