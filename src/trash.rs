@@ -9,19 +9,20 @@
 //! 1. What is restored replaces nothing unless that is asked for (`what_is_removed_comes_back`).
 //! 2. Directories that are missing are made with the rights they had (`what_is_removed_comes_back`).
 
+mod moves;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
-use std::fs::{DirBuilder, File, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, Subcommand};
-use rustix::fs::{CWD, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use serde_json::{Value, json};
 use wire::meta::trash::{Day, TRASH_MIN_AGE_S, original};
@@ -33,8 +34,6 @@ use crate::{refusal, show, times, watch};
 const RULE: &str = "user.brickyard.trash";
 /// All that say something.
 const ALL: &str = "user.brickyard.trash.all";
-/// Access lists, which are restored with a directory.
-const LISTS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 
 /// What can be done with the trash.
 #[derive(Debug, Clone, Subcommand)]
@@ -478,12 +477,12 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
     for (path, found) in &chosen {
         let below = path.strip_prefix(&wanted.path)?;
         let target = if below.as_os_str().is_empty() { target.clone() } else { target.join(below) };
-        if let Err(error) = move_back(found, &target, options.replace, &mut made) {
+        if let Err(error) = moves::move_back(&found.stored, &target, options.replace, &mut made) {
             failed.push(error);
         }
     }
     for (dir, like) in made.iter().rev() {
-        give_rights(dir, like)
+        moves::give_rights(dir, like)
             .with_context(|| format!("{}: cannot give it the rights it had", dir.display()))?;
     }
     for found in chosen.values() {
@@ -505,70 +504,10 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
     })
 }
 
-fn move_back(found: &Found, target: &Path, replace: bool, made: &mut Vec<(PathBuf, PathBuf)>) -> Result<()> {
-    let (stored, shown) = (found.stored.display(), target.display());
-    if let (Some(dir), Some(like)) = (target.parent(), found.stored.parent()) {
-        make_dirs(dir, like, made)?;
-    }
-    let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
-    match rustix::fs::renameat_with(CWD, &found.stored, CWD, target, flags) {
-        Ok(()) => Ok(()),
-        Err(Errno::EXIST) => Err(anyhow!(
-            "{shown} is there: --replace has it go to the trash, --to DIR puts the old one elsewhere"
-        )),
-        Err(Errno::XDEV) => Err(anyhow!("{shown} is on another filesystem: copy it there from {stored}")),
-        Err(Errno::PERM | Errno::ACCESS) => Err(anyhow!(
-            "{shown}: you may not move it there, or not out of the trash; if you may read it, copy it from {stored}"
-        )),
-        Err(error) => Err(error).with_context(|| format!("{shown}: cannot move {stored} there")),
-    }
-}
-
-/// Makes directories that are missing, for nobody else until they have the rights of those in the trash.
-fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBuf)>) -> Result<()> {
-    if dir.is_dir() {
-        return Ok(());
-    }
-    if let (Some(up), Some(like_up)) = (dir.parent(), like.parent()) {
-        make_dirs(up, like_up, made)?;
-    }
-    DirBuilder::new()
-        .mode(0o700)
-        .create(dir)
-        .with_context(|| format!("{}: cannot make it", dir.display()))?;
-    made.push((dir.to_owned(), like.to_owned()));
-    Ok(())
-}
-
-/// Gives a directory owner, group, access lists and mode of another one, as far as the user may. Whoever may write around it could have put
-/// a link in its place, which root must not follow.
-fn give_rights(dir: &Path, like: &Path) -> Result<()> {
-    let was = like.metadata()?;
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let dir = File::from(rustix::fs::open(dir, flags, Mode::empty())?);
-    match std::os::unix::fs::fchown(&dir, Some(was.uid()), Some(was.gid())) {
-        Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
-        _ => {}
-    }
-    dir.set_permissions(Permissions::from_mode(was.mode() & 0o7777))?;
-    for list in LISTS {
-        let mut value = vec![0; MAX_XATTR_VALUE_BYTES];
-        match rustix::fs::getxattr(like, list, value.as_mut_slice()) {
-            Ok(length) => {
-                value.truncate(length);
-                rustix::fs::fsetxattr(&dir, list, &value, XattrFlags::empty())?;
-            }
-            Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
-}
-
 /// Removes directories of the trash that are empty since something is there no more.
 fn tidy(stored: &Path) {
     for dir in stored.ancestors().skip(1) {
-        if dir.parent().is_none_or(is_home) || std::fs::remove_dir(dir).is_err() {
+        if dir.parent().is_none_or(is_home) || moves::remove_dir(dir).is_err() {
             return;
         }
     }
@@ -585,7 +524,7 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
                 if !wanted.has(&found) || now_s.saturating_sub(found.when.0) < age_s {
                     return Ok(());
                 }
-                match std::fs::remove_file(&found.stored) {
+                match moves::remove_file(&found.stored) {
                     Ok(()) => (files, bytes) = (files + 1, bytes + found.bytes),
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     Err(error) if error.kind() == ErrorKind::PermissionDenied => refused += 1,
@@ -596,7 +535,7 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
                 Ok(())
             };
             // Those that are not empty stay.
-            let mut dir = |dir: &Path| drop(std::fs::remove_dir(dir));
+            let mut dir = |dir: &Path| drop(moves::remove_dir(dir));
             heap.walk(&mut Walk { file: &mut file, dir: &mut dir })?;
         }
     }
@@ -638,22 +577,6 @@ mod tests {
         assert!(wanted.is_none_or(|error| error.to_string().contains('x')));
         assert_eq!(Wanted::new(&top.join("gone/c")).unwrap().path, top.join("gone/c"));
         assert_eq!(minute((1_797_638_400 + 3_661, 0)), "2026-12-19 01:01");
-    }
-
-    /// A link in the place of a directory that was made is not followed.
-    #[test]
-    fn rights_are_given_to_no_link() {
-        let dir = tempfile::tempdir().unwrap();
-        let [like, other, link] = ["like", "other", "link"].map(|name| dir.path().join(name));
-        for (dir, mode) in [(&like, 0o755), (&other, 0o700)] {
-            std::fs::create_dir(dir).unwrap();
-            std::fs::set_permissions(dir, Permissions::from_mode(mode)).unwrap();
-        }
-        std::os::unix::fs::symlink(&other, &link).unwrap();
-        assert!(give_rights(&link, &like).is_err());
-        assert_eq!(other.metadata().unwrap().mode() & 0o777, 0o700);
-        give_rights(&other, &like).unwrap();
-        assert_eq!(other.metadata().unwrap().mode() & 0o777, 0o755);
     }
 
     /// The newest file comes back, and a directory with what was removed last in it; nothing is replaced.

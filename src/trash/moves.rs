@@ -1,0 +1,142 @@
+//! Taking things out of the trash, where others may write on both sides.
+//!
+//! 1. No link is followed, in any part of a path: a user could have root put his files anywhere, or remove any (`no_link_is_followed`). Paths
+//!    that are given here begin at the root, and had no link in them when they were found.
+
+use std::fs::{File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, bail};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, XattrFlags, mkdirat, openat, renameat_with, unlinkat};
+use rustix::io::Errno;
+use wire::meta::MAX_XATTR_VALUE_BYTES;
+
+/// Access lists, which are restored with a directory.
+const LISTS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
+
+/// Opens a directory, part by part; `ENOTDIR` where one is a link.
+fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
+    let flags = access | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    if path.parent().is_none() {
+        return rustix::fs::open(path, flags, Mode::empty());
+    }
+    at(path, |dir, name| openat(dir, name, flags, Mode::empty()))
+}
+
+/// Does something with the last part of a path, in the directory that has it.
+fn at<T>(path: &Path, work: impl FnOnce(OwnedFd, &Path) -> Result<T, Errno>) -> Result<T, Errno> {
+    let (dir, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+    work(open_dir(dir, OFlags::PATH)?, name.as_ref())
+}
+
+pub(super) fn remove_file(path: &Path) -> io::Result<()> {
+    Ok(at(path, |dir, name| unlinkat(dir, name, AtFlags::empty()))?)
+}
+
+pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
+    Ok(at(path, |dir, name| unlinkat(dir, name, AtFlags::REMOVEDIR))?)
+}
+
+/// Moves a file out of the trash. Directories that are `made` for it are noted with those that they are to be like.
+pub(super) fn move_back(
+    source: &Path,
+    target: &Path,
+    replace: bool,
+    made: &mut Vec<(PathBuf, PathBuf)>,
+) -> Result<()> {
+    let (stored, shown) = (source.display(), target.display());
+    if let (Some(dir), Some(like)) = (target.parent(), source.parent()) {
+        make_dirs(dir, like, made)?;
+    }
+    let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
+    match at(source, |from, name| at(target, |to, new_name| renameat_with(from, name, to, new_name, flags))) {
+        Ok(()) => Ok(()),
+        Err(Errno::EXIST) => Err(anyhow!(
+            "{shown} is there: --replace has it go to the trash, --to DIR puts the old one elsewhere"
+        )),
+        Err(Errno::XDEV) => Err(anyhow!("{shown} is on another filesystem: copy it there from {stored}")),
+        Err(Errno::PERM | Errno::ACCESS) => Err(anyhow!(
+            "{shown}: you may not move it there, or not out of the trash; if you may read it, copy it from {stored}"
+        )),
+        Err(error) => Err(error).with_context(|| format!("{shown}: cannot move {stored} there")),
+    }
+}
+
+/// Makes directories that are missing, for nobody else until they have the rights of those in the trash.
+fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBuf)>) -> Result<()> {
+    let shown = dir.display();
+    match open_dir(dir, OFlags::PATH) {
+        Err(Errno::NOENT) => {}
+        Err(Errno::NOTDIR) => bail!(
+            "{shown}: a link or a file is where a directory was: move that away, or restore with --to DIR"
+        ),
+        opened => return opened.map(drop).with_context(|| shown.to_string()),
+    }
+    if let (Some(up), Some(like_up)) = (dir.parent(), like.parent()) {
+        make_dirs(up, like_up, made)?;
+    }
+    at(dir, |up, name| mkdirat(up, name, Mode::RWXU)).with_context(|| format!("{shown}: cannot make it"))?;
+    made.push((dir.to_owned(), like.to_owned()));
+    Ok(())
+}
+
+/// Gives a directory owner, group, access lists and mode of another one, as far as the user may.
+pub(super) fn give_rights(dir: &Path, like: &Path) -> Result<()> {
+    let open = |path| open_dir(path, OFlags::RDONLY).map(File::from);
+    let (dir, like) = (open(dir)?, open(like)?);
+    let was = like.metadata()?;
+    match std::os::unix::fs::fchown(&dir, Some(was.uid()), Some(was.gid())) {
+        Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
+        _ => {}
+    }
+    dir.set_permissions(Permissions::from_mode(was.mode() & 0o7777))?;
+    for list in LISTS {
+        let mut value = vec![0; MAX_XATTR_VALUE_BYTES];
+        match rustix::fs::fgetxattr(&like, list, value.as_mut_slice()) {
+            Ok(length) => {
+                value.truncate(length);
+                rustix::fs::fsetxattr(&dir, list, &value, XattrFlags::empty())?;
+            }
+            Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Rule 1.
+    #[test]
+    fn no_link_is_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |below: &str| dir.path().canonicalize().unwrap().join(below);
+        let mode = |dir: &str| path(dir).metadata().unwrap().mode() & 0o777;
+        for (dir, mode) in [("trash", 0o755), ("other", 0o700), ("other/sub", 0o700)] {
+            std::fs::create_dir(path(dir)).unwrap();
+            std::fs::set_permissions(path(dir), Permissions::from_mode(mode)).unwrap();
+        }
+        std::fs::write(path("trash/evil"), "").unwrap();
+        std::fs::write(path("other/precious"), "").unwrap();
+        std::os::unix::fs::symlink(path("other"), path("link")).unwrap();
+        for target in ["link/evil", "link/sub/evil", "link/new/evil"] {
+            let refused = move_back(&path("trash/evil"), &path(target), true, &mut Vec::new()).unwrap_err();
+            assert!(refused.to_string().contains("--to DIR"), "{refused}");
+        }
+        assert!(move_back(&path("link/precious"), &path("stolen"), true, &mut Vec::new()).is_err());
+        assert!(remove_file(&path("link/precious")).is_err() && remove_dir(&path("link/sub")).is_err());
+        for dir in ["link", "link/sub"] {
+            assert!(give_rights(&path(dir), &path("trash")).is_err());
+            assert_eq!(mode(dir), 0o700);
+        }
+        assert_eq!(std::fs::read_dir(path("other")).unwrap().count(), 2);
+        give_rights(&path("other"), &path("trash")).unwrap();
+        assert_eq!(mode("other"), 0o755);
+    }
+}
