@@ -32,9 +32,11 @@ use super::{Client, Shared};
 use crate::error::Error;
 use crate::locked;
 
-/// How long the namespace is asked to wait at a time, in milliseconds: whoever is cancelled meanwhile is in
+/// How long the namespace is asked to wait at a time, in milliseconds: whoever is cancelled meanwhile, and can't say so, is in
 /// its line for that long.
 const WAIT_MS: u32 = 2_000;
+/// Longest time to say so.
+const LEAVE_WITHIN: Duration = Duration::from_millis(250);
 /// Pause before locks that could not be given up are given up again.
 pub(super) const AGAIN: Duration = Duration::from_secs(1);
 /// Pause of an open file that asks for more than what it is about to lose.
@@ -349,9 +351,21 @@ impl Shared {
             let Some(cancelled) = cancelled else { return Err(Error::Locked) };
             tokio::select! {
                 biased;
-                () = cancelled.notified() => return Err(Error::Locked),
+                () = cancelled.notified() => {
+                    self.leave_line(wish).await;
+                    return Err(Error::Locked);
+                }
                 waited = self.wait_for_lock(wish) => waited?,
             }
+        }
+    }
+
+    /// Says that a lock is waited for no more: who waits for this owner next would be told of a deadlock.
+    async fn leave_line(&self, wish: LockWish) {
+        let told =
+            self.fs_until(FsRequest::AwaitLock { wish, wait_ms: 0 }, Instant::now() + LEAVE_WITHIN).await;
+        if let Err(error) = told {
+            tracing::debug!(inode = %wish.ino, %error, "a wait for a lock is left to end by itself");
         }
     }
 

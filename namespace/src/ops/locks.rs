@@ -115,7 +115,7 @@ impl Namespace {
         Ok(ClusterReply::LockWaiters(waiters))
     }
 
-    /// Waits until a lock could be taken.
+    /// Waits until a lock could be taken; with no time for that, ends the wait for it.
     pub async fn await_lock(
         &self,
         session: SessionId,
@@ -124,8 +124,12 @@ impl Namespace {
     ) -> Result<FsReply, Status> {
         locks::check(&wish)?;
         self.log.read_barrier().await?;
-        let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(LOCK_WAIT_MS)));
         let who = (session, wish.owner);
+        if wait_ms == 0 {
+            lock(&self.watchers.lock_waits).withdraw(who, &wish);
+            return Ok(FsReply::LockedBy(None));
+        }
+        let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(LOCK_WAIT_MS)));
         // First in line, then a look: whatever is given up after the look is heard of.
         let mut waiting = Waiting::begin(self, who, wish);
         loop {

@@ -82,6 +82,12 @@ impl LockWaits {
         self.changed(wait.wish.ino);
     }
 
+    /// Somebody wants that no more. Its calls find nothing in their way, and end.
+    pub fn withdraw(&mut self, who: Holder, wish: &LockWish) {
+        self.changed(wish.ino);
+        self.waits.retain(|_, wait| (wait.who, &wait.wish) != (who, wish));
+    }
+
     /// All that wait, longest first: their numbers, who, for what, since when.
     pub fn all(&self) -> Vec<(u64, Holder, LockWish, Instant)> {
         self.waits.iter().map(|(number, wait)| (*number, wait.who, wait.wish, wait.since)).collect()
@@ -181,6 +187,19 @@ mod tests {
             wish: wish(1, owner, mode),
             changed: Arc::default(),
         })
+    }
+
+    #[test]
+    fn who_gave_up_closes_no_circle() {
+        let mut waits = LockWaits::default();
+        // Each holds the file of its number, and wants the other one.
+        let (first, second) = (wish(2, 1, LockMode::Exclusive), wish(1, 2, LockMode::Exclusive));
+        let holds = |wish: &LockWish| Ok::<_, Infallible>(vec![held(wish.ino.0, LockMode::Exclusive)]);
+        waits.begin(who(1), first, Instant::now());
+        waits.withdraw(who(2), &second);
+        assert_eq!(waits.would_wait_for_ever(who(2), &second, holds), Ok(true));
+        waits.withdraw(who(1), &first);
+        assert_eq!(waits.would_wait_for_ever(who(2), &second, holds), Ok(false));
     }
 
     /// Readers behind a writer that waits do not pass it; readers before it all go at once.

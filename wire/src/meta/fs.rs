@@ -365,7 +365,7 @@ pub enum FsRequest {
     AwaitLock {
         /// The lock.
         wish: LockWish,
-        /// How long, in milliseconds; at most 30,000.
+        /// How long, in milliseconds; at most 30,000. 0: it waits no more, and leaves the line.
         wait_ms: u32,
     },
     /// All locks on a file. -> `Locks`
