@@ -1,8 +1,10 @@
 //! What directories hold in all and users have, and what is not written for that.
 //!
-//! 1. The namespace says with each report of a file whether a quota that it counts for is used up. From then on no write makes the file longer,
+//! 1. The namespace says with each report of a file whether a quota that it counts for is used up. From then on no write makes the file longer or fills a hole,
 //!    until somebody has made room (`a_used_up_quota_stops_who_writes_more`).
 //! 2. What was taken in before is kept: a quota is overrun by what is written in the second between two reports, never at the cost of data.
+
+use std::sync::Arc;
 
 use wire::id::Ino;
 use wire::meta::{Access, FsReply, FsRequest, Limits, Quota, QuotaOf};
@@ -52,14 +54,28 @@ impl Client {
 
 /// Whether a write may need room that a quota does not give.
 pub(super) fn may_be_refused(state: &State, to: Position, len: usize) -> bool {
-    state.is_full && to.offset(state).saturating_add(len as u64) > state.size()
+    let may_have_holes = state.attr.allocated_bytes < state.size();
+    state.is_full && (may_have_holes || to.offset(state).saturating_add(len as u64) > state.size())
 }
 
 impl Shared {
-    /// Refuses a write that makes a file longer where a quota is used up, if it still is.
-    pub(super) async fn within_quota(&self, file: &File, to: Position, len: usize) -> Result<(), Error> {
+    /// Refuses a write that needs room where a quota is used up, if it still is.
+    pub(super) async fn within_quota(
+        self: &Arc<Self>,
+        file: &File,
+        to: Position,
+        len: usize,
+    ) -> Result<(), Error> {
         let inode = &file.inode;
         if !may_be_refused(&locked(&inode.state), to, len) {
+            return Ok(());
+        }
+        let (offset, size) = {
+            let state = locked(&inode.state);
+            (to.offset(&state), state.size())
+        };
+        let end = offset.saturating_add(len as u64);
+        if end <= size && !self.has_hole(inode, offset..end).await? {
             return Ok(());
         }
         let mut told = inode.gate.lock().await;

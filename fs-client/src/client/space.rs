@@ -322,6 +322,27 @@ impl Shared {
         }
     }
 
+    /// Whether some of these bytes take no room yet.
+    pub(super) async fn has_hole(
+        self: &Arc<Self>,
+        inode: &Arc<OpenInode>,
+        bytes: Range<u64>,
+    ) -> Result<bool, Error> {
+        self.flush_inode(inode).await;
+        let Attr { layout, kept, allocated_bytes, .. } = locked(&inode.state).attr;
+        if kept || !layout.is_valid() {
+            return Ok(bytes.end > allocated_bytes);
+        }
+        let chunk_bytes = u64::from(layout.chunk_bytes);
+        for index in bytes.start / chunk_bytes..bytes.end.div_ceil(chunk_bytes) {
+            let (start, extents) = (index * chunk_bytes, self.extents(inode.ino, &layout, index).await?);
+            if let Some(hole) = find(Sought::Hole, bytes.start.max(start), start, chunk_bytes, &extents) {
+                return Ok(hole < bytes.end);
+            }
+        }
+        Ok(false)
+    }
+
     /// By what memory and the bricks have.
     async fn seek_once(
         self: &Arc<Self>,

@@ -69,6 +69,13 @@ async fn a_used_up_quota_stops_who_writes_more() {
     data[..9].copy_from_slice(b"different");
     client.write_at(&file, 0, &data[..9]).await.unwrap();
     assert!(refused(client.write_at(&file, 100_000, b"more").await));
+    let size = |size| wire::meta::AttrChanges { size: Some(size), ..Default::default() };
+    client.setattr(file.ino(), size(9 << 20)).await.unwrap();
+    for hole in [102_399, 200_000, 8 << 20] {
+        assert!(refused(client.write_at(&file, hole, b"more").await), "into the hole at {hole}");
+    }
+    client.write_at(&file, 0, &data).await.unwrap();
+    client.setattr(file.ino(), size(100_000)).await.unwrap();
     cluster.namespace.most_bytes.store(u64::MAX, Ordering::SeqCst);
     client.write_at(&file, 100_000, b"more").await.unwrap();
     data.extend_from_slice(b"more");
