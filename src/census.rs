@@ -79,8 +79,8 @@ impl Census {
             )
         } else if silent.is_empty() {
             format!(
-                "no member of the namespace leads, though all {all} answer: they are choosing one, or can't reach each other; try again in \
-                 some seconds, then look at the network and at firewalls between them"
+                "no member of the namespace leads, though all {all} answer: they are choosing one, or can't reach each other, or their disks are full or have failed; try again in \
+                 some seconds, then look at the network and at firewalls between them, and for `this member has stopped` in their logs"
             )
         } else {
             format!(

@@ -127,7 +127,7 @@ impl Error {
     /// (`every_refusal_of_a_directory_says_what_to_do`).
     pub fn advice(&self) -> Option<&'static str> {
         match self {
-            Error::Db(error) if error.to_string().contains("No space left") => Some(MAKE_ROOM),
+            Error::Db(_) | Error::Log(_) if self.to_string().contains("No space left") => Some(MAKE_ROOM),
             Error::Db(_) | Error::Corrupt { .. } | Error::Log(_) => Some(MEND),
             Error::Io { source, .. } | Error::Journal(JournalError::Io { source, .. }) => {
                 Some(about_file(source))

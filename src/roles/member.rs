@@ -332,7 +332,17 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
         Ok(text) => text.parse().with_context(|| format!("{CLOCK_OFFSET}={text} is no number of seconds"))?,
         Err(_) => 0,
     };
+    // The one that it was added by may be away.
+    let named = options.member.join.as_deref().map(addresses).transpose()?.unwrap_or_default();
+    let credential = knowing(credential, named.into_iter().map(Endpoint::Tls));
     life::run(serve(config, credential, options.metrics.clone(), dir, identity))
+}
+
+/// A credential that says where these members are, too.
+fn knowing(credential: Credential, members: impl Iterator<Item = Endpoint>) -> Credential {
+    let mut known = credential.namespaces().to_vec();
+    known.extend(members.filter(|member| !credential.namespaces().contains(member)));
+    credential.with_namespaces(known)
 }
 
 /// Why a namespace can't be started, and what to do about it.
@@ -402,6 +412,15 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
             ClusterReply::Authority(AuthorityText(pem)) => pem,
             other => bail!("the namespace answered something else than its authority: {other:?}"),
         };
+        let members = match admin.cluster(ClusterRequest::Members).await? {
+            ClusterReply::Members(members) => members,
+            other => bail!("the namespace answered something else than its members: {other:?}"),
+        };
+        if let Some(there) = members.iter().find(|member| member.endpoint == Endpoint::Tls(listen)) {
+            bail!("{}", member_admin::why(&MemberRefusal::Contradicts(*there)));
+        }
+        let credential = knowing(credential, members.iter().map(|member| member.endpoint));
+        credential.save(&file)?;
         let map = admin.map().await?;
         Authority::from_pem(&pem)?.save(&dir.join("ca.pem"))?;
         let identity = Identity {

@@ -189,7 +189,9 @@ impl Shared {
     /// Somebody leads.
     pub(super) fn is_led(&self) {
         if locked(&self.leaderless.0).take().is_some() {
-            tracing::info!("somebody leads the namespace: files can be changed again");
+            tracing::info!(
+                "somebody leads the namespace, or may be about to: files can be changed again as soon as it answers"
+            );
         }
     }
 

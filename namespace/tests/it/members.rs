@@ -535,3 +535,23 @@ fn rot(dir: &Path, text: &[u8]) {
     }
     panic!("it is in no table");
 }
+
+/// Few entries that are large are cut away as many small ones are, on all members.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_is_cut_by_its_bytes() {
+    let members = Members::new(3, |timing| timing.most_log_bytes = 1 << 20).await;
+    let caller = members.caller(1).await;
+    for round in 0..100 {
+        let (name, value) = ("user.large".into(), vec![round; 60_000].into());
+        caller.fs(FsRequest::SetXattr { ino: Ino::ROOT, name, value, mode: XattrMode::Any }).await.unwrap();
+    }
+    members.settle().await;
+    for running in members.running.iter().flatten() {
+        until("no more than a mebibyte is left", async || {
+            let (cut, last, _) = running.raft()?.progress();
+            (last? - cut? < 20).then_some(())
+        })
+        .await;
+    }
+    members.agree(&BTreeSet::new()).await;
+}

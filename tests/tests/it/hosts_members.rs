@@ -515,3 +515,32 @@ fn a_removed_member_says_so_and_stops() -> Result<()> {
 fn address(process: &Process) -> String {
     format!("{}:7000", process.host().address())
 }
+
+/// A member is made by one that is gone when it is started; not at the address of another one, and not twice.
+#[test]
+fn a_member_is_added_and_started_later() -> Result<()> {
+    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
+    cluster.allow_log("");
+    cluster.add_member(0)?;
+    cluster.add_member(1)?;
+    let (dir, token) = (cluster.workshop().path().join("late"), cluster.token("namespace", &[])?);
+    let (host, founder) = (cluster.members[0].host().clone(), cluster.namespace_address());
+    let add = |port: u16| {
+        let line = format!(
+            "namespace add --listen {}:{port} --join {founder} --token {token} --dir",
+            host.address()
+        );
+        host.run(binary()?).args(line.split(' ')).arg(&dir).run()
+    };
+    refused("the address of a member", &add(7000)?, &[":7000"])?;
+    add(7001)?.success()?;
+    refused("once more", &add(7001)?, &["holds a member already"])?;
+    cluster.namespace.kill9()?;
+    let mut late =
+        Process::new("late", &host, &binary()?, vec!["namespace".into(), "--dir".into(), dir.into()]);
+    late.start()?;
+    cluster.namespace.start()?;
+    wait::until_true("it is listed", LIMIT, || Ok(cluster.member_list()?.len() == 4))?;
+    late.stop()?;
+    cluster.finish()
+}

@@ -56,6 +56,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(3);
 const REMOVE_WAIT: Duration = Duration::from_secs(30);
 /// Longest wait for the log's beginning to be cut away.
 const CUT_WAIT: Duration = Duration::from_secs(30);
+/// Time between two looks at how large the log is.
+const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// How a member keeps in touch.
 #[derive(Debug, Clone, Copy)]
@@ -72,6 +74,8 @@ pub struct Timing {
     pub snapshot_every: u64,
     /// Entries kept behind a snapshot for members that are a little behind. Default 10,000.
     pub keep_entries: u64,
+    /// Bytes of entries at which half of them are cut away, however few they are. Default 256 MiB.
+    pub most_log_bytes: u64,
 }
 
 impl Default for Timing {
@@ -82,6 +86,7 @@ impl Default for Timing {
             election_most: Duration::from_millis(700),
             snapshot_every: 50_000,
             keep_entries: 10_000,
+            most_log_bytes: 256 << 20,
         }
     }
 }
@@ -201,7 +206,7 @@ impl RaftLog {
         let failed = |error: String| Error::Log(error);
         let config = Arc::new(settings(timing)?);
         let pace = Arc::<Mutex<Pace>>::default();
-        let raft = openraft::Raft::new(id, config, Peers::new(net, pace.clone()), store, replica)
+        let raft = openraft::Raft::new(id, config, Peers::new(net, pace.clone()), store.clone(), replica)
             .await
             .map_err(|error| failed(error.to_string()))?;
         if *founder && !raft.is_initialized().await.map_err(|error| failed(error.to_string()))? {
@@ -223,6 +228,7 @@ impl RaftLog {
         let tasks = vec![
             tokio::spawn(barriers(raft.clone(), id, lease.clone(), waiting)),
             tokio::spawn(follow(raft.clone(), id, tell, (since.clone(), heard.clone()), pace)),
+            tokio::spawn(keep_small(raft.clone(), store, timing.most_log_bytes)),
             tokio::spawn(leave_when_told(raft.clone(), leave.clone())),
         ];
         let receiver = Receiver::new(raft.clone(), id, place, timing.election_most, heard.clone());
@@ -390,6 +396,10 @@ impl RaftLog {
         if !self.answering(|answering| answering.contains(&id)).await?.contains(&id) {
             return Err(MemberError::Failed(format!("member {id:016x} does not answer any more")));
         }
+        // openraft is content with one that lacks thousands of entries.
+        self.catch_up(id)
+            .await
+            .map_err(|_| MemberError::Failed(format!("member {id:016x} is not up to date yet")))?;
         let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         self.raft.change_membership(voters, true).await.map(|_| ()).map_err(|error| self.write_error(error))
     }
@@ -555,6 +565,24 @@ fn note_majority(heard: &Heard, metrics: &Metrics) {
         && let Some(at) = &metrics.last_quorum_acked
     {
         heard.note(at.elapsed());
+    }
+}
+
+/// Has the log cut when it is large: openraft only counts entries, and one may hold many small files.
+async fn keep_small(raft: openraft::Raft<Types, Replica>, store: Store, most_bytes: u64) {
+    loop {
+        tokio::time::sleep(MEASURE_EVERY).await;
+        let Some(upto) = store.excess(most_bytes) else { continue };
+        let Metrics { snapshot, last_applied, .. } = raft.metrics().borrow_watched().clone();
+        // As far as a snapshot has it; the rest the next time.
+        let mut ordered = raft.trigger().purge_log(upto).await;
+        if snapshot < last_applied && snapshot.is_none_or(|last| last.index < upto) {
+            ordered = raft.trigger().snapshot().await;
+        }
+        if ordered.is_err() {
+            // It has stopped, and `follow` says why.
+            return;
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
+use openraft::async_runtime::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
@@ -343,6 +344,8 @@ impl Receiver {
         fn text(error: impl std::fmt::Display) -> String {
             error.to_string()
         }
+        // Why it has stopped is in its log once; openraft would say it again with each call.
+        self.raft.metrics().borrow_watched().running_state.as_ref().map_err(text)?;
         match call {
             Call::Append(rpc) => {
                 let answer = self.raft.append_entries(rpc).await.map_err(text)?;

@@ -226,6 +226,17 @@ impl Store {
         state.vote.is_none() && state.slots.is_empty() && state.purged.is_none()
     }
 
+    /// If the entries have more than so many bytes, the last one that has to go for half of that to be left.
+    pub fn excess(&self, most_bytes: u64) -> Option<u64> {
+        let state = self.state();
+        let mut sums = state.slots.iter().rev().scan(0, |sum, (index, slot)| {
+            *sum += u64::from(slot.place.length);
+            Some((*index, *sum))
+        });
+        let (index, sum) = sums.find(|(_, sum)| *sum > most_bytes / 2)?;
+        (sum > most_bytes || sums.any(|(_, sum)| sum > most_bytes)).then_some(index)
+    }
+
     /// The vote that is durable or about to be, whether a leader was known.
     pub fn has_voted(&self) -> bool {
         self.state().vote.is_some()
