@@ -145,6 +145,8 @@ pub(crate) struct State {
     pub(crate) listed: bool,
     /// A quota that it counts for is used up, as the namespace said last.
     pub(crate) is_full: bool,
+    /// Its last change did not bring the time of modification forward: somebody may have written, and put that back.
+    pub(crate) mtime_in_doubt: bool,
     /// None of its extended attributes gives capabilities, when there are so many.
     pub(crate) harmless_xattrs: Option<u32>,
     pub(crate) kept: Kept,
@@ -254,6 +256,7 @@ impl OpenInode {
                 writers: 0,
                 listed: false,
                 is_full: false,
+                mtime_in_doubt: false,
                 harmless_xattrs: None,
                 kept: Kept::default(),
                 failures: 0,
@@ -291,7 +294,12 @@ impl State {
         if attr.ctime < self.attr.ctime {
             return;
         }
-        if (attr.mtime, attr.size, attr.kept) != (self.attr.mtime, self.attr.size, self.attr.kept) {
+        let is_newer = attr.ctime > self.attr.ctime;
+        if is_newer {
+            self.mtime_in_doubt = attr.mtime <= self.attr.mtime;
+        }
+        if is_newer || (attr.mtime, attr.size, attr.kept) != (self.attr.mtime, self.attr.size, self.attr.kept)
+        {
             self.version += 1;
         }
         if attr.mtime != self.attr.mtime

@@ -402,7 +402,17 @@ impl Client {
 
     /// Whether nothing was done here to an inode that its attributes don't say, which were asked for when there were so many reports.
     pub(crate) fn knows_no_more(&self, ino: Ino, reports: u64) -> bool {
-        self.shared.table.reports() == reports && self.shared.in_use(ino).is_none()
+        self.shared.table.reports() == reports && !self.is_in_use(ino)
+    }
+
+    /// Whether an inode is open here, or something is still to be done for it.
+    pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
+        self.shared.in_use(ino).is_some()
+    }
+
+    /// Whether a file that is in use here may have been written to, though its time of modification does not say so.
+    pub(crate) fn is_mtime_in_doubt(&self, ino: Ino) -> bool {
+        self.shared.in_use(ino).is_some_and(|inode| locked(&inode.state).mtime_in_doubt)
     }
 
     /// The parent of a directory.

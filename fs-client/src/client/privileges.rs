@@ -1,8 +1,10 @@
 //! Bits of a mode that programs get rights from, and capabilities, taken away where the kernel leaves that to the filesystem: when a file is
 //! written past its pages, and when an access list is set. The bits go with who must not keep them, capabilities with everybody. Everywhere else
-//! the kernel does it by a call of its own.
+//! the kernel does it by a call of its own, if it knows of them: it does not of those that were given on another machine since the file was opened.
 //!
 //! 1. The content changes when they are gone, never before.
+//! 2. Those given elsewhere go with the next change by somebody who is not root (`privileges_from_another_machine_go_too`). Who is in the middle of
+//!    writing hears of them with its next report, within a second.
 
 use std::sync::Arc;
 
@@ -29,6 +31,31 @@ fn without_privileges(mode: u16) -> u16 {
 }
 
 impl Client {
+    /// Whether the attributes of a file are neither known under a lease, nor about to come with the answer to a report.
+    fn is_out_of_touch(&self, file: &File) -> bool {
+        let is_at_rest = {
+            let state = locked(&file.inode.state);
+            state.is_written() && !state.is_untold()
+        };
+        is_at_rest && self.known_inode(file.ino()).is_none()
+    }
+
+    /// Whether [`Client::drop_all_privileges`] may have something to do.
+    pub(crate) fn may_have_privileges(&self, file: &File) -> bool {
+        self.is_privileged(file) || self.may_have_capabilities(file) || self.is_out_of_touch(file)
+    }
+
+    /// Takes bits and capabilities away, wherever they were given (rule 2).
+    pub(crate) async fn drop_all_privileges(&self, file: &Arc<File>) -> Result<(), Error> {
+        if self.is_out_of_touch(file) {
+            self.getattr(file.ino()).await?;
+        }
+        if self.is_privileged(file) {
+            self.drop_privileges(file).await?;
+        }
+        if self.may_have_capabilities(file) { self.drop_capabilities(file).await } else { Ok(()) }
+    }
+
     /// Whether a file has bits in its mode that programs get rights from, as far as is known here.
     pub fn is_privileged(&self, file: &File) -> bool {
         let mode = locked(&file.inode.state).view().mode;

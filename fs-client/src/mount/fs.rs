@@ -21,6 +21,7 @@ use super::handles::Handles;
 use super::kernel::{
     self, Handler, Interrupts, Listing, OpenFlags, Operation, Reply, Request, SetAttr, Wanted,
 };
+use super::pages;
 use super::removed::Removed;
 use super::same_call::SameCall;
 use super::trash::{self, InTrash};
@@ -257,6 +258,27 @@ impl Adapter {
         self.client.runtime().spawn(work(self.client.clone(), reply));
     }
 
+    /// Whether a user who changes a file may have to take privileges from it that the kernel knows nothing of.
+    fn may_miss_privileges(&self, uid: u32, file: &File) -> bool {
+        self.sharing == Sharing::Shared && uid != 0 && self.client.may_have_privileges(file)
+    }
+
+    /// Runs a request by which a user changes the content of a file, if one is given: when its privileges are gone.
+    fn spawn_change<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        (uid, file): (u32, Option<Arc<File>>),
+        reply: Reply,
+        work: impl FnOnce(Client, Reply) -> F + Send + 'static,
+    ) {
+        let privileged = file.filter(|file| self.may_miss_privileges(uid, file));
+        self.spawn(reply, |client, reply| async move {
+            if let Some(file) = privileged {
+                or_reply!(reply, Box::pin(client.drop_all_privileges(&file)).await);
+            }
+            work(client, reply).await;
+        });
+    }
+
     /// How long the kernel may use what it is told of an inode.
     fn valid(&self, ino: Ino) -> Validity {
         if self.in_trash.has(ino) { Validity::NONE } else { self.valid }
@@ -357,15 +379,21 @@ impl Adapter {
         }
     }
 
-    fn getattr(&self, ino: Ino, extended: bool, reply: Reply) {
-        let valid = self.valid(ino);
+    fn getattr(&self, ino: Ino, asked: &Operation<'_>, reply: Reply) {
+        let (valid, extended) = (self.valid(ino), matches!(asked, Operation::StatX));
+        let is_for_pages =
+            self.sharing == Sharing::Shared && matches!(asked, Operation::GetAttr { for_itself: true });
+        let answer = move |client: &Client, reply, attr| {
+            let is_in_doubt = is_for_pages && client.is_mtime_in_doubt(ino);
+            valid.attr(extended, reply, &if is_in_doubt { pages::by_last_change(attr) } else { attr });
+        };
         if let Some(attr) = self.client.known_inode(ino) {
-            return valid.attr(extended, reply, &attr);
+            return answer(&self.client, reply, attr);
         }
         let removed = self.removed.clone();
         self.spawn(reply, |client, reply| async move {
             match client.getattr(ino).await {
-                Ok(attr) => valid.attr(extended, reply, &attr),
+                Ok(attr) => answer(&client, reply, attr),
                 Err(error) => match removed.get(ino).filter(|_| error.is_gone()) {
                     Some(left) => valid.attr(extended, reply, &left),
                     None => reply.error(errno(&error)),
@@ -394,25 +422,28 @@ impl Adapter {
         });
     }
 
-    fn setattr(&self, ino: Ino, set: SetAttr, reply: Reply) {
-        let SetAttr { mode, uid, gid, size, atime, mtime, handle } = set;
+    fn setattr(&self, (ino, uid): (Ino, u32), set: SetAttr, reply: Reply) {
+        let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle } = set;
         let file = handle.and_then(|handle| self.files.get(handle)).filter(|_| size.is_some());
         let changes = AttrChanges {
             mode: mode.map(|mode| (mode & 0o7777) as u16),
-            uid,
+            uid: owner,
             gid,
             size,
             atime: atime.map(convert::set_time),
             mtime: mtime.map(convert::set_time),
         };
         let (sharing, valid) = (self.sharing, self.valid(ino));
-        self.spawn(reply, |client, reply| async move {
+        self.spawn_change((uid, file.clone()), reply, move |client, reply| async move {
             let done = match (sharing, file) {
                 (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
                 (Sharing::Shared, Some(file)) => client.setattr_through(&file, changes).await,
                 (Sharing::Shared, None) => client.setattr(ino, changes).await,
             };
             match done {
+                Ok(attr) if sharing == Sharing::Shared && client.is_in_use(ino) => {
+                    reply.attr(Duration::ZERO, &pages::after_setattr(attr));
+                }
                 Ok(attr) => reply.attr(valid.of(attr.kind), &attr),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -521,7 +552,14 @@ impl Adapter {
         });
     }
 
-    fn write(&self, handle: u64, offset: u64, how: kernel::HowToWrite, data: &[u8], reply: Reply) {
+    fn write(
+        &self,
+        (handle, uid): (u64, u32),
+        offset: u64,
+        how: kernel::HowToWrite,
+        data: &[u8],
+        reply: Reply,
+    ) {
         let file = or_bad_handle!(reply, self.files.get(handle));
         if !how.of_pages {
             or_reply!(reply, self.client.may_write());
@@ -541,6 +579,7 @@ impl Adapter {
             how.of_pages && self.client.may_be_shorter(&file, offset.saturating_add(data.len() as u64));
         if !drops
             && !drops_capabilities
+            && !self.may_miss_privileges(uid, &file)
             && !syncs
             && !may_be_cut
             && let Some(result) = self.client.try_write_to(&file, to, data)
@@ -548,7 +587,7 @@ impl Adapter {
             return answer_written(reply, data.len(), result);
         }
         let data = data.to_vec();
-        self.spawn(reply, move |client, reply| async move {
+        self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
             let dropped = if drops { client.drop_privileges(&file).await } else { Ok(()) };
             let dropped = match dropped {
                 Ok(()) if drops_capabilities => client.drop_capabilities(&file).await,
@@ -653,7 +692,7 @@ impl Adapter {
         });
     }
 
-    fn fallocate(&self, handle: u64, offset: u64, len: u64, mode: u32, reply: Reply) {
+    fn fallocate(&self, (handle, uid): (u64, u32), offset: u64, len: u64, mode: u32, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(handle));
         let flags = FallocateFlags::from_bits_retain(mode);
         let keep_size = flags.contains(FallocateFlags::KEEP_SIZE);
@@ -667,7 +706,9 @@ impl Adapter {
         } else {
             return reply.error(Errno::OPNOTSUPP);
         };
-        self.spawn_nothing(reply, |client| async move { client.fallocate(&file, mode, offset, len).await });
+        self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
+            answer_nothing(reply, client.fallocate(&file, mode, offset, len).await);
+        });
     }
 
     fn lseek(&self, handle: u64, offset: u64, whence: u32, reply: Reply) {
@@ -689,11 +730,11 @@ impl Adapter {
         });
     }
 
-    fn copy_range(&self, from: (u64, u64), to: (u64, u64), len: u64, reply: Reply) {
+    fn copy_range(&self, uid: u32, from: (u64, u64), to: (u64, u64), len: u64, reply: Reply) {
         let (from_offset, to_offset) = (from.1, to.1);
         let from = or_bad_handle!(reply, self.files.get(from.0));
         let to = or_bad_handle!(reply, self.files.get(to.0));
-        self.spawn(reply, |client, reply| async move {
+        self.spawn_change((uid, Some(to.clone())), reply, move |client, reply| async move {
             let len = len.min(MOST_COPIED_BYTES);
             match client.copy_range(&from, from_offset, &to, to_offset, len).await {
                 // Far below 4 GiB, so both of the kernel's shapes of the answer are the same bytes.
@@ -742,7 +783,7 @@ impl Handler for Adapter {
     fn handle(&self, request: &Request<'_>, reply: Reply) {
         use Operation as O;
         let ino = self.ino(request.node);
-        let asks = matches!(request.operation, O::GetAttr | O::StatX).then_some(ino);
+        let asks = matches!(request.operation, O::GetAttr { .. } | O::StatX).then_some(ino);
         if let Some((attr, reports)) = self.same_call.take(request.pid, asks)
             && self.client.knows_no_more(ino, reports)
         {
@@ -756,9 +797,8 @@ impl Handler for Adapter {
         }
         match request.operation {
             O::Lookup { name } => self.lookup(request.pid, ino, name, reply),
-            O::GetAttr => self.getattr(ino, false, reply),
-            O::StatX => self.getattr(ino, true, reply),
-            O::SetAttr(set) => self.setattr(ino, set, reply),
+            O::GetAttr { .. } | O::StatX => self.getattr(ino, &request.operation, reply),
+            O::SetAttr(set) => self.setattr((ino, request.uid), set, reply),
             O::ReadLink => {
                 self.spawn(reply, |client, reply| async move {
                     answer_data(reply, client.readlink(ino).await);
@@ -826,7 +866,9 @@ impl Handler for Adapter {
                 );
             }
             O::Read { handle, offset, size, .. } => self.read(handle, offset, size, reply),
-            O::Write { handle, offset, data, how } => self.write(handle, offset, how, data, reply),
+            O::Write { handle, offset, data, how } => {
+                self.write((handle, request.uid), offset, how, data, reply)
+            }
             O::StatFs => self.statfs(ino, reply),
             O::Release { handle } => {
                 let file = or_bad_handle!(reply, self.files.remove(handle));
@@ -877,10 +919,12 @@ impl Handler for Adapter {
                 );
             }
             O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_all().await }),
-            O::FAllocate { handle, offset, len, mode } => self.fallocate(handle, offset, len, mode, reply),
+            O::FAllocate { handle, offset, len, mode } => {
+                self.fallocate((handle, request.uid), offset, len, mode, reply)
+            }
             O::LSeek { handle, offset, whence } => self.lseek(handle, offset, whence, reply),
             O::CopyRange { from, from_offset, to, to_offset, len } => {
-                self.copy_range((from, from_offset), (to, to_offset), len, reply);
+                self.copy_range(request.uid, (from, from_offset), (to, to_offset), len, reply);
             }
             O::IoCtl { .. } => reply.error(Errno::NOTTY),
             O::Poll { .. } => reply.always_ready(),

@@ -16,6 +16,7 @@ mod handles;
 mod json;
 mod kernel;
 mod lock_attributes;
+mod pages;
 mod quota_attributes;
 mod removed;
 mod same_call;

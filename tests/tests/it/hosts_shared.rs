@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::Mapping;
@@ -336,5 +336,45 @@ fn nobody_opens_a_private_file_by_making_it() -> Result<()> {
         }
         Ok(())
     })?;
+    cluster.finish()
+}
+
+/// Two machines keep a file open and count in it in turns, under a lock, while they change its attributes before they read or after they have written.
+#[test]
+fn attributes_hide_no_write() -> Result<()> {
+    type Change = fn(&File) -> std::io::Result<()>;
+    let nothing: Change = |_| Ok(());
+    let long_ago: Change = |file| file.set_modified(UNIX_EPOCH + LIMIT);
+    let stories: [(&str, Change, Change); 5] = [
+        ("mode", |file| file.set_permissions(PermissionsExt::from_mode(0o640)), nothing),
+        ("length", |file| file.set_len(LENGTH as u64), nothing),
+        ("now", |file| file.set_modified(SystemTime::now()), nothing),
+        ("long ago", long_ago, nothing),
+        ("put back", nothing, long_ago),
+    ];
+    let (cluster, here, there) = two_mounts()?;
+    for (name, before, after) in stories {
+        std::fs::write(here.join(name), [0; LENGTH])?;
+        let open = |dir: &PathBuf| OpenOptions::new().read(true).write(true).open(dir.join(name));
+        let files = [open(&here)?, open(&there)?];
+        for (count, file) in (0..10).zip(files.iter().cycle()) {
+            let mut read = [0];
+            flock(file, FlockOperation::LockExclusive)?;
+            before(file)?;
+            file.read_exact_at(&mut read, 0)?;
+            ensure!(read == [count], "{name}: {read:?} is read, and {count} was written");
+            file.write_all_at(&[count + 1], 0)?;
+            file.sync_all()?;
+            after(file)?;
+            // The kernel has the page from now on.
+            file.read_exact_at(&mut read, 0)?;
+            flock(file, FlockOperation::Unlock)?;
+        }
+        long_ago(&files[0])?;
+        for file in &files {
+            file.read_exact_at(&mut [0], 0)?;
+            ensure!(file.metadata()?.modified()? == UNIX_EPOCH + LIMIT, "{name}: programs see another time");
+        }
+    }
     cluster.finish()
 }

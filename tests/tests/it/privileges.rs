@@ -6,12 +6,16 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use brickyard_tests::run::{NOBODY, need};
-use brickyard_tests::{Place, Run};
-use rustix::fs::{OFlags, XattrFlags, getxattr, setxattr};
+use brickyard_tests::{HostCluster, Place, Run, Shape};
+use rustix::fs::{FallocateFlags, OFlags, Uid, XattrFlags, fallocate, getxattr, setxattr};
 use rustix::io::Errno;
 
 /// A group that nobody is in.
 const FOREIGN_GROUP: u32 = 4711;
+/// The attribute that holds capabilities.
+const NAME: &str = "security.capability";
+/// What `setcap cap_sys_admin+ep` sets.
+const CAPABILITIES: [u8; 20] = [1, 0, 0, 2, 0, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 fn mode(path: &Path) -> Result<u32> {
     Ok(std::fs::metadata(path)?.permissions().mode() & 0o7777)
@@ -54,9 +58,6 @@ fn who_changes_the_content_takes_them_away() -> Result<()> {
 
 #[test]
 fn who_changes_a_program_takes_its_capabilities_away() -> Result<()> {
-    const NAME: &str = "security.capability";
-    /// What `setcap cap_sys_admin+ep` sets.
-    const CAPABILITIES: [u8; 20] = [1, 0, 0, 2, 0, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let place = Place::new()?;
     let path = place.join("program");
     std::fs::write(&path, [1; 8192])?;
@@ -74,6 +75,32 @@ fn who_changes_a_program_takes_its_capabilities_away() -> Result<()> {
     }
     ensure!(getxattr(&path, "user.other", &mut [0_u8; 64]) == Ok(5), "others go, too");
     place.finish()
+}
+
+/// They are given on one machine while a user has the file open on another one.
+#[test]
+fn privileges_from_another_machine_go_too() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let (here, there) = (cluster.mountpoint().to_owned(), cluster.add_mount()?);
+    for how in ["write", "truncate", "fallocate"] {
+        let path = here.join(how);
+        file(&path, 0o755)?;
+        let open = File::options().write(true).open(there.join(how))?;
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o6755))?;
+        setxattr(&path, NAME, &CAPABILITIES, XattrFlags::empty())?;
+        let user = std::thread::spawn(move || {
+            rustix::thread::set_thread_uid(Uid::from_raw(NOBODY))?;
+            match how {
+                "write" => open.write_all_at(b"evil", 0),
+                "truncate" => open.set_len(4),
+                _ => Ok(fallocate(&open, FallocateFlags::ZERO_RANGE, 0, 4)?),
+            }
+        });
+        user.join().map_err(|_| anyhow::anyhow!("it panicked"))??;
+        let left = (mode(&path)?, getxattr(&path, NAME, &mut [0_u8; 64]));
+        ensure!(left == (0o755, Err(Errno::NODATA)), "after {how}: {left:?}");
+    }
+    cluster.finish()
 }
 
 /// Attributes called `trusted.*` are root's: others hear neither their names nor what they say.

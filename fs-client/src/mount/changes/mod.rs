@@ -139,7 +139,7 @@ impl Adapter {
                 self.spawn_entry(reply, |client| async move { client.getattr(dir).await });
             }
             O::Lookup { .. } => reply.error(Errno::NOTDIR),
-            O::GetAttr => self.stat_watch(dir, false, reply),
+            O::GetAttr { .. } => self.stat_watch(dir, false, reply),
             O::StatX => self.stat_watch(dir, true, reply),
             O::Open { flags } => self.open_watch(dir, flags, reply),
             O::Read { handle, size, flags, .. } => self.read_watch(handle, size as usize, flags, reply),

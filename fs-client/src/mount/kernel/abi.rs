@@ -54,6 +54,8 @@ numbers! {
 pub(super) const POLL_WAITS: u32 = 1;
 /// The kernel is told, unasked, that somebody who polled should look again.
 pub(super) const NOTIFY_POLL: u32 = 1;
+/// `FUSE_GETATTR_FH`: attributes are asked for by an open file.
+pub(super) const GETATTR_HANDLE: u32 = 1;
 
 /// The order to an open `.brickyard.watch` to begin after an index: `_IOW('B', 1, u64)`.
 pub(in crate::mount) const WATCH_FROM: u32 = 0x4008_4201;

@@ -77,7 +77,10 @@ pub(in crate::mount) enum Operation<'a> {
     },
     /// Nothing is answered: no numbers are kept that could be forgotten.
     Forget,
-    GetAttr,
+    GetAttr {
+        /// The kernel asks for itself, as before a read; no program sees the answer.
+        for_itself: bool,
+    },
     StatX,
     SetAttr(SetAttr),
     ReadLink,
@@ -279,7 +282,7 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: u64) -> Option<Opera
     Some(match opcode {
         abi::LOOKUP => O::Lookup { name: input.name()? },
         abi::FORGET | abi::BATCH_FORGET => O::Forget,
-        abi::GETATTR => O::GetAttr,
+        abi::GETATTR => O::GetAttr { for_itself: input.u32()? & abi::GETATTR_HANDLE != 0 },
         abi::STATX => O::StatX,
         abi::SETATTR => O::SetAttr(set_attr(input)?),
         abi::READLINK => O::ReadLink,
@@ -511,7 +514,8 @@ mod tests {
         let at = |secs| Some(When::At(Timestamp { secs, nanos: 6 }));
         parsed(abi::LOOKUP, sent().bytes(b"name\0"), O::Lookup { name: b"name" });
         parsed(abi::FORGET, sent().n64(&[1]), O::Forget);
-        parsed(abi::GETATTR, sent().n64(&[0, 0]), O::GetAttr);
+        parsed(abi::GETATTR, sent().n64(&[0, 0]), O::GetAttr { for_itself: false });
+        parsed(abi::GETATTR, sent().n32(&[1, 0]).n64(&[7]), O::GetAttr { for_itself: true });
         let set =
             sent().n32(&[0x7f, 0]).n64(&[9, 1000, 8, u64::MAX, 3, 0]).n32(&[6, 6, 0, 0o644, 0, 1, 2, 0]);
         let all = SetAttr {
