@@ -383,7 +383,6 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
         .listen
         .context("give --listen ADDR:PORT: the address that the other machines reach this one at")?;
     let listen = reachable(listen)?;
-    is_ours(listen, false)?;
     let ours = ["lock", "server.cred", "server.cred.key", "ca.pem"];
     if let Some(what) = place::stranger(dir, &ours)? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());
@@ -394,6 +393,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
         token.is_some() || file.exists(),
         "give --token: make one with `brickyard token --cred FILE namespace`"
     );
+    is_ours(listen, false)?;
     place::make(dir)?;
     let _lock = place::lock(&dir.join("lock"))?;
     let host = control::config::hostname();
