@@ -83,3 +83,25 @@ proptest! {
         prop_assert_eq!(db.all(b"k")?, model.all(b"k")?);
     }
 }
+
+/// Bytes that this thread has read from files.
+fn read_bytes() -> u64 {
+    let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+}
+
+/// Whether a name is free is found out by some blocks, also among millions of records.
+#[test]
+fn a_large_state_is_not_read_for_each_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::open_with(dir.path(), Durability::Log, Hold::default()).unwrap();
+    // Scattered, so that files overlap and are merged into a large one.
+    let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
+    for first in (0..2_000_000).step_by(10_000) {
+        db.write(&(first..first + 10_000).map(|number| (key(number), Some(vec![1]))).collect()).unwrap();
+    }
+    let before = read_bytes();
+    (2_000_000..2_001_000).for_each(|number| assert_eq!(db.get(&key(number)).unwrap(), None));
+    let each = (read_bytes() - before) / 1000;
+    assert!(each < 32 << 10, "{each} bytes are read for each key");
+}
