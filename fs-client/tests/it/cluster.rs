@@ -188,6 +188,17 @@ impl World {
 
     /// What is durable of a file on every member of its chains, or a panic if they differ.
     pub fn durable_file(&self, ino: Ino, layout: &wire::layout::FileLayout, size: u64) -> Vec<u8> {
+        self.durable_alike(ino, layout, size)
+            .unwrap_or_else(|chunk| panic!("members differ in chunk {chunk}"))
+    }
+
+    /// The same, or the first chunk in which they differ.
+    pub fn durable_alike(
+        &self,
+        ino: Ino,
+        layout: &wire::layout::FileLayout,
+        size: u64,
+    ) -> Result<Vec<u8>, u64> {
         let map = self.map.borrow().clone();
         let bricks = self.bricks.lock().unwrap();
         let mut out = vec![0; size as usize];
@@ -202,11 +213,13 @@ impl World {
                     data
                 })
                 .collect();
-            assert!(copies.windows(2).all(|w| w[0] == w[1]), "members differ in chunk {}", piece.index);
+            if copies.windows(2).any(|w| w[0] != w[1]) {
+                return Err(piece.index);
+            }
             let at = piece.at as usize;
             out[at..at + piece.len as usize].copy_from_slice(&copies[0][..piece.len as usize]);
         }
-        out
+        Ok(out)
     }
 
     pub fn trim(&self, ino: Ino, size: u64) {

@@ -605,9 +605,11 @@ async fn restarts_are_noticed_without_fsync() {
     for brick in 0..3 {
         cluster.world.restart(BrickId(brick));
     }
-    until("nothing unstable to be left", || client.metrics().uncommitted_bytes_now == 0).await;
     let layout = cluster.namespace.attr_of(kept_ino).layout;
-    assert!(cluster.world.durable_file(kept_ino, &layout, 100_000) == data);
+    // First: what is on its way again does not count as uncommitted.
+    let is_durable = || cluster.world.durable_alike(kept_ino, &layout, 100_000).as_ref() == Ok(&data);
+    until("all members to have committed it", is_durable).await;
+    until("nothing unstable to be left", || client.metrics().uncommitted_bytes_now == 0).await;
     let revived = |brick: &FakeBrick| brick.memory.keys().any(|key| key.ino == gone_ino);
     assert!(!cluster.world.bricks.lock().unwrap().values().any(revived));
     client.shutdown().await.unwrap();
