@@ -24,6 +24,8 @@ const PING_DEADLINE: Duration = Duration::from_millis(750);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Between two rounds while all that are doubted are known to be out of reach, and nothing waits for that.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// Waits for a newer map, of half a second at most: a member leaves by two maps, each of which may take a little longer than that.
+const VERDICT_LOOKS: usize = 4;
 
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
@@ -74,20 +76,32 @@ async fn round(brick: &Arc<Brick>) -> Option<Duration> {
     for other in &out {
         tell(brick, &map, *other).await;
     }
-    let waits = |other: &BrickId| {
-        map.chains_of(*other).any(|c| {
-            c.head() == Some(brick.id) && (c.serving().chain(c.leaving()).any(|member| member == *other))
-        })
-    };
     match brick.reach.doubted().len() {
         0 => None,
-        _ if out.iter().any(waits) => {
-            // The namespace decides, and that is learnt as soon as it has. Nothing new for a while is no failure.
-            let _ = brick.need_map(MapEpoch(map.epoch.0 + 1)).await;
+        _ if waits_for(&map, brick.id, &out) => {
+            follow_verdict(brick, &out).await;
             Some(PAUSE)
         }
         doubted if doubted > out.len() => Some(PAUSE),
         _ => Some(LONG_PAUSE),
+    }
+}
+
+/// Whether changes in a chain of this head wait for one of these.
+fn waits_for(map: &ClusterMap, head: BrickId, others: &[BrickId]) -> bool {
+    let mut chains = map.chains_of(head).filter(|chain| chain.head() == Some(head));
+    chains.any(|chain| chain.serving().chain(chain.leaving()).any(|member| others.contains(&member)))
+}
+
+/// Learns what the namespace decides about these as soon as it has, not with the next heartbeat.
+async fn follow_verdict(brick: &Brick, out: &[BrickId]) {
+    for _ in 0..VERDICT_LOOKS {
+        let map = brick.map();
+        if !waits_for(&map, brick.id, out) {
+            return;
+        }
+        // Nothing new for a while is no failure.
+        let _ = brick.need_map(MapEpoch(map.epoch.0 + 1)).await;
     }
 }
 
