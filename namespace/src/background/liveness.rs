@@ -160,6 +160,10 @@ async fn bricks(namespace: &Arc<Namespace>, now: Instant) {
     if over.is_empty() || leaves_chains_to(&map, &over, &nearly) {
         return;
     }
+    if namespace.log.read_lease().await.is_err() {
+        // It is this member that is cut off: the bricks speak to another one.
+        return;
+    }
     for life in &over {
         if ended.contains(life) {
             warn!(brick = %life.0, "a brick's process has ended");

@@ -577,7 +577,7 @@ async fn keep_small(raft: openraft::Raft<Types, Replica>, store: Store, most_byt
         // As far as a snapshot has it; the rest the next time.
         let mut ordered = raft.trigger().purge_log(upto).await;
         if snapshot < last_applied && snapshot.is_none_or(|last| last.index < upto) {
-            ordered = raft.trigger().snapshot().await;
+            ordered = ordered.and(raft.trigger().snapshot().await);
         }
         if ordered.is_err() {
             // It has stopped, and `follow` says why.
