@@ -9,13 +9,14 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
 use wire::id::{BrickId, CallSeq, Ino, MapEpoch};
+use wire::leader::Members;
 use wire::map::ClusterMap;
 use wire::meta::{
     CheckReply, CheckRequest, ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MemberInfo, MetaCall,
     MetaProtocol, MetaReply, MetaRequest,
 };
 use wire::net::{
-    CallError, Credential, CredentialError, Delivery, Endpoint, Members, MemoryHub, Net, NetConfig, Probed,
+    CallError, Credential, CredentialError, Delivery, Endpoint, MemoryHub, Net, NetConfig, Probed,
 };
 use wire::status::Status;
 

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wire::id::{BrickId, CallSeq, MapEpoch};
+use wire::leader::Members;
 use wire::map::ClusterMap;
-use wire::meta::{ClusterReply, ClusterRequest, MapMemory, MetaCall, MetaProtocol, MetaReply, MetaRequest};
-use wire::net::{CallError, Endpoint, Members, Net};
+use wire::meta::{ClusterReply, ClusterRequest, MapMemory, MetaCall, MetaReply, MetaRequest};
+use wire::net::{CallError, Endpoint, Net};
 use wire::status::Status;
 
 use crate::config::{NAMESPACE_DEADLINE, REGISTER_DEADLINE};
@@ -49,12 +50,11 @@ impl Namespaces {
         let mut turns = 0;
         loop {
             let Some(at) = self.members.to_ask() else { return Err(CallError::Status(Status::Busy)) };
-            let failed = match net.request::<MetaProtocol>(&at, &call, Bytes::new(), deadline).await {
+            let failed = match self.members.ask(net, &call, Bytes::new(), deadline).await {
                 Ok((MetaReply::Cluster(reply), _)) => return Ok(reply),
                 Ok(_) => return Err(CallError::Status(Status::Malformed)),
                 Err(failed) => failed,
             };
-            self.members.failed(at, &failed);
             let alone = self.members.count() == 1 && self.members.to_ask() == Some(at);
             if alone || !Members::is_elsewhere(&failed) || tokio::time::Instant::now() + PAUSE >= deadline {
                 return Err(failed);

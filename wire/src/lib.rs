@@ -4,7 +4,7 @@
 //! - [`meta`]: calls to the namespace; [`brick`]: calls to a brick; [`status`]: what went wrong
 //!   and what to do about it; [`durability`]: what commits say of a change
 //! - [`frame`], [`handshake`], [`net`]: how a call travels, over QUIC, TLS or memory; [`join`]:
-//!   how a machine gets its certificate
+//!   how a machine gets its certificate; [`leader`]: which member of the namespace is asked
 //!
 //! Not here: any decision. This crate knows no file, no disk and no clock but deadlines of calls.
 //!
@@ -21,6 +21,7 @@ pub mod handshake;
 pub mod id;
 pub mod join;
 pub mod layout;
+pub mod leader;
 pub mod map;
 pub mod mark;
 pub mod meta;

@@ -15,11 +15,12 @@ use clap::Parser;
 use namespace::config::MemberConfig;
 use namespace::{Config, Running, start};
 use wire::id::{CallSeq, ClusterId, DirCookie, Ino, NodeId, SessionId};
+use wire::leader::Members;
 use wire::meta::{
     ClusterReply, ClusterRequest, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MetaCall, MetaProtocol,
     MetaReply, MetaRequest, Name, NewInode, SessionClass, Sharing,
 };
-use wire::net::{Authority, Endpoint, Members, MemoryHub, Net, NetConfig, Role};
+use wire::net::{Authority, Endpoint, MemoryHub, Net, NetConfig, Role};
 
 /// Measures changes of names a second for 1, 8 and 64 callers: alone, one member that others may join, and
 /// three members on this one disk; three rounds in turns

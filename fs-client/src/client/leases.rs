@@ -532,7 +532,7 @@ impl Shared {
     async fn renew_leases(&self) {
         let asked_at = Instant::now();
         let call = await_recall(self.session.id(), (0, 0), 0);
-        let answer = self.outside.ask_leader(&call, Bytes::new(), asked_at + LEASE).await;
+        let answer = self.outside.members.ask(&self.outside.net, &call, Bytes::new(), asked_at + LEASE).await;
         // Without an answer they are over: what is looked for then is asked for.
         if let Ok((MetaReply::Fs(FsReply::Recalled { .. }), beside)) = answer
             && let Ok(Some(leased)) = Leased::of_payload(&beside)

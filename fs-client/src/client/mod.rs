@@ -3,7 +3,7 @@
 //! | file | what it knows |
 //! |---|---|
 //! | `session`, `bricks`, `retry` | calls, and what to do when they fail |
-//! | `leader`, `leaderless` | who leads the namespace, and reading while nobody does |
+//! | `leaderless` | reading while nobody leads the namespace |
 //! | `leases` | directories that are known without asking |
 //! | `estates` | directories that belong to this mount, where nobody has to be asked |
 //! | `inode`, `gather`, `held` | what is kept of an inode: dirty, in flight, unstable |
@@ -32,7 +32,6 @@ mod estates;
 mod gather;
 mod held;
 mod inode;
-mod leader;
 mod leaderless;
 mod leases;
 mod locks;
@@ -62,8 +61,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
+use wire::leader::Members;
 use wire::map::ClusterMap;
-use wire::net::{Members, Net};
+use wire::net::Net;
 
 pub use broken::LockList;
 pub(crate) use estates::SeenLosses;
@@ -91,7 +91,6 @@ pub(crate) struct Outside {
     pub(crate) metrics: Metrics,
     /// Of the namespace.
     pub(crate) members: Members,
-    pub(crate) last_asked: leader::LastAsked,
 }
 
 /// Everything the clones of a client share.
@@ -152,8 +151,7 @@ impl Client {
     pub async fn connect(config: ClientConfig, net: Net) -> Result<Client, Error> {
         let deadline = Instant::now() + config.deadline;
         let members = Members::new(config.namespaces.clone());
-        let last_asked = leader::LastAsked::default();
-        let outside = Outside { config, net, metrics: Metrics::default(), members, last_asked };
+        let outside = Outside { config, net, metrics: Metrics::default(), members };
         let grant = session::open_session(&outside, deadline).await?;
         let config = &outside.config;
         let shared = Arc::new(Shared {
@@ -182,6 +180,8 @@ impl Client {
             tasks: Mutex::default(),
             outside,
         });
+        // It may have been given one address, and that member may be gone before the first renewal.
+        shared.learn_members().await;
         let tasks = vec![
             tokio::spawn(shared.clone().keep_session()),
             tokio::spawn(shared.clone().keep_map()),

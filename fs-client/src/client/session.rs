@@ -245,7 +245,7 @@ pub(crate) async fn open_session(
         add(&shared.metrics.meta_calls, 1);
         let attempt = retry.attempt(config.attempt_timeout);
         let asked = Asked::now();
-        match shared.ask_leader(&call, Bytes::new(), attempt).await {
+        match shared.members.ask(&shared.net, &call, Bytes::new(), attempt).await {
             Ok((MetaReply::Cluster(ClusterReply::Session(grant)), _)) => {
                 add(&shared.metrics.sessions, 1);
                 tracing::info!(session = %grant.session, map = %grant.map.epoch, "opened a session");
@@ -384,18 +384,19 @@ impl Shared {
             call.answered_below = self.session.answered_below();
             add(&self.outside.metrics.meta_calls, 1);
             let attempt = retry.attempt(self.outside.config.attempt_timeout);
-            let error = match self.outside.ask_leader(&call, beside.clone(), attempt).await {
-                Ok((MetaReply::Fs(reply), beside)) => {
-                    self.is_led();
-                    if let (Some(asking), MetaRequest::Fs(request)) = (asking, &call.request) {
-                        let is_whole = self.is_told_all(request, &reply);
-                        asking.answered(request, Some(&reply), if is_whole { &beside } else { &[] });
+            let error =
+                match self.outside.members.ask(&self.outside.net, &call, beside.clone(), attempt).await {
+                    Ok((MetaReply::Fs(reply), beside)) => {
+                        self.is_led();
+                        if let (Some(asking), MetaRequest::Fs(request)) = (asking, &call.request) {
+                            let is_whole = self.is_told_all(request, &reply);
+                            asking.answered(request, Some(&reply), if is_whole { &beside } else { &[] });
+                        }
+                        return Ok(reply);
                     }
-                    return Ok(reply);
-                }
-                Ok(_) => return Err(Error::unexpected("the namespace", "one about files")),
-                Err(error) => error,
-            };
+                    Ok(_) => return Err(Error::unexpected("the namespace", "one about files")),
+                    Err(error) => error,
+                };
             match error.advice() {
                 Advice::GiveUp => {
                     if let (Some(asking), MetaRequest::Fs(request), CallError::Status(Status::Fs(_))) =
@@ -417,7 +418,11 @@ impl Shared {
     /// One attempt of one call.
     pub(crate) async fn meta_once(&self, call: &MetaCall, deadline: Instant) -> Result<MetaReply, CallError> {
         add(&self.outside.metrics.meta_calls, 1);
-        self.outside.ask_leader(call, Bytes::new(), deadline).await.map(|(reply, _)| reply)
+        self.outside
+            .members
+            .ask(&self.outside.net, call, Bytes::new(), deadline)
+            .await
+            .map(|(reply, _)| reply)
     }
 
     /// One attempt of a call about the cluster, within the session.
@@ -567,7 +572,7 @@ impl Shared {
     }
 
     /// Asks who the members of the namespace are, so that another one is found when this one goes.
-    async fn learn_members(&self) {
+    pub(super) async fn learn_members(&self) {
         // Renewals come after this.
         let deadline = Instant::now() + self.renewal_limit();
         match self.cluster_once(ClusterRequest::Members, deadline).await {

@@ -246,6 +246,20 @@ fn small_files_outlive_who_took_them() -> Result<()> {
     cluster.finish()
 }
 
+/// A mount that was given the address of one member goes on without that one, from its first moment.
+#[test]
+fn a_new_mount_knows_all_members() -> Result<()> {
+    let mut cluster = three()?;
+    // It is given those that the cluster has here.
+    let others = std::mem::take(&mut cluster.members);
+    cluster.start_mount_with(",dirsync")?;
+    cluster.members = others;
+    cluster.namespace.kill9()?;
+    fs::create_dir(cluster.mountpoint().join("after"))?;
+    cluster.namespace.start()?;
+    cluster.finish()
+}
+
 /// Three members, the first of which leads, and two bricks.
 fn three() -> Result<HostCluster> {
     let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;

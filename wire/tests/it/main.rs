@@ -9,6 +9,7 @@ mod doors;
 mod failures;
 mod fuzz;
 mod joining;
+mod leader;
 mod raw;
 mod support;
 mod typed;
