@@ -1,7 +1,7 @@
 //! Asks bricks that are doubted for a sign of life, and tells the namespace of those that give none: it hears them, perhaps, and
 //! then has to take one of the two out of the chains that they share.
 //!
-//! Period: [`PAUSE`] while somebody is doubted.
+//! Period: [`PAUSE`] while somebody is doubted; nobody is asked while a verdict is waited for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const PING_DEADLINE: Duration = Duration::from_millis(750);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Between two rounds while all that are doubted are known to be out of reach, and nothing waits for that.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
-/// Waits for a newer map, of half a second at most: a member leaves by two maps, each of which may take a little longer than that.
+/// Waits for a newer map, of half a second each: a member leaves by two maps, each of which may take a little longer than that.
 const VERDICT_LOOKS: usize = 4;
 
 /// Runs until `stop`.
@@ -100,8 +100,12 @@ async fn follow_verdict(brick: &Brick, out: &[BrickId]) {
         if !waits_for(&map, brick.id, out) {
             return;
         }
-        // Nothing new for a while is no failure.
-        let _ = brick.need_map(MapEpoch(map.epoch.0 + 1)).await;
+        if brick.need_map(MapEpoch(map.epoch.0 + 1)).await.is_err() {
+            // Whoever leads by now may not have heard of it.
+            for other in out {
+                tell(brick, &map, *other).await;
+            }
+        }
     }
 }
 

@@ -150,19 +150,21 @@ async fn bricks(namespace: &Arc<Namespace>, now: Instant) {
         sleep(TOGETHER).await;
         ended.extend(self::ended(namespace).await);
     }
-    let map = namespace.map();
-    let (late, nearly) = {
-        let mut bricks = lock(&namespace.watchers.bricks);
-        (bricks.dead(&map, now), bricks.nearly_dead(&map, now))
-    };
-    let mut over = ended.clone();
-    over.extend(late);
-    if over.is_empty() || leaves_chains_to(&map, &over, &nearly) {
+    let are_missed = !lock(&namespace.watchers.bricks).nearly_dead(&namespace.map(), now).is_empty();
+    if are_missed && namespace.log.read_lease().await.is_err() {
+        // It is this member that is cut off.
+        lock(&namespace.watchers.bricks).reprieve(Instant::now());
         return;
     }
-    if namespace.log.read_lease().await.is_err() {
-        // It is this member that is cut off: the bricks speak to another one.
-        return;
+    let map = namespace.map();
+    let mut over = ended.clone();
+    {
+        let mut bricks = lock(&namespace.watchers.bricks);
+        over.extend(bricks.dead(&map, now));
+        if over.is_empty() || leaves_chains_to(&map, &over, &bricks.nearly_dead(&map, now)) {
+            return;
+        }
+        over.iter().for_each(|(brick, boot)| bricks.condemn(*brick, *boot));
     }
     for life in &over {
         if ended.contains(life) {

@@ -154,7 +154,17 @@ impl Namespace {
             lock(&self.watchers.reached).forget(id);
             tracing::warn!(brick = %id, "a disk that was set back is let in with what it has");
         }
-        let arrived = lock(&self.watchers.bricks).arrived(id, boot, Instant::now());
+        let arrived = {
+            let mut bricks = lock(&self.watchers.bricks);
+            if known.alive && known.boot == boot {
+                // It asks again, and the answer lets it serve as that of a heartbeat does.
+                if bricks.is_condemned(id, boot) {
+                    return Err(Status::Busy);
+                }
+                bricks.waits(id, Instant::now());
+            }
+            bricks.arrived(id, boot, Instant::now())
+        };
         self.watchers.heard.send_modify(|n| *n += 1);
         let registered = match self.evidence(&brick, arrived).await {
             Ok(stayed) => self.propose(Op::RegisterBrick { brick, stayed }).await,
@@ -272,6 +282,10 @@ impl Namespace {
         }
         if known {
             let mut bricks = lock(&self.watchers.bricks);
+            if bricks.is_condemned(brick, boot) {
+                // It registers again when the map says that it is dead.
+                return Err(Status::Busy);
+            }
             bricks.heard(brick, boot, has, report, Instant::now());
             bricks.came_over(brick, connection);
             drop(bricks);

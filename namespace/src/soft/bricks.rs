@@ -10,6 +10,9 @@
 //!    (`who_hung_up_is_looked_for`).
 //! 4. A brick that keeps dying is kept out for longer each time, unless a chain waits for it
 //!    alone (`who_keeps_dying_is_kept_out`).
+//! 5. From the moment a life is found dead it gets no right to serve, though the map does not say so yet: it would answer readers
+//!    while its chains go on without it (`who_is_found_dead_stays_so_until_it_registers`).
+//! 6. Without a majority no heartbeat is taken, so nobody's time runs out (`who_could_not_be_heard_gets_time`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -52,6 +55,8 @@ struct Seen {
     /// How often it died, without a long good time in between, and when last.
     deaths: u32,
     died: Option<Instant>,
+    /// The life that was found dead since it registered last.
+    condemned: Option<BootId>,
 }
 
 /// What was heard of bricks.
@@ -204,6 +209,7 @@ impl Bricks {
             self.pending.remove(&brick);
             let seen = self.seen.entry(brick).or_default();
             seen.registered = Some(now);
+            seen.condemned = None;
             seen.heard = Some((now, boot));
             seen.deadline = Some(now + self.dead_after);
         }
@@ -255,6 +261,8 @@ impl Bricks {
             let seen = self.seen.entry(info.id).or_default();
             if !info.alive {
                 seen.missed.get_or_insert(now);
+                // The map may say that it is back before that is noted here.
+                seen.deadline = None;
                 continue;
             }
             seen.missed = None;
@@ -272,6 +280,23 @@ impl Bricks {
         let is_near =
             |brick| self.seen.get(&brick).and_then(|seen| seen.deadline).is_some_and(|at| at <= soon);
         map.bricks.values().filter(|b| b.alive && is_near(b.id)).map(|b| b.id).collect()
+    }
+
+    /// A life is about to be declared dead. To be called under the lock under which that was found.
+    pub fn condemn(&mut self, brick: BrickId, boot: BootId) {
+        self.seen.entry(brick).or_default().condemned = Some(boot);
+    }
+
+    /// Whether a life is to get no right to serve (rule 5).
+    pub fn is_condemned(&self, brick: BrickId, boot: BootId) -> bool {
+        self.seen.get(&brick).is_some_and(|seen| seen.condemned == Some(boot))
+    }
+
+    /// Nobody can be heard now: all have at least half of their time left.
+    pub fn reprieve(&mut self, now: Instant) {
+        for seen in self.seen.values_mut() {
+            seen.deadline = seen.deadline.map(|deadline| deadline.max(now + self.dead_after / 2));
+        }
     }
 
     /// This process stood still for that long: nobody could be heard.
@@ -361,6 +386,35 @@ mod tests {
         assert!(bricks.dead(&map, start + ms(5999)).is_empty());
         assert_eq!(bricks.dead(&map, start + ms(7499)), [(BrickId(1), BootId(1))]);
         assert_eq!(bricks.dead(&map, start + ms(7500)).len(), 2);
+    }
+
+    /// Invariant 5; and who is back is not found dead by the time of its last life.
+    #[test]
+    fn who_is_found_dead_stays_so_until_it_registers() {
+        let (mut bricks, mut map, start) = (Bricks::new(DEAD, GRACE), map(), Instant::now());
+        let (brick, boot, now) = (BrickId(0), BootId(1), start + DEAD);
+        bricks.heard(brick, boot, MapEpoch(1), BrickReport::default(), start);
+        assert_eq!(bricks.dead(&map, now), [(brick, boot)]);
+        bricks.condemn(brick, boot);
+        bricks.arrived(brick, boot, now);
+        for alive in [false, true] {
+            map.bricks.get_mut(&brick).unwrap().alive = alive;
+            assert!(bricks.dead(&map, now).is_empty());
+            assert!(bricks.is_condemned(brick, boot) && !bricks.is_condemned(brick, BootId(2)));
+        }
+        bricks.registered(brick, boot, now);
+        assert!(!bricks.is_condemned(brick, boot));
+    }
+
+    /// Invariant 6. Nobody's time gets shorter by it.
+    #[test]
+    fn who_could_not_be_heard_gets_time() {
+        let (mut bricks, map, start) = (Bricks::new(DEAD, GRACE), map(), Instant::now());
+        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
+        bricks.heard(BrickId(1), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1000));
+        bricks.reprieve(start + ms(2000));
+        assert!(bricks.dead(&map, start + ms(3249)).is_empty());
+        assert_eq!(bricks.dead(&map, start + ms(3250)), [(BrickId(0), BootId(1))]);
     }
 
     /// Who lives by the map and has said nothing in that life is awaited: after a start, all are.

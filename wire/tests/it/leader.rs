@@ -57,5 +57,6 @@ async fn who_was_silent_is_not_waited_for_again() {
             assert!(Members::is_elsewhere(&error), "{error}");
             assert!(chosen.elapsed() < Duration::from_millis(300), "{:?} late", chosen.elapsed());
         }
+        assert!(chosen.elapsed() < Duration::from_millis(300), "answered {:?} late", chosen.elapsed());
     }
 }
