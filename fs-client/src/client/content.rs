@@ -111,7 +111,7 @@ impl Drop for Offer<'_> {
 impl Shared {
     /// Most bytes that the namespace is to keep of a file: none where it has fewer copies of its state than there are to be of data.
     pub(super) fn most_kept(&self) -> usize {
-        let has_copies = self.outside.members.count() >= usize::from(self.map().replicas);
+        let has_copies = self.voters.load(Ordering::Relaxed) >= usize::from(self.map().replicas);
         if has_copies { self.outside.config.kept_bytes } else { 0 }
     }
 
@@ -155,12 +155,11 @@ impl Shared {
             state.kept.offered = true;
             state.unreported_since = None;
             let late = state.late;
-            let before_late = || late.map_or_else(Timestamp::now, |late| late.at.before());
             let request = FsRequest::KeepContent {
                 ino: inode.ino,
                 content: whole.clone(),
                 of: state.attr.ctime,
-                mtime: state.pending_mtime.unwrap_or_else(before_late),
+                mtime: state.written_at(),
                 then: occasion.then(late),
                 closes,
             };

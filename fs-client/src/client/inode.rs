@@ -113,6 +113,8 @@ pub(crate) struct State {
     pub(crate) gaps: Vec<Range<u64>>,
     /// Time of the last write the namespace may not know of yet.
     pub(crate) pending_mtime: Option<Timestamp>,
+    /// The same where `mtime` was set by hand since: nobody sees it, but it is when that write was.
+    overruled_mtime: Option<Timestamp>,
     /// Grows with each write.
     pub(crate) writes: u64,
     /// A cut asked for here failed without a clear answer: it may come yet, and nothing written meanwhile counts as knowing of it.
@@ -238,6 +240,7 @@ impl OpenInode {
                 pending_end: None,
                 gaps: Vec::new(),
                 pending_mtime: None,
+                overruled_mtime: None,
                 writes: 0,
                 cut_in_doubt: false,
                 length_in_doubt: false,
@@ -421,9 +424,14 @@ impl State {
         let older = self.late.unwrap_or(Late { changes: AttrChanges::default(), at, number: 0 });
         self.late = Some(Late { changes: joined(&older.changes, &changes), at, number: older.number + 1 });
         if changes.mtime.is_some() {
-            self.pending_mtime = None;
+            self.overruled_mtime = self.pending_mtime.take().or(self.overruled_mtime);
         }
         self.unreported_since.get_or_insert_with(Instant::now);
+    }
+
+    /// When the last write was, as the namespace is to hear it.
+    pub(crate) fn written_at(&self) -> Timestamp {
+        self.pending_mtime.or(self.overruled_mtime).unwrap_or_else(Timestamp::now)
     }
 
     /// A write comes after what was noted: it sets `mtime` anew.
@@ -446,6 +454,7 @@ impl State {
         self.held = HeldMap::default();
         self.pending_end = None;
         self.pending_mtime = None;
+        self.overruled_mtime = None;
         self.unreported = None;
         self.late = None;
         self.end.forget();
@@ -509,6 +518,7 @@ impl State {
         if self.writes == writes && self.is_written() && self.unreported.is_none() {
             self.pending_end = None;
             self.pending_mtime = None;
+            self.overruled_mtime = None;
         }
     }
 }

@@ -53,7 +53,7 @@ mod trash;
 mod window;
 mod write;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -99,6 +99,8 @@ pub(crate) struct Shared {
     pub(crate) outside: Outside,
     pub(crate) runtime: Handle,
     pub(crate) session: session::Session,
+    /// Members of the namespace that vote, as it said last. Addresses may be more: one member can have several.
+    voters: AtomicUsize,
     leaderless: leaderless::Leaderless,
     pub(crate) leases: leases::Leases,
     estates: estates::Estates,
@@ -158,6 +160,7 @@ impl Client {
             begun: Instant::now(),
             runtime: Handle::current(),
             session: session::Session::new(grant),
+            voters: AtomicUsize::new(1),
             leaderless: leaderless::Leaderless::default(),
             leases: leases::Leases::default(),
             estates: estates::Estates::default(),

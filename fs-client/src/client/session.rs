@@ -577,6 +577,7 @@ impl Shared {
         let deadline = Instant::now() + self.renewal_limit();
         match self.cluster_once(ClusterRequest::Members, deadline).await {
             Ok(ClusterReply::Members(members)) => {
+                self.voters.store(members.iter().filter(|member| member.votes).count(), Ordering::Relaxed);
                 self.outside.members.learn(members.into_iter().map(|member| member.endpoint));
             }
             Ok(_) => {}

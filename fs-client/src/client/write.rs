@@ -494,7 +494,7 @@ impl Shared {
                     // It was reported when it was acknowledged first. Who has read it since it was lost is to read it anew.
                     WriteReport { mtime: state.attr.mtime, ..WriteReport::NOTHING }
                 } else {
-                    let mtime = state.pending_mtime.unwrap_or_else(Timestamp::now);
+                    let mtime = state.written_at();
                     WriteReport { end, mtime, allocated_delta_bytes: changed.allocated_delta_bytes, knew }
                 };
                 state.add_report(report);

@@ -54,6 +54,26 @@ async fn a_small_file_is_written_and_closed_in_one_call() {
     client.shutdown().await.unwrap();
 }
 
+/// One that was to be kept, and goes to bricks after all, was written before its time was set: telling of it moves no time.
+#[tokio::test]
+async fn a_write_that_is_sent_late_keeps_its_time() {
+    let cluster = Cluster::start().await;
+    let client = keeper(&cluster, Sharing::Sole).await;
+    let file = client.create_path(b"file", 0o644, read_write()).await.unwrap();
+    client.write_at(&file, 0, b"hello").await.unwrap();
+    let mtime = Some(SetTime::To(Timestamp { secs: 7, nanos: 8 }));
+    client.setattr_behind(file.ino(), AttrChanges { mtime, ..AttrChanges::default() }).await.unwrap();
+    let set_by = Timestamp::now();
+    client.sync_all().await.unwrap();
+    let written_at = calls(&cluster).into_iter().find_map(|call| match call {
+        FsRequest::ReportWrite { report, .. } => Some(report.mtime),
+        _ => None,
+    });
+    assert!(written_at.unwrap() < set_by);
+    client.release(file).await.unwrap();
+    client.shutdown().await.unwrap();
+}
+
 /// What is added stays with the namespace as long as it is small; then bricks get all of it.
 #[tokio::test]
 async fn a_file_that_grows_goes_to_bricks() {
