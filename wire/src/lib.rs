@@ -6,7 +6,7 @@
 //! - [`frame`], [`handshake`], [`net`]: how a call travels, over QUIC, TLS or memory; [`join`]:
 //!   how a machine gets its certificate; [`leader`]: which member of the namespace is asked
 //!
-//! Not here: any decision. This crate knows no file, no disk and no clock but deadlines of calls.
+//! Not here: any decision about files or bricks. This crate knows no file, no disk and no clock but for how long to wait for an answer.
 //!
 //! What travels is versioned by [`handshake::PROTOCOL_VERSION`]: headers are postcard, so enum
 //! variants and fields are only added at the end, and golden bytes in the tests hold that still.

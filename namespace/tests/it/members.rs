@@ -172,9 +172,9 @@ async fn a_full_disk_stops_one_member_only() {
         load.more(30).await;
         let leader = members.leader().await;
         let full = if leads { leader } else { (leader + 1) % 3 };
-        members.disks[full].0.store(true, Ordering::SeqCst);
+        members.disks[full].is_full.store(true, Ordering::SeqCst);
         load.more(100).await;
-        members.disks[full].0.store(false, Ordering::SeqCst);
+        members.disks[full].is_full.store(false, Ordering::SeqCst);
         members.kill(full).await;
         members.start(full).await;
         members.settle_one(full).await;
@@ -451,6 +451,33 @@ async fn a_new_leader_declares_nobody_dead() {
     assert!(!beating.is_finished());
     beating.abort();
     assert!(caller.lookup("after 9").await.is_err());
+}
+
+/// A brick is found dead, and speaks up while that is being flushed. An answer would let it serve readers while its chains go on without it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_brick_whose_death_is_being_written_gets_no_right_to_serve() {
+    let members = Members::new(1, |_| {}).await;
+    let handler = Typed::<BrickProtocol, _>::handler(Arc::new(FakeBrick::new(0)));
+    let brick = net(&members.authority, &members.hub, Role::Brick, 9);
+    let serving = brick.serve(&Endpoint::Memory(0), Service::Brick, handler).await.unwrap();
+    let brick = registration(0, 1, serving.endpoint());
+    let (map, report) = (MapEpoch(0), BrickReport::default());
+    let beat = ClusterRequest::Heartbeat { brick: brick.brick, boot: brick.boot, map, mark: None, report };
+    members.admin.cluster(ClusterRequest::AddBricks(vec![brick.clone()])).await.unwrap();
+    members.admin.cluster(beat.clone()).await.unwrap();
+
+    let flushes = members.disks[0].flushing.lock().await;
+    until("it is found dead", async || {
+        (members.running[0].as_ref()?.metrics().bricks_died > 0).then_some(())
+    })
+    .await;
+    for request in [beat.clone(), ClusterRequest::ComeUp { brick, lives: Vec::new(), saw: None, records: 0 }]
+    {
+        let answer = members.admin.once(Endpoint::Memory(number(0)), 0, MetaRequest::Cluster(request)).await;
+        assert_eq!(answer.unwrap_err().status(), Some(Status::Busy));
+    }
+    drop(flushes);
+    assert!(matches!(members.admin.cluster(beat).await, Ok(ClusterReply::Heartbeat { register: true, .. })));
 }
 
 /// A disk was set back and let in all the same while another member led: the one that led before, and does again, does not hold against it what it

@@ -61,19 +61,24 @@ impl Weather for Links {
     }
 }
 
-/// A disk that is full when it is told to be.
+/// A disk that is full, or slow, when it is told to be.
 #[derive(Default)]
-pub(crate) struct Fillable(pub(crate) AtomicBool);
+pub(crate) struct Moody {
+    pub(crate) is_full: AtomicBool,
+    /// Who holds it holds flushes up.
+    pub(crate) flushing: tokio::sync::Mutex<()>,
+}
 
-impl Disk for Fillable {
+impl Disk for Moody {
     fn write(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if self.0.load(Ordering::SeqCst) {
+        if self.is_full.load(Ordering::SeqCst) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
         RealDisk.write(file, bytes, offset)
     }
 
     fn sync(&self, file: &File) -> io::Result<()> {
+        drop(self.flushing.blocking_lock());
         RealDisk.sync(file)
     }
 }
@@ -92,7 +97,7 @@ pub(crate) struct Members {
     pub(crate) links: Arc<Links>,
     pub(crate) authority: Authority,
     pub(crate) configs: Vec<Config>,
-    pub(crate) disks: Vec<Arc<Fillable>>,
+    pub(crate) disks: Vec<Arc<Moody>>,
     pub(crate) running: Vec<Option<Running>>,
     pub(crate) admin: Arc<Caller>,
 }
@@ -111,7 +116,7 @@ impl Members {
             let endpoint = Endpoint::Memory(number(member));
             let mut config = Config::new(dir.path().join(member.to_string()), endpoint);
             config.brick_dead_after = Duration::from_secs(3);
-            let disk = Arc::new(Fillable::default());
+            let disk = Arc::new(Moody::default());
             let own = MemberConfig::new(1 + member as u64, endpoint, member == 0);
             config.member = Some(MemberConfig { timing, disk: disk.clone(), ..own });
             configs.push(config);

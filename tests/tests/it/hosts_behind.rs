@@ -278,7 +278,7 @@ fn what_was_made_with_numbers_given_ahead_is_kept() -> Result<()> {
     // It is given each number when it asks for it.
     cluster.start_mount_with(",dirsync")?;
     // Another one leads from now on: nobody else begins to when this one is stopped.
-    let other = format!("{}:7000", cluster.members[0].host().address());
+    let other = crate::hosts_members::address(&cluster.members[0]);
     cluster.admin(&["namespace", "lead", &other])?.ok()?;
     let here = cluster.add_mount()?.join("dir");
     std::fs::create_dir(&here)?;

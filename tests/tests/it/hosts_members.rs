@@ -526,7 +526,7 @@ fn a_removed_member_says_so_and_stops() -> Result<()> {
 }
 
 /// Where a member answers.
-fn address(process: &Process) -> String {
+pub(crate) fn address(process: &Process) -> String {
     format!("{}:7000", process.host().address())
 }
 
