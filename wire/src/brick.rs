@@ -60,6 +60,17 @@ pub enum Change {
     },
 }
 
+/// The payload of a write that goes along the chain ahead of its change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Feed {
+    /// Who began to pass it on, and in which life.
+    pub head: (BrickId, BootId),
+    /// Given once in that life.
+    pub number: u64,
+    /// Of the whole payload, in bytes.
+    pub len: u32,
+}
+
 /// When a change that is sent again was acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Again {
@@ -233,6 +244,8 @@ pub enum BrickRequest {
         again: Option<ChunkVersion>,
         /// The head's [`Lineage::floor`], if it keeps one of this chunk.
         floor: Option<Floor>,
+        /// The payload does not come with this call: it was fed. -> `NotFed` if the member does not have it
+        fed: Option<Feed>,
     },
     /// Between members: the chunk is gone at the head. -> `Done`
     Drop {
@@ -395,6 +408,16 @@ pub enum BrickRequest {
         /// What.
         look: LookBack,
     },
+    /// To the next serving member: the payload is a segment of a write that the head may still be receiving. To be kept for the
+    /// [`BrickRequest::Forward`] that names it, and passed on. Changes nothing. -> `Fed`
+    Feed {
+        /// The chain.
+        chain: ChainRef,
+        /// What it is a segment of.
+        feed: Feed,
+        /// Where in that, in bytes.
+        offset: u32,
+    },
 }
 
 impl BrickRequest {
@@ -532,6 +555,13 @@ pub enum BrickReply {
         /// Blocks that nobody can read, in order.
         lost: Vec<LostBlock>,
     },
+    /// A segment was taken.
+    Fed {
+        /// By how many members in a row, from the one that was asked on.
+        members: u8,
+    },
+    /// Nothing was done: the change has to bring its payload.
+    NotFed,
 }
 
 /// The bricks' protocol.

@@ -8,6 +8,7 @@
 //!    (`a_call_that_was_not_sent_was_not_executed`).
 //! 2. A service runs every call it begins to its end, whatever becomes of the caller; handlers
 //!    are not cancelled by a lost connection (`a_cancelled_call_leaves_the_connection_usable`).
+//!    One whose payload is still [`Arriving`] is waited for by a service that stops, and ends unanswered if that is cut short.
 //! 3. A message that was cut short is never taken for a whole one: lengths stand in the head,
 //!    and half a message ends in a reset (`a_request_cut_short_is_never_executed`).
 //! 4. Every wait ends: calls at their deadline, connecting and handshakes at their time-outs,
@@ -22,11 +23,13 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::frame::Frame;
 pub use crate::handshake::{Identity, Refusal, Role, Service};
 
+mod arriving;
 mod config;
 mod counters;
 mod crypto;
@@ -45,6 +48,7 @@ mod tls;
 mod tls_server;
 pub mod typed;
 
+pub use arriving::{Arriving, CUT_THROUGH_BYTES, CutShort};
 pub use config::NetConfig;
 pub use counters::{Counter, Counters};
 pub use endpoint::Endpoint;
@@ -69,6 +73,18 @@ pub trait Handler: Send + Sync + 'static {
     /// frame may be is lost, and so is the reply of a handler that panics: the caller learns
     /// of it at once.
     fn handle(self: Arc<Self>, peer: Arc<Peer>, request: Frame) -> BoxFuture<'static, Frame>;
+
+    /// The same for a call whose payload may still be on its way; by default it is waited for. Nothing may be carried out before it is whole.
+    fn handle_arriving(
+        self: Arc<Self>,
+        peer: Arc<Peer>,
+        header: Bytes,
+        payload: Arriving,
+    ) -> BoxFuture<'static, Result<Frame, CutShort>> {
+        Box::pin(
+            async move { Ok(self.handle(peer, Frame { header, payload: payload.whole().await? }).await) },
+        )
+    }
 }
 
 /// Who calls: proven by certificate, or by being in the same process.

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -25,7 +26,7 @@ use crate::net::config::NetConfig;
 use crate::net::counters::Counters;
 use crate::net::endpoint::Endpoint;
 use crate::net::error::NetError;
-use crate::net::{Context, Handler, Joiner, Peer, quic_server, tls_server};
+use crate::net::{Arriving, Context, CutShort, Handler, Joiner, Peer, quic_server, tls_server};
 
 /// How long closing connections may take to say goodbye.
 pub(crate) const GOODBYE: Duration = Duration::from_secs(1);
@@ -51,7 +52,7 @@ pub(crate) enum Outcome {
     Reply(Frame),
     /// The handler panicked or its reply may not travel.
     Lost,
-    /// The service was closed before the handler was done.
+    /// The service was closed before the handler was done, or the connection before the request was whole.
     Stopped,
 }
 
@@ -155,17 +156,33 @@ impl ServingShared {
 
     /// Runs the handler to its end, or until the service is closed.
     pub(crate) async fn run(&self, peer: Arc<Peer>, request: Frame) -> Outcome {
+        self.guard(peer.connection, request.len(), async {
+            Ok(self.handler.clone().handle(peer, request).await)
+        })
+        .await
+    }
+
+    /// The same while the payload still comes in.
+    pub(crate) async fn run_arriving(&self, peer: Arc<Peer>, header: Bytes, payload: Arriving) -> Outcome {
+        let (connection, bytes) = (peer.connection, header.len() + payload.total_bytes());
+        self.guard(connection, bytes, async {
+            self.handler.clone().handle_arriving(peer, header, payload).await
+        })
+        .await
+    }
+
+    async fn guard(
+        &self,
+        connection: u64,
+        bytes: usize,
+        call: impl Future<Output = Result<Frame, CutShort>>,
+    ) -> Outcome {
         let counters = self.counters();
         counters.calls_served.add(1);
-        counters.bytes_received.add(request.len() as u64);
+        counters.bytes_received.add(bytes as u64);
         let mut phase = self.phase();
-        let connection = peer.connection;
-        let handler = self.handler.clone();
+        let mut call = std::pin::pin!(call);
         // A panic ends this call and nothing else.
-        let mut call = match catch_unwind(AssertUnwindSafe(|| handler.handle(peer, request))) {
-            Ok(call) => call,
-            Err(_) => return self.lost(connection, "a handler panicked"),
-        };
         let guarded = poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(cx))) {
             Ok(Poll::Pending) => Poll::Pending,
             Ok(Poll::Ready(reply)) => Poll::Ready(Some(reply)),
@@ -176,8 +193,10 @@ impl ServingShared {
             reply = guarded => reply,
             () = reached(&mut phase, Phase::Closed) => return Outcome::Stopped,
         };
-        let Some(reply) = reply else {
-            return self.lost(connection, "a handler panicked");
+        let reply = match reply {
+            Some(Ok(reply)) => reply,
+            Some(Err(CutShort)) => return Outcome::Stopped,
+            None => return self.lost(connection, "a handler panicked"),
         };
         match reply.check() {
             Ok(()) => {

@@ -157,19 +157,31 @@ pub(crate) async fn read_body<R: AsyncRead + Unpin>(
     })
 }
 
-async fn read_part<R: AsyncRead + Unpin>(
+/// Reads a header or a payload.
+pub(crate) async fn read_part<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
     alive: &Liveness,
 ) -> io::Result<Bytes> {
+    Ok(read_watched(reader, length, alive, |_| {}).await?.freeze())
+}
+
+/// The same, and shows what is there each time more has come. Returns what was not taken away then.
+pub(crate) async fn read_watched<R: AsyncRead + Unpin>(
+    reader: &mut R,
+    length: usize,
+    alive: &Liveness,
+    mut show: impl FnMut(&mut BytesMut),
+) -> io::Result<BytesMut> {
     let mut part = BytesMut::with_capacity(length).limit(length);
     while part.has_remaining_mut() {
         if reader.read_buf(&mut part).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         alive.heard();
+        show(part.get_mut());
     }
-    Ok(part.into_inner().freeze())
+    Ok(part.into_inner())
 }
 
 /// How far a request has come, agreed between its caller and the writer: once the writer has

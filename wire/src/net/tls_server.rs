@@ -21,11 +21,14 @@ use crate::join::{
     JOIN_VERSION, JoinAnswer, JoinMessageError, JoinRefusal, JoinRequest, MAX_JOIN_BYTES, decode, encode,
 };
 use crate::net::crypto::{ALPN_JOIN, peer_identity};
-use crate::net::serving::{Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, reached};
-use crate::net::stream::{
-    Liveness, Outgoing, read_body, read_head, read_message, read_message_up_to, write_frames, write_message,
+use crate::net::serving::{
+    Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, Share, Work, reached,
 };
-use crate::net::{Joiner, Peer};
+use crate::net::stream::{
+    Liveness, Outgoing, read_body, read_head, read_message, read_message_up_to, read_part, read_watched,
+    write_frames, write_message,
+};
+use crate::net::{Arriving, CUT_THROUGH_BYTES, Joiner, Peer};
 
 /// Connections the kernel keeps ready for us to accept.
 const BACKLOG: i32 = 1024;
@@ -311,22 +314,39 @@ async fn read_requests<R: AsyncRead + Unpin>(
                 share
             }
         };
-        let request = read_body(&mut reader, &head, alive).await?;
-        let work = shared.begin();
-        let (shared, peer, replies) = (shared.clone(), peer.clone(), replies.clone());
-        tokio::spawn(async move {
-            let (kind, frame) = match &work {
-                None => (FrameKind::Declined, Frame::default()),
-                Some(_) => match shared.run(peer, request).await {
-                    Outcome::Reply(reply) => (FrameKind::Reply, reply),
-                    Outcome::Lost => (FrameKind::Lost, Frame::default()),
-                    Outcome::Stopped => return,
-                },
-            };
-            // Fails when the caller is gone and nobody wants the reply.
-            let _ = replies.send(Outgoing { kind, call: head.call, frame, stage: None, _work: work }).await;
-            drop(share);
-        });
+        let (service, peer, replies) = (shared.clone(), peer.clone(), replies.clone());
+        if head.payload_bytes < CUT_THROUGH_BYTES {
+            let request = read_body(&mut reader, &head, alive).await?;
+            let run = async move { service.run(peer, request).await };
+            tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
+        } else {
+            let header = read_part(&mut reader, head.header_bytes, alive).await?;
+            let (inlet, payload) = Arriving::expect(head.payload_bytes);
+            let run = async move { service.run_arriving(peer, header, payload).await };
+            tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
+            // Nobody takes what comes of a call that was declined.
+            read_watched(&mut reader, head.payload_bytes, alive, |come| _ = inlet.send(come.split())).await?;
+        }
     }
     Ok(())
+}
+
+/// Runs a call if it was begun, and has its reply written.
+async fn answer(
+    call: u64,
+    work: Option<Work>,
+    run: impl Future<Output = Outcome>,
+    replies: mpsc::Sender<Outgoing>,
+    _share: Share,
+) {
+    let (kind, frame) = match &work {
+        None => (FrameKind::Declined, Frame::default()),
+        Some(_) => match run.await {
+            Outcome::Reply(reply) => (FrameKind::Reply, reply),
+            Outcome::Lost => (FrameKind::Lost, Frame::default()),
+            Outcome::Stopped => return,
+        },
+    };
+    // Fails when the caller is gone and nobody wants the reply.
+    let _ = replies.send(Outgoing { kind, call, frame, stage: None, _work: work }).await;
 }

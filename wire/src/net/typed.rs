@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::frame::Frame;
-use crate::net::{BoxFuture, Delivery, Endpoint, Handler, Net, NetError, Peer, Service};
+use crate::net::{Arriving, BoxFuture, CutShort, Delivery, Endpoint, Handler, Net, NetError, Peer, Service};
 use crate::status::{Advice, Status};
 
 /// The calls one service understands.
@@ -115,17 +115,29 @@ fn from_whole<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, postcard::Error> {
     }
 }
 
+/// What a service answers, and the payload beside it.
+pub type Answered<P> = (Result<<P as Protocol>::Reply, Status>, Bytes);
+
 /// Answers the calls of one protocol.
 pub trait TypedHandler<P: Protocol>: Send + Sync + 'static {
     /// Answers one call; see [`Handler::handle`]. The payload travels with errors, too, and
     /// should be empty then.
-    #[allow(clippy::type_complexity)]
     fn handle(
         self: Arc<Self>,
         peer: Arc<Peer>,
         request: P::Request,
         payload: Bytes,
-    ) -> BoxFuture<'static, (Result<P::Reply, Status>, Bytes)>;
+    ) -> BoxFuture<'static, Answered<P>>;
+
+    /// See [`Handler::handle_arriving`].
+    fn handle_arriving(
+        self: Arc<Self>,
+        peer: Arc<Peer>,
+        request: P::Request,
+        payload: Arriving,
+    ) -> BoxFuture<'static, Result<Answered<P>, CutShort>> {
+        Box::pin(async move { Ok(self.handle(peer, request, payload.whole().await?).await) })
+    }
 }
 
 /// Makes a [`Handler`] of a [`TypedHandler`]: requests that are no such request are answered
@@ -154,21 +166,40 @@ fn reply_frame<R: Serialize>(reply: &Result<R, Status>, payload: Bytes) -> Frame
     }
 }
 
+/// The request in a header, or the answer to one that is none.
+fn understand<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request, Frame> {
+    from_whole(header).map_err(|error| {
+        tracing::info!(service = %P::SERVICE, from = peer.address, %error, "answered a malformed request");
+        reply_frame::<P::Reply>(&Err(Status::Malformed), Bytes::new())
+    })
+}
+
 impl<P: Protocol, H: TypedHandler<P>> Handler for Typed<P, H> {
     fn handle(self: Arc<Self>, peer: Arc<Peer>, request: Frame) -> BoxFuture<'static, Frame> {
-        let decoded: P::Request = match from_whole(&request.header) {
+        let decoded = match understand::<P>(&peer, &request.header) {
             Ok(decoded) => decoded,
-            Err(error) => {
-                tracing::info!(service = %P::SERVICE, from = peer.address, %error,
-                    "answered a malformed request");
-                let refused = reply_frame::<P::Reply>(&Err(Status::Malformed), Bytes::new());
-                return Box::pin(std::future::ready(refused));
-            }
+            Err(refused) => return Box::pin(std::future::ready(refused)),
         };
         let answer = self.handler.clone().handle(peer, decoded, request.payload);
         Box::pin(async move {
             let (reply, payload) = answer.await;
             reply_frame(&reply, payload)
+        })
+    }
+
+    fn handle_arriving(
+        self: Arc<Self>,
+        peer: Arc<Peer>,
+        header: Bytes,
+        payload: Arriving,
+    ) -> BoxFuture<'static, Result<Frame, CutShort>> {
+        Box::pin(async move {
+            let decoded = match understand::<P>(&peer, &header) {
+                Ok(decoded) => decoded,
+                Err(refused) => return Ok(refused),
+            };
+            let (reply, payload) = self.handler.clone().handle_arriving(peer, decoded, payload).await?;
+            Ok(reply_frame(&reply, payload))
         })
     }
 }

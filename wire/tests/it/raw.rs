@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use wire::frame::{Frame, FrameKind, Head};
 use wire::handshake::{Hello, PROTOCOL_VERSION};
-use wire::net::{Credential, Role, Service};
+use wire::net::{CUT_THROUGH_BYTES, Credential, Role, Service};
 
 use crate::support::*;
 
@@ -137,10 +137,14 @@ async fn a_request_cut_short_is_never_executed() {
     let whole = request_bytes("whole", 50_000);
     let over_tls = pair(any_tls()).await;
     let member = over_tls.cluster.credential(Role::Client);
-    for length in [1, 16, 17, 20, 30_000, whole.len() - 1] {
+    let large = request_bytes("handed over as it comes", CUT_THROUGH_BYTES);
+    let lengths = |request: &[u8]| [1, 16, 17, 20, 30_000, request.len() - 1];
+    for cut in
+        [&whole, &large].into_iter().flat_map(|request| lengths(request).map(|length| &request[..length]))
+    {
         let mut stream = tls(&over_tls, client_config(&member, true)).await.unwrap();
         stream.write_all(&hello(&member)).await.unwrap();
-        stream.write_all(&whole[..length]).await.unwrap();
+        stream.write_all(cut).await.unwrap();
         // A proper end of TLS, as a program that exits in order would send.
         stream.shutdown().await.unwrap();
         all_it_says(&mut stream).await;
