@@ -24,6 +24,7 @@ use crate::background::heal::Pending;
 use crate::background::progress::Progress;
 use crate::background::scrub::Scrubber;
 use crate::chain::copied::Copied;
+use crate::chain::feeds::Feeds;
 use crate::chain::flights::Flights;
 use crate::chain::gates::{Gates, Passage};
 use crate::chain::lineages::{Beginning, Lineages};
@@ -42,6 +43,7 @@ use crate::maps::Maps;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::namespace::Namespaces;
+use crate::ops::feed::Feeder;
 use crate::ops::patch::Staging;
 use crate::ops::trim;
 use crate::pool::{Pool, PoolError};
@@ -69,6 +71,8 @@ pub struct Brick {
     suspected: Mutex<Option<Instant>>,
     pub(crate) marks: Mutex<Marks>,
     pub(crate) flights: Flights,
+    pub(crate) feeder: Feeder,
+    pub(crate) feeds: Mutex<Feeds>,
     /// By which epoch of the map the head of a chain had nothing left of blocked sessions.
     pub(crate) cleared: Mutex<BTreeMap<ChainId, MapEpoch>>,
     pub(crate) lost: Mutex<Lost>,
@@ -169,6 +173,8 @@ impl Brick {
             suspected: Mutex::default(),
             marks: Mutex::default(),
             flights: Flights::default(),
+            feeder: Feeder::default(),
+            feeds: Mutex::default(),
             cleared: Mutex::default(),
             lost: Mutex::default(),
             lineages: Arc::new(Mutex::new(lineages)),
@@ -659,7 +665,7 @@ impl Brick {
     }
 
     /// Doubts whoever lets a call wait for long. Never returns.
-    async fn wait_in_doubt(&self, to: BrickId) {
+    pub(crate) async fn wait_in_doubt(&self, to: BrickId) {
         loop {
             tokio::time::sleep(PEER_PATIENCE).await;
             self.reach.doubt(to);

@@ -1,6 +1,7 @@
 //! The law of chains: who may do what, decided from the map alone. No I/O, no clock.
 
 pub mod copied;
+pub mod feeds;
 pub mod flights;
 pub mod gates;
 pub mod lineages;

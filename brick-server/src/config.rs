@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use wire::id::{BrickId, ClusterId, NodeId};
-use wire::net::Endpoint;
+use wire::net::{CUT_THROUGH_BYTES, Endpoint};
 use wire::timing::BrickTiming;
 
 use crate::store::Limits;
@@ -40,9 +40,9 @@ pub struct Config {
     pub farewell: bool,
     /// What was acknowledged is made durable at least this often. Default 2 s.
     pub commit_interval: Duration,
-    /// Changes from this size on are written here and forwarded at the same time, in bytes.
-    /// Default 64 KiB.
-    pub parallel_bytes: usize,
+    /// Writes from this size on go along the chain while they are received, and are written by all members at the same time, in bytes.
+    /// Smaller ones are written by the head, then sent by it to each member. Default 64 KiB.
+    pub cut_through_bytes: usize,
     /// What this brick sends to bring other members up to date in the background, in bytes a
     /// second at most. Default 64 MiB/s: about half of a gigabit link.
     pub copy_bytes_per_second: u64,
@@ -82,7 +82,7 @@ impl Config {
             fence_after: BrickTiming::default().fence_after,
             farewell: true,
             commit_interval: Duration::from_secs(2),
-            parallel_bytes: 64 << 10,
+            cut_through_bytes: CUT_THROUGH_BYTES,
             copy_bytes_per_second: 64 << 20,
             scrub_period: Duration::from_secs(7 * 24 * 3600),
             scrub_bytes_per_second: 20_000_000,
@@ -95,6 +95,8 @@ impl Config {
 
 /// Longest wait for another brick's answer to a change; ends earlier when the chain changes.
 pub const PEER_DEADLINE: Duration = Duration::from_secs(10);
+/// Longest time that a head passes a write on while it comes: there is time left to fan it out before its client tries again.
+pub const FEED_DEADLINE: Duration = Duration::from_secs(5);
 /// A call to another brick that waits longer makes it doubted, see [`crate::chain::reach`].
 pub const PEER_PATIENCE: Duration = Duration::from_millis(500);
 /// The namespace is told of bricks that are away no more often than this.

@@ -58,6 +58,10 @@ counters! {
     change_bytes,
     /// Changes taken over from a head.
     forwards,
+    /// Bytes that came along the chain ahead of their changes.
+    fed_bytes,
+    /// Changes from a head that found their bytes here.
+    fed_forwards,
     /// Calls handed on for clients that can't reach another brick.
     relayed,
     /// Commits asked for by callers.

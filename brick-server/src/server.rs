@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use tokio::time::timeout;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Extent};
 use wire::id::{BrickId, MapEpoch};
 use wire::meta::BrickReport;
-use wire::net::{BoxFuture, Peer, Role, TypedHandler};
+use wire::net::typed::Answered;
+use wire::net::{Arriving, BoxFuture, CutShort, Peer, Role, TypedHandler};
 use wire::status::Status;
 
 use crate::background::scrub;
 use crate::brick::Brick;
+use crate::config::FEED_DEADLINE;
+use crate::ops::feed::{self, Fed, Windows};
 use crate::ops::{change, forward, inspect, look_back, patch, read, relay, settle, trim, vacate};
 
 /// How a brick of this process is.
@@ -28,12 +32,16 @@ pub enum Seat {
 /// The bricks that answer at one endpoint.
 pub struct Server {
     seats: RwLock<BTreeMap<BrickId, Seat>>,
+    windows: Windows,
 }
 
 impl Server {
     /// A server of these bricks, with nobody there yet.
     pub fn new(bricks: impl IntoIterator<Item = BrickId>) -> Server {
-        Server { seats: RwLock::new(bricks.into_iter().map(|brick| (brick, Seat::Away)).collect()) }
+        Server {
+            seats: RwLock::new(bricks.into_iter().map(|brick| (brick, Seat::Away)).collect()),
+            windows: Windows::default(),
+        }
     }
 
     /// Calls to a brick are answered by this from now on.
@@ -57,6 +65,22 @@ impl Server {
         let open = |(_, seat)| if let Seat::Open(brick) = seat { Some(brick) } else { None };
         self.seats().into_iter().filter_map(open).collect()
     }
+
+    /// The brick that a call is for, if it answers and the caller may ask this.
+    fn brick_for(&self, peer: &Peer, call: &BrickCall) -> Result<Arc<Brick>, Status> {
+        let brick = match self.seats.read().unwrap_or_else(PoisonError::into_inner).get(&call.brick) {
+            Some(Seat::Open(brick)) => brick.clone(),
+            Some(Seat::Away) => return Err(Status::Busy),
+            Some(Seat::Failed(_)) => return Err(Status::DiskFailed),
+            None => return Err(Status::WrongMember),
+        };
+        let role = peer.identity.role;
+        if !permitted(role, &call.request) {
+            tracing::info!(brick = %brick.id, %role, from = peer.address, "refused a call of this role");
+            return Err(Status::Forbidden);
+        }
+        Ok(brick)
+    }
 }
 
 /// Whether a holder of this role may ask for this.
@@ -76,6 +100,7 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         // What is handed on is looked at when it has been understood.
         R::Relay { .. } => matches!(role, Role::Client | Role::Admin),
         R::Forward { .. }
+        | R::Feed { .. }
         | R::Patch { .. }
         | R::Drop { .. }
         | R::ReadCopy { .. }
@@ -95,21 +120,32 @@ impl TypedHandler<BrickProtocol> for Server {
         peer: Arc<Peer>,
         call: BrickCall,
         payload: Bytes,
-    ) -> BoxFuture<'static, (Result<BrickReply, Status>, Bytes)> {
-        let seat = self.seats.read().unwrap_or_else(PoisonError::into_inner).get(&call.brick).cloned();
+    ) -> BoxFuture<'static, Answered<BrickProtocol>> {
+        let answer = self.handle_arriving(peer, call, payload.into());
+        // What came whole is not cut short.
+        Box::pin(async { answer.await.unwrap_or((Err(Status::Malformed), Bytes::new())) })
+    }
+
+    fn handle_arriving(
+        self: Arc<Self>,
+        peer: Arc<Peer>,
+        call: BrickCall,
+        mut payload: Arriving,
+    ) -> BoxFuture<'static, Result<Answered<BrickProtocol>, CutShort>> {
         Box::pin(async move {
-            let brick = match seat {
-                Some(Seat::Open(brick)) => brick,
-                Some(Seat::Away) => return (Err(Status::Busy), Bytes::new()),
-                Some(Seat::Failed(_)) => return (Err(Status::DiskFailed), Bytes::new()),
-                None => return (Err(Status::WrongMember), Bytes::new()),
+            let fed = match self.brick_for(&peer, &call) {
+                // However slowly it comes, a brick that is to be closed is held no longer.
+                Ok(brick) => timeout(FEED_DEADLINE, feed::lead(&brick, &self.windows, &call, &mut payload))
+                    .await
+                    .unwrap_or(None),
+                Err(status) => return Ok((Err(status), Bytes::new())),
             };
-            let role = peer.identity.role;
-            if !permitted(role, &call.request) {
-                tracing::info!(brick = %brick.id, %role, from = peer.address, "refused a call of this role");
-                return (Err(Status::Forbidden), Bytes::new());
-            }
-            match dispatch(&brick, role, call, payload).await {
+            let payload = payload.whole().await?;
+            let brick = match self.brick_for(&peer, &call) {
+                Ok(brick) => brick,
+                Err(status) => return Ok((Err(status), Bytes::new())),
+            };
+            Ok(match dispatch(&brick, peer.identity.role, call, payload, fed.as_ref()).await {
                 Ok((reply, payload)) => (Ok(reply), payload),
                 Err(status) => {
                     if status == Status::Busy {
@@ -117,7 +153,7 @@ impl TypedHandler<BrickProtocol> for Server {
                     }
                     (Err(status), Bytes::new())
                 }
-            }
+            })
         })
     }
 }
@@ -135,7 +171,7 @@ pub(crate) async fn run_errand(
         return Err(Status::Forbidden);
     }
     let call = BrickCall { brick: brick.id, map, request };
-    dispatch(brick, Role::Namespace, call, Bytes::new()).await.map(|(reply, _)| reply)
+    dispatch(brick, Role::Namespace, call, Bytes::new(), None).await.map(|(reply, _)| reply)
 }
 
 async fn dispatch(
@@ -143,6 +179,7 @@ async fn dispatch(
     role: Role,
     call: BrickCall,
     payload: Bytes,
+    fed: Option<&Fed>,
 ) -> Result<(BrickReply, Bytes), Status> {
     use BrickRequest as R;
     let map = call.map;
@@ -155,7 +192,7 @@ async fn dispatch(
             return read::read_left(brick, map, chain, key, Extent { offset, len }).await;
         }
         R::Change { chain, key, writer, answered_below, change, again } => {
-            let call = change::Call { chain, key, writer, answered_below, change };
+            let call = change::Call { chain, key, writer, answered_below, change, fed };
             change::change(brick, map, call, again, payload).await
         }
         R::Commit => {
@@ -163,10 +200,11 @@ async fn dispatch(
             brick.commit().await.map(|()| BrickReply::Committed { boot: brick.boot })
         }
         R::Extents { chain, key } => inspect::extents(brick, map, chain, key).await,
-        R::Forward { chain, key, writer, base, to, change, again, floor } => {
-            let call = forward::Call { chain, key, writer, base, to, change, again, floor };
+        R::Forward { chain, key, writer, base, to, change, again, floor, fed } => {
+            let call = forward::Call { chain, key, writer, base, to, change, again, floor, fed };
             forward::forward(brick, map, call, payload).await
         }
+        R::Feed { chain, feed, offset } => feed::follow(brick, chain, feed, offset, payload).await,
         R::Patch { chain, to, base, offset, covers, first, last, lost, lineage } => {
             let part = patch::Part { to, base, offset, covers, first, last };
             patch::patch(brick, map, chain, part, (lost, lineage), payload).await

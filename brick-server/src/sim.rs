@@ -39,7 +39,7 @@ const STEPS_A_RUN: u64 = 20_000;
 fn simulate(name: &str, members: u32, first_seed: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let wanted = number("BRICKYARD_SIM_STEPS").unwrap_or(STEPS);
-    let (mut steps, mut runs) = (0, 0);
+    let (mut steps, mut runs, mut fed) = (0, 0, 0);
     let begun = std::time::Instant::now();
     let only = number("BRICKYARD_SEED");
     if std::env::var("RUST_LOG").is_ok() {
@@ -54,6 +54,7 @@ fn simulate(name: &str, members: u32, first_seed: u64) {
         eprintln!("{name}: BRICKYARD_SEED={seed}");
         let done = cluster::run(Plan { seed, members, bricks: members + 1, steps: STEPS_A_RUN });
         steps += done.steps;
+        fed += done.fed;
         runs += 1;
         seed += 1;
         if only.is_some() {
@@ -61,6 +62,8 @@ fn simulate(name: &str, members: u32, first_seed: u64) {
             break;
         }
     }
+    // In memory a request comes at once, so the head of a pair has nothing to send ahead.
+    assert!(fed > 0 || members == 2 || wanted < STEPS || runs == 1, "no write went along the chain");
     eprintln!("{name}: {steps} steps in {runs} runs, {:.1} s", begun.elapsed().as_secs_f64());
 }
 

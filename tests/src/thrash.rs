@@ -172,7 +172,7 @@ fn promised(promises: &Promises) -> std::sync::MutexGuard<'_, Vec<Promise>> {
 }
 
 /// Thrashes for so long, with every kind of fault but those `without`.
-pub fn run(duration: Duration, seed: u64, without: &[String]) -> Result<Report> {
+pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> Result<Report> {
     if let Some(unknown) = without.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
         bail!("there is no fault '{unknown}'; there are: {}", KINDS.join(", "));
     }
@@ -184,7 +184,7 @@ pub fn run(duration: Duration, seed: u64, without: &[String]) -> Result<Report> 
         ("diff", "diffutils"),
     ])?;
     eprintln!("thrash: seed {seed}, {} s", duration.as_secs());
-    let mut cluster = HostCluster::prepare(Shape { bricks: BRICKS, replicas: 2 })?;
+    let mut cluster = HostCluster::prepare(Shape { bricks: BRICKS, replicas })?;
     for number in 0..MORE_MEMBERS {
         cluster.add_member(number)?;
     }

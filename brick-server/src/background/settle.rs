@@ -1,4 +1,5 @@
-//! A member finds out whether the changes it took over are everywhere, before readers ask.
+//! A member finds out whether the changes it took over are everywhere, before readers ask, and forgets bytes that it was fed for
+//! changes that never came.
 //!
 //! Period: half a second while chunks are marked. Budget: [`MARKS_A_CALL`] chunks of a chain
 //! in one call.
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use wire::brick::ChainRef;
 use wire::id::ChainId;
 use wire::map::MemberState;
@@ -28,6 +30,7 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(PERIOD) => {}
         }
+        lock(&brick.feeds).expire(Instant::now());
         let chains = lock(&brick.marks).chains();
         for chain in chains {
             let done = tokio::select! {

@@ -61,6 +61,8 @@ pub struct Reach {
     rests: AtomicBool,
     /// Somebody is doubted.
     pub wake: Notify,
+    /// Somebody is out of reach.
+    lost: Notify,
 }
 
 impl Reach {
@@ -118,6 +120,9 @@ impl Reach {
             self.lapsed(brick, boot, now);
         }
         self.count(&doubted);
+        if is_out {
+            self.lost.notify_waiters();
+        }
         is_out
     }
 
@@ -142,6 +147,17 @@ impl Reach {
         self.out.store(doubted.values().filter(|doubt| doubt.is_out).count(), Ordering::Relaxed);
     }
 
+    /// Returns when a brick can't be reached.
+    pub async fn until_out(&self, brick: BrickId) {
+        loop {
+            let lost = self.lost.notified();
+            if self.is_out(brick) {
+                return;
+            }
+            lost.await;
+        }
+    }
+
     /// Whether a brick can't be reached.
     pub fn is_out(&self, brick: BrickId) -> bool {
         self.out.load(Ordering::Relaxed) > 0
@@ -151,6 +167,8 @@ impl Reach {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     const A: BrickId = BrickId(1);
@@ -182,6 +200,17 @@ mod tests {
         assert!(!reach.is_out(A) && reach.doubted().is_empty());
         let later = start + SILENCE;
         assert!(!reach.silent(A, BOOT, later, later), "it starts anew");
+    }
+
+    #[test]
+    fn who_waits_for_a_brick_hears_when_that_one_is_out() {
+        let (reach, start) = (Reach::default(), Instant::now());
+        let mut waiting = Box::pin(reach.until_out(A));
+        for (silent, is_over) in [(BrickId(2), false), (A, true)] {
+            assert!(waiting.as_mut().now_or_never().is_none());
+            assert!(reach.silent(silent, BOOT, start, start + SILENCE));
+            assert_eq!(waiting.as_mut().now_or_never().is_some(), is_over);
+        }
     }
 
     #[test]

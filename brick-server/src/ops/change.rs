@@ -17,8 +17,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::time::Instant;
-use wire::brick::{Again, BrickReply, BrickRequest, ChainRef, Change, Extent, WriterId};
+use wire::brick::{Again, BrickReply, BrickRequest, ChainRef, Change, Extent, Feed, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, MapEpoch};
 use wire::map::MemberState;
@@ -31,6 +32,7 @@ use crate::chain::rules::Wish;
 use crate::chain::runs::{Changed, Part};
 use crate::chain::writers::Answer;
 use crate::error::status_of;
+use crate::ops::feed::Fed;
 use crate::ops::{copy, repair};
 use crate::store::{ChunkStore, Header, Prepared, StoreError};
 
@@ -99,7 +101,7 @@ pub async fn prepare_with_repair(
 
 /// What a client asks for.
 #[derive(Debug, Clone, Copy)]
-pub struct Call {
+pub struct Call<'a> {
     /// The chain.
     pub chain: ChainRef,
     /// The chunk.
@@ -110,6 +112,8 @@ pub struct Call {
     pub answered_below: CallSeq,
     /// What.
     pub change: Change,
+    /// Members that have its payload already.
+    pub fed: Option<&'a Fed>,
 }
 
 /// See the module's head. `again`: it was acknowledged before.
@@ -119,7 +123,7 @@ pub struct Call {
 pub async fn change(
     brick: &Brick,
     map: MapEpoch,
-    call: Call,
+    call: Call<'_>,
     again: Option<Again>,
     payload: Bytes,
 ) -> Result<BrickReply, Status> {
@@ -144,7 +148,7 @@ pub async fn change(
 /// A change under way. Should its caller be gone before it is through, its chunk is noted.
 struct UnderWay<'a> {
     brick: &'a Brick,
-    call: Call,
+    call: Call<'a>,
     over: bool,
 }
 
@@ -158,7 +162,7 @@ impl Drop for UnderWay<'_> {
 }
 
 /// Refuses what comes so late that its caller has long had the answer of a repetition.
-fn check_wanted(brick: &Brick, call: &Call) -> Result<(), Status> {
+fn check_wanted(brick: &Brick, call: &Call<'_>) -> Result<(), Status> {
     let wanted = lock(&brick.writers).is_wanted(call.writer, call.answered_below);
     if wanted { Ok(()) } else { Err(Status::Malformed) }
 }
@@ -168,7 +172,7 @@ fn check_wanted(brick: &Brick, call: &Call) -> Result<(), Status> {
 async fn do_again(
     brick: &Brick,
     place: &Place,
-    call: Call,
+    call: Call<'_>,
     again: &Again,
     payload: Bytes,
 ) -> Result<BrickReply, Status> {
@@ -185,7 +189,9 @@ async fn do_again(
             Some(version) => version,
             None => {
                 let (change, payload) = part_of(&call.change, &payload, &whole, &range);
-                match carry_out_part(brick, place, Call { change, ..call }, again.first, payload).await? {
+                match carry_out_part(brick, place, Call { change, fed: None, ..call }, again.first, payload)
+                    .await?
+                {
                     Some(done) => {
                         members = Some(done.members);
                         done.version
@@ -220,7 +226,7 @@ fn part_of(change: &Change, payload: &Bytes, whole: &Range<u32>, range: &Range<u
 async fn carry_out_part(
     brick: &Brick,
     place: &Place,
-    call: Call,
+    call: Call<'_>,
     first: ChunkVersion,
     payload: Bytes,
 ) -> Result<Option<Done>, Status> {
@@ -264,7 +270,12 @@ struct Done {
     bytes: usize,
 }
 
-async fn carry_out(brick: &Brick, place: &Place, call: Call, payload: Bytes) -> Result<BrickReply, Status> {
+async fn carry_out(
+    brick: &Brick,
+    place: &Place,
+    call: Call<'_>,
+    payload: Bytes,
+) -> Result<BrickReply, Status> {
     let Call { chain, key, writer, change, .. } = call;
     check_wanted(brick, &call)?;
     let known = lock(&brick.writers).find(key, writer);
@@ -298,7 +309,7 @@ async fn carry_out(brick: &Brick, place: &Place, call: Call, payload: Bytes) -> 
 async fn carry_out_at(
     brick: &Brick,
     place: &Place,
-    call: Call,
+    call: Call<'_>,
     header: Option<Header>,
     again: Option<ChunkVersion>,
     payload: Bytes,
@@ -309,19 +320,21 @@ async fn carry_out_at(
         let lineages = lock(&brick.lineages);
         (lineages.next(key, base, Instant::now()), lineages.floor(key, base, Instant::now()))
     };
-    let forward = BrickRequest::Forward { chain: place.chain, key, writer, base, to, change, again, floor };
+    let forward =
+        |fed| BrickRequest::Forward { chain: place.chain, key, writer, base, to, change, again, floor, fed };
     let bytes = payload.len();
     let others = place.others(brick.id)?;
-    let (prepared, acks) = if bytes >= brick.config.parallel_bytes && brick.store.has_room(4 * bytes as u64) {
-        tokio::join!(
-            prepare_with_repair(brick, place, key, base, change, &payload),
-            forward_all(brick, place, &others, &forward, &payload),
-        )
-    } else {
-        let prepared = prepare_with_repair(brick, place, key, base, change, &payload).await?;
-        let acks = forward_all(brick, place, &others, &forward, &payload).await;
-        (Ok(prepared), acks)
-    };
+    let (prepared, acks) =
+        if bytes >= brick.config.cut_through_bytes && brick.store.has_room(4 * bytes as u64) {
+            tokio::join!(
+                prepare_with_repair(brick, place, key, base, change, &payload),
+                forward_all(brick, place, &others, &forward, call.fed, &payload),
+            )
+        } else {
+            let prepared = prepare_with_repair(brick, place, key, base, change, &payload).await?;
+            let acks = forward_all(brick, place, &others, &forward, call.fed, &payload).await;
+            (Ok(prepared), acks)
+        };
     // A member that does not serve yet is not waited for: it will be brought up to date.
     let mut missed = Vec::new();
     let syncing: Vec<BrickId> = place.chain()?.syncing().collect();
@@ -392,7 +405,7 @@ fn with_me(brick: &Brick, others: Vec<(BrickId, BootId)>) -> Vec<(BrickId, BootI
     [(brick.id, brick.boot)].into_iter().chain(others).collect()
 }
 
-fn finish(brick: &Brick, call: &Call, done: Done) -> BrickReply {
+fn finish(brick: &Brick, call: &Call<'_>, done: Done) -> BrickReply {
     let Done { version, allocated_delta_bytes, members, bytes } = done;
     let members = with_me(brick, members);
     let answer = Answer { epoch: call.chain.epoch, version, allocated_delta_bytes, members };
@@ -402,30 +415,25 @@ fn finish(brick: &Brick, call: &Call, done: Done) -> BrickReply {
     reply(answer)
 }
 
-/// Sends the change to all other members at once.
+/// Sends the change to all other members at once, with its payload to those that do not have it.
 async fn forward_all(
     brick: &Brick,
     place: &Place,
     others: &[BrickId],
-    forward: &BrickRequest,
+    forward: &(impl Fn(Option<Feed>) -> BrickRequest + Sync),
+    fed: Option<&Fed>,
     payload: &Bytes,
 ) -> Vec<(BrickId, Ack)> {
     let one = |to: BrickId| async move {
-        (to, judge(brick, place, to, brick.ask(place, to, forward.clone(), payload.clone()).await))
-    };
-    // Chains have two or three members: at most two others.
-    let mut acks = Vec::with_capacity(others.len());
-    for pair in others.chunks(2) {
-        match *pair {
-            [a, b] => {
-                let (a, b) = tokio::join!(one(a), one(b));
-                acks.extend([a, b]);
+        if let Some(feed) = fed.and_then(|fed| fed.at(to)) {
+            match brick.ask(place, to, forward(Some(feed)), Bytes::new()).await {
+                Ok((BrickReply::NotFed, _)) => {}
+                answer => return (to, judge(brick, place, to, answer)),
             }
-            [a] => acks.push(one(a).await),
-            _ => {}
         }
-    }
-    acks
+        (to, judge(brick, place, to, brick.ask(place, to, forward(None), payload.clone()).await))
+    };
+    join_all(others.iter().copied().map(one)).await
 }
 
 fn judge(brick: &Brick, place: &Place, from: BrickId, answer: Result<(BrickReply, Bytes), CallError>) -> Ack {
@@ -474,7 +482,13 @@ fn refusal(acks: &[(BrickId, Ack)]) -> Status {
 /// Takes a change back that this copy does not show: from the members that have it, now or in
 /// the background. Returns what the caller is told: a refusal for good only if no member can
 /// show the change any more, now or as the next head.
-async fn undo(brick: &Brick, place: &Place, call: &Call, acks: &[(BrickId, Ack)], status: Status) -> Status {
+async fn undo(
+    brick: &Brick,
+    place: &Place,
+    call: &Call<'_>,
+    acks: &[(BrickId, Ack)],
+    status: Status,
+) -> Status {
     let untouched = |ack: &Ack| matches!(ack, Ack::Refused(_));
     if acks.iter().all(|(_, ack)| untouched(ack)) {
         return status;
@@ -495,7 +509,7 @@ async fn undo(brick: &Brick, place: &Place, call: &Call, acks: &[(BrickId, Ack)]
 async fn take_over(
     brick: &Brick,
     place: &Place,
-    call: &Call,
+    call: &Call<'_>,
     to: ChunkVersion,
     acks: &[(BrickId, Ack)],
     failure: Status,
@@ -530,7 +544,7 @@ async fn take_over(
 async fn complete(
     brick: &Brick,
     place: &Place,
-    call: &Call,
+    call: &Call<'_>,
     header: Header,
     acks: Vec<(BrickId, Ack)>,
 ) -> Result<(Header, Vec<(BrickId, BootId)>), Status> {

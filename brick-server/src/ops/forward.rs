@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, Change, Floor, WriterId};
+use wire::brick::{BrickReply, ChainRef, Change, Feed, Floor, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{ChunkVersion, MapEpoch};
 use wire::map::MemberState;
@@ -33,6 +33,8 @@ pub struct Call {
     pub again: Option<ChunkVersion>,
     /// The head's floor.
     pub floor: Option<Floor>,
+    /// Its payload, if that came ahead.
+    pub fed: Option<Feed>,
 }
 
 /// Applies the change if this copy is at `base`; a repeated one is known again.
@@ -40,7 +42,15 @@ pub struct Call {
 /// # Errors
 /// [`Status::Behind`] with the version held, or another status; nothing has changed then.
 pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -> Result<BrickReply, Status> {
-    let Call { chain, key, writer, base, to, change, again, floor } = call;
+    let Call { chain, key, writer, base, to, change, again, floor, fed } = call;
+    let payload = match fed.map(|feed| lock(&brick.feeds).take(feed)) {
+        None => payload,
+        Some(None) => return Ok(BrickReply::NotFed),
+        Some(Some(segments)) => {
+            brick.metrics.fed_forwards.add(1);
+            segments.concat().into()
+        }
+    };
     check_range(&change, &payload)?;
     if to <= base {
         return Err(Status::Malformed);

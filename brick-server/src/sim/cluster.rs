@@ -56,6 +56,8 @@ pub struct Done {
     pub steps: u64,
     pub trace: u64,
     pub crashes: u64,
+    /// Changes whose bytes came ahead of them, at the bricks that live in the end.
+    pub fed: u64,
     pub lasted: Duration,
     pub epoch: u64,
 }
@@ -125,7 +127,7 @@ fn config(brick: u32, namespace: Endpoint) -> Config {
         vec![namespace],
     );
     // So that both ways of forwarding occur.
-    config.parallel_bytes = 32;
+    config.cut_through_bytes = 32;
     config
 }
 
@@ -459,6 +461,7 @@ async fn story(plan: Plan) -> Done {
         steps: world.steps(),
         trace: world.trace(),
         crashes: world.crash_count(),
+        fed: cluster.running.values().map(|life| life.brick.metrics.fed_forwards.get()).sum(),
         lasted: begun.elapsed(),
         epoch: map.epoch.0,
     }

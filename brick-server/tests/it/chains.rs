@@ -174,6 +174,7 @@ async fn a_blocked_session_changes_nothing() {
         change,
         again: None,
         floor: None,
+        fed: None,
     };
     let net = cluster.net(Role::Brick);
     let epoch = cluster.namespace.map().epoch;
@@ -229,6 +230,7 @@ async fn misdirected_calls_are_refused() {
         change,
         again: None,
         floor: None,
+        fed: None,
     };
     assert_eq!(status(cluster.call(1, forward.clone(), Bytes::from_static(b"x")).await), Status::Forbidden);
     // Nor through another brick, and no further than through one.

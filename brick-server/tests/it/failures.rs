@@ -262,6 +262,7 @@ async fn a_change_nobody_acknowledged_is_levelled() {
         change: Change::Write { offset: 0 },
         again: None,
         floor: None,
+        fed: None,
     };
     let net = cluster.net(Role::Brick);
     let epoch = cluster.namespace.map().epoch;

@@ -6,6 +6,7 @@ extern crate brickyard_brick_server as brick_server;
 
 mod again;
 mod chains;
+mod cut_through;
 mod failures;
 mod leftovers;
 mod naming;

@@ -206,6 +206,7 @@ async fn a_change_the_head_does_not_know_is_never_seen() {
         change: Change::Write { offset: 0 },
         again: None,
         floor: None,
+        fed: None,
     };
     let net = cluster.net(Role::Brick);
     let epoch = cluster.namespace.map().epoch;

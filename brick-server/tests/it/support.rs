@@ -28,7 +28,7 @@ use wire::status::Status;
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const CHAIN: ChainId = ChainId(1);
 /// Longest any test waits for a condition.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub fn key(ino: u64, index: u64) -> ChunkKey {
     ChunkKey { ino: Ino(ino), index }
@@ -498,6 +498,7 @@ fn net(authority: &Authority, hub: &MemoryHub, role: Role, number: u8) -> Net {
     let config = NetConfig {
         backoff_first: Duration::from_millis(1),
         backoff_most: Duration::from_millis(5),
+        idle_timeout: PATIENCE,
         ..NetConfig::default()
     };
     Net::new(&credential, hub.clone(), config).unwrap()

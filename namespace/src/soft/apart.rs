@@ -1,4 +1,4 @@
-//! Which living bricks can't reach each other, as the heads of their chains say.
+//! Which living bricks can't reach each other, as those say who pass writes on to them.
 //!
 //! A brick that the namespace hears and a head does not is neither dead nor of use to that head: the chain would wait for it
 //! without end. One of the two stops serving in the chains they share.

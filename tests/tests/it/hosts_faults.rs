@@ -26,9 +26,14 @@ fn ended_within(steady: Steady, most: Duration) -> Result<()> {
     Ok(())
 }
 
-/// A cluster under a steady writer and reader, while `fault` happens to a brick that both use: neither waits for longer than `most`.
-fn under_load(most: Duration, fault: impl FnOnce(&mut HostCluster) -> Result<()>) -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 4, replicas: 2 })?;
+/// A cluster with so many copies under a steady writer and reader, while `fault` happens to a brick that both use: neither waits for longer
+/// than `most`.
+fn under_load(
+    replicas: u32,
+    most: Duration,
+    fault: impl FnOnce(&mut HostCluster) -> Result<()>,
+) -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 4, replicas })?;
     let steady = Steady::start(cluster.mountpoint())?;
     steady.advance(100, LIMIT)?;
     fault(&mut cluster)?;
@@ -42,7 +47,28 @@ fn under_load(most: Duration, fault: impl FnOnce(&mut HostCluster) -> Result<()>
 /// A cable is pulled: silence. Nobody waits longer than 4 s.
 #[test]
 fn a_silent_cut_stalls_no_longer_than_four_seconds() -> Result<()> {
-    under_load(Duration::from_secs(4), |cluster| cluster.bricks[1].host().cut())
+    [2, 3].into_iter().try_for_each(|replicas| {
+        under_load(replicas, Duration::from_secs(4), |cluster| cluster.bricks[1].host().cut())
+    })
+}
+
+/// Writes go from member to member, so the head is not the only one that may wait. Any two of these bricks follow each other in some chain.
+#[test]
+fn a_gap_in_chains_of_three_stalls_no_longer_than_four_seconds() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 3 })?;
+    let steady = Steady::start(cluster.mountpoint())?;
+    steady.advance(100, LIMIT)?;
+    for pair in [[0, 1], [1, 2], [2, 0]] {
+        let [one, two] = pair.map(|at: usize| cluster.bricks[at].host().clone());
+        one.part_from(&two)?;
+        steady.advance(300, LIMIT)?;
+        one.meet(&two)?;
+        cluster.wait_whole(LIMIT)?;
+    }
+    ended_within(steady, Duration::from_secs(4))?;
+    cluster.check(true)?;
+    cluster.allow_log("reach");
+    cluster.finish()
 }
 
 /// Two bricks can't reach each other, though everybody else reaches both: in the chains they share one of them goes on, nobody
@@ -318,7 +344,9 @@ fn what_was_cut_does_not_come_back() -> Result<()> {
 /// A process is killed. Nobody waits longer than a second.
 #[test]
 fn a_killed_brick_stalls_no_longer_than_a_second() -> Result<()> {
-    under_load(Duration::from_secs(1), |cluster| cluster.bricks[1].kill9())
+    [2, 3].into_iter().try_for_each(|replicas| {
+        under_load(replicas, Duration::from_secs(1), |cluster| cluster.bricks[1].kill9())
+    })
 }
 
 /// Somebody takes every byte of one brick's disk, as fast as the brick finds any: others take over before
@@ -524,7 +552,7 @@ fn a_member_that_was_away_gets_what_changed() -> Result<()> {
 #[test]
 fn a_short_thrashing_loses_nothing() -> Result<()> {
     let seconds = setting("BRICKYARD_THRASH_SECONDS", 60)?;
-    let report = thrash::run(Duration::from_secs(seconds), seed::of_this_run()?, &[])?;
+    let report = thrash::run(Duration::from_secs(seconds), seed::of_this_run()?, 2, &[])?;
     eprintln!("{report:?}");
     ensure!(report.faults.values().sum::<u64>() >= 3, "hardly anything went wrong: {report:?}");
     ensure!(report.rounds.values().all(|rounds| *rounds > 0), "a program did nothing: {report:?}");

@@ -1,4 +1,4 @@
-//! Links that are lost for seconds, in both directions or in one: how long programs wait once they are back.
+//! Links that are lost for seconds, in both directions or in one: how long programs wait once they are back. And slow ones.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -227,6 +227,28 @@ fn a_namespace_that_can_only_answer_cuts_files() -> Result<()> {
     host.unmute()?;
     fs::write(&path, seed::bytes(2, 0, 1 << 20))?;
     File::options().write(true).open(&path)?.set_len(10)?;
+    cluster.check(true)?;
+    cluster.finish()
+}
+
+/// Received whole before it is passed on, it would take three times as long as on one link.
+#[test]
+fn a_large_write_crosses_the_links_of_its_chain_at_the_same_time() -> Result<()> {
+    const MBIT: u32 = 25;
+    let cluster = HostCluster::start(Shape { bricks: 3, replicas: 3 })?;
+    cluster.bricks.iter().try_for_each(|brick| brick.host().limit(MBIT))?;
+    let data = seed::bytes(1, 0, 1 << 20);
+    let on_one_link = Duration::from_micros(8 * data.len() as u64) / MBIT;
+    let file = File::create(cluster.mountpoint().join("written"))?;
+    let mut shortest = Duration::MAX;
+    for _ in 0..10 {
+        let begun = Instant::now();
+        file.write_all_at(&data, 0)?;
+        file.sync_data()?;
+        shortest = shortest.min(begun.elapsed());
+    }
+    drop(file);
+    ensure!(shortest < on_one_link.mul_f64(1.7), "{shortest:?}, and {on_one_link:?} on one link");
     cluster.check(true)?;
     cluster.finish()
 }
