@@ -63,6 +63,8 @@ impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (links, files, unbound) = (median(&self.links), median(&self.files), median(&self.unbound));
         write!(f, "iperf3 {links:.1} MB/s, files {files:.1} MB/s: {:.1} %", files / links * 100.0)?;
+        let rounds: Vec<_> = self.files.iter().map(|files| format!("{:.1}", files / links * 100.0)).collect();
+        write!(f, " ({})", rounds.join(", "))?;
         if self.unbound.is_empty() {
             return Ok(());
         }
@@ -71,10 +73,23 @@ impl fmt::Display for Figures {
     }
 }
 
-/// One client writes to chains of two, and has it made durable.
-pub fn one_writer(plan: Plan) -> Result<Figures> {
+/// When a writer waits for what it wrote to be durable.
+#[derive(Debug, Clone, Copy)]
+pub enum Waits {
+    /// Once: many writes are on their way at a time.
+    AtTheEnd,
+    /// After each MiB: the time of one write through its chain counts.
+    EachTime,
+}
+
+/// One client writes to chains of so many members.
+pub fn one_writer(plan: Plan, replicas: u32, waits: Waits) -> Result<Figures> {
     need(&[("iperf3", "iperf3")])?;
-    let mut cluster = HostCluster::start(Shape { bricks: 4, replicas: 2 })?;
+    let how = match waits {
+        Waits::AtTheEnd => "conv=fsync",
+        Waits::EachTime => "oflag=dsync",
+    };
+    let mut cluster = HostCluster::start(Shape { bricks: 4, replicas })?;
     limit(&mut cluster, &[], plan.mbit)?;
     let source = source(&cluster, plan)?;
     let mut figures = Figures::default();
@@ -82,7 +97,7 @@ pub fn one_writer(plan: Plan) -> Result<Figures> {
         figures.links.push(iperf(&[(cluster.client(), cluster.bricks[0].host())], false)?);
         let target = cluster.mountpoint().join(format!("written{round}"));
         let begun = Instant::now();
-        copy(&source, &target, "conv=fsync").ok()?;
+        copy(&source, &target, how).ok()?;
         figures.files.push(rate(plan.mib, begun.elapsed()));
         std::fs::remove_file(target)?;
     }
@@ -96,30 +111,28 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     need(&[("iperf3", "iperf3")])?;
     let mut cluster = HostCluster::start(Shape { bricks: 6, replicas: 2 })?;
     let source = source(&cluster, plan)?;
-    // What is read once is remembered.
-    for file in 0..2 * count * plan.rounds {
+    for file in 0..count {
         copy(&source, &cluster.mountpoint().join(format!("read{file}")), "conv=fsync").ok()?;
     }
-    let mut readers = Vec::new();
-    for number in 0..count {
-        readers.push(Reader::start(&mut cluster, number)?);
-    }
+    let mut readers =
+        (0..count).map(|number| Reader::new(&mut cluster, number)).collect::<Result<Vec<_>>>()?;
     let hosts: Vec<Host> = readers.iter().map(|reader| reader.mount.host().clone()).collect();
     let bricks: Vec<Host> = cluster.bricks.iter().map(|brick| brick.host().clone()).collect();
     let pairs: Vec<(&Host, &Host)> = hosts.iter().zip(bricks.iter().cycle()).collect();
     let mut figures = Figures::default();
-    for round in 0..plan.rounds {
+    for _ in 0..plan.rounds {
         limit(&mut cluster, &hosts, plan.mbit)?;
         figures.links.push(iperf(&pairs, true)?);
-        let before = ticks()?;
-        figures.files.push(read_together(&readers, 2 * round, plan.mib)?);
-        let after = ticks()?;
-        figures.busy.push(1.0 - (after.idle - before.idle) / (after.all - before.all));
+        // So that both turns that count follow another one. A virtual machine gives back memory that lies idle for some seconds, and
+        // getting it again takes a third of the time of reading into it.
         limit(&mut cluster, &hosts, UNBOUND_MBIT)?;
-        figures.unbound.push(read_together(&readers, 2 * round + 1, plan.mib)?);
-    }
-    for reader in readers {
-        reader.end()?;
+        read_together(&mut readers, plan.mib)?;
+        limit(&mut cluster, &hosts, plan.mbit)?;
+        let (rate, busy) = read_together(&mut readers, plan.mib)?;
+        figures.files.push(rate);
+        figures.busy.push(busy);
+        limit(&mut cluster, &hosts, UNBOUND_MBIT)?;
+        figures.unbound.push(read_together(&mut readers, plan.mib)?.0);
     }
     cluster.allow_log("");
     cluster.finish()?;
@@ -141,26 +154,31 @@ fn ticks() -> Result<Ticks> {
     Ok(Ticks { idle: kinds.iter().skip(3).take(2).sum(), all: kinds.iter().sum() })
 }
 
-/// Each reads a file of its own, of the files for this turn; all of them, in MB/s.
-fn read_together(readers: &[Reader], turn: usize, mib: usize) -> Result<f64> {
-    let begun = Instant::now();
-    let read = |(number, reader): (usize, &Reader)| {
-        let file = reader.dir.join(format!("read{}", turn * readers.len() + number));
-        let run = copy(&file, Path::new("/dev/null"), "status=none");
+/// Each reads its file: all of them until the last one is done, in MB/s, and how busy the processors were.
+///
+/// They mount for this alone. So nothing is cached, and their connections are new, as those of iperf3 are: old ones would begin at the
+/// speed that the links had before.
+fn read_together(readers: &mut [Reader], mib: usize) -> Result<(f64, f64)> {
+    readers.iter_mut().try_for_each(|reader| reader.mount.start().map(drop))?;
+    let read = |reader: &Reader| {
+        let run = copy(&reader.file, Path::new("/dev/null"), "status=none");
         move || run.ok()
     };
-    together(readers.iter().enumerate().map(read).collect())?;
-    Ok(rate(mib * readers.len(), begun.elapsed()))
+    let (before, begun) = (ticks()?, Instant::now());
+    together(readers.iter().map(read).collect())?;
+    let (took, after) = (begun.elapsed(), ticks()?);
+    readers.iter_mut().try_for_each(|reader| reader.mount.stop())?;
+    Ok((rate(mib * readers.len(), took), 1.0 - (after.idle - before.idle) / (after.all - before.all)))
 }
 
 /// A mount on a host of its own.
 struct Reader {
     mount: Process,
-    dir: PathBuf,
+    file: PathBuf,
 }
 
 impl Reader {
-    fn start(cluster: &mut HostCluster, number: usize) -> Result<Reader> {
+    fn new(cluster: &mut HostCluster, number: usize) -> Result<Reader> {
         let host = cluster.new_host()?;
         let dir = cluster.workshop().dir(&format!("reader{number}"))?;
         let credential = cluster.workshop().path().join(format!("reader{number}.cred"));
@@ -173,13 +191,8 @@ impl Reader {
             cluster.token("client", &[])?
         );
         let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let mut mount = Process::new(&format!("reader{number}"), &host, &binary()?, args);
-        mount.start()?;
-        Ok(Reader { mount, dir })
-    }
-
-    fn end(mut self) -> Result<()> {
-        self.mount.stop()
+        let mount = Process::new(&format!("reader{number}"), &host, &binary()?, args);
+        Ok(Reader { mount, file: dir.join(format!("read{number}")) })
     }
 }
 

@@ -1,9 +1,9 @@
-//! `brickyard-bench-links [--mbit N] [--mib N] [--rounds N] [--readers N]`: see [`brickyard_tests::links`]. Needs root.
+//! `brickyard-bench-links [--mbit N] [--mib N] [--rounds N] [--readers N] [--only writer|readers]`: see [`brickyard_tests::links`]. Needs root.
 
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use brickyard_tests::links::{self, Plan};
+use brickyard_tests::links::{self, Plan, Waits};
 
 fn main() -> ExitCode {
     match run() {
@@ -17,6 +17,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<()> {
     let (mut mbit, mut mib, mut rounds, mut count) = (None, None, 3, 6);
+    let (mut writes, mut reads) = (true, true);
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         let value = args.next().with_context(|| format!("{arg} wants a value"))?;
@@ -25,14 +26,31 @@ fn run() -> Result<()> {
             "--mib" => mib = Some(value.parse().context("--mib")?),
             "--readers" => count = value.parse().context("--readers")?,
             "--rounds" => rounds = value.parse().context("--rounds")?,
-            _ => bail!("usage: brickyard-bench-links [--mbit N] [--mib N] [--rounds N] [--readers N]"),
+            "--only" if value == "writer" => reads = false,
+            "--only" if value == "readers" => writes = false,
+            _ => bail!(
+                "usage: brickyard-bench-links [--mbit N] [--mib N] [--rounds N] [--readers N] [--only writer|readers]"
+            ),
         }
     }
-    let writer = Plan { mbit: mbit.unwrap_or(1000), mib: mib.unwrap_or(512), rounds };
-    println!("one writer, two copies, {writer}: {}", links::one_writer(writer)?);
-    for mbit in mbit.map_or(vec![100, 1000], |mbit| vec![mbit]) {
-        let plan = Plan { mbit, mib: mib.unwrap_or(128), rounds };
-        println!("{count} readers, six bricks, {plan}: {}", links::readers(plan, count)?);
+    if writes {
+        for (waits, how, usual_mib) in
+            [(Waits::AtTheEnd, "at the end", 512), (Waits::EachTime, "after each MiB", 128)]
+        {
+            let plan = Plan { mbit: mbit.unwrap_or(1000), mib: mib.unwrap_or(usual_mib), rounds };
+            for copies in [2, 3] {
+                println!(
+                    "one writer, {copies} copies, synced {how}, {plan}: {}",
+                    links::one_writer(plan, copies, waits)?
+                );
+            }
+        }
+    }
+    if reads {
+        for mbit in mbit.map_or(vec![100, 1000], |mbit| vec![mbit]) {
+            let plan = Plan { mbit, mib: mib.unwrap_or(if mbit < 1000 { 128 } else { 384 }), rounds };
+            println!("{count} readers, six bricks, {plan}: {}", links::readers(plan, count)?);
+        }
     }
     Ok(())
 }
