@@ -69,6 +69,8 @@ metrics! {
     uncommitted_bytes_now,
     /// Pieces read ahead.
     readahead_pieces,
+    /// Answers about directories that the kernel could keep for a moment, under a lease.
+    attributes_lent,
     /// Sessions opened.
     sessions,
     /// Copies found damaged or unreadable while reading; another one was asked.

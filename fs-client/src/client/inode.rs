@@ -204,7 +204,7 @@ pub(super) fn unplaced() -> FileLayout {
 }
 
 /// Attributes of an inode of which nothing is known.
-pub(super) fn blank_attr(ino: Ino) -> Attr {
+pub(crate) fn blank_attr(ino: Ino) -> Attr {
     Attr {
         ino,
         kind: FileKind::File,

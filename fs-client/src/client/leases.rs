@@ -12,9 +12,8 @@
 //! What was written here to a file and not told yet is not known to the namespace: see [`Client::known_inode`].
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +28,7 @@ use wire::meta::{
 
 use super::{Client, Shared};
 use crate::locked;
+use crate::metrics::add;
 
 /// Longer than a call can be under way.
 const DOUBT: Duration = Duration::from_secs(120);
@@ -49,6 +49,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(super) fn slept() -> Duration {
     let read = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default();
     read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic))
+}
+
+/// Somebody else who keeps for a moment what is known here: see [`Client::lend`].
+pub(crate) trait Borrower: Send + Sync {
+    /// Returns when nothing of an inode is used there any more. Nothing here can be asked meanwhile.
+    fn forget(&self, ino: Ino);
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -97,6 +103,7 @@ struct State {
     before: HashMap<Ino, Names>,
     /// How many names and inodes are known.
     count: usize,
+    borrowers: Vec<Weak<dyn Borrower>>,
 }
 
 impl State {
@@ -118,6 +125,7 @@ impl State {
             self.before.remove(ino);
             self.take_names(*ino);
             self.count -= usize::from(self.inodes.remove(ino).is_some());
+            self.borrowers.iter().filter_map(Weak::upgrade).for_each(|borrower| borrower.forget(*ino));
         }
     }
 
@@ -197,6 +205,7 @@ impl Default for Leases {
             names: HashMap::new(),
             before: HashMap::new(),
             count: 0,
+            borrowers: Vec::new(),
         };
         Self {
             wanted: AtomicBool::new(false),
@@ -465,6 +474,24 @@ impl Client {
             let task = self.runtime().spawn(self.shared.clone().keep_leases());
             locked(&self.shared.tasks).push(task);
         }
+    }
+
+    /// From now on somebody is told of each inode that is recalled or given back, before the namespace hears of that.
+    pub(crate) fn lend_to(&self, borrower: &Arc<impl Borrower + 'static>) {
+        let borrower = Arc::downgrade(borrower);
+        locked(&self.shared.leases.state).borrowers.push(borrower);
+    }
+
+    /// Offers attributes to a [`Borrower`] if they are known by a lease, with when that ends; nothing is recalled meanwhile. Whether it took them.
+    pub(crate) fn lend(&self, attr: &Attr, takes: impl FnOnce(Instant) -> bool) -> bool {
+        // What is in an estate changes here without being given back.
+        if self.shared.attr_here(attr.ino).is_some() {
+            return false;
+        }
+        let state = locked(&self.shared.leases.state);
+        let is_lent = state.known(attr.ino) == Some(attr) && takes(state.until);
+        add(&self.shared.outside.metrics.attributes_lent, is_lent.into());
+        is_lent
     }
 
     /// What a name stands for, or that it stands for nothing, if that is known.

@@ -67,6 +67,9 @@ use wire::net::Net;
 
 pub use broken::LockList;
 pub(crate) use estates::SeenLosses;
+#[cfg(test)]
+pub(crate) use inode::blank_attr;
+pub(crate) use leases::Borrower;
 pub use locks::Lock;
 pub use names::DirPage;
 pub use open::{Created, File, OpenOptions, SyncMode};

@@ -1,8 +1,8 @@
 //! Requests of the kernel, each translated to one call of the library.
 
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,8 +19,9 @@ use super::convert::{self, errno, name};
 use super::dir::DirHandle;
 use super::handles::Handles;
 use super::kernel::{
-    self, Handler, Interrupts, Listing, OpenFlags, Operation, Reply, Request, SetAttr, Wanted,
+    self, Handler, Interrupts, Listing, Notifier, OpenFlags, Operation, Reply, Request, SetAttr, Wanted,
 };
+use super::lent::{Asked, Lent};
 use super::pages;
 use super::removed::Removed;
 use super::same_call::SameCall;
@@ -46,43 +47,45 @@ const MOST_COPIED_BYTES: u64 = 64 << 20;
 const SEEK_DATA: u32 = 3;
 const SEEK_HOLE: u32 = 4;
 
+/// What the kernel calls an inode, on a mount with this root.
+pub(super) fn node_of(ino: Ino, root: Ino) -> u64 {
+    if ino == root { ROOT } else { ino.0 }
+}
+
 /// How long the kernel may use what it is told without asking again.
 #[derive(Debug, Clone, Copy)]
-struct Validity(Duration);
+struct Validity {
+    names: Duration,
+    directories: Duration,
+}
 
 impl Validity {
     /// Beside other mounts, not at all. Alone, names and directories change through this kernel
     /// only, which knows by itself what it changes.
     fn new(sharing: Sharing) -> Self {
-        Self(match sharing {
-            Sharing::Sole => Duration::from_secs(3600),
-            Sharing::Shared => Duration::ZERO,
-        })
+        let long = Duration::from_secs(3600);
+        match sharing {
+            Sharing::Sole => Self { names: long, directories: long },
+            Sharing::Shared => Self::NONE,
+        }
     }
 
     /// What changes without the kernel.
-    const NONE: Validity = Validity(Duration::ZERO);
-
-    /// For names.
-    fn of_names(self) -> Duration {
-        self.0
-    }
+    const NONE: Validity = Validity { names: Duration::ZERO, directories: Duration::ZERO };
 
     /// For attributes. Those of files are asked for each time: the space of one written through a
     /// mapping changes without the kernel forgetting what it was told, and `tar --sparse` takes a
     /// file without blocks for empty.
     fn of(self, kind: FileKind) -> Duration {
         match kind {
-            FileKind::Directory => self.0,
+            FileKind::Directory => self.directories,
             _ => Duration::ZERO,
         }
     }
 
     /// Tells what a name stands for.
     fn entry(self, root: Ino, reply: Reply, attr: &Attr) {
-        // The kernel has its own number for the root.
-        let node = if attr.ino == root { ROOT } else { attr.ino.0 };
-        reply.entry(node, self.of_names(), self.of(attr.kind), attr);
+        reply.entry(node_of(attr.ino, root), self.names, self.of(attr.kind), attr);
     }
 
     /// Tells attributes.
@@ -105,6 +108,8 @@ pub(crate) struct Adapter {
     /// See [`Handler::begin`].
     maps_direct: AtomicBool,
     valid: Validity,
+    /// Beside other mounts, where the kernel can be made to forget.
+    lent: OnceLock<Arc<Lent>>,
     in_trash: Arc<InTrash>,
     /// What each thread was told last of a name, and how often the namespace had been told something before.
     same_call: Arc<SameCall<(Attr, u64)>>,
@@ -207,6 +212,7 @@ impl Adapter {
             sharing,
             maps_direct: AtomicBool::new(false),
             valid: Validity::new(sharing),
+            lent: OnceLock::new(),
             in_trash: Arc::default(),
             same_call: Arc::default(),
             by_name: Arc::default(),
@@ -284,6 +290,12 @@ impl Adapter {
         if self.in_trash.has(ino) { Validity::NONE } else { self.valid }
     }
 
+    /// Has the kernel told attributes that are known here without asking, by `answer`.
+    fn tell_known(&self, attr: &Attr, asked: Asked, answer: impl FnOnce(Validity)) {
+        let Some(lent) = self.lent.get() else { return answer(self.valid(attr.ino)) };
+        lent.tell(&self.client, attr, asked, |directories| answer(Validity { directories, ..self.valid }));
+    }
+
     /// Answers with what a name stands for.
     pub(super) fn spawn_entry<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
     where
@@ -359,7 +371,8 @@ impl Adapter {
                 match self.client.known_name(parent, &entry) {
                     Some(Some(attr)) if !is_watch => {
                         by_name.found(thread, attr.ino);
-                        return self.valid.entry(self.root, reply, &attr);
+                        return self
+                            .tell_known(&attr, Asked::ByName, |valid| valid.entry(self.root, reply, &attr));
                     }
                     Some(None) if !is_watch => return reply.error(Errno::NOENT),
                     _ => {}
@@ -383,17 +396,19 @@ impl Adapter {
         let (valid, extended) = (self.valid(ino), matches!(asked, Operation::StatX));
         let is_for_pages =
             self.sharing == Sharing::Shared && matches!(asked, Operation::GetAttr { for_itself: true });
-        let answer = move |client: &Client, reply, attr| {
+        let answer = move |client: &Client, valid: Validity, reply, attr| {
             let is_in_doubt = is_for_pages && client.is_mtime_in_doubt(ino);
             valid.attr(extended, reply, &if is_in_doubt { pages::by_last_change(attr) } else { attr });
         };
         if let Some(attr) = self.client.known_inode(ino) {
-            return answer(&self.client, reply, attr);
+            return self.tell_known(&attr, Asked::ByNumber, |valid| {
+                answer(&self.client, valid, reply, attr.clone())
+            });
         }
         let removed = self.removed.clone();
         self.spawn(reply, |client, reply| async move {
             match client.getattr(ino).await {
-                Ok(attr) => answer(&client, reply, attr),
+                Ok(attr) => answer(&client, valid, reply, attr),
                 Err(error) => match removed.get(ino).filter(|_| error.is_gone()) {
                     Some(left) => valid.attr(extended, reply, &left),
                     None => reply.error(errno(&error)),
@@ -756,7 +771,7 @@ fn answer_created(
         Ok(created) => {
             let flags = open_flags(created.file.options(), *caching);
             let handle = files.insert(created.file);
-            let valid = (valid.of_names(), valid.of(FileKind::File));
+            let valid = (valid.names, valid.of(FileKind::File));
             (!reply.created(&created.attr, valid, handle, flags)).then_some(handle)
         }
         Err(error) => {
@@ -776,8 +791,11 @@ async fn close_unheard(client: &Client, files: &Handles<File>, handle: u64) {
 }
 
 impl Handler for Adapter {
-    fn begin(&self, maps_direct: bool) {
+    fn begin(&self, maps_direct: bool, forgets: Option<Notifier>) {
         self.maps_direct.store(maps_direct, Ordering::Relaxed);
+        if let Some(kernel) = forgets.filter(|_| self.sharing == Sharing::Shared) {
+            self.client.lend_to(self.lent.get_or_init(|| Arc::new(Lent::new(kernel, self.root))));
+        }
     }
 
     fn handle(&self, request: &Request<'_>, reply: Reply) {

@@ -15,6 +15,7 @@ mod fs;
 mod handles;
 mod json;
 mod kernel;
+mod lent;
 mod lock_attributes;
 mod pages;
 mod quota_attributes;

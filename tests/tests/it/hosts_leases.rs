@@ -193,6 +193,34 @@ fn an_open_file_is_never_old() -> Result<()> {
     cluster.finish()
 }
 
+/// The kernel keeps attributes of directories for a moment, and asks for no name where one is open: it is made to forget them.
+#[test]
+fn an_open_directory_is_never_old() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount_with(",dirsync")?];
+    // Each time another one: what was recalled is not leased for a while.
+    for round in 0..100 {
+        let [here, there] = [0, 1].map(|side| mounts[(round + side) % 2].join(format!("dir-{round}")));
+        std::fs::create_dir(&here)?;
+        let dir = std::fs::File::open(&here)?;
+        let change = || match round % 4 < 2 {
+            true => std::fs::create_dir(there.join("within")),
+            false => std::fs::set_permissions(&there, PermissionsExt::from_mode(0o701)),
+        };
+        std::thread::scope(|scope| -> Result<()> {
+            let changing = scope.spawn(change);
+            while !changing.is_finished() {
+                dir.metadata()?;
+            }
+            let seen = dir.metadata()?;
+            changing.join().map_err(|_| anyhow::anyhow!("it panicked"))??;
+            ensure!(seen.nlink() == 3 || seen.mode() & 0o777 == 0o701, "round {round}: {seen:?}");
+            Ok(())
+        })?;
+    }
+    cluster.finish()
+}
+
 /// What the one knew who led before is not believed by the next one.
 #[test]
 fn directories_are_never_old_when_leaders_die() -> Result<()> {

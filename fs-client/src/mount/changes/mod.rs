@@ -24,7 +24,7 @@ use wire::status::FsError;
 
 use super::convert::errno;
 use super::fs::Adapter;
-use super::kernel::{self, Operation, Reply, Waker};
+use super::kernel::{self, Notifier, Operation, Reply};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -108,10 +108,10 @@ async fn look(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
 }
 
 /// Wakes who polled when there is something.
-async fn look_out(client: Client, watch: Arc<WatchHandle>, waker: Waker) {
+async fn look_out(client: Client, watch: Arc<WatchHandle>, kernel: Notifier) {
     loop {
         if let Some(polled) = watch.lookout() {
-            waker.wake(polled);
+            kernel.wake(polled);
             return;
         }
         let fetched = tokio::select! {
@@ -238,10 +238,10 @@ impl Adapter {
             match watch.poll(waits) {
                 Polled::Ready { ended } => reply.readable(ended),
                 Polled::Nothing { look_out: begins } => {
-                    let waker = reply.waker();
+                    let notifier = reply.notifier();
                     reply.not_readable();
                     if begins {
-                        client.runtime().clone().spawn(look_out(client, watch, waker));
+                        client.runtime().clone().spawn(look_out(client, watch, notifier));
                     }
                 }
             }

@@ -15,6 +15,8 @@ pub(super) const MAJOR: u32 = 7;
 pub(super) const MINOR: u32 = 45;
 /// The oldest that is enough: Linux 5.4.
 pub(super) const OLDEST_MINOR: u32 = 31;
+/// From this one on, Linux 5.10, [`NOTIFY_INVAL_INODE`] also voids answers that the kernel has not looked at yet.
+pub(super) const FORGETS_MINOR: u32 = 32;
 
 /// Length of the head of a request, in bytes.
 pub(super) const IN_HEAD: usize = 40;
@@ -54,6 +56,8 @@ numbers! {
 pub(super) const POLL_WAITS: u32 = 1;
 /// The kernel is told, unasked, that somebody who polled should look again.
 pub(super) const NOTIFY_POLL: u32 = 1;
+/// And that what it keeps of an inode is old.
+pub(super) const NOTIFY_INVAL_INODE: u32 = 2;
 /// `FUSE_GETATTR_FH`: attributes are asked for by an open file.
 pub(super) const GETATTR_HANDLE: u32 = 1;
 

@@ -11,6 +11,7 @@
 mod abi;
 mod device;
 mod interrupts;
+mod notifier;
 mod reply;
 mod request;
 mod serve;
@@ -22,6 +23,7 @@ pub(super) use abi::{
 pub(super) use device::{Device, Options};
 pub use device::{watch_from, watch_position};
 pub(super) use interrupts::Interrupts;
-pub(super) use reply::{Listing, Reply, Waker};
+pub(super) use notifier::Notifier;
+pub(super) use reply::{Listing, Reply};
 pub(super) use request::{HowToWrite, Lock, Operation, Request, SetAttr, When};
 pub(super) use serve::{Handler, Wanted, serve};

@@ -12,6 +12,7 @@ use wire::meta::{Attr, FileKind, LockHeld, LockMode, StatFs};
 use super::abi::{self, OUT_HEAD, OpenFlags, Output};
 use super::device::Device;
 use super::interrupts::Interrupts;
+use super::notifier::Notifier;
 
 /// Something the kernel waits for: answered once.
 #[derive(Debug)]
@@ -124,8 +125,8 @@ impl Reply {
     }
 
     /// What wakes those who were answered that there is nothing to read.
-    pub(in crate::mount) fn waker(&self) -> Waker {
-        Waker(self.asked.device.clone())
+    pub(in crate::mount) fn notifier(&self) -> Notifier {
+        Notifier(self.asked.device.clone())
     }
 
     /// What a name stands for, and how long the name and the attributes may be used. `node`: what the kernel
@@ -211,21 +212,6 @@ impl Drop for Reply {
         if let Some(interrupts) = self.waits.take() {
             interrupts.over(self.asked.unique);
         }
-    }
-}
-
-/// Wakes who polled.
-#[derive(Debug)]
-pub(in crate::mount) struct Waker(Arc<Device>);
-
-impl Waker {
-    /// Those of an open file, by what the kernel calls them.
-    pub(in crate::mount) fn wake(&self, polled: u64) {
-        let mut output = Output::default();
-        // No request has number 0: the kernel is told something by itself.
-        output.u32(OUT_HEAD as u32 + 8).u32(abi::NOTIFY_POLL).u64(0).u64(polled);
-        // If nobody waits any more, nobody is woken.
-        self.0.write(&[IoSlice::new(&output.0)]);
     }
 }
 
@@ -408,10 +394,12 @@ pub(super) mod tests {
         assert_eq!(words(&heard(Reply::always_ready).1), [0x145, 0]);
         assert_eq!(words(&heard(|reply| reply.ordered(&7u64.to_ne_bytes())).1), [0, 0, 0, 0, 7, 0]);
         let (device, mut reader) = device();
-        Waker(device).wake(5);
+        Notifier(device.clone()).wake(5);
+        Notifier(device).forget_attributes(7);
         let mut told = Vec::new();
         reader.read_to_end(&mut told).unwrap();
-        assert_eq!(words(&told), [24, 1, 0, 0, 5, 0]);
+        assert_eq!(words(&told[..24]), [24, 1, 0, 0, 5, 0]);
+        assert_eq!(words(&told[24..]), [40, 2, 0, 0, 7, 0, u32::MAX, u32::MAX, 0, 0]);
         let held = |mode, end| LockHeld {
             session: SessionId(1),
             owner: LockOwner(2),

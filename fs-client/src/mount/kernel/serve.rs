@@ -8,14 +8,15 @@ use rustix::io::Errno;
 use super::abi::{self, Output, init};
 use super::device::Device;
 use super::interrupts::Interrupts;
+use super::notifier::Notifier;
 use super::reply::Reply;
 use super::request::{Init, Malformed, Operation, Request};
 
 /// Who answers. Called by the threads that listen: it must not wait for anything.
 pub(in crate::mount) trait Handler: Send + Sync + 'static {
     /// The kernel has introduced itself, and asks from now on. `maps_direct`: what is open past its pages may be mapped into memory, and pages go
-    /// when somebody writes past them.
-    fn begin(&self, maps_direct: bool);
+    /// when somebody writes past them. `forgets`: how to make it forget attributes, if that can be relied on.
+    fn begin(&self, maps_direct: bool, forgets: Option<Notifier>);
 
     /// Answers a request, now or later.
     fn handle(&self, request: &Request<'_>, reply: Reply);
@@ -87,8 +88,9 @@ pub(in crate::mount) fn serve(
     done: impl FnOnce() + Send + 'static,
 ) -> io::Result<()> {
     let first = Arc::new(device);
-    let agreed = introduce(&first, wanted)?;
-    handler.begin(agreed & init::DIRECT_IO_ALLOW_MMAP != 0);
+    let (agreed, minor) = introduce(&first, wanted)?;
+    let forgets = (minor >= abi::FORGETS_MINOR).then(|| Notifier(first.clone()));
+    handler.begin(agreed & init::DIRECT_IO_ALLOW_MMAP != 0, forgets);
     let mut devices = vec![first.clone()];
     for _ in 1..wanted.threads {
         // Without an end of its own a thread listens at the first one.
@@ -118,8 +120,8 @@ fn buffer(wanted: Wanted) -> Vec<u8> {
     vec![0; wanted.max_write as usize + abi::MOST_ARGUMENTS]
 }
 
-/// Returns which of [`init`] hold.
-fn introduce(device: &Arc<Device>, wanted: Wanted) -> io::Result<u64> {
+/// Returns which of [`init`] hold, and the kernel's minor version.
+fn introduce(device: &Arc<Device>, wanted: Wanted) -> io::Result<(u64, u32)> {
     let mut buffer = buffer(wanted);
     let ended = || io::Error::other("it was unmounted while it was being mounted");
     let len = device.read(&mut buffer)?.ok_or_else(ended)?;
@@ -144,7 +146,7 @@ fn introduce(device: &Arc<Device>, wanted: Wanted) -> io::Result<u64> {
         "the kernel introduces itself"
     );
     reply.raw(&wanted.answer(&kernel));
-    Ok(wanted.flags() & kernel.flags)
+    Ok((wanted.flags() & kernel.flags, kernel.minor))
 }
 
 /// Listens until the mount is over.

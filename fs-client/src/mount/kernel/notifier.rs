@@ -1,0 +1,31 @@
+//! What the kernel is told without having asked.
+
+use std::io::IoSlice;
+use std::sync::Arc;
+
+use super::abi::{self, OUT_HEAD, Output};
+use super::device::Device;
+
+/// Tells the kernel of one mount. What it does not know any more, it ignores.
+#[derive(Debug, Clone)]
+pub(in crate::mount) struct Notifier(pub(super) Arc<Device>);
+
+impl Notifier {
+    /// Wakes those who poll an open file, by what the kernel calls them.
+    pub(in crate::mount) fn wake(&self, polled: u64) {
+        self.tell(abi::NOTIFY_POLL, Output::default().u64(polled));
+    }
+
+    /// When this returns, the kernel asks anew for the attributes and access lists of an inode.
+    pub(in crate::mount) fn forget_attributes(&self, node: u64) {
+        // From an offset below zero: no pages, which might have to be waited for.
+        self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(u64::MAX).u64(0));
+    }
+
+    fn tell(&self, code: u32, what: &Output) {
+        let mut head = Output::default();
+        // A few bytes long. No request has number 0.
+        head.u32((OUT_HEAD + what.0.len()) as u32).u32(code).u64(0);
+        self.0.write(&[IoSlice::new(&head.0), IoSlice::new(&what.0)]);
+    }
+}
