@@ -651,7 +651,13 @@ impl Brick {
         let deadline = Instant::now() + PEER_DEADLINE;
         let reply = tokio::select! {
             biased;
-            reply = self.net.request::<wire::brick::BrickProtocol>(&endpoint, &call, payload, deadline) => reply,
+            reply = self.net.request::<wire::brick::BrickProtocol>(&endpoint, &call, payload, deadline) => {
+                if matches!(reply, Ok(_) | Err(CallError::Status(_))) {
+                    // As good as the answer to a question for a sign of life, which on a full link stands in line behind the data.
+                    self.reach.answered(to);
+                }
+                reply
+            }
             () = self.maps.chain_changed(place.chain) => Err(CallError::Status(Status::Busy)),
             () = self.wait_in_doubt(to) => Err(CallError::Status(Status::Busy)),
         };

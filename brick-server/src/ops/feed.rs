@@ -172,11 +172,7 @@ async fn pass(
         answer = brick.ask(place, next, request, segment) => answer,
     };
     match answer {
-        Ok((BrickReply::Fed { members }, _)) => {
-            // On a slow link a question for a sign of life stands in line behind the segments.
-            brick.reach.answered(next);
-            Some(members)
-        }
+        Ok((BrickReply::Fed { members }, _)) => Some(members),
         other => {
             tracing::debug!(brick = %brick.id, %next, error = ?other.err(), "could not feed a member");
             None

@@ -8,6 +8,7 @@ mod again;
 mod chains;
 mod cut_through;
 mod failures;
+mod full_links;
 mod leftovers;
 mod naming;
 mod races;

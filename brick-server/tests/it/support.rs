@@ -39,6 +39,7 @@ pub struct FakeNamespace {
     map: Mutex<ClusterMap>,
     reports: Mutex<BTreeMap<BrickId, (BootId, BrickReport)>>,
     silent: AtomicBool,
+    complaints: AtomicU64,
     directory: Mutex<(String, usize)>,
 }
 
@@ -48,6 +49,7 @@ impl FakeNamespace {
             map: Mutex::new(ClusterMap::new(CLUSTER, 2)),
             reports: Mutex::default(),
             silent: AtomicBool::new(false),
+            complaints: AtomicU64::new(0),
             directory: Mutex::new(("old".to_owned(), 0)),
         }
     }
@@ -146,8 +148,17 @@ impl FakeNamespace {
                 };
                 Ok(ClusterReply::Paths(inodes.iter().take(2).map(name).collect()))
             }
+            ClusterRequest::Unreachable { .. } => {
+                self.complaints.fetch_add(1, Ordering::Relaxed);
+                Err(Status::Busy)
+            }
             _ => Err(Status::Malformed),
         }
+    }
+
+    /// How often a brick has said that it can't reach another one.
+    pub fn complaints(&self) -> u64 {
+        self.complaints.load(Ordering::Relaxed)
     }
 
     /// Every file is in a directory of this name from now on.
