@@ -513,11 +513,11 @@ fn a_member_that_was_away_gets_what_changed() -> Result<()> {
     file.sync_all()?;
     cluster.wait_whole(LIMIT)?;
     let before = resynced(&cluster)?;
-    // Scattered, some of them twice, each one durable.
+    // Scattered, some of them twice, each one durable. A quarter of each chunk at most: copying those whole would show.
     let mut turn = 0u64;
     let mut some = |versions: &mut Vec<u64>| -> Result<u64> {
         turn += 1;
-        let step = turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) % (STEPS / 4);
+        let step = turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) % (STEPS / 4) * 4;
         versions[step as usize] = turn;
         write(step, turn)?;
         file.sync_data()?;
