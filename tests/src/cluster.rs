@@ -26,6 +26,10 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 const BUSY_MACHINE: &str = "this process stood still";
 /// What a start after kill -9 may say: the mount was dead, clients and bricks come again.
 const AFTER_CRASH: [&str; 2] = ["taking away a mount whose process has died", "unclean"];
+/// What master and agent may say in the moment by which they outlive their mount: that they will try later, and nothing else,
+const WITHOUT_MOUNT: [&str; 3] = ["the master begins anew", "the agent tries again", "left where it is"];
+/// and only for these reasons: `ECONNABORTED`, `ENOTCONN`.
+const MOUNT_DIED: [&str; 2] = ["(os error 103)", "(os error 107)"];
 /// Directories of tests begin with this, followed by the process id of the test.
 const PREFIX: &str = "brickyard-test-";
 
@@ -348,6 +352,8 @@ impl Cluster {
     /// kill -9: no goodbye; the mount stays, dead. What the next start says about that is expected.
     pub fn kill9(&mut self) -> Result<()> {
         self.allowed.extend(AFTER_CRASH.map(str::to_owned));
+        self.allowed
+            .extend(WITHOUT_MOUNT.iter().flat_map(|what| MOUNT_DIED.map(|why| format!("{what}.*{why}"))));
         self.signal(Signal::KILL)?;
         let status = self.wait_end(STOP_LIMIT)?;
         ensure!(status.signal() == Some(9), "`brickyard up` was gone before the kill: {status}");

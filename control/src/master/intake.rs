@@ -81,8 +81,12 @@ impl Master {
         if exists(&spooled)? {
             return self.reject(name, "the job of this number was accepted before");
         }
-        let same = disk::read_bounded(&path, SUBMISSION_MAX)
-            .is_ok_and(|f| f.uid == job.new.uid && submission::digest(&f.bytes) == job.new.digest);
+        let same = match disk::read_bounded(&path, SUBMISSION_MAX) {
+            Ok(found) => found.uid == job.new.uid && submission::digest(&found.bytes) == job.new.digest,
+            Err(e) if e.is_not_found() => return Ok(()),
+            Err(Error::Format { .. }) => false,
+            Err(error) => return Err(error),
+        };
         if same { self.disk.rename(&path, &spooled) } else { self.reject(name, "it isn't what was accepted") }
     }
 

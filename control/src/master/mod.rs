@@ -8,6 +8,8 @@
 //!    `hostile_incoming_files_are_moved_aside`
 //! 3. EIO means that somebody else is the master: no further write. (Every write of this room maps EIO to
 //!    [`Error::Fenced`], and `run` ends on it.)
+//! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master begins anew.
+//!    `an_accepted_submission_that_cannot_be_read_stays`, `a_report_that_cannot_be_read_stays`
 
 mod effects;
 mod hosts;
@@ -16,6 +18,8 @@ mod reports;
 
 #[cfg(test)]
 mod simulation;
+#[cfg(test)]
+mod unreadable;
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};

@@ -2,7 +2,7 @@
 
 use super::Master;
 use crate::config::{INTAKE_MAX, MESSAGE_MAX};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::plan::{Effect, Record, RunKey, accounting};
 use crate::store::message::{ENDED_SUFFIX, REPORT, Report, STARTED_SUFFIX};
 use crate::store::{disk, sealed};
@@ -32,12 +32,13 @@ impl Master {
             let report = match report {
                 Ok(report) => report,
                 Err(e) if e.is_not_found() => continue,
-                Err(error) => {
+                Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
                     // The agent writes it again as long as the assignment is there.
                     tracing::warn!(%error, "damaged report removed");
                     self.handled.push(path);
                     continue;
                 }
+                Err(error) => return Err(error),
             };
             let ours = self.queue.live(key).is_some_and(|(_, run)| run.host == host);
             if !ours {

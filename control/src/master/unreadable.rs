@@ -1,0 +1,61 @@
+//! Files that can't be read for a while, as when the mount goes: rule 4 of the master.
+#![allow(clippy::unwrap_used)]
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+use super::Master;
+use crate::config::MasterConfig;
+use crate::error::{Error, Result};
+use crate::layout::Layout;
+use crate::layout::tests::cluster;
+use crate::store::disk::Disk;
+use crate::store::message::{ENDED_SUFFIX, JOB_PREFIX};
+use crate::store::{claims, submission};
+
+fn one_round(layout: &Layout) -> Result<bool> {
+    Master::open(MasterConfig::new(layout.root()), Disk::default())?.step(None)
+}
+
+/// A round in which nobody, not even root, can read `path`: it fails for that, and the file stays.
+fn assert_stays_while_unreadable(layout: &Layout, path: &Path) {
+    fs::set_permissions(path, Permissions::from_mode(0o000)).unwrap();
+    let without_privileges = || {
+        let mut of_thread = capabilities(None).unwrap();
+        of_thread.effective = CapabilitySet::empty();
+        set_capabilities(None, of_thread).unwrap();
+        one_round(layout)
+    };
+    let round = std::thread::scope(|scope| scope.spawn(without_privileges).join().unwrap());
+    assert!(matches!(&round, Err(Error::Io { path: of, .. }) if of == path), "{round:?}");
+    fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
+}
+
+#[test]
+fn an_accepted_submission_that_cannot_be_read_stays() {
+    let (_dir, layout) = cluster();
+    let id = claims::claim(&layout).unwrap();
+    let incoming = layout.incoming().join(format!("{JOB_PREFIX}{id}"));
+    let spooled = layout.spool().join(id.to_string());
+    fs::write(&incoming, submission::encode(&submission::tests::spec(id.0), b"true\n").unwrap()).unwrap();
+    one_round(&layout).unwrap();
+    // As a crash leaves it that comes between the journal and the move.
+    fs::rename(&spooled, &incoming).unwrap();
+    assert_stays_while_unreadable(&layout, &incoming);
+    one_round(&layout).unwrap();
+    assert!(spooled.exists());
+}
+
+#[test]
+fn a_report_that_cannot_be_read_stays() {
+    let (_dir, layout) = cluster();
+    let report = layout.report("node1").join(format!("1.1.1{ENDED_SUFFIX}"));
+    fs::create_dir_all(layout.report("node1")).unwrap();
+    fs::write(&report, "damaged").unwrap();
+    assert_stays_while_unreadable(&layout, &report);
+    one_round(&layout).unwrap();
+    assert!(!report.exists(), "now it is known to be damaged");
+}
