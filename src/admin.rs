@@ -270,11 +270,7 @@ impl Admin {
             let Some(namespace) = self.namespaces.to_ask() else {
                 bail!("there is no address of the namespace");
             };
-            let failed = match self
-                .net
-                .request::<MetaProtocol>(&namespace, &call, Default::default(), deadline)
-                .await
-            {
+            let failed = match self.namespaces.ask(&self.net, &call, Default::default(), deadline).await {
                 Ok((reply, _)) => return Ok(reply),
                 Err(error @ CallError::Status(Status::Forbidden)) => {
                     return Err(error).context(self.not_permitted());
@@ -286,7 +282,6 @@ impl Admin {
                 }
                 Err(failed) => failed,
             };
-            self.namespaces.failed(namespace, &failed);
             // Of several one leads, or will in a moment.
             let alone = self.namespaces.count() == 1 && failed.status().is_none();
             let over = !Members::is_elsewhere(&failed)

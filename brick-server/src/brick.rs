@@ -37,6 +37,7 @@ use crate::chain::syncs::Syncs;
 use crate::chain::writers::Writers;
 use crate::config::{
     Config, GATE_DEADLINE, PEER_DEADLINE, PEER_PATIENCE, REFUSED_FOR, SILENT_FOR, SUSPECT_AGAIN,
+    SYNCING_DEADLINE,
 };
 use crate::error::status_of;
 use crate::maps::Maps;
@@ -643,17 +644,17 @@ impl Brick {
         let Some(endpoint) = place.map.endpoint_of(to).copied() else {
             return Err(CallError::Status(Status::MapBehind));
         };
-        let syncing = || place.chain().is_ok_and(|chain| chain.state_of(to) == Some(MemberState::Syncing));
-        if self.reach.is_out(to) && syncing() {
+        let is_syncing = place.chain().is_ok_and(|chain| chain.state_of(to) == Some(MemberState::Syncing));
+        if is_syncing && self.reach.is_out(to) {
             return Err(CallError::Status(Status::Busy));
         }
         let call = BrickCall { brick: to, map: place.map.epoch, request };
-        let deadline = Instant::now() + PEER_DEADLINE;
+        let deadline = Instant::now() + if is_syncing { SYNCING_DEADLINE } else { PEER_DEADLINE };
         let reply = tokio::select! {
             biased;
             reply = self.net.request::<wire::brick::BrickProtocol>(&endpoint, &call, payload, deadline) => {
                 if matches!(reply, Ok(_) | Err(CallError::Status(_))) {
-                    // As good as the answer to a question for a sign of life, which on a full link stands in line behind the data.
+                    // As good as the answer to a question for a sign of life, which a full link may lose.
                     self.reach.answered(to);
                 }
                 reply

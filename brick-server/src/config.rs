@@ -93,8 +93,11 @@ impl Config {
     }
 }
 
-/// Longest wait for another brick's answer to a change; ends earlier when the chain changes.
-pub const PEER_DEADLINE: Duration = Duration::from_secs(10);
+/// Longest wait for another brick's answer; ends earlier when the chain changes, as it does when that one is gone. What is given up
+/// comes again, and would only make the queue of a slow link longer.
+pub const PEER_DEADLINE: Duration = Duration::from_secs(45);
+/// The same for one that is only being brought up to date: changes can do without it.
+pub const SYNCING_DEADLINE: Duration = Duration::from_secs(10);
 /// Longest time that a head passes a write on while it comes: there is time left to fan it out before its client tries again.
 pub const FEED_DEADLINE: Duration = Duration::from_secs(5);
 /// A call to another brick that waits longer makes it doubted, see [`crate::chain::reach`].

@@ -225,7 +225,7 @@ async fn dispatch(
         }
         R::ListFile { chain, ino, from, max } => inspect::list_file(brick, map, chain, ino, from, max).await,
         R::Scrub { begin } => Ok(scrub::asked(brick, begin)),
-        R::Ping => Ok(BrickReply::Done),
+        R::Ping => return Ok((BrickReply::Done, payload)),
         R::Verify { key } => inspect::verify(brick, key).await,
         R::Vacate { chain, ino, from, until, session, passed_on } => {
             vacate::vacate(brick, map, vacate::Call { chain, ino, chunks: from..until, session, passed_on })

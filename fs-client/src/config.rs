@@ -23,10 +23,11 @@ pub struct ClientConfig {
     pub sharing: Sharing,
     /// How soon it may lose what it has to others, when it is not heard. Default [`SessionClass::Standard`].
     pub class: SessionClass,
-    /// How long an operation is tried through failures before it ends in an I/O error.
+    /// How long an operation is tried through failures before it ends in an I/O error. Before its first attempt, waiting in line behind
+    /// transfers that get through does not count.
     /// Default 60 s.
     pub deadline: Duration,
-    /// How long one attempt may take. Default 10 s.
+    /// How long one attempt may take; three times that where it moves a MiB. Default 10 s.
     pub attempt_timeout: Duration,
     /// Bytes written and not yet acknowledged by the bricks, gathered and in flight, of all
     /// files; writers wait beyond. At least 2 MiB. Default 64 MiB.

@@ -31,6 +31,7 @@ use crate::soft::behind::Claims;
 use crate::soft::bells::Bells;
 use crate::soft::bricks::Bricks;
 use crate::soft::clock::SteadyClock;
+use crate::soft::closings::Closings;
 use crate::soft::doubts::Doubts;
 use crate::soft::ends::Ends;
 use crate::soft::errands::Errands;
@@ -69,6 +70,8 @@ pub struct Watchers {
     pub opens: Mutex<Opens>,
     /// Who waits for locks.
     pub lock_waits: Mutex<LockWaits>,
+    /// Whose locks may be about to end.
+    pub closings: Mutex<Closings>,
     /// Grows whenever locks were given up: whoever broke one looks again.
     pub unlocked: watch::Sender<u64>,
     /// Grows whenever sessions ended, or one gave up a directory or the end of a file: whoever needs what one had looks again.

@@ -137,6 +137,7 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
         sessions: Mutex::new(Sessions::new(config.session_ttls())),
         opens: Mutex::default(),
         lock_waits: Mutex::default(),
+        closings: Mutex::default(),
         unlocked: watch::Sender::new(0),
         ended: watch::Sender::new(0),
         bells: Bells::default(),
@@ -502,6 +503,9 @@ impl Namespace {
             FsRequest::AwaitLock { wish, wait_ms } => {
                 self.await_lock(session.ok_or(Status::Malformed)?, wish, wait_ms).await
             }
+            FsRequest::MayDropLocks { handle } => {
+                Ok(self.may_drop_locks(session.ok_or(Status::Malformed)?, handle))
+            }
             FsRequest::Watch { dir, after, most, wait_ms } => self.watch(dir, after, most, wait_ms).await,
             FsRequest::TakeEnd { ino, appended_in } => {
                 self.take_end(session.ok_or(Status::Malformed)?, ino, appended_in).await
@@ -583,7 +587,7 @@ impl Namespace {
                 paths
             }
             C::Holdings { brick, boot, bytes } => Ok(self.holdings(brick, boot, bytes)),
-            C::Unreachable { by, brick } => Ok(self.unreachable(by, brick)),
+            C::Unreachable { by, brick } => Ok(self.unreachable(by, brick).await),
         }
     }
 }

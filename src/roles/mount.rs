@@ -26,10 +26,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use fs_client::{Client, ClientConfig, Mount, MountConfig};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickProtocol, BrickRequest};
 use wire::id::BrickId;
 use wire::map::{Chain, ClusterMap};
 use wire::net::{CallError, Credential, Endpoint, MemoryHub, Net, NetConfig, NetError, Role};
+use wire::ping::ping;
 
 use super::exporter::{self, Exporter};
 use super::life::{self, Ending};
@@ -245,8 +245,15 @@ async fn serve(wanted: Wanted) -> Result<ExitCode> {
             () = exporter.serve(|| exporter::mount(&client, &net)) => {}
         }
     }
-    let unmounted = mount.stop().await.context("data was left unwritten when it was unmounted");
+    let lost_before = client.metrics().lost_bytes;
+    let unmounted = mount.stop().await;
     let closed = client.shutdown().await.context("data was left unwritten when the session was closed");
+    let is_all_written = closed.is_ok() && client.metrics().lost_bytes == lost_before;
+    let unmounted = match unmounted {
+        // It was only late, as over a slow link.
+        Err(fs_client::Error::Deadline { .. }) if is_all_written => Ok(()),
+        unmounted => unmounted.context("data was left unwritten when it was unmounted"),
+    };
     ready.and(unmounted).and(closed)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -391,13 +398,9 @@ async fn away(net: &Net, map: &ClusterMap) -> Away {
     let mut looks = JoinSet::new();
     for brick in heads {
         let Some(endpoint) = map.endpoint_of(brick).copied() else { continue };
-        let (net, call) = (net.clone(), BrickCall { brick, map: map.epoch, request: BrickRequest::Ping });
+        let (net, epoch) = (net.clone(), map.epoch);
         looks.spawn(async move {
-            let (net, to, call) = (&net, &endpoint, &call);
-            let ask = |until| async move {
-                net.request::<BrickProtocol>(to, call, Default::default(), until).await.map(drop)
-            };
-            is_there(ask).await.then_some(brick)
+            is_there(|until| ping(&net, (brick, &endpoint), epoch, until)).await.then_some(brick)
         });
     }
     let mut there = BTreeSet::new();

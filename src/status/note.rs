@@ -52,7 +52,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     }
     if let Some(ms) = ms_of(&status.unreached_ms).filter(|_| !status.unheard.contains(&brick.id)) {
         notes.push(format!(
-            "can't be reached at {} for {} s, though it is heard: check its firewall",
+            "can't be reached at {} for {} s, though it is heard: check its firewall and the MTU of its link",
             brick.endpoint,
             ms / 1000
         ));
@@ -202,7 +202,7 @@ fn refusal(refused: &RefusedBrick) -> String {
         ),
         Status::Unreached => (
             "the brick",
-            "the namespace can't reach it there: check its --listen and firewalls in between".to_owned(),
+            "the namespace can't reach it there: check its --listen, and firewalls and MTUs in between".to_owned(),
         ),
         other => ("a process", other.to_string()),
     };

@@ -15,12 +15,13 @@ use crate::cluster::binary;
 use crate::hosts::{HostCluster, Process, Shape};
 use crate::netns::Host;
 use crate::run::{Run, need};
-use crate::{seed, wait};
+use crate::seed;
+use crate::wait::{self, together};
 
 /// Time of one measurement with iperf3, in seconds.
 const IPERF_SECONDS: u32 = 4;
 const LIMIT: Duration = Duration::from_secs(120);
-/// Of links that the processors of one machine can't fill, in Mbit/s. They are limited in the same way as slower ones, which takes time as well.
+/// Of links that the processors of one machine can't fill, in Mbit/s. They are limited in the same way as slower ones, which takes the processors less time.
 const UNBOUND_MBIT: u32 = 10_000;
 
 /// How it is measured.
@@ -47,7 +48,7 @@ pub struct Figures {
     pub links: Vec<f64>,
     /// The filesystem.
     pub files: Vec<f64>,
-    /// The same where only the processors limit it; of readers.
+    /// The same over links that are never full; of readers.
     pub unbound: Vec<f64>,
     /// The share of their time that the processors were busy while files were read over the limited links, 0 to 1.
     pub busy: Vec<f64>,
@@ -69,7 +70,7 @@ impl fmt::Display for Figures {
             return Ok(());
         }
         write!(f, ", processors {:.0} % busy", median(&self.busy) * 100.0)?;
-        write!(f, "; as much as the processors can {unbound:.1} MB/s: {:.1} %", files / unbound * 100.0)
+        write!(f, "; over links of {UNBOUND_MBIT} Mbit/s {unbound:.1} MB/s: {:.1} %", files / unbound * 100.0)
     }
 }
 
@@ -244,15 +245,4 @@ fn iperf(pairs: &[(&Host, &Host)], back: bool) -> Result<f64> {
         });
     }
     Ok(together(clients)?.into_iter().sum())
-}
-
-/// Does all at the same time.
-fn together<T: Send>(work: Vec<impl FnOnce() -> Result<T> + Send>) -> Result<Vec<T>> {
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = work.into_iter().map(|work| scope.spawn(work)).collect();
-        let join = |thread: std::thread::ScopedJoinHandle<'_, Result<T>>| {
-            thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
-        };
-        threads.into_iter().map(join).collect()
-    })
 }

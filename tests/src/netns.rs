@@ -202,6 +202,11 @@ impl Host {
         self.drop_what_goes(&format!("tcp dport {port}"))
     }
 
+    /// Lets only small packets out, as a switch does that knows nothing of the host's jumbo frames.
+    pub fn mute_large(&self) -> Result<()> {
+        self.drop_what_goes("meta length gt 1400")
+    }
+
     fn drop_what_goes(&self, what: &str) -> Result<()> {
         let rules = format!(
             "table ip mute {{
@@ -212,7 +217,7 @@ impl Host {
         self.run("nft").arg(rules).limit(LIMIT).ok().map(drop)
     }
 
-    /// Ends what [`Host::mute`] or [`Host::keep_from`] began.
+    /// Ends what [`Host::mute`], [`Host::mute_large`] or [`Host::keep_from`] began.
     pub fn unmute(&self) -> Result<()> {
         self.run("nft").args(["delete", "table", "ip", "mute"]).limit(LIMIT).ok().map(drop)
     }

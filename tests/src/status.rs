@@ -22,6 +22,12 @@ pub fn health(status: &Value) -> Result<&str> {
     status["health"].as_str().with_context(|| format!("no `health` in {status}"))
 }
 
+/// The epoch of each chain: it grows whenever a member leaves or comes.
+pub fn chain_epochs(status: &Value) -> Result<Vec<u64>> {
+    let chains = status["chains"].as_array().with_context(|| format!("no chains in {status}"))?;
+    chains.iter().map(|chain| number(chain, "epoch")).collect()
+}
+
 /// Whether every chain has all its copies in service.
 pub fn all_whole(status: &Value) -> Result<bool> {
     let chains = status["chains"].as_array().with_context(|| format!("no chains in {status}"))?;

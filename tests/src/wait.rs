@@ -28,3 +28,14 @@ pub fn until<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Resu
 pub fn until_true(what: &str, limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     until(what, limit, || Ok(condition()?.then_some(())))
 }
+
+/// Does all at the same time, and waits for all.
+pub fn together<T: Send>(work: Vec<impl FnOnce() -> Result<T> + Send>) -> Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = work.into_iter().map(|work| scope.spawn(work)).collect();
+        let join = |thread: std::thread::ScopedJoinHandle<'_, Result<T>>| {
+            thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?
+        };
+        threads.into_iter().map(join).collect()
+    })
+}

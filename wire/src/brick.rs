@@ -374,7 +374,7 @@ pub enum BrickRequest {
         /// In bytes.
         len: u32,
     },
-    /// Whether it can be reached. Asks nothing of the disk. -> `Done`
+    /// Whether it can be reached. Asks nothing of the disk. -> `Done`, with the payload that came
     Ping,
     /// From a client that can't reach a brick: the brick that is asked hands this on to that one, with the payload. Only what clients
     /// may ask, and no relay. -> what that one answers

@@ -3,8 +3,8 @@
 //! - [`id`], [`chunk`], [`layout`], [`map`]: names of things and where bytes are
 //! - [`meta`]: calls to the namespace; [`brick`]: calls to a brick; [`status`]: what went wrong
 //!   and what to do about it; [`durability`]: what commits say of a change
-//! - [`frame`], [`handshake`], [`net`]: how a call travels, over QUIC, TLS or memory; [`join`]:
-//!   how a machine gets its certificate; [`leader`]: which member of the namespace is asked
+//! - [`frame`], [`handshake`], [`net`]: how a call travels, over QUIC, TLS or memory; [`buffer`]: where its data lie; [`join`]:
+//!   how a machine gets its certificate; [`leader`]: which member of the namespace is asked; [`ping`]: whether a brick can be reached
 //!
 //! Not here: any decision about files or bricks. This crate knows no file, no disk and no clock but for how long to wait for an answer.
 //!
@@ -12,6 +12,7 @@
 //! variants and fields are only added at the end, and golden bytes in the tests hold that still.
 
 pub mod brick;
+pub mod buffer;
 pub mod chunk;
 pub mod durability;
 pub mod ended;
@@ -26,6 +27,7 @@ pub mod map;
 pub mod mark;
 pub mod meta;
 pub mod net;
+pub mod ping;
 pub mod reached;
 pub mod status;
 pub mod timing;

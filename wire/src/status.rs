@@ -111,7 +111,7 @@ pub enum Status {
     NamespaceBehind,
     /// The namespace can't reach a brick at the address that it gives: nobody else would, perhaps.
     #[error(
-        "the namespace can't reach it at the address that it gives: check --listen, and firewalls in between; it is let in as soon as \
+        "the namespace can't reach it at the address that it gives: check --listen, and firewalls and MTUs in between; it is let in as soon as \
          it can be reached"
     )]
     Unreached,

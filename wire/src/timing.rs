@@ -1,4 +1,4 @@
-//! When a brick counts as dead, in one place for those who declare it and those who must have
+//! Times that both ends count on. Above all when a brick counts as dead, in one place for those who declare it and those who must have
 //! stopped by then.
 //!
 //! 1. A brick stops serving by itself before the namespace gives it up: `fence_after`, counted
@@ -8,6 +8,9 @@
 //! 2. A lost heartbeat or two kill nobody: `heartbeat` fits into `fence_after` three times.
 
 use std::time::Duration;
+
+/// That a descriptor was the last one of its file is heard within this time after it was closed, also on a busy machine.
+pub const RELEASED_WITHIN: Duration = Duration::from_millis(250);
 
 /// How life and death of bricks are timed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

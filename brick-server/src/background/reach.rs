@@ -1,20 +1,19 @@
 //! Asks bricks that are doubted for a sign of life, and tells the namespace of those that give none: it hears them, perhaps, and
-//! then has to take one of the two out of the chains that they share.
+//! then has to take one of the two out of the chains that they share. They are asked over connections on which no data stand in line.
 //!
 //! Period: [`PAUSE`] while somebody is doubted; nobody is asked while a verdict is waited for.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickProtocol, BrickRequest};
 use wire::id::{BootId, BrickId, MapEpoch};
 use wire::map::ClusterMap;
 use wire::meta::ClusterRequest;
-use wire::net::CallError;
+use wire::net::{CallError, Net};
+use wire::ping::ping;
 
 use crate::brick::Brick;
 
@@ -29,11 +28,12 @@ const VERDICT_LOOKS: usize = 4;
 
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
+    let net = brick.net.apart();
     loop {
         let pause = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            pause = round(&brick) => pause,
+            pause = round(&brick, &net) => pause,
         };
         let wait = async {
             match pause {
@@ -50,7 +50,7 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Asks all that are doubted. How long to pause; `None`: until somebody is doubted.
-async fn round(brick: &Arc<Brick>) -> Option<Duration> {
+async fn round(brick: &Brick, net: &Net) -> Option<Duration> {
     let map = brick.map();
     let mut pings = JoinSet::new();
     for other in brick.reach.doubted() {
@@ -58,8 +58,8 @@ async fn round(brick: &Arc<Brick>) -> Option<Duration> {
             brick.reach.forget(other);
             continue;
         }
-        let (brick, map) = (brick.clone(), map.clone());
-        pings.spawn(async move { (other, Instant::now(), ping(&brick, &map, other).await) });
+        let (net, map) = (net.clone(), map.clone());
+        pings.spawn(async move { (other, Instant::now(), answers(&net, &map, other).await) });
     }
     let mut out = Vec::new();
     while let Some(done) = pings.join_next().await {
@@ -116,14 +116,12 @@ fn shares_a_chain(map: &ClusterMap, me: BrickId, other: BrickId) -> bool {
 }
 
 /// Whether it answers, whatever it says.
-async fn ping(brick: &Brick, map: &ClusterMap, other: BrickId) -> bool {
+async fn answers(net: &Net, map: &ClusterMap, other: BrickId) -> bool {
     let Some(endpoint) = map.endpoint_of(other) else { return false };
-    let call = BrickCall { brick: other, map: map.epoch, request: BrickRequest::Ping };
-    let deadline = Instant::now() + PING_DEADLINE;
-    match brick.net.request::<BrickProtocol>(endpoint, &call, Bytes::new(), deadline).await {
-        Ok(_) | Err(CallError::Status(_)) => true,
+    match ping(net, (other, endpoint), map.epoch, Instant::now() + PING_DEADLINE).await {
+        Ok(()) | Err(CallError::Status(_)) => true,
         Err(error) => {
-            tracing::debug!(brick = %brick.id, %other, %error, "no sign of life");
+            tracing::debug!(%other, %error, "no sign of life");
             false
         }
     }

@@ -36,6 +36,10 @@ use crate::ops::feed::Fed;
 use crate::ops::{copy, repair};
 use crate::store::{ChunkStore, Header, Prepared, StoreError};
 
+/// Further commits that an overwrite on a full brick waits for before its caller is told to come again. Not for ever: the room may be
+/// held by changes that wait for another full brick, whose room is held by some that wait for this one.
+const CROWDED_ROUNDS: usize = 4;
+
 /// What became of a change at one member.
 enum Ack {
     /// It has it, in this life; what that did to the bytes allocated there.
@@ -93,8 +97,14 @@ pub async fn prepare_with_repair(
         Err(StoreError::Corrupt { version, blocks, .. }) => {
             repair::blocks(brick, place, key, version, &blocks).await?;
         }
-        Err(StoreError::NoSpace) => brick.commit().await?,
+        Err(StoreError::NoSpace | StoreError::Crowded) => brick.commit().await?,
         other => return other.map_err(|e| status_of(&e)),
+    }
+    for _ in 0..CROWDED_ROUNDS {
+        match attempt().await? {
+            Err(StoreError::Crowded) => brick.commit().await?,
+            other => return other.map_err(|e| status_of(&e)),
+        }
     }
     attempt().await?.map_err(|e| status_of(&e))
 }

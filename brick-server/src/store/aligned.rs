@@ -1,53 +1,33 @@
 //! Memory that O_DIRECT accepts: it begins at a multiple of 4 KiB.
-//!
-//! Large buffers are used again: fresh ones come from the kernel page by page, which took a third of
-//! the time of a 1 MiB write.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::Mutex;
 
-use super::lease::lock;
+use wire::buffer::Buffer;
+
 use super::record::BLOCK;
-
-/// Smaller buffers come from the allocator, which is fast for them.
-const LARGE: usize = 32 << 10;
-/// Large buffers that are kept when nobody uses them.
-const KEPT: usize = 16;
-/// Larger ones than this are not kept, in bytes.
-const MOST_KEPT: usize = 2 << 20;
-
-static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 /// Bytes that begin at a multiple of 4 KiB in memory.
 #[derive(Debug, Default)]
 pub struct Aligned {
     // Larger than asked for, so that a multiple of 4 KiB is in it.
-    memory: Vec<u8>,
+    memory: Buffer,
     from: usize,
     len: usize,
 }
 
 impl Aligned {
+    fn within(memory: Buffer) -> Aligned {
+        Aligned { from: memory.as_ptr().align_offset(BLOCK).min(BLOCK), len: memory.len() - BLOCK, memory }
+    }
+
     /// `len` bytes of whatever was in the memory.
     pub fn any(len: usize) -> Aligned {
-        let whole = len + BLOCK;
-        let spare = (LARGE..=MOST_KEPT).contains(&len).then(|| {
-            let mut spare = lock(&SPARE);
-            let fits = spare.iter().position(|memory| (whole..=4 * whole).contains(&memory.len()));
-            fits.map(|at| spare.swap_remove(at))
-        });
-        let memory = spare.flatten().unwrap_or_else(|| vec![0; whole]);
-        let from = memory.as_ptr().align_offset(BLOCK).min(BLOCK);
-        Aligned { memory, from, len }
+        Aligned::within(Buffer::any(len + BLOCK))
     }
 
     /// `len` zeros.
     pub fn zeros(len: usize) -> Aligned {
-        let mut this = Aligned::any(len);
-        if len >= LARGE {
-            this.fill(0);
-        }
-        this
+        Aligned::within(Buffer::zeros(len + BLOCK))
     }
 
     /// A copy.
@@ -55,17 +35,6 @@ impl Aligned {
         let mut this = Aligned::any(bytes.len());
         this.copy_from_slice(bytes);
         this
-    }
-}
-
-impl Drop for Aligned {
-    fn drop(&mut self) {
-        if (LARGE..=MOST_KEPT).contains(&self.len) {
-            let mut spare = lock(&SPARE);
-            if spare.len() < KEPT {
-                spare.push(std::mem::take(&mut self.memory));
-            }
-        }
     }
 }
 

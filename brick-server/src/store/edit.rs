@@ -15,9 +15,9 @@ use super::counters::add;
 use super::disk::{Disk, WritePart};
 use super::engine::Engine;
 use super::index::Index;
-use super::lease::Lease;
+use super::lease::{Lease, lock};
 use super::record::{BLOCK, Slot, digest_of};
-use super::space::Need;
+use super::space::{Fit, Need};
 #[cfg(doc)]
 use super::{Prepared, Staged};
 
@@ -101,11 +101,24 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let inside = (offset - first * BLOCK_U32) as usize;
         bytes[inside..inside + data.len()].copy_from_slice(data);
         let small = (data.len() as u64) < u64::from(self.limits.small_bytes);
-        let lease = self.reserve(u64::from(count), if small { Need::Small } else { Need::Data })?;
+        let fit = if small { Fit::Next } else { Fit::Best };
+        let lease = match self.reserve(count.into(), Need::Data, fit) {
+            Err(StoreError::NoSpace) if self.owns_all(key, first, last)? => {
+                self.reserve(count.into(), Need::Overwrite, fit)?
+            }
+            lease => lease?,
+        };
         let mut blocks = Blocks::default();
         self.settle(first, bytes, lease.runs(), small, &mut blocks)?;
         add(&self.tally.payload_bytes, data.len() as u64);
         Ok(Edit { key, base, end, blocks, lease })
+    }
+
+    /// Whether each of these blocks has a place that is free once it is written over.
+    fn owns_all(&self, key: ChunkKey, first: u32, last: u32) -> Result<bool, StoreError> {
+        let slots = self.slots(key, first, last)?;
+        let blocks = lock(&self.blocks);
+        Ok(slots.iter().all(|slot| slot.is_some_and(|slot| !blocks.is_shared(slot.position))))
     }
 
     /// Gives blocks from `first` on their places in `runs`: written there, or, if small, held until
@@ -151,7 +164,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         bytes: Aligned,
         blocks: &mut Blocks,
     ) -> Result<Lease, StoreError> {
-        let lease = self.reserve(1, Need::Shrink)?;
+        let lease = self.reserve(1, Need::Shrink, Fit::Next)?;
         self.settle(block, bytes, lease.runs(), self.limits.small_bytes > 0, blocks)?;
         Ok(lease)
     }
@@ -164,7 +177,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         from: u32,
         to: u32,
     ) -> Result<Edit, StoreError> {
-        let lease = self.reserve(0, Need::Shrink)?;
+        let lease = self.reserve(0, Need::Shrink, Fit::Next)?;
         let mut prepared = Edit { key, base, end: 0, blocks: Blocks::default(), lease };
         if from >= to {
             return Ok(prepared);
@@ -206,7 +219,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         bytes[..data.len()].copy_from_slice(data);
         bytes[data.len()..].fill(0);
         let count = (bytes.len() / BLOCK) as u32;
-        let lease = self.reserve(u64::from(count), Need::Data)?;
+        let lease = self.reserve(u64::from(count), Need::Data, Fit::Best)?;
         let first = offset / BLOCK_U32;
         let mut blocks = Blocks::default();
         self.settle(first, bytes, lease.runs(), false, &mut blocks)?;

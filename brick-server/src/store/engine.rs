@@ -41,7 +41,7 @@ pub enum Io {
 pub struct Limits {
     /// The disk is full when less than this share of it is free, in percent. Default 1.
     pub min_free_percent: u64,
-    /// The data files grow by this much at a time, in bytes. Default 64 MiB.
+    /// The data files grow by this much at a time, in bytes; a quarter of that is kept free for overwrites. Default 64 MiB.
     pub grow_bytes: u64,
     /// Most index records in memory that are not durable; writers wait then. Default 32,768
     /// (about 10 MiB).

@@ -100,6 +100,9 @@ pub enum StoreError {
     /// There is no room for new data. Nothing has changed.
     #[error("no space left on the brick")]
     NoSpace,
+    /// The room that a full store keeps for overwrites is taken by others, until those are committed. Nothing has changed.
+    #[error("the brick is full, and overwrites wait for each other")]
+    Crowded,
     /// These blocks of the chunk fail their checksum. Nothing has changed.
     #[error("blocks {blocks:?} of chunk {key} fail their checksum")]
     Corrupt {

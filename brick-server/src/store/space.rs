@@ -1,4 +1,8 @@
 //! Space: taking blocks, growing the data files, and how full the store is.
+//!
+//! Nothing is written over in place, so an overwrite needs fresh blocks, and gives the old ones back with the next commit.
+//!
+//! 1. New data leaves room for that: a full store is written over for ever (`a_full_store_is_written_over`).
 
 use std::sync::atomic::Ordering;
 
@@ -17,12 +21,21 @@ const SHRINK_BLOCKS: u64 = 64;
 /// What blocks are taken for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// New data that is written at once.
+    /// New data.
     Data,
-    /// New data that is written with others.
-    Small,
+    /// Data that takes the place of as much.
+    Overwrite,
     /// A change that frees space, or a repair.
     Shrink,
+}
+
+/// Where blocks are taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fit {
+    /// Where they lie together best: for what is written at once.
+    Best,
+    /// Behind those taken before: for what is written with others.
+    Next,
 }
 
 fn is_full(error: &std::io::Error) -> bool {
@@ -30,10 +43,16 @@ fn is_full(error: &std::io::Error) -> bool {
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
+    /// Blocks that are left to overwrites.
+    fn spare_blocks(&self) -> u64 {
+        self.limits.grow_bytes / 4 / BLOCK as u64
+    }
+
     /// Takes fresh blocks.
-    pub(super) fn reserve(&self, blocks: u64, need: Need) -> Result<Lease, StoreError> {
+    pub(super) fn reserve(&self, blocks: u64, need: Need, fit: Fit) -> Result<Lease, StoreError> {
         let keep = match need {
-            Need::Data | Need::Small => SHRINK_BLOCKS,
+            Need::Data => SHRINK_BLOCKS + self.spare_blocks(),
+            Need::Overwrite => SHRINK_BLOCKS,
             Need::Shrink => 0,
         };
         let mut all = lock(&self.blocks);
@@ -44,11 +63,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
             self.grow(&mut all.free, more)?;
         }
         if blocks > 0 && all.free.free_blocks() < want {
-            return Err(StoreError::NoSpace);
+            let comes_back = need == Need::Overwrite && blocks <= self.spare_blocks();
+            return Err(if comes_back { StoreError::Crowded } else { StoreError::NoSpace });
         }
-        let runs = match need {
-            Need::Data => all.free.take(blocks),
-            Need::Small | Need::Shrink => all.free.take_next(blocks),
+        let runs = match fit {
+            Fit::Best => all.free.take(blocks),
+            Fit::Next => all.free.take_next(blocks),
         };
         let runs = runs.ok_or(StoreError::NoSpace)?;
         drop(all);
@@ -85,10 +105,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
             (steps * step / sharers, space.total_bytes / sharers)
         });
         let blocks = lock(&self.blocks);
-        let block = BLOCK as u64;
+        let (block, kept) = (BLOCK as u64, SHRINK_BLOCKS + self.spare_blocks());
         Usage {
             used_bytes: (blocks.free.end() - blocks.free.free_blocks()) * block,
-            free_bytes: blocks.free.free_blocks().saturating_sub(SHRINK_BLOCKS) * block + growable,
+            free_bytes: (blocks.free.free_blocks() * block + growable).saturating_sub(kept * block),
             disk_bytes,
             chunks: self.chunks.load(Ordering::Relaxed),
         }

@@ -1,4 +1,4 @@
-//! A member behind a full link: data gets through, and small calls that stand in line behind it are late.
+//! A member behind a full link: data gets through late, and small calls may be lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickProtocol, BrickRequest};
+use wire::brick::{BrickCall, BrickProtocol, BrickRequest, Change};
 use wire::id::BrickId;
 use wire::net::typed::{Answered, Typed};
-use wire::net::{BoxFuture, Endpoint, Net, Peer, Role, Service, TypedHandler};
+use wire::net::{BoxFuture, Endpoint, Net, Peer, Role, Service, Serving, TypedHandler};
 use wire::status::Status;
 
 use crate::support::{Cluster, PATIENCE, key, until};
@@ -17,10 +17,13 @@ use crate::support::{Cluster, PATIENCE, key, until};
 /// Changes of this file take so long that the head doubts the member.
 const SLOW: u64 = 1;
 
-/// Hands calls on to a brick, but none that asks for a sign of life.
+/// Hands calls on to a brick.
 struct FullLink {
     net: Net,
     to: Endpoint,
+    /// How long the changes of [`SLOW`] take.
+    delay: Duration,
+    loses_pings: bool,
     pings: AtomicUsize,
 }
 
@@ -33,12 +36,12 @@ impl TypedHandler<BrickProtocol> for FullLink {
     ) -> BoxFuture<'static, Answered<BrickProtocol>> {
         Box::pin(async move {
             match call.request {
-                BrickRequest::Ping => {
+                BrickRequest::Ping if self.loses_pings => {
                     self.pings.fetch_add(1, Ordering::SeqCst);
                     std::future::pending().await
                 }
                 BrickRequest::Forward { key, .. } if key.ino.0 == SLOW => {
-                    tokio::time::sleep(Duration::from_millis(700)).await
+                    tokio::time::sleep(self.delay).await
                 }
                 _ => {}
             }
@@ -51,14 +54,30 @@ impl TypedHandler<BrickProtocol> for FullLink {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_answers_changes_is_within_reach() {
-    let cluster = &Cluster::pair().await;
+/// Puts the member of a pair behind such a link.
+async fn behind_a_link(cluster: &Cluster, delay: Duration, loses_pings: bool) -> (Arc<FullLink>, Serving) {
     let to = *cluster.namespace.map().endpoint_of(BrickId(1)).unwrap();
-    let link = Arc::new(FullLink { net: cluster.net(Role::Brick), to, pings: AtomicUsize::new(0) });
+    let (net, pings) = (cluster.net(Role::Brick), AtomicUsize::new(0));
+    let link = Arc::new(FullLink { net, to, delay, loses_pings, pings });
     let handler = Typed::<BrickProtocol, _>::handler(link.clone());
     let serving = link.net.serve(&Endpoint::Memory(0), Service::Brick, handler).await.unwrap();
     cluster.namespace.change(|map| map.bricks.get_mut(&BrickId(1)).unwrap().endpoint = serving.endpoint());
+    (link, serving)
+}
+
+/// Were it given up it would come again, and take as long.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_that_is_long_on_its_way_is_waited_for() {
+    let cluster = &Cluster::pair().await;
+    let _link = behind_a_link(cluster, Duration::from_millis(10_500), false).await;
+    cluster.try_change(key(SLOW, 0), cluster.writer(), Change::Write { offset: 0 }, b"some").await.unwrap();
+    assert_eq!(cluster.namespace.complaints(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_answers_changes_is_within_reach() {
+    let cluster = &Cluster::pair().await;
+    let (link, _serving) = behind_a_link(cluster, Duration::from_millis(700), true).await;
     let writes = |ino| async move {
         loop {
             cluster.write(key(ino, 0), 0, b"some").await;

@@ -4,7 +4,9 @@
 //! 2. A read tries every serving member before it waits (`reads_survive_a_dead_member`); a
 //!    chunk is damaged only if every one of them says so (`a_damaged_copy_is_read_elsewhere`).
 //! 3. Nobody waits for a brick that the map has given up
-//!    (`tests`: `a_silent_cut_stalls_no_longer_than_four_seconds`).
+//!    (`tests`: `a_silent_cut_stalls_no_longer_than_four_seconds`), nor in line for one
+//!    (`writes_in_line_for_a_head_that_hangs_go_to_the_next_one`).
+//! 4. What is only slow is waited for, not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see [`super::throttle`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -21,7 +23,7 @@ use wire::brick::{
 };
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
-use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, Ino, SessionId};
+use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, Ino, MapEpoch, SessionId};
 use wire::layout::{FileLayout, Piece};
 use wire::map::{Chain, ClusterMap, MemberState};
 use wire::net::typed::CallError;
@@ -33,6 +35,7 @@ use super::detours::Contact;
 use super::held::Content;
 use super::inode::OpenInode;
 use super::retry::Retry;
+use super::throttle::{Standing, Turn};
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
@@ -44,6 +47,10 @@ const DAMAGED_ROUNDS: u32 = 3;
 /// How long a change is refused for a block that nobody can read before the chunk counts as damaged: longer than the cluster takes to notice that
 /// somebody is away who may have it.
 const DAMAGED_FOR: Duration = Duration::from_secs(4);
+
+/// For each so many bytes an attempt may take its usual time once more. What is given up on a slow link is on its way all the same, and
+/// the next attempt would stand in line behind it.
+const BYTES_A_TIMEOUT: u64 = 512 << 10;
 
 /// What is known of one brick's load.
 #[derive(Debug, Default)]
@@ -129,6 +136,19 @@ impl Loads {
         before.is_none_or(|until| until <= now)
     }
 
+    fn is_shunned(&self, brick: BrickId, now: Instant) -> bool {
+        locked(&self.of(brick).shunned_until).is_some_and(|until| until > now)
+    }
+
+    /// Of ranked members, those that answer; all if none does.
+    fn best<'a>(&self, ranked: &'a [BrickId]) -> &'a [BrickId] {
+        let now = Instant::now();
+        match ranked.iter().take_while(|brick| !self.is_shunned(**brick, now)).count() {
+            0 => ranked,
+            answering => &ranked[..answering],
+        }
+    }
+
     /// Members in the order to be asked: those that answer first, then by load, in turn.
     pub(super) fn rank(&self, mut members: Vec<BrickId>) -> Vec<BrickId> {
         let now = Instant::now();
@@ -138,9 +158,7 @@ impl Loads {
             members.rotate_left(by);
         }
         members.sort_by_cached_key(|brick| {
-            let load = self.of(*brick);
-            let shunned = locked(&load.shunned_until).is_some_and(|until| until > now);
-            (shunned, load.in_flight.load(Ordering::Relaxed))
+            (self.is_shunned(*brick, now), self.of(*brick).in_flight.load(Ordering::Relaxed))
         });
         members
     }
@@ -194,6 +212,35 @@ fn chain_of<'a>(map: &'a ClusterMap, layout: &FileLayout, index: u64) -> Option<
 }
 
 impl Shared {
+    /// One attempt of a call whose turn has come.
+    async fn transfer(
+        &self,
+        (map, chain): (&ClusterMap, &Chain),
+        turn: Turn,
+        (request, payload): (BrickRequest, Bytes),
+        retry: &Retry<'_>,
+    ) -> Result<(BrickReply, Bytes), CallError> {
+        let (usual, more) = (self.outside.config.attempt_timeout, (turn.bytes / BYTES_A_TIMEOUT) as u32);
+        let (sent, deadline) = (payload.len(), retry.attempt(usual * (1 + more)));
+        let (reply, data) = tokio::select! {
+            biased;
+            answer = self.brick_once(map, turn.brick, request, payload, deadline) => answer?,
+            newer = self.outdated(chain, usual), if more > 0 => return Err(Status::OldMap(newer).into()),
+        };
+        turn.arrived(sent + data.len());
+        Ok((reply, data))
+    }
+
+    /// Returns, not before `after`, the epoch of a map in which this chain is another one: somebody else may have to be asked.
+    async fn outdated(&self, chain: &Chain, after: Duration) -> MapEpoch {
+        tokio::time::sleep(after).await;
+        let differs =
+            |map: &Arc<ClusterMap>| map.chains.get(&chain.id).is_none_or(|c| c.epoch != chain.epoch);
+        // The sender lives in `self`.
+        let _ = self.session.map_changes().wait_for(differs).await;
+        self.map().epoch
+    }
+
     /// One attempt of one call.
     async fn brick_once(
         &self,
@@ -252,31 +299,40 @@ impl Shared {
         let _ = maps.wait_for(over).await;
     }
 
-    /// Asks the serving members of a chunk's chain until one gives an answer.
+    /// Asks the serving members of a chunk's chain until one gives an answer, of so many bytes of data.
     async fn ask_members(
         &self,
         layout: &FileLayout,
         key: ChunkKey,
+        bytes: u32,
         request: impl Fn(ChainRef) -> BrickRequest,
     ) -> Result<(BrickReply, Bytes), Error> {
         let deadline = Instant::now() + self.outside.config.deadline;
         let mut retry = Retry::until(&self.outside.metrics, deadline);
-        let mut damaged_rounds = 0;
-        loop {
+        let (mut damaged_rounds, mut standing) = (0, Standing::New);
+        'round: loop {
             let map = self.map();
             let mut last = format!("no member of the chain of chunk {key} serves");
             if let Some(chain) = chain_of(&map, layout, key.index) {
-                let members = self.loads.rank(chain.serving().collect());
+                let mut members = self.loads.rank(chain.serving().collect());
                 let asked = members.len();
                 let mut damaged = 0;
-                for brick in members {
-                    let chain = ChainRef { id: chain.id, epoch: chain.epoch };
-                    let attempt = retry.attempt(self.outside.config.attempt_timeout);
-                    let error =
-                        match self.brick_once(&map, brick, request(chain), Bytes::new(), attempt).await {
-                            Ok(answer) => return Ok(answer),
-                            Err(error) => error,
-                        };
+                while let Some(turn) =
+                    self.reading.turn(self.loads.best(&members), bytes.into(), standing).await
+                {
+                    retry.excuse(turn.excused);
+                    if self.map().epoch != map.epoch {
+                        // Others may serve by now.
+                        continue 'round;
+                    }
+                    let brick = turn.brick;
+                    members.retain(|member| *member != brick);
+                    let call = (request(ChainRef { id: chain.id, epoch: chain.epoch }), Bytes::new());
+                    let error = match self.transfer((&map, chain), turn, call, &retry).await {
+                        Ok(answer) => return Ok(answer),
+                        Err(error) => error,
+                    };
+                    standing = Standing::Again;
                     last = format!("brick {brick}: {error}");
                     match (error.advice(), &error) {
                         (Advice::GiveUp, CallError::Status(_)) => {
@@ -352,7 +408,7 @@ impl Shared {
         let key = piece.key(ino);
         let (offset, len) = (piece.offset, piece.len);
         let read = |chain| BrickRequest::Read { chain, key, offset, len };
-        match self.ask_members(layout, key, read).await? {
+        match self.ask_members(layout, key, len, read).await? {
             (BrickReply::Read { .. }, payload) if payload.len() <= len as usize => Ok(payload),
             _ => Err(Error::unexpected("a brick", "the bytes asked for")),
         }
@@ -366,7 +422,7 @@ impl Shared {
         index: u64,
     ) -> Result<Vec<Extent>, Error> {
         let key = ChunkKey { ino, index };
-        match self.ask_members(layout, key, |chain| BrickRequest::Extents { chain, key }).await? {
+        match self.ask_members(layout, key, 0, |chain| BrickRequest::Extents { chain, key }).await? {
             (BrickReply::Extents { extents, .. }, _) => Ok(extents),
             _ => Err(Error::unexpected("a brick", "extents")),
         }
@@ -384,7 +440,7 @@ impl Shared {
     ) -> Result<(Vec<ChunkSummary>, bool), Error> {
         let key = ChunkKey { ino, index: lane };
         let list = |chain| BrickRequest::ListFile { chain, ino, from, max };
-        match self.ask_members(layout, key, list).await? {
+        match self.ask_members(layout, key, 0, list).await? {
             (BrickReply::Chunks { chunks, end }, _) => Ok((chunks, end)),
             _ => Err(Error::unexpected("a brick", "chunks")),
         }
@@ -419,7 +475,9 @@ impl Shared {
             let answered_below = number.answered_below();
             Ok(BrickRequest::Change { chain, key, writer, answered_below, change, again: again.clone() })
         };
-        let (chain, reply) = self.ask_head(layout, key, request, payload, deadline).await?;
+        // Bricks remember what it has to be held against for one deadline more than `AGAIN_WITHIN`, and no longer.
+        let standing = if again.is_some() { Standing::Again } else { Standing::New };
+        let (chain, reply) = self.ask_head(layout, key, request, payload, (deadline, standing)).await?;
         match reply {
             BrickReply::Changed { version, allocated_delta_bytes, members } if !members.is_empty() => {
                 let holders = Holders::of(&chain, &members);
@@ -449,7 +507,10 @@ impl Shared {
         let (from, until) = (chunks.start, chunks.end);
         let request =
             |chain, session| Ok(BrickRequest::Vacate { chain, ino, from, until, session, passed_on: false });
-        match self.ask_head(layout, ChunkKey { ino, index: lane }, request, Bytes::new(), deadline).await? {
+        match self
+            .ask_head(layout, ChunkKey { ino, index: lane }, request, Bytes::new(), (deadline, Standing::New))
+            .await?
+        {
             (_, BrickReply::Done) => Ok(()),
             _ => Err(Error::unexpected("a brick", "done")),
         }
@@ -462,28 +523,36 @@ impl Shared {
         key: ChunkKey,
         request: impl Fn(ChainRef, SessionId) -> Result<BrickRequest, Error>,
         payload: Bytes,
-        deadline: Instant,
+        (deadline, mut standing): (Instant, Standing),
     ) -> Result<(Chain, BrickReply), Error> {
         let mut retry = Retry::until(&self.outside.metrics, deadline);
         let mut damaged_since = None;
         loop {
+            let head_in = |map: &ClusterMap| chain_of(map, layout, key.index).and_then(Chain::head);
+            let turn =
+                self.writing.turn(head_in(&self.map()).as_slice(), payload.len() as u64, standing).await;
+            retry.excuse(turn.as_ref().map_or(Duration::ZERO, |turn| turn.excused));
             let (map, session) = (self.map(), self.session.id());
+            if head_in(&map) != turn.as_ref().map(|turn| turn.brick) {
+                // Another one has become the head meanwhile.
+                continue;
+            }
             let mut last = format!("no member of the chain of chunk {key} serves");
-            if let Some(chain) = chain_of(&map, layout, key.index)
-                && let Some(head) = chain.head()
-            {
+            if let Some((chain, turn)) = chain_of(&map, layout, key.index).zip(turn) {
+                let head = turn.brick;
                 let request = request(ChainRef { id: chain.id, epoch: chain.epoch }, session)?;
-                let attempt = retry.attempt(self.outside.config.attempt_timeout);
-                let error = match self.brick_once(&map, head, request, payload.clone(), attempt).await {
+                let error = match self.transfer((&map, chain), turn, (request, payload.clone()), &retry).await
+                {
                     Ok((reply, _)) => return Ok((chain.clone(), reply)),
                     Err(error) => error,
                 };
+                standing = Standing::Again;
                 last = format!("brick {head}: {error}");
                 match (error.advice(), &error) {
                     (Advice::GiveUp, CallError::Status(_)) => {
                         return Err(Error::of_call(format!("brick {head}"), error));
                     }
-                    (Advice::NewSession, _) => self.reopen_session(session, deadline).await?,
+                    (Advice::NewSession, _) => self.reopen_session(session, retry.deadline()).await?,
                     // A part of a block that nobody can read who is there.
                     (_, CallError::Status(Status::Corrupt)) if may_come_back(chain) => damaged_since = None,
                     (_, CallError::Status(Status::Corrupt))

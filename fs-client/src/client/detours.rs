@@ -11,7 +11,8 @@
 //! ```
 //!
 //! 1. Who takes long is not out of reach: a probe asks nothing of the disk
-//!    (`tests`: `a_disk_that_hangs_is_left_and_taken_back`).
+//!    (`tests`: `a_disk_that_hangs_is_left_and_taken_back`), and has a connection on which no data stand in line
+//!    (`tests`: `links_that_are_overrun_fail_nobody`).
 //! 2. A call that went both ways is carried out once: a change keeps its number
 //!    (`a_brick_out_of_reach_is_written_through_another`).
 
@@ -19,13 +20,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickProtocol, BrickRequest};
 use wire::id::BrickId;
 use wire::map::ClusterMap;
-use wire::net::typed::CallError;
+use wire::net::{CallError, Net};
+use wire::ping::ping;
 
 use super::Shared;
 
@@ -113,7 +113,7 @@ impl Shared {
     /// Probes bricks that are quiet, until the client stops.
     pub(crate) async fn keep_probing(self: Arc<Self>) {
         let mut probed: BTreeSet<BrickId> = BTreeSet::new();
-        let mut probes = JoinSet::new();
+        let (mut probes, net) = (JoinSet::new(), self.outside.net.apart());
         while self.sleep_unless_stopping(LOOK_EVERY).await {
             while let Some(done) = probes.try_join_next() {
                 match done {
@@ -125,9 +125,9 @@ impl Shared {
             let now = Instant::now();
             for brick in self.loads.all() {
                 if self.loads.contact(brick, |contact| contact.is_to_be_probed(now)) && probed.insert(brick) {
-                    let shared = self.clone();
+                    let (shared, net) = (self.clone(), net.clone());
                     probes.spawn(async move {
-                        shared.probe(brick).await;
+                        shared.probe(&net, brick).await;
                         brick
                     });
                 }
@@ -135,7 +135,7 @@ impl Shared {
         }
     }
 
-    async fn probe(&self, brick: BrickId) {
+    async fn probe(&self, net: &Net, brick: BrickId) {
         let map = self.map();
         let begun = Instant::now();
         let Some((endpoint, info)) = map.endpoint_of(brick).zip(map.bricks.get(&brick)) else {
@@ -147,9 +147,7 @@ impl Shared {
             self.loads.contact(brick, |contact| contact.heard(begun, false));
             return;
         }
-        let call = BrickCall { brick, map: map.epoch, request: BrickRequest::Ping };
-        let asked =
-            self.outside.net.request::<BrickProtocol>(endpoint, &call, Bytes::new(), begun + PROBE_PATIENCE);
+        let asked = ping(net, (brick, endpoint), map.epoch, begun + PROBE_PATIENCE);
         let is_heard = !matches!(asked.await, Err(CallError::Net(_)));
         let now = Instant::now();
         if is_heard {

@@ -11,8 +11,8 @@
 //!    (`who_lost_a_lock_writes_no_more`).
 //! 5. Before the namespace may give up a session that it does not hear, whoever holds locks here writes no more, and waits: for being told that
 //!    they are held, or lost (`who_may_be_about_to_lose_a_lock_waits`).
-//! 6. The kernel does not wait until locks of a file that is closed are given up, so who meets one on this mount does
-//!    (`a_lock_of_a_closed_file_is_in_nobodys_way`).
+//! 6. The kernel does not wait until locks of a file that is closed are given up, so who meets one does: on this mount
+//!    (`a_lock_of_a_closed_file_is_in_nobodys_way`), and on others, for which the namespace is told (`locks_exclude_between_mounts`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, MapEpoch, SessionId};
 use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockMode, LockRange, LockWish, Recall};
+use wire::timing::RELEASED_WITHIN;
 
 use super::inode::OpenInode;
 use super::open::File;
@@ -35,7 +36,7 @@ use crate::locked;
 /// How long the namespace is asked to wait at a time, in milliseconds: whoever is cancelled meanwhile, and can't say so, is in
 /// its line for that long.
 const WAIT_MS: u32 = 2_000;
-/// Longest time to say so.
+/// Longest time to say so, or that a descriptor is closed.
 const LEAVE_WITHIN: Duration = Duration::from_millis(250);
 /// Pause before locks that could not be given up are given up again.
 pub(super) const AGAIN: Duration = Duration::from_secs(1);
@@ -43,8 +44,6 @@ pub(super) const AGAIN: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_millis(100);
 /// Longest wait for the locks of a closed file to be given up: that may itself wait for bricks that are away.
 const CLOSED_WITHIN: Duration = Duration::from_secs(2);
-/// That a descriptor was the last one of its file is heard within this time after it was closed, also on a busy machine.
-const RELEASED_WITHIN: Duration = Duration::from_millis(250);
 /// Pause between two looks at such a lock.
 const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 
@@ -137,6 +136,11 @@ impl Locks {
     /// Whether somebody may hold something on a file.
     fn has(&self, ino: Ino, which: impl Fn(&Taken) -> bool) -> bool {
         locked(&self.taken).get(&ino).is_some_and(|taken| taken.iter().any(which))
+    }
+
+    /// Whether locks may be held through an open file.
+    fn are_held_by(&self, file: &File) -> bool {
+        self.has(file.ino(), |taken| taken.handle == file.handle)
     }
 
     /// Whether somebody may hold any lock on a file.
@@ -254,6 +258,22 @@ impl Client {
         let mut taken = locked(&self.shared.locks.taken);
         let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
         of_file.filter(|t| t.handle == file.handle).for_each(|t| t.flushed = Some(Instant::now()));
+    }
+
+    /// Whether locks may be held through an open file.
+    pub(crate) fn has_locks(&self, file: &File) -> bool {
+        self.shared.locks.are_held_by(file)
+    }
+
+    /// The last thing before a descriptor is closed: those who meet locks of its file are to wait whether it was the last one (rule 6).
+    pub(crate) async fn tell_flush(&self, file: &File) {
+        if self.has_locks(file) && !self.shared.session.is_in_jeopardy() {
+            let request = FsRequest::MayDropLocks { handle: file.handle };
+            if let Err(error) = self.shared.fs_until(request, Instant::now() + LEAVE_WITHIN).await {
+                tracing::debug!(inode = %file.ino(), %error, "others may meet a lock of a file that is closed");
+            }
+        }
+        self.note_flush(file);
     }
 
     /// Whether an owner may hold locks of a kind on a file.
@@ -428,7 +448,7 @@ impl Shared {
 
     /// Whether the file holds locks that others may be about to get.
     pub(crate) fn is_untrusted(&self, file: &File) -> bool {
-        self.session.is_in_jeopardy() && self.locks.has(file.ino(), |taken| taken.handle == file.handle)
+        self.session.is_in_jeopardy() && self.locks.are_held_by(file)
     }
 
     /// What was written to a file here is where others read it: also where a lock is given up by closing one that was only read.
@@ -457,10 +477,10 @@ impl Shared {
     }
 
     pub(crate) async fn drop_locks(self: &Arc<Self>, file: &Arc<File>) -> Result<(), Error> {
-        let (ino, handle) = (file.ino(), file.handle);
-        if !self.locks.has(ino, |taken| taken.handle == handle) {
+        if !self.locks.are_held_by(file) {
             return Ok(());
         }
+        let (ino, handle) = (file.ino(), file.handle);
         let shown = self.show_others(file).await;
         let session = self.session.id();
         match self.fs(FsRequest::DropLocks { ino, handle }).await {

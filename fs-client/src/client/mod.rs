@@ -11,6 +11,7 @@
 //! | `open`, `table` | handles and inodes in use, what the namespace is told of them |
 //! | `write`, `commit`, `again` | writing behind, durability, what was lost is sent again |
 //! | `window` | how much may be written before writers wait |
+//! | `throttle` | how much is on its way to and from bricks at a time |
 //! | `end` | the end of a file that several machines append to |
 //! | `read`, `readahead` | reading |
 //! | `content` | small files, which the namespace keeps |
@@ -47,6 +48,7 @@ mod session;
 mod space;
 mod survey;
 mod table;
+mod throttle;
 mod ticker;
 mod together;
 mod trash;
@@ -118,6 +120,8 @@ pub(crate) struct Shared {
     /// Bytes that may still be written before writers wait.
     pub(crate) window: window::Window,
     pub(crate) flight_slots: Semaphore,
+    writing: throttle::Throttle,
+    reading: throttle::Throttle,
     pub(crate) readahead_window: Arc<Semaphore>,
     pub(crate) wanted_ends: end::WantedEnds,
     /// Who may wait for changes at the namespace.
@@ -176,6 +180,8 @@ impl Client {
             operations: Operations::default(),
             window: window::Window::new(config.window_bytes.max(2 << 20)),
             flight_slots: Semaphore::new(config.flights.max(1)),
+            writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
+            reading: throttle::Throttle::new(throttle::READ_HORIZON),
             readahead_window: Arc::new(Semaphore::new(config.readahead_bytes)),
             wanted_ends: end::WantedEnds::default(),
             watches: Semaphore::new(changes::WAITS),

@@ -27,6 +27,16 @@ impl<'a> Retry<'a> {
         Self { metrics, begun: Instant::now(), deadline, wait: FIRST_WAIT }
     }
 
+    /// So much time does not count.
+    pub(crate) fn excuse(&mut self, time: Duration) {
+        self.deadline += time;
+    }
+
+    /// When the patience ends.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
     /// When an attempt that begins now has to end.
     pub(crate) fn attempt(&self, timeout: Duration) -> Instant {
         self.deadline.min(Instant::now() + timeout)

@@ -14,12 +14,13 @@ use wire::meta::{Attr, AttrChanges, FileKind, LockKind, LockRange, MAX_NAME_BYTE
 use wire::status::FsError;
 
 use super::by_name::ByName;
+use super::caching::{Validity, open_flags};
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno, name};
 use super::dir::DirHandle;
 use super::handles::Handles;
 use super::kernel::{
-    self, Handler, Interrupts, Listing, Notifier, OpenFlags, Operation, Reply, Request, SetAttr, Wanted,
+    self, Handler, Interrupts, Listing, Notifier, Operation, Reply, Request, SetAttr, Wanted,
 };
 use super::lent::{Asked, Lent};
 use super::pages;
@@ -27,7 +28,7 @@ use super::removed::Removed;
 use super::same_call::SameCall;
 use super::trash::{self, InTrash};
 use super::xattrs::is_neither;
-use crate::client::{Client, Created, FallocateMode, File, Lock, OpenOptions, Position, SyncMode};
+use crate::client::{Client, Created, FallocateMode, File, Lock, Position, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
 
@@ -50,52 +51,6 @@ const SEEK_HOLE: u32 = 4;
 /// What the kernel calls an inode, on a mount with this root.
 pub(super) fn node_of(ino: Ino, root: Ino) -> u64 {
     if ino == root { ROOT } else { ino.0 }
-}
-
-/// How long the kernel may use what it is told without asking again.
-#[derive(Debug, Clone, Copy)]
-struct Validity {
-    names: Duration,
-    directories: Duration,
-}
-
-impl Validity {
-    /// Beside other mounts, not at all. Alone, names and directories change through this kernel
-    /// only, which knows by itself what it changes.
-    fn new(sharing: Sharing) -> Self {
-        let long = Duration::from_secs(3600);
-        match sharing {
-            Sharing::Sole => Self { names: long, directories: long },
-            Sharing::Shared => Self::NONE,
-        }
-    }
-
-    /// What changes without the kernel.
-    const NONE: Validity = Validity { names: Duration::ZERO, directories: Duration::ZERO };
-
-    /// For attributes. Those of files are asked for each time: the space of one written through a
-    /// mapping changes without the kernel forgetting what it was told, and `tar --sparse` takes a
-    /// file without blocks for empty.
-    fn of(self, kind: FileKind) -> Duration {
-        match kind {
-            FileKind::Directory => self.directories,
-            _ => Duration::ZERO,
-        }
-    }
-
-    /// Tells what a name stands for.
-    fn entry(self, root: Ino, reply: Reply, attr: &Attr) {
-        reply.entry(node_of(attr.ino, root), self.names, self.of(attr.kind), attr);
-    }
-
-    /// Tells attributes.
-    fn attr(self, extended: bool, reply: Reply, attr: &Attr) {
-        if extended {
-            reply.statx(self.of(attr.kind), attr);
-        } else {
-            reply.attr(self.of(attr.kind), attr);
-        }
-    }
 }
 
 /// The kernel's counterpart.
@@ -145,24 +100,6 @@ macro_rules! or_bad_handle {
 fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
     let (mode, umask) = ((mode & 0o7777) as u16, (umask & 0o777) as u16);
     NewInode { mode, umask, uid: request.uid, gid: request.gid }
-}
-
-/// How the kernel is to treat a handle; `maps_direct`: see [`Handler::begin`].
-fn open_flags(options: OpenOptions, (sharing, maps_direct): (Sharing, bool)) -> OpenFlags {
-    let mut flags = 0;
-    // An older kernel is left to do by itself what `O_DIRECT` asks for: it drops its pages then. Beside other mounts it looks for new ones with each
-    // read anyway, and may not do it by itself: where such a write fails it cuts the file at the end that it knows, and others may have written there.
-    if options.direct && (maps_direct || sharing == Sharing::Shared) {
-        flags |= kernel::OPEN_DIRECT | kernel::OPEN_PARALLEL_WRITES;
-    }
-    if !options.write && sharing == Sharing::Sole {
-        // Elsewhere closing gives up locks.
-        flags |= kernel::OPEN_NO_FLUSH;
-    }
-    if sharing == Sharing::Sole && !options.direct {
-        flags |= kernel::OPEN_KEEP_CACHE;
-    }
-    flags
 }
 
 /// Whether the kernel may have more of a `write` than this request of it. It ends one where it is full, perhaps a page earlier; and at the end of a page
@@ -627,17 +564,17 @@ impl Adapter {
         let written = file.options().write && !self.client.is_flushed(&file);
         // Whatever it was opened by: a process that closes a file holds none of its ranges any more.
         let locks = self.client.may_hold(file.ino(), LockKind::Range, owner);
-        if !written && !locks {
+        if !written && !locks && !self.client.has_locks(&file) {
             return reply.ok();
         }
         self.spawn_nothing(reply, |client| async move {
             let flushed = if written { client.flush(&file).await } else { Ok(()) };
-            // Once more: that may have taken long.
-            client.note_flush(&file);
-            if !locks {
-                return flushed;
-            }
-            let unlocked = client.unlock(&file, LockKind::Range, owner, LockRange::ALL).await;
+            let unlocked = if locks {
+                client.unlock(&file, LockKind::Range, owner, LockRange::ALL).await
+            } else {
+                Ok(())
+            };
+            client.tell_flush(&file).await;
             flushed.and(unlocked)
         });
     }
@@ -960,22 +897,6 @@ impl Handler for Adapter {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Whoever opens a file with `O_DIRECT` on the only mount writes past the kernel's pages only where that drops them.
-    #[test]
-    fn old_kernels_write_past_their_pages_by_themselves() {
-        let direct = OpenOptions { direct: true, ..OpenOptions::read_write() };
-        for (options, sharing, maps_direct, past_pages) in [
-            (direct, Sharing::Sole, true, true),
-            (direct, Sharing::Sole, false, false),
-            (direct, Sharing::Shared, true, true),
-            (direct, Sharing::Shared, false, true),
-            (OpenOptions::read_write(), Sharing::Sole, true, false),
-        ] {
-            let flags = open_flags(options, (sharing, maps_direct));
-            assert_eq!(flags & kernel::OPEN_DIRECT != 0, past_pages, "{sharing:?}, {maps_direct}");
-        }
-    }
 
     #[test]
     fn the_rest_of_a_write_is_waited_for() {

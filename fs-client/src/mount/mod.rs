@@ -7,6 +7,7 @@
 //! 3. `umount` by anybody ends it ([`Mount::wait`]; `umount_ends_the_mount`).
 
 mod by_name;
+mod caching;
 mod changes;
 mod check;
 mod convert;
@@ -136,7 +137,8 @@ impl Mount {
     /// does not end in time. The client goes on.
     ///
     /// # Errors
-    /// If written data could not be made durable in time; it is unmounted even so.
+    /// If written data could not be made durable in time; it is unmounted even so. [`Error::Deadline`] is not the last word: the
+    /// client goes on with it.
     pub async fn stop(&self) -> Result<(), Error> {
         let synced = self.sync().await;
         self.ending.send_replace(true);
@@ -144,7 +146,10 @@ impl Mount {
             self.unmount().await;
         }
         // What the kernel still had to write came while it was unmounted.
-        synced.and(self.sync().await)
+        match (synced, self.sync().await) {
+            (Err(Error::Deadline { .. }), Err(later)) => Err(later),
+            (synced, rest) => synced.and(rest),
+        }
     }
 
     async fn sync(&self) -> Result<(), Error> {

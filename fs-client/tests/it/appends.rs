@@ -1,9 +1,11 @@
 //! Several machines that append to one file.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, OpenOptions};
+use tokio::sync::Barrier;
 use wire::brick::BrickRequest;
 use wire::id::{Ino, SessionId};
 use wire::meta::Access;
@@ -21,13 +23,13 @@ fn line(who: char, number: usize) -> String {
     format!("{who} {number} {}\n", "-".repeat(number * 37 % 300))
 }
 
-async fn append(client: Client, ino: Ino, who: char) {
+async fn append(client: Client, ino: Ino, who: char, both: Arc<Barrier>) {
     let file = client.open(ino, to_append()).await.unwrap();
     for number in 0..LINES {
         client.write_at(&file, 0, line(who, number).as_bytes()).await.unwrap();
         if number % 10 == 0 {
             // So that both are at it at the same time.
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            both.wait().await;
         }
         if number % 100 == 0 {
             client.fsync(&file).await.unwrap();
@@ -43,8 +45,9 @@ async fn two_machines_append_in_turns() {
     let (one, other) = (cluster.client().await, cluster.client().await);
     let file = one.create_path(b"journal", 0o600, read_write()).await.unwrap();
     let ino = file.ino();
-    let (here, there) =
-        (tokio::spawn(append(one.clone(), ino, 'a')), tokio::spawn(append(other.clone(), ino, 'b')));
+    let both = Arc::new(Barrier::new(2));
+    let here = tokio::spawn(append(one.clone(), ino, 'a', both.clone()));
+    let there = tokio::spawn(append(other.clone(), ino, 'b', both));
     here.await.unwrap();
     there.await.unwrap();
     let text = one.read_at(&file, 0, 16 << 20).await.unwrap();

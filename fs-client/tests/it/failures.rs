@@ -161,6 +161,48 @@ async fn an_end_that_cannot_wait_writes_what_can_be_written() {
     assert_eq!(cluster.world.durable_file(whole.ino(), &attr.layout, attr.size), b);
 }
 
+/// A piece takes longer than a small call may, and the line of them longer than one may be tried for: each is sent once, and none fails.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_line_on_a_slow_link_fails_nobody() {
+    let cluster = Cluster::start().await;
+    let (attempt_timeout, deadline) = (Duration::from_millis(700), Duration::from_millis(2_500));
+    let config = ClientConfig { attempt_timeout, deadline, ..cluster.config() };
+    let client = cluster.client_with(config).await;
+    let is_large = |r: &BrickRequest| matches!(r, BrickRequest::Change { .. } | BrickRequest::Read { .. });
+    cluster.world.fault(move |_, r| is_large(r).then_some(Fault::Slow(attempt_timeout.mul_f64(1.2))));
+    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let (data, begun) = (pattern(1, 24 << 20), Instant::now());
+    client.write_at(&file, 0, &data).await.unwrap();
+    client.fsync(&file).await.unwrap();
+    assert!(begun.elapsed() > deadline, "{:?}: there was no line", begun.elapsed());
+    assert!(cluster.world.most_changing_bytes.load(Ordering::SeqCst) <= 12 << 20, "half of it at most");
+    assert!(client.read_at(&file, 0, 16 << 20).await.unwrap() == data[..16 << 20]);
+    assert_eq!(client.metrics().retries, 0);
+    client.release(file).await.unwrap();
+    client.shutdown().await.unwrap();
+}
+
+/// A large write may take long, but not where the map has named another head meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_in_line_for_a_head_that_hangs_go_to_the_next_one() {
+    let cluster = Cluster::start().await;
+    let attempt_timeout = Duration::from_secs(2);
+    let client = cluster.client_with(ClientConfig { attempt_timeout, ..cluster.config() }).await;
+    let is_change = |request: &BrickRequest| matches!(request, BrickRequest::Change { .. });
+    let hangs = Fault::Slow(Duration::from_secs(3600));
+    cluster.world.fault(move |brick, r| (brick == BrickId(0) && is_change(r)).then_some(hangs));
+    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let (data, begun) = (pattern(1, 12 << 20), Instant::now());
+    client.write_at(&file, 0, &data).await.unwrap();
+    until("other heads to have theirs", || cluster.world.changes.load(Ordering::SeqCst) >= 4).await;
+    cluster.world.set_state(BrickId(0), MemberState::Offline);
+    client.fsync(&file).await.unwrap();
+    assert!(begun.elapsed() < attempt_timeout.mul_f64(2.5), "{:?}", begun.elapsed());
+    assert!(client.read_at(&file, 0, data.len()).await.unwrap() == data);
+    client.release(file).await.unwrap();
+    client.shutdown().await.unwrap();
+}
+
 /// Bricks that are slow, and get on: nothing is given up, however long it takes all in all.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_end_waits_for_who_gets_on() {

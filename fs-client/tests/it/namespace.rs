@@ -609,6 +609,7 @@ impl Inner {
             FsRequest::TestLock(wish) | FsRequest::AwaitLock { wish, .. } => {
                 Ok(FsReply::LockedBy(self.in_the_way(session, wish)))
             }
+            FsRequest::MayDropLocks { .. } => Ok(FsReply::Done),
             FsRequest::Lookup { parent, name } => {
                 let ino = self.find(*parent, name)?;
                 self.attr(ino)

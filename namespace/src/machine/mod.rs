@@ -422,6 +422,7 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         }
         F::TestLock(_)
         | F::AwaitLock { .. }
+        | F::MayDropLocks { .. }
         | F::ListLocks { .. }
         | F::Watch { .. }
         | F::ListTrashes { .. }

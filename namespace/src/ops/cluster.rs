@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use wire::brick::{BrickCall, BrickProtocol, BrickRequest};
+use wire::brick::BrickProtocol;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, MapEpoch, SessionId};
 use wire::map::{Chain, MemberState};
 use wire::mark::MapMark;
 use wire::meta::{BrickRegistration, BrickReport, ClusterReply, ClusterStatus, MapMemory, SessionStatus};
 use wire::net::{CallError, Endpoint, Peer, Probed, Protocol};
+use wire::ping::ping;
 use wire::status::Status;
 
 use crate::chain::absence::hindrances;
@@ -32,6 +32,9 @@ use crate::soft::refusals::is_refusal;
 use crate::soft::sessions::Heard;
 use crate::store::keys;
 use crate::store::records::Session;
+
+/// How long each of two bricks that can't reach each other is asked for a sign of life, while the one that told waits for its answer.
+const ANSWERS_SOON: Duration = Duration::from_millis(400);
 
 impl Namespace {
     pub(super) fn map_reply(&self) -> ClusterReply {
@@ -191,8 +194,7 @@ impl Namespace {
             return false;
         }
         self.net.try_again(endpoint, BrickProtocol::SERVICE);
-        let call = BrickCall { brick, map: MapEpoch(0), request: BrickRequest::Ping };
-        let answer = self.net.request::<BrickProtocol>(endpoint, &call, Bytes::new(), deadline).await;
+        let answer = ping(&self.net, (brick, endpoint), MapEpoch(0), deadline).await;
         // Any other answer is one, too; this one is of a process with other bricks.
         !matches!(answer, Err(CallError::Net(_) | CallError::Status(Status::WrongMember)))
     }
@@ -350,19 +352,24 @@ impl Namespace {
 
     /// The head of a chain can't reach a member. One that is not heard here either is dead before long, or lives on in a life that
     /// its map does not know yet.
-    pub fn unreachable(&self, by: Life, brick: Life) -> ClusterReply {
-        let now = Instant::now();
+    pub async fn unreachable(&self, by: Life, brick: Life) -> ClusterReply {
         let heard = {
-            let bricks = lock(&self.watchers.bricks);
+            let (bricks, now) = (lock(&self.watchers.bricks), Instant::now());
             [by, brick].into_iter().all(|(id, boot)| bricks.is_heard(id, boot, now))
         };
         if heard {
-            if lock(&self.watchers.apart).told(by, brick, now) {
+            self.doubt(brick);
+            let is_own_fault = !self.answers_soon(by.0).await && self.answers_soon(brick.0).await;
+            if lock(&self.watchers.apart).told(by, brick, is_own_fault, Instant::now()) {
                 tracing::info!(by = %by.0, brick = %brick.0, "a brick says that it can't reach another one");
             }
-            self.doubt(brick);
         }
         ClusterReply::Done
+    }
+
+    async fn answers_soon(&self, brick: BrickId) -> bool {
+        let Some(endpoint) = self.map().endpoint_of(brick).copied() else { return false };
+        timeout(ANSWERS_SOON, self.reaches(brick, &endpoint)).await.unwrap_or(false)
     }
 
     /// An order about bricks.

@@ -74,7 +74,7 @@ impl Namespace {
                 self.done(who, request).await
             }
             FsRequest::Lock(wish) => {
-                self.end_silent_holders(session, &wish).await?;
+                self.clear_the_way(session, &wish).await?;
                 self.done(who, FsRequest::Lock(wish)).await
             }
             FsRequest::BreakLock { ino, generation } => {

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
-use wire::id::{Ino, LockGeneration, SessionId};
+use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
 use wire::meta::{ClusterReply, FsReply, LockHeld, LockWaiter, LockWish, Timestamp};
 use wire::status::{FsError, Status};
+use wire::timing::RELEASED_WITHIN;
 
 use crate::config::LOCK_WAIT_MS;
 use crate::machine::locks::{self, Holder, in_the_way};
@@ -50,26 +51,54 @@ impl Namespace {
         locks::held(&*self.db, wish.ino, wish.kind).map_err(|error| self.failed(&error))
     }
 
-    /// Ends the sessions of those who hold locks in the way and are not heard any more.
-    pub async fn end_silent_holders(&self, session: SessionId, wish: &LockWish) -> Result<(), Status> {
-        let held = self.held(wish)?;
+    /// A descriptor of an open file with locks is closed.
+    pub fn may_drop_locks(&self, session: SessionId, handle: LockHandle) -> FsReply {
+        lock(&self.watchers.closings).told(session, handle, Instant::now());
+        FsReply::Done
+    }
+
+    /// Returns when what is in the way of a lock is really held: by files that are open, in sessions that are heard.
+    pub async fn clear_the_way(&self, session: SessionId, wish: &LockWish) -> Result<(), Status> {
+        let holders: BTreeSet<SessionId> =
+            in_the_way(&self.held(wish)?, (session, wish.owner), wish).map(|lock| lock.session).collect();
+        if holders.is_empty() {
+            return Ok(());
+        }
+        self.end_silent_holders(holders).await;
+        self.wait_for_closings(session, wish).await
+    }
+
+    /// Not where somebody is in line, who would be passed; nor for the session's own files, of which its mount knows more.
+    async fn wait_for_closings(&self, session: SessionId, wish: &LockWish) -> Result<(), Status> {
+        let (mut unlocked, latest) = (self.watchers.unlocked.subscribe(), Instant::now() + RELEASED_WITHIN);
+        while !lock(&self.watchers.lock_waits).has_line(wish) {
+            unlocked.borrow_and_update();
+            let (held, now) = (self.held(wish)?, Instant::now());
+            let others =
+                in_the_way(&held, (session, wish.owner), wish).filter(|lock| lock.session != session);
+            let Some(until) = lock(&self.watchers.closings).may_end(others, now) else { break };
+            if now >= latest || !matches!(timeout_at(until.min(latest), unlocked.changed()).await, Ok(Ok(())))
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends those of these sessions that are not heard any more.
+    async fn end_silent_holders(&self, mut holders: BTreeSet<SessionId>) {
         let now = Instant::now();
-        let holders: BTreeSet<SessionId> = {
-            let sessions = lock(&self.watchers.sessions);
-            let others = in_the_way(&held, (session, wish.owner), wish).map(|lock| lock.session);
-            others.filter(|other| sessions.is_silent(*other, now)).collect()
-        };
+        holders.retain(|holder| lock(&self.watchers.sessions).is_silent(*holder, now));
         if !holders.is_empty() {
             self.end_silent(|other| holders.contains(&other)).await;
         }
-        Ok(())
     }
 
     /// A lock that is in the way.
     pub async fn test_lock(&self, session: SessionId, wish: &LockWish) -> Result<FsReply, Status> {
         locks::check(wish)?;
         self.log.read_barrier().await?;
-        self.end_silent_holders(session, wish).await?;
+        self.clear_the_way(session, wish).await?;
         let held = self.held(wish)?;
         let other = in_the_way(&held, (session, wish.owner), wish).next();
         Ok(FsReply::LockedBy(other.copied()))

@@ -6,7 +6,8 @@
 //! 1. A pair counts only when both were heard here, in the lives that were told of, after that was told: a machine that is
 //!    cut off from all is told of by heads, too, and found dead before (`who_is_dead_is_not_cut_off`).
 //! 2. Of a pair the one that can't be reached by more bricks is to stop: its own link may be what is broken. Of equals the one
-//!    that is not the head (`the_lonelier_one_is_out`).
+//!    that is not the head (`the_lonelier_one_is_out`), unless that answers this service and the head does not: the chain would be left to a brick
+//!    that nobody reaches (`a_head_that_answers_nobody_is_out`).
 //! 3. What is not told again for [`FORGOTTEN_AFTER`] is over (`what_is_not_told_again_is_over`), and so is what a head has told of a member
 //!    that it brought up to date since (`who_was_brought_up_to_date_is_reached`).
 
@@ -31,6 +32,8 @@ struct Told {
     of: Life,
     first: Instant,
     last: Instant,
+    /// Of the two only the head did not answer this service.
+    is_own_fault: bool,
 }
 
 /// A pair that counts, and which of it is to stop serving in the chains of that head.
@@ -51,15 +54,15 @@ pub struct Apart {
 }
 
 impl Apart {
-    /// A head says that it can't reach a brick. Whether that is news.
-    pub fn told(&mut self, by: Life, of: Life, now: Instant) -> bool {
+    /// A head says that it can't reach a brick; `is_own_fault`: of the two only the head does not answer this service. Whether that is news.
+    pub fn told(&mut self, by: Life, of: Life, is_own_fault: bool, now: Instant) -> bool {
         self.forget(now);
         let known = self.told.get_mut(&(by.0, of.0)).filter(|told| (told.by, told.of) == (by, of));
         if let Some(told) = known {
-            told.last = now;
+            (told.last, told.is_own_fault) = (now, is_own_fault);
             return false;
         }
-        self.told.insert((by.0, of.0), Told { by, of, first: now, last: now });
+        self.told.insert((by.0, of.0), Told { by, of, first: now, last: now, is_own_fault });
         true
     }
 
@@ -92,7 +95,7 @@ impl Apart {
         let mut verdicts = Vec::new();
         for told in self.told.values().filter(|told| lives(told)) {
             let (head, member) = (told.by.0, told.of.0);
-            let out = if lonely(head) > lonely(member) { head } else { member };
+            let out = if (lonely(head), told.is_own_fault) > (lonely(member), false) { head } else { member };
             verdicts.push(Verdict { head, member, out });
         }
         verdicts
@@ -116,8 +119,8 @@ mod tests {
     #[test]
     fn who_is_dead_is_not_cut_off() {
         let (mut apart, start) = (Apart::default(), Instant::now());
-        assert!(apart.told(life(1), life(2), start));
-        assert!(!apart.told(life(1), life(2), start), "no news");
+        assert!(apart.told(life(1), life(2), false, start));
+        assert!(!apart.told(life(1), life(2), false, start), "no news");
         let silent = |silent: u32| move |(brick, _): Life, _: Instant| brick != BrickId(silent);
         assert_eq!(apart.judge(start, silent(2)), []);
         assert_eq!(apart.judge(start, silent(1)), []);
@@ -125,20 +128,30 @@ mod tests {
         // Another life of the same brick is another matter.
         let second = |(_, boot): Life, _: Instant| boot == BootId(2);
         assert_eq!(apart.judge(start, second), []);
-        assert!(apart.told(life(1), (BrickId(2), BootId(2)), start));
+        assert!(apart.told(life(1), (BrickId(2), BootId(2)), false, start));
+    }
+
+    /// Rule 2.
+    #[test]
+    fn a_head_that_answers_nobody_is_out() {
+        let (mut apart, start) = (Apart::default(), Instant::now());
+        for (is_own_fault, out) in [(true, 1), (false, 2)] {
+            apart.told(life(1), life(2), is_own_fault, start);
+            assert_eq!(apart.judge(start, |_, _| true), [verdict(1, 2, out)]);
+        }
     }
 
     /// Rule 2.
     #[test]
     fn the_lonelier_one_is_out() {
         let (mut apart, start) = (Apart::default(), Instant::now());
-        apart.told(life(1), life(2), start);
-        apart.told(life(1), life(3), start);
-        apart.told(life(4), life(1), start);
+        apart.told(life(1), life(2), false, start);
+        apart.told(life(1), life(3), false, start);
+        apart.told(life(4), life(1), false, start);
         let expected = [verdict(1, 2, 1), verdict(1, 3, 1), verdict(4, 1, 1)];
         assert_eq!(apart.judge(start, |_, _| true), expected);
-        apart.told(life(2), life(3), start);
-        apart.told(life(3), life(2), start);
+        apart.told(life(2), life(3), false, start);
+        apart.told(life(3), life(2), false, start);
         let both = apart.judge(start, |_, _| true);
         assert_eq!(
             both[2..4],
@@ -152,20 +165,20 @@ mod tests {
     fn what_is_not_told_again_is_over() {
         let (mut apart, start) = (Apart::default(), Instant::now());
         let later = |seconds| start + Duration::from_secs(seconds);
-        apart.told(life(2), life(1), start);
-        apart.told(life(2), life(1), later(4));
+        apart.told(life(2), life(1), false, start);
+        apart.told(life(2), life(1), false, later(4));
         assert_eq!(apart.pairs(later(8)), BTreeMap::from([([BrickId(1), BrickId(2)], start)]));
         assert!(apart.pairs(later(9)).is_empty());
         assert!(apart.judge(later(9), |_, _| true).is_empty());
-        assert!(apart.told(life(2), life(1), later(10)), "news again");
+        assert!(apart.told(life(2), life(1), false, later(10)), "news again");
     }
 
     /// Rule 3: it would be taken out again at once, and again.
     #[test]
     fn who_was_brought_up_to_date_is_reached() {
         let (mut apart, start) = (Apart::default(), Instant::now());
-        apart.told(life(1), life(2), start);
-        apart.told(life(2), life(1), start);
+        apart.told(life(1), life(2), false, start);
+        apart.told(life(2), life(1), false, start);
         apart.reached(BrickId(1), BrickId(2));
         assert_eq!(apart.judge(start, |_, _| true), [verdict(2, 1, 1)], "the other way is another matter");
     }

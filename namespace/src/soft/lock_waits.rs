@@ -93,6 +93,12 @@ impl LockWaits {
         self.waits.iter().map(|(number, wait)| (*number, wait.who, wait.wish, wait.since)).collect()
     }
 
+    /// Whether anybody waits for what this wish may take.
+    pub fn has_line(&self, wish: &LockWish) -> bool {
+        let is_alike = |other: &LockWish| (other.ino, other.kind) == (wish.ino, wish.kind);
+        self.waits.values().any(|wait| is_alike(&wait.wish) && wait.wish.range.overlaps(wish.range))
+    }
+
     /// Something was given up on a file.
     pub fn changed(&self, ino: Ino) {
         // One permit is kept for who is about to wait.

@@ -6,6 +6,7 @@ pub mod behind;
 pub mod bells;
 pub mod bricks;
 pub mod clock;
+pub mod closings;
 pub mod doubts;
 pub mod ends;
 pub mod errands;

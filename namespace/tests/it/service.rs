@@ -17,6 +17,7 @@ use wire::map::{Chain, ClusterMap, MemberState};
 use wire::meta::*;
 use wire::net::{Authority, Endpoint, MemoryHub, Role};
 use wire::status::{FsError, Status};
+use wire::timing::RELEASED_WITHIN;
 
 use crate::cluster::{Client, Cluster, FakeBrick, LONG, call, copy_dir, net, until};
 use crate::harness::{CLUSTER, name, new};
@@ -216,6 +217,18 @@ async fn removed_files_do_not_wait_for_the_silent() {
     assert_eq!(silent.renew(None).await, Ok(true));
 }
 
+fn whole_file(ino: Ino) -> LockWish {
+    LockWish {
+        ino,
+        kind: LockKind::Flock,
+        owner: LockOwner(1),
+        handle: LockHandle(5),
+        range: LockRange::ALL,
+        mode: LockMode::Exclusive,
+        pid: 7,
+    }
+}
+
 /// A mount that is not heard any more keeps what it has until somebody needs it, and can go on with it. Then it is over, and
 /// nobody else: who asks for its lock gets it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -231,39 +244,57 @@ async fn a_silent_session_ends_when_it_is_in_the_way() {
         .await;
     };
     let ino = silent.file("f", 100).await;
-    let wish = |owner| LockWish {
-        ino,
-        kind: LockKind::Flock,
-        owner: LockOwner(owner),
-        handle: LockHandle(1),
-        range: LockRange::ALL,
-        mode: LockMode::Exclusive,
-        pid: 7,
-    };
-    assert!(matches!(silent.fs(FsRequest::Lock(wish(1))).await, Ok(FsReply::Locked { .. })));
+    let wish = whole_file(ino);
+    assert!(matches!(silent.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
     let FsReply::Locks { locks, .. } = silent.fs(FsRequest::ListLocks { ino }).await.unwrap() else {
         panic!()
     };
     // Heard again before anybody needed it: nothing is lost.
     heard_late(silent.session).await;
     assert_eq!(silent.renew(None).await, Ok(false));
-    let held = other.fs(FsRequest::Lock(wish(1))).await.unwrap();
+    let held = other.fs(FsRequest::Lock(wish)).await.unwrap();
     assert_eq!(held, FsReply::LockedBy(Some(locks[0].1)), "it was heard just now");
     // Somebody who waits has it when its time is over.
-    let waits = FsRequest::AwaitLock { wish: wish(1), wait_ms: 20_000 };
+    let waits = FsRequest::AwaitLock { wish, wait_ms: 20_000 };
     other.renew(None).await.unwrap();
     assert_eq!(other.fs(waits).await, Ok(FsReply::LockedBy(None)));
-    assert!(matches!(other.fs(FsRequest::Lock(wish(1))).await, Ok(FsReply::Locked { .. })));
+    assert!(matches!(other.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
     assert_eq!(silent.renew(None).await, Err(Status::SessionGone));
     assert!(cluster.map().await.blocked.contains_key(&silent.session));
     // One who only tries has it at once, of one who is silent.
     heard_late(other.session).await;
     let third = cluster.client(4).await;
-    assert!(matches!(third.fs(FsRequest::Lock(wish(1))).await, Ok(FsReply::Locked { .. })));
+    assert!(matches!(third.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
     assert_eq!(other.renew(None).await, Err(Status::SessionGone));
     // Nobody needed anything of this one.
     assert_eq!(bystander.renew(None).await, Ok(false));
     cluster.sound().await;
+}
+
+/// A descriptor was closed, and it was not the last one: who meets the lock waits to learn that, for a limited time, and not at all
+/// where somebody is in line whom he would pass.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_may_be_closed_is_waited_for() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let (holder, other, waiter) = (cluster.client(1).await, cluster.client(2).await, cluster.client(3).await);
+    let wish = whole_file(holder.file("f", 0).await);
+    assert!(matches!(holder.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
+    let close = async || holder.fs(FsRequest::MayDropLocks { handle: wish.handle }).await.unwrap();
+    let time_of_refusal = async || {
+        let begun = Instant::now();
+        close().await;
+        assert!(matches!(other.fs(FsRequest::Lock(wish)).await, Ok(FsReply::LockedBy(Some(_)))));
+        begun.elapsed()
+    };
+    assert!(time_of_refusal().await >= RELEASED_WITHIN);
+    tokio::select! {
+        took = time_of_refusal() => assert!(took < 20 * RELEASED_WITHIN, "{took:?}"),
+        _ = async { loop { close().await; } } => {}
+    }
+    tokio::select! {
+        () = until("it is refused at once", async || (time_of_refusal().await < RELEASED_WITHIN).then_some(())) => {}
+        _ = async { loop { waiter.fs(FsRequest::AwaitLock { wish, wait_ms: 20_000 }).await.unwrap(); } } => {}
+    }
 }
 
 /// A cluster that somebody has for himself can be mounted by others once he is not heard any more.
@@ -287,15 +318,7 @@ async fn broken_locks_are_told_and_enforced() {
     let mut cluster = Cluster::new(0, |config| config.recall_grace = Duration::from_millis(700)).await;
     let (holder, other) = (Arc::new(cluster.client(1).await), Arc::new(cluster.client(2).await));
     let ino = holder.file("f", 100).await;
-    let wish = LockWish {
-        ino,
-        kind: LockKind::Flock,
-        owner: LockOwner(1),
-        handle: LockHandle(5),
-        range: LockRange::ALL,
-        mode: LockMode::Exclusive,
-        pid: 7,
-    };
+    let wish = whole_file(ino);
     let locked = async |client: &Client| match client.fs(FsRequest::Lock(wish)).await {
         Ok(FsReply::Locked { generation, .. }) => generation,
         other => panic!("{other:?}"),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::disks::{self, Filler, Frozen};
 use brickyard_tests::hosts::BRICK_PORT;
+use brickyard_tests::netns::Host;
 use brickyard_tests::place::setting;
 use brickyard_tests::stall::Steady;
 use brickyard_tests::{HostCluster, Run, Shape, seed, status, still, thrash, wait};
@@ -128,15 +129,25 @@ fn a_brick_out_of_reach_is_written_through_another() -> Result<()> {
     cluster.finish()
 }
 
-/// A brick's firewall lets nobody in any more, while its heartbeats go out: others go on with its chains, `status` says what is wrong, and
-/// it is back when the firewall is mended.
+/// A brick's firewall lets nobody in any more, while its heartbeats go out.
 #[test]
 fn a_brick_that_nobody_can_reach_is_left_and_taken_back() -> Result<()> {
+    is_left_and_taken_back(|host| host.close(BRICK_PORT), |host| host.open(BRICK_PORT))
+}
+
+/// Its heartbeats are small.
+#[test]
+fn a_brick_whose_link_loses_large_packets_is_left_and_taken_back() -> Result<()> {
+    is_left_and_taken_back(Host::mute_large, Host::unmute)
+}
+
+/// Others go on with the chains of a brick that is heard and of no use, `status` says what is wrong, and it is back when that is mended.
+fn is_left_and_taken_back(harm: fn(&Host) -> Result<()>, mend: fn(&Host) -> Result<()>) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 4, replicas: 2 })?;
     let steady = Steady::start(cluster.mountpoint())?;
     steady.advance(100, LIMIT)?;
     let one = cluster.bricks[1].host().clone();
-    one.close(BRICK_PORT)?;
+    harm(&one)?;
     let note = |status: &Value| status["bricks"][1]["note"].as_str().unwrap_or_default().to_owned();
     wait::until_true("status says why it is kept out", LIMIT, || {
         Ok(note(&cluster.status()?).contains("the namespace can't reach it"))
@@ -144,7 +155,7 @@ fn a_brick_that_nobody_can_reach_is_left_and_taken_back() -> Result<()> {
     steady.advance(300, LIMIT)?;
     let status = cluster.status()?;
     ensure!(status["health"] == "degraded", "{status}");
-    one.open(BRICK_PORT)?;
+    mend(&one)?;
     cluster.wait_whole(LIMIT)?;
     steady.advance(100, LIMIT)?;
     // Two seconds until somebody says that it does not answer, two until it is believed, and what it takes the brick to know it.

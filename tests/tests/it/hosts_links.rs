@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::hosts::BRICK_PORT;
 use brickyard_tests::netns::{Errand, Host};
-use brickyard_tests::{HostCluster, Shape, seed, still, wait};
+use brickyard_tests::{HostCluster, Shape, seed, status, still, wait};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// Longest time that a call goes on for when links are back: a second until that is found out, and what bricks that were given up
@@ -250,5 +250,41 @@ fn a_large_write_crosses_the_links_of_its_chain_at_the_same_time() -> Result<()>
     drop(file);
     ensure!(shortest < on_one_link.mul_f64(1.7), "{shortest:?}, and {on_one_link:?} on one link");
     cluster.check(true)?;
+    cluster.finish()
+}
+
+/// Programs write, then read, more than the links carry in the time that one attempt may take. That only takes its time: no call fails,
+/// and nobody is taken for gone.
+#[test]
+fn links_that_are_overrun_fail_nobody() -> Result<()> {
+    const MBIT: u32 = 25;
+    const FILES: u64 = 12;
+    const BYTES: usize = 3 << 20;
+    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 3 })?;
+    let roots = [cluster.mountpoint().to_owned(), cluster.add_mount()?, cluster.add_mount()?];
+    cluster.allow_log("an operation hangs");
+    cluster.all().iter().try_for_each(|process| process.host().limit(MBIT))?;
+    cluster.wait_whole(LIMIT)?;
+    let epochs = status::chain_epochs(&cluster.status()?)?;
+    // All of it goes into each brick, and then into one mount.
+    let on_one_link = Duration::from_micros(8 * FILES * BYTES as u64) / MBIT;
+    let all_at_once = |what: &str, work: &(dyn Fn(u64) -> Result<()> + Sync)| {
+        let begun = Instant::now();
+        wait::together((0..FILES).map(|number| move || work(number)).collect())?;
+        let took = still::waited(begun);
+        eprintln!("{what} in {took:.1?}, and {on_one_link:.1?} on one link");
+        ensure!(took < on_one_link.mul_f64(2.5), "{what} in {took:?}, and {on_one_link:?} on one link");
+        Ok(())
+    };
+    all_at_once("written", &|number| {
+        let file = File::create(roots[number as usize % 2].join(number.to_string()))?;
+        file.write_all_at(&seed::bytes(number, 0, BYTES), 0)?;
+        Ok(file.sync_all()?)
+    })?;
+    all_at_once("read", &|number| {
+        ensure!(fs::read(roots[2].join(number.to_string()))? == seed::bytes(number, 0, BYTES), "wrong bytes");
+        Ok(())
+    })?;
+    ensure!(status::chain_epochs(&cluster.status()?)? == epochs, "a brick has left a chain");
     cluster.finish()
 }

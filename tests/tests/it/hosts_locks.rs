@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 
 use crate::bad_input::refused;
-use crate::locks::{Holder, PROBE, attempt, flock_excludes, ranges_exclude};
+use crate::locks::{Holder, PROBE, attempt, closing_unlocks_at_once, flock_excludes, ranges_exclude};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -48,6 +48,7 @@ fn locks_exclude_between_mounts() -> Result<()> {
         flock_excludes(&here.join("flock"), &there.join("flock"))?;
         ranges_exclude(&here.join("ranges"), &there.join("ranges"))?;
     }
+    closing_unlocks_at_once(&here.join("closed"), &there.join("closed"))?;
     // Of one file, each kind knows only its own.
     let file = File::open(here.join("flock"))?;
     let _range = Holder::start("range", &there.join("flock"), &["0", "0"])?;

@@ -1,6 +1,8 @@
-//! Bricks with little room: a drain that cannot end, and a substitute that is filled up by somebody else.
+//! Bricks with little room: what goes on beside those that are full, what is written over on them, and how room is made.
 
 use std::fs::File;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -222,5 +224,45 @@ fn bricks_beside_full_ones_make_room() -> Result<()> {
     cluster.wait_whole(LIMIT)?;
     cluster.check(true)?;
     cluster.allow_log("");
+    cluster.finish()
+}
+
+/// Files have taken all room of all bricks. Several programs write over theirs at the same time, many times what a brick keeps for that.
+#[test]
+fn files_on_full_bricks_are_written_over() -> Result<()> {
+    const BYTES: usize = 16 << 20;
+    let mut cluster = HostCluster::prepare(Shape { bricks: 3, replicas: 3 })?;
+    for number in 0..3 {
+        disks::give(&cluster, number, 400)?;
+        cluster.add_brick(number)?;
+    }
+    cluster.start_mount()?;
+    let roots = [cluster.mountpoint().to_owned(), cluster.add_mount()?];
+    let write_all = |round: u64| {
+        let write = |number: u64| {
+            let path = roots[number as usize % 2].join(number.to_string());
+            move || {
+                let file = File::options().write(true).create(true).truncate(false).open(path)?;
+                file.write_all_at(&seed::bytes(round + number, 0, BYTES), 0)?;
+                Ok(file.sync_all()?)
+            }
+        };
+        wait::together((0..6).map(write).collect())
+    };
+    write_all(0)?;
+    let (mut rest, piece) = (File::create(roots[0].join("rest"))?, vec![7; 1 << 20]);
+    let refused = std::iter::repeat_with(|| rest.write_all(&piece).and_then(|()| rest.sync_all()))
+        .find_map(Result::err);
+    ensure!(refused.as_ref().is_some_and(|error| error.kind() == ErrorKind::StorageFull), "{refused:?}");
+    drop(rest);
+    write_all(10)?;
+    for number in 0..6 {
+        let read = std::fs::read(roots[1 - number as usize % 2].join(number.to_string()))?;
+        ensure!(read == seed::bytes(10 + number, 0, BYTES), "file {number} reads wrong");
+    }
+    cluster.check(true)?;
+    for words in ["full", "written data is lost"] {
+        cluster.allow_log(words);
+    }
     cluster.finish()
 }

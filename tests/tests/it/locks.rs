@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -137,9 +138,23 @@ pub(crate) fn ranges_exclude(here: &Path, there: &Path) -> Result<()> {
 #[test]
 fn a_lock_of_a_closed_file_is_in_nobodys_way() -> Result<()> {
     let place = Place::shared()?;
-    let asks = File::create(place.join("file"))?;
+    let path = place.join("file");
+    closing_unlocks_at_once(&path, &path)?;
+    place.finish()
+}
+
+/// The story, of one who has the file `here` and another one who locks and closes it `there`.
+pub(crate) fn closing_unlocks_at_once(here: &Path, there: &Path) -> Result<()> {
+    let asks = File::create(here)?;
     for round in 0..30 {
-        let holds = File::options().write(true).open(place.join("file"))?;
+        let holds = File::options().write(true).open(there)?;
+        flock(&holds, FlockOperation::NonBlockingLockExclusive)?;
+        holds.write_all_at(b"under the lock", 0)?;
+        drop(holds);
+        flock(&asks, FlockOperation::NonBlockingLockExclusive).with_context(|| format!("round {round}"))?;
+        flock(&asks, FlockOperation::Unlock)?;
+
+        let holds = File::options().write(true).open(there)?;
         ofd_lock(&holds, RangeLock::Write, 0, 10)?;
         ensure!(
             range_lock_holder(&asks, RangeLock::Write, 0, 10)?.is_some(),
@@ -151,8 +166,7 @@ fn a_lock_of_a_closed_file_is_in_nobodys_way() -> Result<()> {
             "round {round}: it is held still"
         );
     }
-    drop(asks);
-    place.finish()
+    Ok(())
 }
 
 /// A child that has inherited an open file does not hold its parent's ranges, and is told so at once (LTP's fcntl22: it waited for ever).

@@ -523,6 +523,12 @@ pub enum FsRequest {
         /// How many numbers for new inodes are wanted, at most [`crate::meta::MAX_NUMBERS`].
         numbers: u32,
     },
+    /// A descriptor of an open file with locks is closed, perhaps the last one: who meets them in the next
+    /// [moment](crate::timing::RELEASED_WITHIN) is answered when that is known. -> `Done`
+    MayDropLocks {
+        /// The open file.
+        handle: LockHandle,
+    },
 }
 
 /// Numbers for inodes that are to be made, in this order.
@@ -694,6 +700,7 @@ impl FsRequest {
             | StatFs
             | TestLock(_)
             | AwaitLock { .. }
+            | MayDropLocks { .. }
             | ListLocks { .. }
             | Watch { .. }
             | GetQuota(_)

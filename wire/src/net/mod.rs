@@ -142,6 +142,14 @@ impl Net {
         Ok(Net { inner: Arc::new(NetInner { pool: Pool::new(context.clone()), context }) })
     }
 
+    /// The same net with connections of its own: its calls stand in line behind none of this one's. For asking whether somebody is
+    /// there while a link is full.
+    #[must_use]
+    pub fn apart(&self) -> Net {
+        let context = self.inner.context.clone();
+        Net { inner: Arc::new(NetInner { pool: Pool::new(context.clone()), context }) }
+    }
+
     /// Who this program is.
     pub fn identity(&self) -> Identity {
         self.inner.context.identity

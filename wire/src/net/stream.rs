@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::buffer::Buffer;
 use crate::frame::{Frame, FrameKind, HEAD_BYTES, Head};
 use crate::handshake::MAX_HANDSHAKE_BYTES;
 use crate::net::serving::Work;
@@ -152,13 +153,42 @@ pub(crate) async fn read_body<R: AsyncRead + Unpin>(
     alive: &Liveness,
 ) -> io::Result<Frame> {
     Ok(Frame {
-        header: read_part(reader, head.header_bytes, alive).await?,
-        payload: read_part(reader, head.payload_bytes, alive).await?,
+        header: read_header(reader, head.header_bytes, alive).await?,
+        payload: read_payload(reader, head.payload_bytes, alive).await?,
     })
 }
 
-/// Reads a header or a payload.
-pub(crate) async fn read_part<R: AsyncRead + Unpin>(
+async fn read_payload<R: AsyncRead + Unpin>(
+    reader: &mut R,
+    length: usize,
+    alive: &Liveness,
+) -> io::Result<Bytes> {
+    if length == 0 {
+        return Ok(Bytes::new());
+    }
+    let mut payload = Buffer::any(length);
+    let mut rest = &mut payload[..];
+    while !rest.is_empty() {
+        read_more(reader, &mut rest, alive).await?;
+    }
+    Ok(Bytes::from_owner(payload))
+}
+
+/// Reads at least a byte of a frame that has begun.
+async fn read_more<R: AsyncRead + Unpin>(
+    reader: &mut R,
+    into: &mut impl BufMut,
+    alive: &Liveness,
+) -> io::Result<()> {
+    if reader.read_buf(into).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    alive.heard();
+    Ok(())
+}
+
+/// Reads a header. Parts of it may be kept for long, so it has memory of its own.
+pub(crate) async fn read_header<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
     alive: &Liveness,
@@ -166,7 +196,7 @@ pub(crate) async fn read_part<R: AsyncRead + Unpin>(
     Ok(read_watched(reader, length, alive, |_| {}).await?.freeze())
 }
 
-/// The same, and shows what is there each time more has come. Returns what was not taken away then.
+/// Reads so many bytes, and shows what is there each time more has come. Returns what was not taken away then.
 pub(crate) async fn read_watched<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
@@ -175,10 +205,7 @@ pub(crate) async fn read_watched<R: AsyncRead + Unpin>(
 ) -> io::Result<BytesMut> {
     let mut part = BytesMut::with_capacity(length).limit(length);
     while part.has_remaining_mut() {
-        if reader.read_buf(&mut part).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        alive.heard();
+        read_more(reader, &mut part, alive).await?;
         show(part.get_mut());
     }
     Ok(part.into_inner())

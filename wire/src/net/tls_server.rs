@@ -25,7 +25,7 @@ use crate::net::serving::{
     Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, Share, Work, reached,
 };
 use crate::net::stream::{
-    Liveness, Outgoing, read_body, read_head, read_message, read_message_up_to, read_part, read_watched,
+    Liveness, Outgoing, read_body, read_head, read_header, read_message, read_message_up_to, read_watched,
     write_frames, write_message,
 };
 use crate::net::{Arriving, CUT_THROUGH_BYTES, Joiner, Peer};
@@ -320,7 +320,7 @@ async fn read_requests<R: AsyncRead + Unpin>(
             let run = async move { service.run(peer, request).await };
             tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
         } else {
-            let header = read_part(&mut reader, head.header_bytes, alive).await?;
+            let header = read_header(&mut reader, head.header_bytes, alive).await?;
             let (inlet, payload) = Arriving::expect(head.payload_bytes);
             let run = async move { service.run_arriving(peer, header, payload).await };
             tokio::spawn(answer(head.call, shared.begin(), run, replies, share));

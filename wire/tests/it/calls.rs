@@ -79,6 +79,20 @@ async fn concurrent_first_calls_connect_once() {
     }
 }
 
+/// What is called apart takes no connection that others use, and keeps its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_net_apart_has_connections_of_its_own() {
+    for listen in everywhere() {
+        let mut pair = pair(listen).await;
+        pair.echo("together").await;
+        let apart = pair.client.apart();
+        let _first = std::mem::replace(&mut pair.client, apart);
+        pair.echo("apart").await;
+        pair.echo("apart again").await;
+        assert_eq!(pair.brick.counters().connections_taken.get(), 2, "{listen}");
+    }
+}
+
 /// Polls all of them until all are done, on one task.
 async fn futures_all<F: std::future::Future<Output = ()> + Unpin>(all: impl Iterator<Item = F>) {
     let mut open: Vec<F> = all.collect();

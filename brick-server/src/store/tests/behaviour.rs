@@ -112,6 +112,37 @@ fn a_full_disk_refuses_new_data_only() {
     nothing_leaks(&store, index);
 }
 
+/// Room for overwrites comes back with each commit, and neither new data nor the filling of a hole takes it.
+#[test]
+fn a_full_store_is_written_over() {
+    let machine = Machine::new(4 << 20, SEGMENT);
+    let store = open(&machine);
+    let chunk = |index| ChunkKey { ino: Ino(1), index };
+    let mut chunks = 0;
+    while write(&store, chunk(chunks), 0, &[1; 100_000]).is_ok() {
+        chunks += 1;
+    }
+    let mut last = 0;
+    while write(&store, chunk(chunks), 2 * last * 4096, &[1; 4096]).is_ok() {
+        last += 1;
+    }
+    store.commit().unwrap();
+    let mut waits = 0;
+    for (round, index) in (2..5).flat_map(|round| (0..chunks).map(move |index| (round, index))) {
+        if let Err(error) = write(&store, chunk(index), 0, &[round; 100_000]) {
+            assert_eq!(error, StoreError::Crowded);
+            waits += 1;
+            store.commit().unwrap();
+            assert_eq!(write(&store, chunk(chunks), 4096, &[1; 4096]), Err(StoreError::NoSpace));
+            write(&store, chunk(index), 0, &[round; 100_000]).unwrap();
+        }
+    }
+    assert!(waits > 0);
+    assert_eq!(content(&store, chunk(0)).unwrap().unwrap().1, [4; 100_000]);
+    store.commit().unwrap();
+    nothing_leaks(&store, &machine.index);
+}
+
 /// A full store says that it is full, though its disk has room left: less than what it grows by.
 #[test]
 fn room_that_cannot_be_taken_is_not_told() {

@@ -80,7 +80,7 @@ fn run(seed: u64, met: &mut Met) {
         for _ in 0..random.below(24) {
             match step(&store, &mut model, &mut random, size) {
                 Ok(()) => remember(&mut histories, &model),
-                Err(StoreError::NoSpace) => met.full_disk += 1,
+                Err(StoreError::NoSpace | StoreError::Crowded) => met.full_disk += 1,
                 Err(StoreError::Failed(_)) => {
                     met.failed_disk += 1;
                     break;
