@@ -240,6 +240,12 @@ async fn end(namespace: &Namespace, session: SessionId) {
 }
 
 async fn sessions(namespace: &Namespace, now: Instant) {
+    let are_missed = lock(&namespace.watchers.sessions).is_any_missed(now);
+    if are_missed && namespace.log.read_lease().await.is_err() {
+        // It is this member that is cut off, and takes no renewals.
+        lock(&namespace.watchers.sessions).reprieve(Instant::now());
+        return;
+    }
     let losing = lock(&namespace.watchers.sessions).losing_estates(now);
     for session in losing {
         info!(%session, "a session was not renewed in time: directories that were its own are everybody's");

@@ -3,6 +3,7 @@
 //! 1. A session that is silent is given up when somebody needs what it has, not before, and not any more when nobody does; in the end
 //!    all the same, so that what the dead had open is freed (`sessions_are_given_up_for_somebody`).
 //! 2. One that has directories for itself that others need loses these and nothing else (`who_is_silent_loses_its_estates_first`).
+//! 3. Nobody becomes silent by time in which nobody could be heard (`sessions_outlive_a_leader_without_a_majority`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -158,6 +159,19 @@ impl Sessions {
             self.is_late(live, now) && (needed || forgotten)
         };
         self.live.iter().filter(|(_, live)| late(live)).map(|(session, _)| *session).collect()
+    }
+
+    /// Whether any is not heard for half of its time to live.
+    pub fn is_any_missed(&self, now: Instant) -> bool {
+        self.live.values().any(|live| self.is_late(live, now + self.ttls.of(live.class) / 2))
+    }
+
+    /// Nobody can be heard now: all have at least half of their time left.
+    pub fn reprieve(&mut self, now: Instant) {
+        for live in self.live.values_mut() {
+            let half = self.ttls.of(live.class) / 2;
+            live.heard += now.saturating_duration_since(live.heard).saturating_sub(half);
+        }
     }
 
     /// This process stood still for that long: nobody could be heard.

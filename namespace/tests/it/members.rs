@@ -225,6 +225,34 @@ async fn without_a_majority_nothing_is_answered() {
     members.agree(&["before", "after"].map(str::to_owned).into()).await;
 }
 
+/// A leader that is left alone takes no renewals, for longer than sessions live. It ends none for that, neither then nor when the others are back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_outlive_a_leader_without_a_majority() {
+    const TTL: Duration = Duration::from_secs(6);
+    let mut members = Members::new(3, |_| {}).await;
+    for member in 0..3 {
+        members.kill(member).await;
+        // Ended as soon as they are silent, whether or not somebody needs what they have.
+        (members.configs[member].session_ttl, members.configs[member].session_keep) = (TTL, TTL);
+        members.start(member).await;
+    }
+    let caller = members.caller(1).await;
+    let leader = members.leader().await;
+    let renewal = ClusterRequest::Renew { map: MapEpoch(0), open: None };
+    for other in (0..3).filter(|other| *other != leader) {
+        members.kill(other).await;
+    }
+    let (to, over) = (Endpoint::Memory(number(leader)), Instant::now() + TTL * 2);
+    until("renewals are refused for twice the time to live", async || {
+        assert!(caller.once(to, 0, MetaRequest::Cluster(renewal.clone())).await.is_err());
+        (Instant::now() > over).then_some(())
+    })
+    .await;
+    assert_eq!(members.running[leader].as_ref().unwrap().metrics().sessions_expired, 0);
+    members.start((leader + 1) % 3).await;
+    assert!(matches!(caller.cluster(renewal).await, Ok(ClusterReply::Renewed { .. })));
+}
+
 /// Two of three are gone, whoever led: the third one answers nobody as if it led, and tells what it has only to who asks for that. Once it hears
 /// others again it does not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
