@@ -247,7 +247,7 @@ async fn serve(wanted: Wanted) -> Result<ExitCode> {
     }
     let lost_before = client.metrics().lost_bytes;
     let unmounted = mount.stop().await;
-    let closed = client.shutdown().await.context("data was left unwritten when the session was closed");
+    let closed = client.shutdown().await.context("data was left unwritten when the mount ended");
     let is_all_written = closed.is_ok() && client.metrics().lost_bytes == lost_before;
     let unmounted = match unmounted {
         // It was only late, as over a slow link.

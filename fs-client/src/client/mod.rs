@@ -212,7 +212,7 @@ impl Client {
     /// twice the deadline of the configuration. A second call does nothing.
     ///
     /// # Errors
-    /// The first failure; the client is ended all the same.
+    /// The first failure to write; the client is ended all the same. A session that nobody is there to end is none: it runs out.
     pub async fn shutdown(&self) -> Result<(), Error> {
         self.shutdown_within(self.shared.outside.config.deadline * 2).await
     }
@@ -249,14 +249,17 @@ impl Client {
                 why: "it was given up while the rest was written".to_owned(),
             });
         }
-        let closed = timeout(patience, shared.close_session()).await.unwrap_or(Err(Error::Stopping));
+        let until = Instant::now() + patience.min(shared.outside.config.attempt_timeout);
+        if let Err(error) = shared.close_session(until).await {
+            tracing::warn!(%error, "could not end the session: others get what it holds when it has run out");
+        }
         let tasks = std::mem::take(&mut *locked(&shared.tasks));
         for mut task in tasks {
             if timeout(STOP, &mut task).await.is_err() {
                 task.abort();
             }
         }
-        synced.and(closed)
+        synced
     }
 
     async fn bounded_sync(&self, patience: Duration) -> Result<(), Error> {

@@ -425,15 +425,19 @@ impl Shared {
             .map(|(reply, _)| reply)
     }
 
-    /// One attempt of a call about the cluster, within the session.
-    async fn cluster_once(&self, request: ClusterRequest, deadline: Instant) -> Result<ClusterReply, Error> {
-        let call = MetaCall {
+    /// A call about the cluster, within the session.
+    fn cluster_call(&self, request: ClusterRequest) -> MetaCall {
+        MetaCall {
             session: Some(self.session.id()),
             seq: CallSeq(0),
             answered_below: self.session.answered_below(),
             request: MetaRequest::Cluster(request),
-        };
-        match self.meta_once(&call, deadline).await {
+        }
+    }
+
+    /// One attempt of such a call.
+    async fn cluster_once(&self, request: ClusterRequest, deadline: Instant) -> Result<ClusterReply, Error> {
+        match self.meta_once(&self.cluster_call(request), deadline).await {
             Ok(MetaReply::Cluster(reply)) => Ok(reply),
             Ok(_) => Err(Error::unexpected("the namespace", "one about the cluster")),
             Err(error) => Err(Error::of_call("the namespace", error)),
@@ -682,12 +686,19 @@ impl Shared {
         }
     }
 
-    /// Ends the session.
-    pub(crate) async fn close_session(&self) -> Result<(), Error> {
-        let deadline = Instant::now() + self.outside.config.attempt_timeout;
-        match self.cluster_once(ClusterRequest::CloseSession, deadline).await? {
-            ClusterReply::Done => Ok(()),
-            _ => Err(Error::unexpected("the namespace", "done")),
+    /// Ends the session. Tried until `deadline`: who was idle may not know yet that another member leads.
+    pub(crate) async fn close_session(&self, deadline: Instant) -> Result<(), Error> {
+        let call = self.cluster_call(ClusterRequest::CloseSession);
+        let mut retry = Retry::until(&self.outside.metrics, deadline);
+        loop {
+            match self.meta_once(&call, deadline).await {
+                Ok(MetaReply::Cluster(ClusterReply::Done)) => return Ok(()),
+                Ok(_) => return Err(Error::unexpected("the namespace", "done")),
+                Err(error) if error.advice() == Advice::GiveUp => {
+                    return Err(Error::of_call("the namespace", error));
+                }
+                Err(error) => retry.pause("the namespace", &error).await?,
+            }
         }
     }
 }

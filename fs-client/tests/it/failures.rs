@@ -1,7 +1,7 @@
 //! What programs see when something breaks.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use brickyard_fs_client::{ClientConfig, Error, FallocateMode, OpenOptions};
@@ -10,7 +10,7 @@ use wire::brick::BrickRequest;
 use wire::chunk::DEFAULT_CHUNK_BYTES;
 use wire::id::{BrickId, Ino};
 use wire::map::MemberState;
-use wire::meta::{Access, AttrChanges, FsRequest, Name, NewInode, RenameMode};
+use wire::meta::{AttrChanges, Name};
 use wire::status::{FsError, Status};
 
 use crate::cluster::{Cluster, FakeBrick, Fault, pattern, read_write, until};
@@ -377,31 +377,6 @@ async fn a_read_waits_for_what_is_sent_again() {
     client.shutdown().await.unwrap();
 }
 
-/// A call waits for long, and rightly. Others are asked who leads meanwhile, nobody does instead, and it is answered where it was asked, once.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_waits_rightly_goes_on_waiting() {
-    let cluster = Cluster::start().await;
-    let (follower, serving) = cluster.follower().await;
-    let mut config = cluster.config();
-    config.attempt_timeout = Duration::from_secs(10);
-    config.namespaces.push(serving.endpoint());
-    let client = cluster.client_with(config).await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let held = cluster.namespace.held_looks.write().await;
-    let asking = tokio::spawn({
-        let (client, ino) = (client.clone(), file.ino());
-        async move { client.getattr(ino).await }
-    });
-    until("another member to be asked, again and again", || follower.asked.load(Ordering::SeqCst) >= 3).await;
-    assert!(!asking.is_finished());
-    assert_eq!(cluster.namespace.looks_under_way.load(Ordering::SeqCst), 1, "it was asked for again");
-    drop(held);
-    assert_eq!(asking.await.unwrap().unwrap().ino, file.ino());
-    assert_eq!(client.metrics().retries, 0);
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
 /// A hole in what was told long ago makes no file longer that somebody else has cut since, though other writes of this machine are yet to be
 /// told.
 #[tokio::test(flavor = "multi_thread")]
@@ -727,96 +702,6 @@ async fn a_damaged_copy_is_read_elsewhere() {
     client.shutdown().await.unwrap();
 }
 
-/// A call whose answer was lost is done once.
-#[tokio::test(flavor = "multi_thread")]
-async fn lost_replies_do_not_repeat_changes() {
-    let cluster = Cluster::start().await;
-    let client = cluster.client().await;
-    cluster.namespace.lose_replies.store(1, Ordering::SeqCst);
-    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
-    client.mkdir(Ino::ROOT, Name::new(&b"d"[..]).unwrap(), new).await.unwrap();
-    cluster.namespace.busy.store(3, Ordering::SeqCst);
-    cluster.namespace.lose_replies.store(2, Ordering::SeqCst);
-    client.rmdir(Ino::ROOT, Name::new(&b"d"[..]).unwrap()).await.unwrap();
-    let log = cluster.namespace.log.lock().unwrap().clone();
-    assert_eq!(log.iter().filter(|r| matches!(r, FsRequest::Mkdir { .. })).count(), 1);
-    assert_eq!(log.iter().filter(|r| matches!(r, FsRequest::Rmdir { .. })).count(), 1);
-    assert!(client.metrics().retries >= 5);
-    client.shutdown().await.unwrap();
-}
-
-/// The answer to a rename is lost, and then the session; somebody else has made the old name anew meanwhile: that one stays. What was asked first
-/// in a session that is gone is done in the next one.
-#[tokio::test(flavor = "multi_thread")]
-async fn names_are_not_changed_again_in_another_session() {
-    let cluster = Cluster::start().await;
-    let (client, other) = (cluster.client().await, cluster.client().await);
-    let name = |text: &str| Name::new(text.as_bytes().to_vec()).unwrap();
-    let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
-    client.mkdir(Ino::ROOT, name("old"), new.clone()).await.unwrap();
-    cluster.namespace.lose_replies.store(1, Ordering::SeqCst);
-    let renaming = tokio::spawn({
-        let (client, old, to) = (client.clone(), name("old"), name("new"));
-        async move { client.rename(Ino::ROOT, old, Ino::ROOT, to, RenameMode::Replace).await }
-    });
-    until("the rename", || cluster.namespace.lose_replies.load(Ordering::SeqCst) == 0).await;
-    cluster.namespace.expire_sessions();
-    let anew = other.mkdir(Ino::ROOT, name("old"), new).await.unwrap();
-    assert_eq!(renaming.await.unwrap().unwrap_err().errno(), Errno::IO);
-    assert_eq!(client.lookup(Ino::ROOT, name("old")).await.unwrap().ino, anew.ino);
-    let log = cluster.namespace.log.lock().unwrap().clone();
-    assert_eq!(log.iter().filter(|request| matches!(request, FsRequest::Rename { .. })).count(), 1);
-    client.shutdown().await.unwrap();
-    other.shutdown().await.unwrap();
-}
-
-/// A session that is gone is replaced, and what was open is open in the new one.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lost_session_is_replaced() {
-    let cluster = Cluster::start().await;
-    let client = cluster.client().await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    client.write_at(&file, 0, b"before").await.unwrap();
-    cluster.namespace.expire_sessions();
-    client.write_at(&file, 6, b" and after").await.unwrap();
-    client.fsync(&file).await.unwrap();
-    assert!(cluster.namespace.is_open(file.ino(), Access::Write));
-    assert_eq!(client.metrics().sessions, 2);
-    // Idle sessions are replaced by the renewal.
-    cluster.namespace.expire_sessions();
-    until("a third session", || client.metrics().sessions == 3).await;
-    until("the file to be open in it", || cluster.namespace.is_open(file.ino(), Access::Write)).await;
-    assert_eq!(&client.read_at(&file, 0, 100).await.unwrap()[..], b"before and after");
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// In a new session the namespace is told what is open until it knows, and what is closed meanwhile is not open in the end.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_session_knows_what_is_open() {
-    let cluster = Cluster::start().await;
-    let config = ClientConfig { attempt_timeout: Duration::from_secs(10), ..cluster.config() };
-    let client = cluster.client_with(config).await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let ino = file.ino();
-    cluster.namespace.busy.store(1, Ordering::SeqCst);
-    cluster.namespace.expire_sessions();
-    until("the file to be open again", || cluster.namespace.is_open(ino, Access::Write)).await;
-
-    let opens = cluster.namespace.opens_under_way.load(Ordering::SeqCst);
-    let held = cluster.namespace.held_cuts.write().await;
-    cluster.namespace.expire_sessions();
-    until("it to be opened", || cluster.namespace.opens_under_way.load(Ordering::SeqCst) > opens).await;
-    let closing = client.clone();
-    let mut closing = tokio::spawn(async move { closing.release(file).await });
-    let early = tokio::time::timeout(Duration::from_millis(300), &mut closing).await;
-    assert!(early.is_err(), "closed before it is open: {early:?}");
-    drop(held);
-    closing.await.unwrap().unwrap();
-    assert!(!cluster.namespace.is_open(ino, Access::Write));
-    client.shutdown().await.unwrap();
-}
-
 /// Bricks that have lost the namespace take nothing. A program that goes on without asking loses nothing by that.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_nobody_waits_for_is_kept_while_the_namespace_is_silent() {
@@ -880,7 +765,6 @@ async fn map_changes_are_followed() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let refused = Arc::new(AtomicU64::new(0));
     let data = pattern(3, 2 << 20);
     for round in 0..5u64 {
         let state = if round % 2 == 0 { MemberState::Offline } else { MemberState::Serving };
@@ -895,7 +779,6 @@ async fn map_changes_are_followed() {
         client.write_at(&file, 0, &data).await.unwrap();
         client.fsync(&file).await.unwrap();
         assert!(client.read_at(&file, 0, 2 << 20).await.unwrap() == data);
-        refused.fetch_add(1, Ordering::Relaxed);
     }
     let reader = client.open(file.ino(), OpenOptions::read_only()).await.unwrap();
     assert!(client.read_at(&reader, 0, 2 << 20).await.unwrap() == data);

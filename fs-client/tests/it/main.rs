@@ -12,3 +12,4 @@ mod fuse;
 mod locks;
 mod model;
 mod namespace;
+mod sessions;

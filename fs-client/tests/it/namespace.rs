@@ -100,6 +100,8 @@ pub struct FakeNamespace {
     pub no_ends: AtomicBool,
     /// All directories that are to be made.
     pub no_dirs: AtomicBool,
+    /// So many ends of sessions are answered as by a member that does not lead.
+    pub refused_ends: AtomicU64,
     /// Files of this size use up a quota.
     pub most_bytes: AtomicU64,
     /// Asks clients to tell what they have open.
@@ -694,6 +696,7 @@ impl FakeNamespace {
             no_steps: AtomicBool::new(false),
             no_ends: AtomicBool::new(false),
             no_dirs: AtomicBool::new(false),
+            refused_ends: AtomicU64::new(0),
             most_bytes: AtomicU64::new(u64::MAX),
             tell_open: AtomicU64::new(0),
             looks_under_way: AtomicU64::new(0),
@@ -712,6 +715,11 @@ impl FakeNamespace {
         inner.open.clear();
         inner.locks.clear();
         inner.recalls.clear();
+    }
+
+    /// How many sessions live.
+    pub fn sessions(&self) -> usize {
+        self.inner.lock().unwrap().sessions.len()
     }
 
     /// How many locks are held.
@@ -850,6 +858,7 @@ impl FakeNamespace {
                 }
                 Ok(ClusterReply::Map(self.world.map.borrow().clone()))
             }
+            ClusterRequest::CloseSession if take_one(&self.refused_ends) => Err(Status::NotLeader(None)),
             ClusterRequest::CloseSession => {
                 let mut inner = self.inner.lock().unwrap();
                 if let Some(session) = call.session {

@@ -445,6 +445,17 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
     cluster.finish()
 }
 
+/// A mount that is idle has not heard yet that the leader is gone. It ends well all the same, and its session with it.
+#[test]
+fn a_mount_ends_with_whoever_leads_by_then() -> Result<()> {
+    let mut cluster = three()?;
+    cluster.start_mount()?;
+    cluster.namespace.kill9()?;
+    cluster.mount.stop()?;
+    ensure!(cluster.status()?["sessions"].as_array().is_some_and(Vec::is_empty), "its session is left");
+    cluster.finish()
+}
+
 /// The order in which the administrators' page has a cluster upgraded, with programs of one version: members of the namespace with the one
 /// that leads last, bricks one by one, mounts. Who writes meanwhile on a mount that is not at its turn hardly waits.
 #[test]
