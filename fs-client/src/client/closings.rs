@@ -5,14 +5,20 @@
 //!
 //! 1. Who waits does so for those that were being closed then, not for later ones (`later_ones_are_not_waited_for`).
 //! 2. Nobody waits for one that takes long: it may itself wait for bricks that are away (`who_takes_long_is_not_waited_for`).
+//! 3. The removal may even be heard of first. So who removes a name tells, before that, of files that have got their first content and of which
+//!    a descriptor was closed (`what_was_closed_is_not_removed_as_empty`).
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
+use wire::id::Ino;
 
+use super::open::File;
+use super::{Client, Shared};
+use crate::config::Sharing;
 use crate::locked;
 
 /// See rule 2.
@@ -24,6 +30,8 @@ pub(super) struct Closings {
     /// The last number given, and those of files that are not told of yet, with when their closing began.
     numbers: Mutex<(u64, BTreeMap<u64, Instant>)>,
     told: Notify,
+    /// See rule 3.
+    may_be_closed: Mutex<BTreeSet<Ino>>,
 }
 
 /// A file that is being closed, until this is dropped.
@@ -46,13 +54,19 @@ impl Closings {
         Closing(self, number)
     }
 
-    /// Whether any is being closed.
+    /// It is known that a file is closed; after [`Closings::begin`], where there is something to be told.
+    pub(super) fn note_closed(&self, ino: Ino) {
+        locked(&self.may_be_closed).remove(&ino);
+    }
+
+    /// Whether any is being closed, or may be.
     pub(super) fn is_any(&self) -> bool {
-        !locked(&self.numbers).1.is_empty()
+        // In the order in which files go from one to the other.
+        !locked(&self.may_be_closed).is_empty() || !locked(&self.numbers).1.is_empty()
     }
 
     /// Waits until the namespace was told of all that are being closed now.
-    pub(super) async fn until_told(&self) {
+    async fn until_told(&self) {
         let last = locked(&self.numbers).0;
         let is_over = || {
             let numbers = locked(&self.numbers);
@@ -71,6 +85,43 @@ impl Closings {
         };
         // After that it is removed as it is.
         let _ = timeout(PATIENCE, all).await;
+    }
+}
+
+impl Client {
+    /// A descriptor of a file is closed, perhaps the last one. Beside other mounts [`Client::flush`] tells all by itself.
+    pub fn note_close(&self, file: &File) {
+        let seems_empty = {
+            let state = locked(&file.inode.state);
+            state.attr.size == 0 && state.size() > 0
+        };
+        if seems_empty && file.options.write && self.sharing() == Sharing::Sole {
+            locked(&self.shared.closings.may_be_closed).insert(file.ino());
+        }
+    }
+}
+
+impl Shared {
+    /// Before a name is removed: waits until the namespace knows which closed files are empty.
+    pub(super) async fn tell_closings(self: &Arc<Self>) {
+        let may_be_closed = locked(&self.closings.may_be_closed).clone();
+        let inodes: Vec<_> = may_be_closed.iter().filter_map(|ino| self.in_use(*ino)).collect();
+        if !inodes.is_empty() {
+            let shared = self.clone();
+            // Goes on when nobody waits any more.
+            let telling = self.runtime.spawn(async move {
+                for inode in inodes {
+                    shared.flush_inode(&inode).await;
+                    if let Err(error) = shared.report(&inode).await {
+                        tracing::debug!(inode = %inode.ino, %error, "its size is told later");
+                    }
+                }
+            });
+            // Rule 2.
+            let _ = timeout(PATIENCE, telling).await;
+        }
+        may_be_closed.into_iter().for_each(|ino| self.closings.note_closed(ino));
+        self.closings.until_told().await;
     }
 }
 

@@ -547,7 +547,7 @@ impl Client {
     /// As [`Client::lookup`].
     pub async fn unlink(&self, parent: Ino, name: Name) -> Result<(), Error> {
         let work = async {
-            self.shared.closings.until_told().await;
+            self.shared.tell_closings().await;
             let _entry = self.shared.enter_dirs([parent; 2]).await;
             match self.shared.unlink_here(parent, &name) {
                 Some(removed) => removed,

@@ -460,6 +460,9 @@ impl Shared {
         self.write_here(&file.inode);
         let has_more_to_tell = is_writer && has_more_to_tell(&locked(&file.inode.state));
         let _closing = has_more_to_tell.then(|| self.closings.begin());
+        if is_writer {
+            self.closings.note_closed(file.ino());
+        }
         let mut closing = Closing { shared: self, file: &file, counted: true };
         let most_kept = self.most_kept();
         let is_last = |state: &State| state.writers == 1 && state.may_be_kept(most_kept);

@@ -562,6 +562,7 @@ impl Adapter {
         let file = or_bad_handle!(reply, self.files.get(handle));
         self.client.note_flush(&file);
         let written = file.options().write && !self.client.is_flushed(&file);
+        self.client.note_close(&file);
         // Whatever it was opened by: a process that closes a file holds none of its ranges any more.
         let locks = self.client.may_hold(file.ino(), LockKind::Range, owner);
         if !written && !locks && !self.client.has_locks(&file) {

@@ -1,11 +1,11 @@
 //! Small files, whose content the namespace keeps.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use brickyard_fs_client::{Client, ClientConfig, OpenOptions, Sharing};
 use wire::id::{Ino, NodeId};
-use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, SetTime, Timestamp};
+use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, SetTime, Timestamp};
 
 use crate::cluster::{Cluster, pattern, read_write};
 
@@ -25,6 +25,27 @@ async fn content(client: &Client, ino: Ino) -> Vec<u8> {
 
 fn calls(cluster: &Cluster) -> Vec<FsRequest> {
     std::mem::take(&mut *cluster.namespace.log.lock().unwrap())
+}
+
+/// The kernel tells that a descriptor was the last one of its file without waiting, so the removal of the file may be heard of first. Empty, and
+/// open for writing, it would be kept by no trash.
+#[tokio::test]
+async fn what_was_closed_is_not_removed_as_empty() {
+    for len in [5, 100_000] {
+        let cluster = Cluster::start().await;
+        let client = keeper(&cluster, Sharing::Sole).await;
+        let file = client.create_path(b"file", 0o644, read_write()).await.unwrap();
+        client.write_at(&file, 0, &pattern(1, len)).await.unwrap();
+        client.flush(&file).await.unwrap();
+        client.note_close(&file);
+        // Unless telling takes too long, on a busy machine.
+        let begun = Instant::now();
+        client.unlink(Ino::ROOT, Name::new(&b"file"[..]).unwrap()).await.unwrap();
+        let told = cluster.namespace.size_of(file.ino());
+        assert!(told == len as u64 || begun.elapsed() >= Duration::from_millis(200), "{told} of {len} bytes");
+        client.release(file).await.unwrap();
+        client.shutdown().await.unwrap();
+    }
 }
 
 /// Two calls make a file with content, mode and times, and bricks hear nothing of it.
