@@ -1,6 +1,7 @@
 //! Verbs that change something: proposed, and answered when durable; those that cut files
 //! also when no living brick has the cut bytes any more, so that nobody reads them again.
 
+use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::meta::{Access, FsReply, FsRequest, LateChanges, MAX_CLOSES, WriteReport};
 use wire::status::{FsError, Status};
@@ -76,6 +77,12 @@ impl Namespace {
             FsRequest::Lock(wish) => {
                 self.clear_the_way(session, &wish).await?;
                 self.done(who, FsRequest::Lock(wish)).await
+            }
+            FsRequest::DropLocks { handle, .. } => {
+                lock(&self.watchers.closings).closed(session, handle, Instant::now());
+                let reply = self.done(who, request).await;
+                lock(&self.watchers.closings).forget(session, handle);
+                reply
             }
             FsRequest::BreakLock { ino, generation } => {
                 let reply = self.done(who, request).await?;

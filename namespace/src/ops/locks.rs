@@ -10,7 +10,6 @@ use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
 use wire::meta::{ClusterReply, FsReply, LockHeld, LockWaiter, LockWish, Timestamp};
 use wire::status::{FsError, Status};
-use wire::timing::RELEASED_WITHIN;
 
 use crate::config::LOCK_WAIT_MS;
 use crate::machine::locks::{self, Holder, in_the_way};
@@ -70,15 +69,15 @@ impl Namespace {
 
     /// Not where somebody is in line, who would be passed; nor for the session's own files, of which its mount knows more.
     async fn wait_for_closings(&self, session: SessionId, wish: &LockWish) -> Result<(), Status> {
-        let (mut unlocked, latest) = (self.watchers.unlocked.subscribe(), Instant::now() + RELEASED_WITHIN);
+        let (mut unlocked, since) = (self.watchers.unlocked.subscribe(), Instant::now());
         while !lock(&self.watchers.lock_waits).has_line(wish) {
             unlocked.borrow_and_update();
             let (held, now) = (self.held(wish)?, Instant::now());
             let others =
                 in_the_way(&held, (session, wish.owner), wish).filter(|lock| lock.session != session);
-            let Some(until) = lock(&self.watchers.closings).may_end(others, now) else { break };
-            if now >= latest || !matches!(timeout_at(until.min(latest), unlocked.changed()).await, Ok(Ok(())))
-            {
+            let Some(until) = lock(&self.watchers.closings).may_end(others, since, now) else { break };
+            // When the time is over it may be known that the file is closed.
+            if matches!(timeout_at(until, unlocked.changed()).await, Ok(Err(_))) {
                 break;
             }
         }
