@@ -384,7 +384,7 @@ impl Shared {
 
     /// Commits in the background: when asked to, and what is old.
     pub(crate) async fn keep_committing(self: Arc<Self>) {
-        let mut complained = false;
+        let (mut complained, mut doubted) = (false, false);
         let mut stop = self.stopping.subscribe();
         loop {
             tokio::select! {
@@ -422,7 +422,9 @@ impl Shared {
                 continue;
             }
             match round {
-                Ok(Round::Nothing | Round::Settled) => complained = false,
+                Ok(Round::Nothing | Round::Settled) => (complained, doubted) = (false, false),
+                // Once is no trouble: a brick was restarted meanwhile, or the same bytes are written again.
+                Ok(Round::InDoubt(_)) if !doubted => doubted = true,
                 Ok(Round::InDoubt(doubt)) => self.complain(&mut complained, &doubt.why),
                 Err(error) => self.complain(&mut complained, &error.to_string()),
             }

@@ -641,6 +641,8 @@ impl Shared {
                     self.learn_members().await;
                 }
                 Ok(_) => tracing::error!("the namespace answered a renewal with something else"),
+                // It was under way when the session was ended.
+                Err(_) if self.is_stopping() => return,
                 Err(error) if error.advice() == Advice::NewSession => {
                     let deadline = Instant::now() + self.outside.config.deadline;
                     if let Err(error) = self.reopen_session(session, deadline).await {
