@@ -173,6 +173,13 @@ fn what_was_lost_whole_fills_no_hole() -> Result<()> {
         file.set_len(LONG)?;
         file.sync_all()?;
     }
+    // Bricks commit by themselves two seconds after they did last: that is now, for all of them.
+    let everywhere = File::create(here.join("everywhere"))?;
+    for at in (0..LONG).step_by(4 << 20).take(16) {
+        everywhere.write_all_at(&seed::bytes(2, 0, 8192), at)?;
+    }
+    everywhere.sync_all()?;
+    drop(everywhere);
     for name in ["hole", "cut"] {
         open(&here, name)?.write_all_at(&seed::bytes(1, 0, LENGTH), AT)?;
     }

@@ -629,6 +629,7 @@ fn what_was_given_up_is_served_from_what_is_left() -> Result<()> {
     cluster.bricks[0].kill9()?;
     store("new", 2)?;
     cluster.bricks[1].kill9()?;
+    wait::until_true("it is missed", LIMIT, || Ok(cluster.status()?["bricks"][1]["state"] == "dead"))?;
     let number = cluster.status()?["bricks"][1]["id"].to_string();
     let dir = cluster.brick_dir(1);
     std::fs::rename(&dir, cluster.workshop().path().join("lost"))?;

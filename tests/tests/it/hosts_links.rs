@@ -177,15 +177,16 @@ fn a_mount_that_is_cut_off_is_not_read_only() -> Result<()> {
         let back = cluster.client().healer()?;
         cluster.client().cut()?;
         std::thread::sleep(AWAY);
+        // Calls may be done before it is known here that the link is back.
+        let still_away = Instant::now();
         back.go()?;
-        let back = Instant::now();
         wait::until_true("all that waited is done", LIMIT, || {
-            let waits = programs.waits_after(back);
+            let waits = programs.waits_after(still_away);
             let has_waited =
-                |what: &str| waits.iter().any(|(_, call)| call.what == what && call.begun < back);
+                |what: &str| waits.iter().any(|(_, call)| call.what == what && call.begun < still_away);
             Ok(STEPS.iter().all(|(what, _)| has_waited(what)))
         })?;
-        eprintln!("all programs go on after {:.2?}", back.elapsed());
+        eprintln!("all programs go on after {:.2?}", still_away.elapsed());
         Ok(())
     })?;
     ensure!(!cluster.mount.log().warned("READ-ONLY"), "it took the namespace for gone");

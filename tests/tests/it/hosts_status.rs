@@ -33,8 +33,10 @@ fn a_dead_brick_is_told_with_what_becomes_of_it() -> Result<()> {
     let note = until_noted(&cluster, 1, &["can't be replaced in ", "bring it back, or add a brick"])?;
     ensure!(!note.contains("; replaced") && !note.contains("being replaced"), "{note}");
     cluster.add_brick(2)?;
-    let note = until_noted(&cluster, 1, &["replaced in ", " s"])?;
-    ensure!(!note.contains("can't"), "{note}");
+    // Not before the new brick has said how much room it has.
+    wait::until_true("it can be replaced", LIMIT, || {
+        Ok(!until_noted(&cluster, 1, &["replaced in ", " s"])?.contains("can't"))
+    })?;
     cluster.admin(&["brick", "settings", "--repair-after", "3s"])?.ok()?;
     cluster.wait_whole(LIMIT)?;
     until_noted(&cluster, 1, &["no data is missing without it", "brickyard brick remove 1"])?;

@@ -447,12 +447,15 @@ fn a_watch_ends_well() -> Result<()> {
     fs::write(dir.join("file"), "")?;
     refused(&dir.join("file"), &[], "is no directory")?;
     let watch = Watch::start(&dir, &["--since", &index(&dir)?.to_string()])?;
+    // It has found the directory when it tells of a change there.
+    fs::create_dir(dir.join("last"))?;
+    watch.next()?;
     Run::bash("rm -rf \"$0\"").arg(&dir).ok()?;
     let mut lines = Vec::new();
     while lines.last().is_none_or(|line: &Value| line["gone"] != true) {
         lines.push(watch.next()?);
     }
-    ensure!(lines.len() == 4, "{lines:?}");
+    ensure!(lines.len() == 5, "{lines:?}");
     let mut watch = watch;
     ensure!(watch.child.wait()?.code() == Some(0));
     cluster.finish()
