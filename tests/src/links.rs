@@ -48,10 +48,27 @@ pub struct Figures {
     pub links: Vec<f64>,
     /// The filesystem.
     pub files: Vec<f64>,
-    /// The same over links that are never full; of readers.
-    pub unbound: Vec<f64>,
-    /// The share of their time that the processors were busy while files were read over the limited links, 0 to 1.
-    pub busy: Vec<f64>,
+    /// Of readers: the turn over these links, and the one over links that are never full.
+    turns: Vec<(Turn, Turn)>,
+}
+
+/// What readers got, and what the processors did meanwhile: shares of their time, 0 to 1.
+#[derive(Debug, Clone, Copy)]
+struct Turn {
+    /// In MB/s.
+    rate: f64,
+    /// Programs, and the kernel on their behalf.
+    programs: f64,
+    /// Interrupts, hard and soft: here they are switch, shaper and network cards of all hosts.
+    interrupts: f64,
+}
+
+impl Turn {
+    /// What readers would get over these links, in MB/s, if all the time that interrupts leave went to programs, and a byte cost those no
+    /// more than over `unbound` links. Being busy does not tell whether a byte that comes slowly takes more work; this does.
+    fn at_the_cost_of(&self, unbound: &Turn) -> f64 {
+        unbound.rate * (1.0 - self.interrupts) / unbound.programs
+    }
 }
 
 fn median(values: &[f64]) -> f64 {
@@ -62,15 +79,25 @@ fn median(values: &[f64]) -> f64 {
 
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (links, files, unbound) = (median(&self.links), median(&self.files), median(&self.unbound));
+        let (links, files) = (median(&self.links), median(&self.files));
         write!(f, "iperf3 {links:.1} MB/s, files {files:.1} MB/s: {:.1} %", files / links * 100.0)?;
         let rounds: Vec<_> = self.files.iter().map(|files| format!("{:.1}", files / links * 100.0)).collect();
         write!(f, " ({})", rounds.join(", "))?;
-        if self.unbound.is_empty() {
+        if self.turns.is_empty() {
             return Ok(());
         }
-        write!(f, ", processors {:.0} % busy", median(&self.busy) * 100.0)?;
-        write!(f, "; over links of {UNBOUND_MBIT} Mbit/s {unbound:.1} MB/s: {:.1} %", files / unbound * 100.0)
+        let of = |figure: fn(&Turn, &Turn) -> f64| {
+            median(&self.turns.iter().map(|(turn, unbound)| figure(turn, unbound)).collect::<Vec<_>>())
+        };
+        let (busy, interrupts) =
+            (of(|turn, _| turn.programs + turn.interrupts), of(|turn, _| turn.interrupts));
+        write!(f, "\n  processors {:.0} % busy, {:.0} % with interrupts", busy * 100.0, interrupts * 100.0)?;
+        let (unbound, interrupts) = (of(|_, unbound| unbound.rate), of(|_, unbound| unbound.interrupts));
+        write!(f, "\n  over links of {UNBOUND_MBIT} Mbit/s, {:.0} % with interrupts,", interrupts * 100.0)?;
+        write!(f, " {unbound:.1} MB/s: {:.1} %", files / unbound * 100.0)?;
+        let best = of(Turn::at_the_cost_of);
+        write!(f, "\n  at that cost of a byte, with the interrupts of these links, {best:.1} MB/s")?;
+        write!(f, ": {:.1} %", files / best * 100.0)
     }
 }
 
@@ -129,11 +156,10 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
         limit(&mut cluster, &hosts, UNBOUND_MBIT)?;
         read_together(&mut readers, plan.mib)?;
         limit(&mut cluster, &hosts, plan.mbit)?;
-        let (rate, busy) = read_together(&mut readers, plan.mib)?;
-        figures.files.push(rate);
-        figures.busy.push(busy);
+        let turn = read_together(&mut readers, plan.mib)?;
+        figures.files.push(turn.rate);
         limit(&mut cluster, &hosts, UNBOUND_MBIT)?;
-        figures.unbound.push(read_together(&mut readers, plan.mib)?.0);
+        figures.turns.push((turn, read_together(&mut readers, plan.mib)?));
     }
     cluster.allow_log("");
     cluster.finish()?;
@@ -142,8 +168,8 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
 
 /// Time of all processors since the machine was started.
 struct Ticks {
-    /// Waiting for a disk, too.
-    idle: f64,
+    programs: f64,
+    interrupts: f64,
     all: f64,
 }
 
@@ -152,14 +178,15 @@ fn ticks() -> Result<Ticks> {
     // User, nice, system, idle, iowait, irq, softirq.
     let kinds: Vec<f64> =
         stat.split_whitespace().skip(1).take(7).map(str::parse).collect::<Result<_, _>>()?;
-    Ok(Ticks { idle: kinds.iter().skip(3).take(2).sum(), all: kinds.iter().sum() })
+    let (programs, interrupts) = (kinds.iter().take(3).sum(), kinds.iter().skip(5).sum());
+    Ok(Ticks { programs, interrupts, all: kinds.iter().sum() })
 }
 
-/// Each reads its file: all of them until the last one is done, in MB/s, and how busy the processors were.
+/// Each reads its file: all of them until the last one is done.
 ///
 /// They mount for this alone. So nothing is cached, and their connections are new, as those of iperf3 are: old ones would begin at the
 /// speed that the links had before.
-fn read_together(readers: &mut [Reader], mib: usize) -> Result<(f64, f64)> {
+fn read_together(readers: &mut [Reader], mib: usize) -> Result<Turn> {
     readers.iter_mut().try_for_each(|reader| reader.mount.start().map(drop))?;
     let read = |reader: &Reader| {
         let run = copy(&reader.file, Path::new("/dev/null"), "status=none");
@@ -169,7 +196,12 @@ fn read_together(readers: &mut [Reader], mib: usize) -> Result<(f64, f64)> {
     together(readers.iter().map(read).collect())?;
     let (took, after) = (begun.elapsed(), ticks()?);
     readers.iter_mut().try_for_each(|reader| reader.mount.stop())?;
-    Ok((rate(mib * readers.len(), took), 1.0 - (after.idle - before.idle) / (after.all - before.all)))
+    let all = after.all - before.all;
+    Ok(Turn {
+        rate: rate(mib * readers.len(), took),
+        programs: (after.programs - before.programs) / all,
+        interrupts: (after.interrupts - before.interrupts) / all,
+    })
 }
 
 /// A mount on a host of its own.
