@@ -5,7 +5,7 @@
 //!
 //! 1. Who waits does so for those that were being closed then, not for later ones (`later_ones_are_not_waited_for`).
 //! 2. Nobody waits for one that takes long: it may itself wait for bricks that are away (`who_takes_long_is_not_waited_for`).
-//! 3. The removal may even be heard of first. So who removes a name tells, before that, of files that have got their first content and of which
+//! 3. The removal may even be heard of first. So who removes or replaces a name tells, before that, of files that have got their first content and of which
 //!    a descriptor was closed (`what_was_closed_is_not_removed_as_empty`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,7 +102,7 @@ impl Client {
 }
 
 impl Shared {
-    /// Before a name is removed: waits until the namespace knows which closed files are empty.
+    /// Before a name is removed or replaced: waits until the namespace knows which closed files are empty.
     pub(super) async fn tell_closings(self: &Arc<Self>) {
         let may_be_closed = locked(&self.closings.may_be_closed).clone();
         let inodes: Vec<_> = may_be_closed.iter().filter_map(|ino| self.in_use(*ino)).collect();

@@ -261,6 +261,9 @@ impl Shared {
         mode: RenameMode,
     ) -> Result<(), Error> {
         self.may_change()?;
+        if !matches!(mode, RenameMode::NoReplace | RenameMode::Exchange) {
+            self.tell_closings().await;
+        }
         self.sync_name_before_publishing(parent, &name).await?;
         if mode == RenameMode::Exchange {
             self.sync_name_before_publishing(new_parent, &new_name).await?;

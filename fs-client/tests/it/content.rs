@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use brickyard_fs_client::{Client, ClientConfig, OpenOptions, Sharing};
 use wire::id::{Ino, NodeId};
-use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, SetTime, Timestamp};
+use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMode, SetTime, Timestamp};
 
 use crate::cluster::{Cluster, pattern, read_write};
 
@@ -31,17 +31,27 @@ fn calls(cluster: &Cluster) -> Vec<FsRequest> {
 /// open for writing, it would be kept by no trash.
 #[tokio::test]
 async fn what_was_closed_is_not_removed_as_empty() {
-    for len in [5, 100_000] {
+    let name = |text: &'static str| Name::new(text.as_bytes()).unwrap();
+    for (len, is_replaced) in [(5, false), (100_000, false), (5, true), (100_000, true)] {
         let cluster = Cluster::start().await;
         let client = keeper(&cluster, Sharing::Sole).await;
+        let other = client.create_path(b"other", 0o644, read_write()).await.unwrap();
+        client.release(other).await.unwrap();
         let file = client.create_path(b"file", 0o644, read_write()).await.unwrap();
         client.write_at(&file, 0, &pattern(1, len)).await.unwrap();
         client.flush(&file).await.unwrap();
         client.note_close(&file);
-        // Unless telling takes too long, on a busy machine.
         let begun = Instant::now();
-        client.unlink(Ino::ROOT, Name::new(&b"file"[..]).unwrap()).await.unwrap();
+        if is_replaced {
+            client
+                .rename(Ino::ROOT, name("other"), Ino::ROOT, name("file"), RenameMode::Replace)
+                .await
+                .unwrap();
+        } else {
+            client.unlink(Ino::ROOT, name("file")).await.unwrap();
+        }
         let told = cluster.namespace.size_of(file.ino());
+        // Unless telling takes too long, on a busy machine.
         assert!(told == len as u64 || begun.elapsed() >= Duration::from_millis(200), "{told} of {len} bytes");
         client.release(file).await.unwrap();
         client.shutdown().await.unwrap();
