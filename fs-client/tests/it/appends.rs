@@ -7,6 +7,7 @@ use std::time::Duration;
 use brickyard_fs_client::{Client, ClientConfig, OpenOptions};
 use tokio::sync::Barrier;
 use wire::brick::BrickRequest;
+use wire::chunk::ChunkKey;
 use wire::id::{Ino, SessionId};
 use wire::meta::Access;
 use wire::status::Status;
@@ -75,16 +76,23 @@ async fn nobody_sees_a_length_before_the_bytes() {
     };
     let client = cluster.client_with(config).await;
     let file = client.create_path(b"f", 0o600, to_append()).await.unwrap();
+    let first = ChunkKey { ino: file.ino(), index: 0 };
     let is_first =
-        |request: &BrickRequest| matches!(request, BrickRequest::Change { key, .. } if key.index == 0);
-    cluster.world.fault(move |_, r| is_first(r).then_some(Fault::Slow(Duration::from_millis(1_500))));
+        move |request: &BrickRequest| matches!(request, BrickRequest::Change { key, .. } if *key == first);
+    cluster.world.fault(move |_, r| is_first(r).then_some(Fault::Slow(Duration::from_millis(2_500))));
     let data = pattern(1, 3 << 20);
     client.write_at(&file, 0, &data).await.unwrap();
     until("the later parts to be there", || cluster.world.changes.load(Ordering::SeqCst) >= 2).await;
-    tokio::time::sleep(Duration::from_millis(700)).await;
+    // What is written later is told by and by, twice: this file has had its turn by then.
+    let later = client.create_path(b"later", 0o600, read_write()).await.unwrap();
+    for size in 1..=2 {
+        client.write_at(&later, size - 1, b"x").await.unwrap();
+        until("another file to be told of", || cluster.namespace.size_of(later.ino()) == size).await;
+    }
+    client.release(later).await.unwrap();
     // In this order: the first part may come between the two looks.
     let told = cluster.namespace.size_of(file.ino());
-    if cluster.world.changes.load(Ordering::SeqCst) == 2 {
+    if cluster.world.bricks.lock().unwrap().values().all(|brick| !brick.memory.contains_key(&first)) {
         assert_eq!(told, 0, "others would read zeros");
     }
     client.fsync(&file).await.unwrap();

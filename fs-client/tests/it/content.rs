@@ -7,12 +7,16 @@ use brickyard_fs_client::{Client, ClientConfig, OpenOptions, Sharing};
 use wire::id::{Ino, NodeId};
 use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMode, SetTime, Timestamp};
 
-use crate::cluster::{Cluster, pattern, read_write};
+use crate::cluster::{Cluster, pattern, read_write, until};
 
 async fn keeper(cluster: &Cluster, sharing: Sharing) -> Client {
+    keeper_with(cluster, sharing, cluster.config().flush_age).await
+}
+
+async fn keeper_with(cluster: &Cluster, sharing: Sharing, flush_age: Duration) -> Client {
     // As many as the namespace has members.
     cluster.world.map.send_modify(|map| map.replicas = 1);
-    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, sharing, ..cluster.config() };
+    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, sharing, flush_age, ..cluster.config() };
     cluster.client_with(config).await
 }
 
@@ -34,7 +38,8 @@ async fn what_was_closed_is_not_removed_as_empty() {
     let name = |text: &'static str| Name::new(text.as_bytes()).unwrap();
     for (len, is_replaced) in [(5, false), (100_000, false), (5, true), (100_000, true)] {
         let cluster = Cluster::start().await;
-        let client = keeper(&cluster, Sharing::Sole).await;
+        // Nothing is told for being old.
+        let client = keeper_with(&cluster, Sharing::Sole, Duration::from_secs(3600)).await;
         let other = client.create_path(b"other", 0o644, read_write()).await.unwrap();
         client.release(other).await.unwrap();
         let file = client.create_path(b"file", 0o644, read_write()).await.unwrap();
@@ -53,6 +58,7 @@ async fn what_was_closed_is_not_removed_as_empty() {
         let told = cluster.namespace.size_of(file.ino());
         // Unless telling takes too long, on a busy machine.
         assert!(told == len as u64 || begun.elapsed() >= Duration::from_millis(200), "{told} of {len} bytes");
+        until("its size to be told", || cluster.namespace.size_of(file.ino()) == len as u64).await;
         client.release(file).await.unwrap();
         client.shutdown().await.unwrap();
     }

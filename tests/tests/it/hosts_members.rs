@@ -456,6 +456,26 @@ fn a_mount_ends_with_whoever_leads_by_then() -> Result<()> {
     cluster.finish()
 }
 
+/// Nobody is there to end its session. That is told, and is no loss: it ends well, and it can be mounted again.
+#[test]
+fn a_mount_ends_without_a_namespace() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    cluster.allow_log("");
+    let (path, data) = (cluster.mountpoint().join("file"), seed::bytes(1, 0, 300_000));
+    fs::write(&path, &data)?;
+    fs::File::open(&path)?.sync_all()?;
+    // So that no close is left to be told.
+    cluster.mount.stop()?;
+    cluster.start_mount()?;
+    cluster.namespace.kill9()?;
+    cluster.mount.stop()?;
+    ensure!(cluster.mount.log().warned("could not end the session"), "{}", cluster.mount.log().tail(10));
+    cluster.namespace.start()?;
+    cluster.start_mount()?;
+    ensure!(fs::read(&path)? == data);
+    cluster.finish()
+}
+
 /// The order in which the administrators' page has a cluster upgraded, with programs of one version: members of the namespace with the one
 /// that leads last, bricks one by one, mounts. Who writes meanwhile on a mount that is not at its turn hardly waits.
 #[test]
