@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::sync::Notify;
 use wire::id::MapEpoch;
 use wire::map::ClusterMap;
 use wire::mark::MapMark;
@@ -22,13 +23,15 @@ pub(crate) struct Memory {
     earlier: Option<Arc<ClusterMap>>,
     /// Epoch of the map that is on the disk.
     noted: AtomicU64,
+    /// Another one is.
+    changed: Notify,
 }
 
 impl Memory {
     /// With what the disk remembers.
     pub(crate) fn new(earlier: Option<ClusterMap>) -> Memory {
         let noted = earlier.as_ref().map_or(0, |map| map.epoch.0);
-        Memory { earlier: earlier.map(Arc::new), noted: AtomicU64::new(noted) }
+        Memory { earlier: earlier.map(Arc::new), noted: AtomicU64::new(noted), changed: Notify::new() }
     }
 
     /// No map below this epoch is taken.
@@ -55,6 +58,17 @@ impl Brick {
         self.memory.noted.load(Ordering::Acquire) >= epoch.0
     }
 
+    /// Returns when one is.
+    pub(crate) async fn until_noted(&self, epoch: MapEpoch) {
+        loop {
+            let changed = self.memory.changed.notified();
+            if self.is_noted(epoch) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Notes the map on its disk. Waits for that.
     ///
     /// # Errors
@@ -66,6 +80,7 @@ impl Brick {
         }
         self.write_map(&map)?;
         self.memory.noted.fetch_max(map.epoch.0, Ordering::AcqRel);
+        self.memory.changed.notify_waiters();
         Ok(())
     }
 }

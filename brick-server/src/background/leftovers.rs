@@ -27,10 +27,8 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
     let mut epochs = brick.maps.epochs();
     // Chains it is in; none is known before the first map.
     let mut mine: Option<BTreeSet<ChainId>> = None;
-    let mut seen = MapEpoch(0);
     loop {
         let map = brick.map();
-        let is_new = std::mem::replace(&mut seen, map.epoch) != map.epoch;
         let now: BTreeSet<ChainId> = map.chains_of(brick.id).map(|c| c.id).collect();
         let left = mine.as_ref().is_none_or(|before| before.difference(&now).next().is_some());
         if left && map.epoch > MapEpoch(0) {
@@ -47,11 +45,9 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
                 }
                 Err(status) => {
                     tracing::debug!(brick = %brick.id, %status, "could not free leftovers yet");
-                    // Mostly the map has only just come, and is on its way to the disk.
-                    let pause = if is_new { RETRY_PAUSE } else { RETRY_PAUSE * 5 };
                     tokio::select! {
                         biased;
-                        () = tokio::time::sleep(pause) => continue,
+                        () = tokio::time::sleep(RETRY_PAUSE * 5) => continue,
                         _ = stop.wait_for(|stop| *stop) => return,
                     }
                 }
@@ -74,9 +70,7 @@ async fn pass(brick: &Arc<Brick>) -> Result<u64, Status> {
         let (page, end) = brick.disk(move |store| store.list(None, after, TRIM_PAGE)).await?;
         after = page.last().map(|(key, _)| *key);
         let map = brick.map();
-        if !brick.is_noted(map.epoch) {
-            return Err(Status::Busy);
-        }
+        brick.until_noted(map.epoch).await;
         let mut some = false;
         for (key, header) in page {
             if is_left(&map, header.chain, brick) && one(brick, key).await? {
