@@ -116,10 +116,10 @@ impl Pending {
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
     loop {
         tokio::select! {
-        biased;
-                    () = tokio::time::sleep(PERIOD) => {}
-                    _ = stop.wait_for(|stop| *stop) => return,
-                }
+            biased;
+            () = tokio::time::sleep(PERIOD) => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
         for (key, note) in brick.pending.due() {
             if *stop.borrow() {
                 return;

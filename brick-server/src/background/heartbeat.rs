@@ -63,10 +63,10 @@ async fn beat_on(brick: &Arc<Brick>, mut stop: watch::Receiver<bool>, errands: &
             beat(brick, errands).await
         };
         let done = tokio::select! {
-        biased;
-                done = beat => done,
-                _ = stop.wait_for(|stop| *stop) => return,
-            };
+            biased;
+            done = beat => done,
+            _ = stop.wait_for(|stop| *stop) => return,
+        };
         match done {
             Ok(beaten) => {
                 registered = beaten != Beaten::Unknown;
