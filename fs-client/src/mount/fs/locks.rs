@@ -1,0 +1,44 @@
+//! Requests for locks. Who waits for one can be interrupted.
+
+use rustix::io::Errno;
+
+use super::Adapter;
+use crate::client::Lock;
+use crate::error::Error;
+use crate::mount::convert::errno;
+use crate::mount::kernel::{self, Reply};
+
+impl Adapter {
+    pub(super) fn get_lock(&self, asked: kernel::Lock, reply: Reply) {
+        let file = or_bad_handle!(reply, self.files.get(asked.handle));
+        let kernel::Lock { kind, owner, range, mode, pid, .. } = asked;
+        let Some(mode) = mode else { return reply.error(Errno::INVAL) };
+        self.spawn(reply, |client, reply| async move {
+            match client.test_lock(&file, Lock { kind, owner, range, mode, pid }).await {
+                // Processes of other machines have no number here.
+                Ok(Some((held, here))) => reply.lock(Some(&held), if here { held.pid } else { 0 }),
+                Ok(None) => reply.lock(None, 0),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    pub(super) fn set_lock(&self, asked: kernel::Lock, wait: bool, reply: Reply) {
+        let file = or_bad_handle!(reply, self.files.get(asked.handle));
+        let kernel::Lock { kind, owner, range, mode, pid, .. } = asked;
+        let Some(mode) = mode else {
+            self.spawn_nothing(reply, |client| async move { client.unlock(&file, kind, owner, range).await });
+            return;
+        };
+        let (reply, cancel) = reply.later_unless_interrupted(&self.interrupts);
+        let client = self.client.clone();
+        self.client.runtime().spawn(async move {
+            let lock = Lock { kind, owner, range, mode, pid };
+            match client.lock(&file, lock, wait.then_some(&*cancel)).await {
+                Ok(_) => reply.ok(),
+                Err(Error::Locked) if wait => reply.error(Errno::INTR),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+}

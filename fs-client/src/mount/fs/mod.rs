@@ -1,0 +1,417 @@
+//! Requests of the kernel, each translated to one call of the library: here who gets which, and how it is run and answered.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use rustix::io::Errno;
+use tokio::sync::watch;
+use wire::id::Ino;
+use wire::meta::{Attr, MAX_NAME_BYTES, NewInode};
+
+use super::by_name::ByName;
+use super::caching::Validity;
+use super::changes::{self, WatchHandle};
+use super::convert::{self, errno, name};
+use super::dir::DirHandle;
+use super::handles::Handles;
+use super::kernel::{Handler, Interrupts, Notifier, Operation, Reply, Request, Wanted};
+use super::lent::Lent;
+use super::removed::Removed;
+use super::same_call::SameCall;
+use super::trash::{self, InTrash};
+use super::xattrs::is_neither;
+use crate::client::{Client, File};
+use crate::config::Sharing;
+use crate::error::Error;
+
+/// The number the kernel has for the root of every mount.
+const ROOT: u64 = 1;
+/// Largest request of the kernel, in bytes.
+const MAX_WRITE_BYTES: u32 = 1 << 20;
+/// What `statvfs` calls a block, in bytes.
+const STATFS_BLOCK_BYTES: u32 = 4096;
+/// Inodes said to be free: there is no limit.
+const FREE_INODES: u64 = 1 << 40;
+
+/// What the kernel calls an inode, on a mount with this root.
+pub(super) fn node_of(ino: Ino, root: Ino) -> u64 {
+    if ino == root { ROOT } else { ino.0 }
+}
+
+/// The kernel's counterpart.
+#[derive(Debug)]
+pub(crate) struct Adapter {
+    pub(super) client: Client,
+    /// The directory that the kernel calls its root.
+    root: Ino,
+    sharing: Sharing,
+    /// See [`Handler::begin`].
+    maps_direct: AtomicBool,
+    valid: Validity,
+    /// Beside other mounts, where the kernel can be made to forget.
+    lent: OnceLock<Arc<Lent>>,
+    in_trash: Arc<InTrash>,
+    /// What each thread was told last of a name, and how often the namespace had been told something before.
+    same_call: Arc<SameCall<(Attr, u64)>>,
+    by_name: Arc<ByName>,
+    removed: Arc<Removed>,
+    files: Arc<Handles<File>>,
+    dirs: Handles<DirHandle>,
+    pub(super) watches: Arc<Handles<WatchHandle>>,
+    /// Becomes true when the mount is to end: whoever waits for something that may never come waits no more.
+    pub(super) ending: watch::Sender<bool>,
+    interrupts: Arc<Interrupts>,
+}
+
+/// Gives up a request unless the value is there.
+macro_rules! or_reply {
+    ($reply:ident, $value:expr) => {
+        match $value {
+            Ok(value) => value,
+            Err(error) => return $reply.error(errno(&error)),
+        }
+    };
+}
+
+macro_rules! or_bad_handle {
+    ($reply:ident, $value:expr) => {
+        match $value {
+            Some(value) => value,
+            None => return $reply.error(Errno::BADF),
+        }
+    };
+}
+
+// After the macros, which they use.
+mod data;
+mod locks;
+mod names;
+mod opening;
+
+fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
+    let (mode, umask) = ((mode & 0o7777) as u16, (umask & 0o777) as u16);
+    NewInode { mode, umask, uid: request.uid, gid: request.gid }
+}
+
+fn answer_nothing(reply: Reply, result: Result<(), Error>) {
+    match result {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(errno(&error)),
+    }
+}
+
+fn answer_data(reply: Reply, result: Result<Bytes, Error>) {
+    match result {
+        Ok(bytes) => reply.data(&bytes),
+        Err(error) => reply.error(errno(&error)),
+    }
+}
+
+impl Adapter {
+    /// `takes_estates`: see [`MountConfig::dir_sync`](crate::MountConfig::dir_sync).
+    pub(crate) fn new(client: Client, root: Ino, takes_estates: bool) -> Self {
+        let sharing = client.sharing();
+        let interrupts = Arc::<Interrupts>::default();
+        if sharing == Sharing::Shared {
+            client.keep_what_is_told();
+            if takes_estates {
+                client.take_estates();
+            }
+        }
+        Self {
+            client,
+            root,
+            sharing,
+            maps_direct: AtomicBool::new(false),
+            valid: Validity::new(sharing),
+            lent: OnceLock::new(),
+            in_trash: Arc::default(),
+            same_call: Arc::default(),
+            by_name: Arc::default(),
+            removed: Arc::default(),
+            files: Arc::default(),
+            dirs: Handles::default(),
+            watches: Arc::default(),
+            ending: watch::Sender::new(false),
+            interrupts,
+        }
+    }
+
+    pub(crate) fn interrupts(&self) -> &Arc<Interrupts> {
+        &self.interrupts
+    }
+
+    /// What is wanted of the kernel.
+    pub(crate) fn wanted(&self, threads: usize, max_background: u16) -> Wanted {
+        Wanted {
+            max_write: MAX_WRITE_BYTES,
+            max_background: max_background.max(64),
+            // On a sole mount this would only drop what the kernel itself has just written, and a
+            // page read again while it is being written comes back old: four processes on one
+            // SQLite database with a write-ahead log damaged it.
+            drops_pages: self.sharing == Sharing::Shared,
+            // Alone, the kernel knows all who lock.
+            asks_for_locks: self.sharing == Sharing::Shared,
+            threads: threads.max(1),
+        }
+    }
+
+    /// The inode that the kernel means.
+    fn ino(&self, node: u64) -> Ino {
+        if node == ROOT { self.root } else { Ino(node) }
+    }
+
+    /// Runs a request as a task, that nobody who is killed waits for.
+    pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        reply: Reply,
+        work: impl FnOnce(Client, Reply) -> F,
+    ) {
+        let reply = reply.later(&self.interrupts);
+        self.client.runtime().spawn(work(self.client.clone(), reply));
+    }
+
+    /// Whether a user who changes a file may have to take privileges from it that the kernel knows nothing of.
+    fn may_miss_privileges(&self, uid: u32, file: &File) -> bool {
+        self.sharing == Sharing::Shared && uid != 0 && self.client.may_have_privileges(file)
+    }
+
+    /// Runs a request by which a user changes the content of a file, if one is given: when its privileges are gone.
+    fn spawn_change<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        (uid, file): (u32, Option<Arc<File>>),
+        reply: Reply,
+        work: impl FnOnce(Client, Reply) -> F + Send + 'static,
+    ) {
+        let privileged = file.filter(|file| self.may_miss_privileges(uid, file));
+        self.spawn(reply, |client, reply| async move {
+            if let Some(file) = privileged {
+                or_reply!(reply, Box::pin(client.drop_all_privileges(&file)).await);
+            }
+            work(client, reply).await;
+        });
+    }
+
+    /// How long the kernel may use what it is told of an inode.
+    fn valid(&self, ino: Ino) -> Validity {
+        if self.in_trash.has(ino) { Validity::NONE } else { self.valid }
+    }
+
+    /// Answers with what a name stands for.
+    pub(super) fn spawn_entry<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
+    where
+        F: Future<Output = Result<Attr, Error>> + Send + 'static,
+    {
+        self.spawn_entry_for(self.valid, errno, reply, work);
+    }
+
+    /// The same, where the kernel may use it for so long, and gets the `number` of an error.
+    fn spawn_entry_for<F>(
+        &self,
+        valid: Validity,
+        number: fn(&Error) -> Errno,
+        reply: Reply,
+        work: impl FnOnce(Client) -> F,
+    ) where
+        F: Future<Output = Result<Attr, Error>> + Send + 'static,
+    {
+        let root = self.root;
+        self.spawn(reply, |client, reply| {
+            let found = work(client);
+            async move {
+                match found.await {
+                    Ok(attr) => valid.entry(root, reply, &attr),
+                    Err(error) => reply.error(number(&error)),
+                }
+            }
+        });
+    }
+
+    /// Answers whether it was done.
+    pub(super) fn spawn_nothing<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
+    where
+        F: Future<Output = Result<(), Error>> + Send + 'static,
+    {
+        self.spawn(reply, |client, reply| {
+            let done = work(client);
+            async move { answer_nothing(reply, done.await) }
+        });
+    }
+
+    pub(super) fn statfs(&self, ino: Ino, reply: Reply) {
+        self.spawn(reply, |client, reply| async move {
+            match client.statfs(ino).await {
+                Ok(space) => reply.statfs(&space, STATFS_BLOCK_BYTES, FREE_INODES, MAX_NAME_BYTES as u32),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+}
+
+impl Handler for Adapter {
+    fn begin(&self, maps_direct: bool, forgets: Option<Notifier>) {
+        self.maps_direct.store(maps_direct, Ordering::Relaxed);
+        if let Some(kernel) = forgets.filter(|_| self.sharing == Sharing::Shared) {
+            self.client.lend_to(self.lent.get_or_init(|| Arc::new(Lent::new(kernel, self.root))));
+        }
+    }
+
+    fn handle(&self, request: &Request<'_>, reply: Reply) {
+        use Operation as O;
+        let ino = self.ino(request.node);
+        let asks = matches!(request.operation, O::GetAttr { .. } | O::StatX).then_some(ino);
+        if let Some((attr, reports)) = self.same_call.take(request.pid, asks)
+            && self.client.knows_no_more(ino, reports)
+        {
+            return self.valid(ino).attr(matches!(request.operation, O::StatX), reply, &attr);
+        }
+        if matches!(request.operation, O::Unlink { .. } | O::Rename { .. }) {
+            self.by_name.forget(request.pid);
+        }
+        if let Some(dir) = changes::watched(request.node) {
+            return self.watch(dir, &request.operation, reply);
+        }
+        match request.operation {
+            O::Lookup { name } => self.lookup(request.pid, ino, name, reply),
+            O::GetAttr { .. } | O::StatX => self.getattr(ino, &request.operation, reply),
+            O::SetAttr(set) => self.setattr((ino, request.uid), set, reply),
+            O::ReadLink => {
+                self.spawn(reply, |client, reply| async move {
+                    answer_data(reply, client.readlink(ino).await);
+                });
+            }
+            O::Symlink { name: entry, target } => {
+                let entry = or_reply!(reply, name(entry));
+                let new = new_inode(request, 0o777, 0);
+                let target = Bytes::copy_from_slice(target);
+                self.spawn_entry(
+                    reply,
+                    |client| async move { client.symlink(ino, entry, target, new).await },
+                );
+            }
+            O::MkNod { name: entry, mode, rdev, umask } => {
+                let entry = or_reply!(reply, name(entry));
+                let Some(kind) = convert::node_kind(mode) else { return reply.error(Errno::INVAL) };
+                let new = new_inode(request, mode, umask);
+                self.spawn_entry(
+                    reply,
+                    |client| async move { client.mknod(ino, entry, new, kind, rdev).await },
+                );
+            }
+            O::MkDir { name: entry, mode, umask } => {
+                let entry = or_reply!(reply, name(entry));
+                let new = new_inode(request, mode, umask);
+                match self.client.try_mkdir(ino, &entry, &new) {
+                    Some(Ok(attr)) => self.valid.entry(self.root, reply, &attr),
+                    Some(Err(error)) => reply.error(errno(&error)),
+                    None => {
+                        self.spawn_entry(reply, |client| async move { client.mkdir(ino, entry, new).await })
+                    }
+                }
+            }
+            O::Unlink { name: entry } => {
+                let is_watch = changes::is_watch(entry);
+                let entry = or_reply!(reply, name(entry));
+                if let Some(done) = self.client.try_unlink(ino, &entry) {
+                    return answer_nothing(reply, done);
+                }
+                self.spawn_nothing(reply, |client| async move {
+                    let done = client.unlink(ino, entry).await;
+                    if is_watch { changes::refused(done) } else { done }
+                });
+            }
+            O::RmDir { name } => self.rmdir(ino, name, reply),
+            O::Rename { name, new_parent, new_name, flags } => {
+                self.rename((ino, name), (self.ino(new_parent), new_name), flags, reply);
+            }
+            O::Link { node, .. } if changes::watched(node).is_some() => reply.error(Errno::PERM),
+            O::Link { node, name: entry } => {
+                let entry = or_reply!(reply, name(entry));
+                let linked = self.ino(node);
+                self.spawn_entry(reply, |client| async move { client.link(linked, ino, entry).await });
+            }
+            O::Open { flags } => self.open(request.pid, ino, flags, reply),
+            O::Create { name, flags, mode, umask } => {
+                self.create(ino, name, new_inode(request, mode, umask), flags, reply);
+            }
+            O::TmpFile { flags, mode, umask } => {
+                let (new, options) = (new_inode(request, mode, umask), convert::open_options(flags));
+                self.spawn_created(
+                    reply,
+                    |client| async move { client.create_unnamed(ino, new, options).await },
+                );
+            }
+            O::Read { handle, offset, size, .. } => self.read(handle, offset, size, reply),
+            O::Write { handle, offset, data, how } => {
+                self.write((handle, request.uid), offset, how, data, reply)
+            }
+            O::StatFs => self.statfs(ino, reply),
+            O::Release { handle } => {
+                let file = or_bad_handle!(reply, self.files.remove(handle));
+                self.spawn_nothing(reply, |client| async move { client.release_unheard(file).await });
+            }
+            O::Fsync { handle } => {
+                let file = or_bad_handle!(reply, self.files.get(handle));
+                self.spawn_nothing(reply, |client| async move { client.fsync(&file).await });
+            }
+            O::Flush { handle, owner } => self.flush(handle, owner, reply),
+            O::GetLock(lock) => self.get_lock(lock, reply),
+            O::SetLock { lock, wait } => self.set_lock(lock, wait, reply),
+            O::SetXattr { name, flags, .. } if is_neither(flags) => {
+                self.set_neither((ino, request.uid, request.pid), name, reply);
+            }
+            O::SetXattr { name, value, .. } if trash::is_own(name) => {
+                self.set_trash((ino, request.uid), name, Some(value), reply);
+            }
+            O::GetXattr { name, size } if trash::is_own(name) => {
+                self.get_trash((ino, request.uid), name, size, reply);
+            }
+            O::RemoveXattr { name } if trash::is_own(name) => {
+                self.set_trash((ino, request.uid), name, None, reply);
+            }
+            O::SetXattr { name, value, flags, drops_group_id } => {
+                self.setxattr((ino, request.uid), name, value, (flags, drops_group_id), reply)
+            }
+            O::GetXattr { name, size } => self.getxattr((ino, request.uid, request.pid), name, size, reply),
+            O::ListXattr { size } => self.listxattr((ino, request.uid), size, reply),
+            O::RemoveXattr { name } => self.removexattr(ino, name, reply),
+            O::OpenDir => {
+                let handle = self.dirs.insert(Arc::new(DirHandle::new(ino, self.client.seen_losses())));
+                if !reply.opened(handle, 0) {
+                    self.dirs.remove(handle);
+                }
+            }
+            O::ReadDir { handle, offset, size } => self.readdir(handle, offset, size, false, reply),
+            O::ReadDirPlus { handle, offset, size } => self.readdir(handle, offset, size, true, reply),
+            O::ReleaseDir { handle } => {
+                self.dirs.remove(handle);
+                reply.ok();
+            }
+            O::FsyncDir { handle } => {
+                let dir = or_bad_handle!(reply, self.dirs.get(handle));
+                self.spawn_nothing(
+                    reply,
+                    |client| async move { client.sync_dir(ino, &dir.seen_losses).await },
+                );
+            }
+            O::SyncFs => self.spawn_nothing(reply, |client| async move { client.sync_all().await }),
+            O::FAllocate { handle, offset, len, mode } => {
+                self.fallocate((handle, request.uid), offset, len, mode, reply)
+            }
+            O::LSeek { handle, offset, whence } => self.lseek(handle, offset, whence, reply),
+            O::CopyRange { from, from_offset, to, to_offset, len } => {
+                self.copy_range(request.uid, (from, from_offset), (to, to_offset), len, reply);
+            }
+            O::IoCtl { .. } => reply.error(Errno::NOTTY),
+            O::Poll { .. } => reply.always_ready(),
+            O::Destroy => reply.ok(),
+            O::Unknown(opcode) => {
+                tracing::debug!(opcode, "the kernel asked for something that is not known");
+                reply.error(Errno::NOSYS);
+            }
+            // These are not for a handler.
+            O::Forget | O::Interrupt { .. } | O::Init(_) => reply.error(Errno::INVAL),
+        }
+    }
+}

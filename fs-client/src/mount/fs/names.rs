@@ -1,0 +1,205 @@
+//! Requests about names and attributes.
+
+use std::time::Duration;
+
+use rustix::fs::RenameFlags;
+use rustix::io::Errno;
+use wire::id::Ino;
+use wire::meta::{Attr, AttrChanges, FileKind, RenameMode};
+
+use super::{Adapter, answer_nothing};
+use crate::client::Client;
+use crate::config::Sharing;
+use crate::error::Error;
+use crate::mount::caching::Validity;
+use crate::mount::convert::{self, errno, name};
+use crate::mount::kernel::{Listing, Operation, Reply, SetAttr};
+use crate::mount::lent::Asked;
+use crate::mount::{changes, pages};
+
+impl Adapter {
+    /// Has the kernel told attributes that are known here without asking, by `answer`.
+    fn tell_known(&self, attr: &Attr, asked: Asked, answer: impl FnOnce(Validity)) {
+        let Some(lent) = self.lent.get() else { return answer(self.valid(attr.ino)) };
+        lent.tell(&self.client, attr, asked, |directories| answer(Validity { directories, ..self.valid }));
+    }
+
+    /// Answers what a name that was looked up stands for.
+    fn spawn_found<F>(&self, valid: Validity, reply: Reply, work: impl FnOnce(Client) -> F)
+    where
+        F: Future<Output = Result<Attr, Error>> + Send + 'static,
+    {
+        self.spawn_entry_for(valid, Error::errno_of_name, reply, work);
+    }
+
+    pub(super) fn lookup(&self, thread: u32, parent: Ino, entry: &[u8], reply: Reply) {
+        match entry {
+            // Asked for by NFS servers that come back with an old handle.
+            b".." if parent != self.root => {
+                self.spawn_entry(reply, |client| async move { client.lookup_parent(parent).await });
+            }
+            b"." | b".." => self.spawn_entry(reply, |client| async move { client.getattr(parent).await }),
+            _ => {
+                let is_watch = changes::is_watch(entry);
+                let in_trash = self.in_trash.has_name(parent, entry);
+                let entry = or_reply!(reply, name(entry));
+                let by_name = self.by_name.clone();
+                if in_trash && !is_watch {
+                    let known = self.in_trash.clone();
+                    return self.spawn_found(Validity::NONE, reply, |client| async move {
+                        let found = client.lookup(parent, entry).await?;
+                        by_name.found(thread, found.ino);
+                        if found.kind == FileKind::Directory {
+                            known.add(found.ino);
+                        }
+                        Ok(found)
+                    });
+                }
+                match self.client.known_name(parent, &entry) {
+                    Some(Some(attr)) if !is_watch => {
+                        by_name.found(thread, attr.ino);
+                        return self
+                            .tell_known(&attr, Asked::ByName, |valid| valid.entry(self.root, reply, &attr));
+                    }
+                    Some(None) if !is_watch => return reply.error(Errno::NOENT),
+                    _ => {}
+                }
+                let same_call = self.same_call.clone();
+                self.spawn_found(self.valid, reply, |client| async move {
+                    if is_watch {
+                        return changes::lookup(&client, parent, entry).await;
+                    }
+                    let reports = client.reports();
+                    let found = client.lookup(parent, entry).await?;
+                    by_name.found(thread, found.ino);
+                    same_call.tell(thread, found.ino, (found.clone(), reports));
+                    Ok(found)
+                });
+            }
+        }
+    }
+
+    pub(super) fn getattr(&self, ino: Ino, asked: &Operation<'_>, reply: Reply) {
+        let (valid, extended) = (self.valid(ino), matches!(asked, Operation::StatX));
+        let is_for_pages =
+            self.sharing == Sharing::Shared && matches!(asked, Operation::GetAttr { for_itself: true });
+        let answer = move |client: &Client, valid: Validity, reply, attr| {
+            let is_in_doubt = is_for_pages && client.is_mtime_in_doubt(ino);
+            valid.attr(extended, reply, &if is_in_doubt { pages::by_last_change(attr) } else { attr });
+        };
+        if let Some(attr) = self.client.known_inode(ino) {
+            return self.tell_known(&attr, Asked::ByNumber, |valid| {
+                answer(&self.client, valid, reply, attr.clone())
+            });
+        }
+        let removed = self.removed.clone();
+        self.spawn(reply, |client, reply| async move {
+            match client.getattr(ino).await {
+                Ok(attr) => answer(&client, valid, reply, attr),
+                Err(error) => match removed.get(ino).filter(|_| error.is_gone()) {
+                    Some(left) => valid.attr(extended, reply, &left),
+                    None => reply.error(errno(&error)),
+                },
+            }
+        });
+    }
+
+    pub(super) fn rmdir(&self, parent: Ino, entry: &[u8], reply: Reply) {
+        let entry = or_reply!(reply, name(entry));
+        if self.sharing == Sharing::Sole {
+            // The kernel knows by itself what is left of it.
+            return self.spawn_nothing(reply, |client| async move { client.rmdir(parent, entry).await });
+        }
+        // As a rule: the kernel has just looked it up.
+        let known = self.client.known_name(parent, &entry).flatten();
+        let removed = self.removed.clone();
+        self.spawn_nothing(reply, |client| async move {
+            let attr = match known {
+                Some(attr) => attr,
+                None => client.lookup(parent, entry.clone()).await?,
+            };
+            client.rmdir(parent, entry).await?;
+            removed.note(attr);
+            Ok(())
+        });
+    }
+
+    pub(super) fn setattr(&self, (ino, uid): (Ino, u32), set: SetAttr, reply: Reply) {
+        let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle } = set;
+        let file = handle.and_then(|handle| self.files.get(handle)).filter(|_| size.is_some());
+        let changes = AttrChanges {
+            mode: mode.map(|mode| (mode & 0o7777) as u16),
+            uid: owner,
+            gid,
+            size,
+            atime: atime.map(convert::set_time),
+            mtime: mtime.map(convert::set_time),
+        };
+        let (sharing, valid) = (self.sharing, self.valid(ino));
+        self.spawn_change((uid, file.clone()), reply, move |client, reply| async move {
+            let done = match (sharing, file) {
+                (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
+                (Sharing::Shared, Some(file)) => client.setattr_through(&file, changes).await,
+                (Sharing::Shared, None) => client.setattr(ino, changes).await,
+            };
+            match done {
+                Ok(attr) if sharing == Sharing::Shared && client.is_in_use(ino) => {
+                    reply.attr(Duration::ZERO, &pages::after_setattr(attr));
+                }
+                Ok(attr) => reply.attr(valid.of(attr.kind), &attr),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+
+    pub(super) fn rename(&self, from: (Ino, &[u8]), to: (Ino, &[u8]), flags: u32, reply: Reply) {
+        let flags = RenameFlags::from_bits_retain(flags);
+        let mode = if flags.is_empty() {
+            RenameMode::Replace
+        } else if flags == RenameFlags::NOREPLACE {
+            RenameMode::NoReplace
+        } else if flags == RenameFlags::EXCHANGE {
+            RenameMode::Exchange
+        } else if flags == RenameFlags::WHITEOUT {
+            RenameMode::Whiteout
+        } else if flags == RenameFlags::NOREPLACE | RenameFlags::WHITEOUT {
+            RenameMode::NoReplaceWhiteout
+        } else {
+            return reply.error(Errno::INVAL);
+        };
+        let (parent, new_parent) = (from.0, to.0);
+        let is_watch = changes::is_watch(from.1);
+        let entry = or_reply!(reply, name(from.1));
+        let new_entry = or_reply!(reply, name(to.1));
+        if let Some(done) = self.client.try_rename((parent, &entry), (new_parent, &new_entry), mode) {
+            return answer_nothing(reply, done);
+        }
+        self.spawn_nothing(reply, |client| async move {
+            let done = client.rename(parent, entry, new_parent, new_entry, mode).await;
+            if is_watch { changes::refused(done) } else { done }
+        });
+    }
+
+    pub(super) fn readdir(&self, handle: u64, offset: u64, size: u32, with_attrs: bool, reply: Reply) {
+        let dir = or_bad_handle!(reply, self.dirs.get(handle));
+        let (valid, known) = (self.valid(dir.ino), self.in_trash.clone());
+        self.spawn(reply, |client, reply| async move {
+            let mut listing = Listing::new(size);
+            let listed = dir.list(&client, offset, with_attrs.then_some(size), |line| {
+                // `.` and `..` need no attributes: the kernel looks at their number only.
+                let kind = line.entry.map_or(FileKind::Directory, |entry| entry.kind);
+                if !with_attrs {
+                    return listing.add(line.ino.0, line.position, kind, line.name);
+                }
+                let attr = line.entry.and_then(|entry| entry.attr.as_ref());
+                let valid = if known.has_name(dir.ino, line.name) { Validity::NONE } else { valid };
+                let known = attr.map(|attr| (valid.of(attr.kind), attr));
+                listing.add_with((line.ino.0, line.position), (kind, line.name), known)
+            });
+            match listed.await {
+                Ok(()) => reply.listing(&listing),
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
+    }
+}
