@@ -14,6 +14,9 @@ use wire::id::Ino;
 
 use crate::locked;
 
+/// What the log says of an operation that has not noted what it waits for.
+const UNANSWERED: &str = "a first answer, or an operation before it; `brickyard status` shows who is away";
+
 tokio::task_local! {
     static CURRENT: Arc<Operation>;
 }
@@ -94,7 +97,8 @@ impl Operations {
             .cloned()
             .collect();
         for operation in hanging {
-            let waiting_for = locked(&operation.waiting_for).clone();
+            let noted = locked(&operation.waiting_for).clone();
+            let waiting_for = if noted.is_empty() { UNANSWERED } else { &noted };
             tracing::warn!(
                 operation = operation.what,
                 inode = %operation.ino,

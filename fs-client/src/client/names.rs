@@ -261,7 +261,7 @@ impl Shared {
         mode: RenameMode,
     ) -> Result<(), Error> {
         self.may_change()?;
-        if !matches!(mode, RenameMode::NoReplace | RenameMode::Exchange) {
+        if matches!(mode, RenameMode::Replace | RenameMode::Whiteout) {
             self.tell_closings().await;
         }
         self.sync_name_before_publishing(parent, &name).await?;
