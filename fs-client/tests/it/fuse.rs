@@ -641,3 +641,25 @@ async fn the_time_of_birth_is_told() {
     .await;
     m.end().await;
 }
+
+/// Closing a file with a lock does not wait for a namespace that is away, and the lock goes when that is back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_locked_file_is_closed_during_an_outage() {
+    let Some(m) = mounted().await else { return };
+    m.run(|dir| fs::write(dir.join("file"), b"").unwrap()).await;
+    let file = m.run(|dir| fs::File::open(dir.join("file")).unwrap()).await;
+    let file = m
+        .run(|_| {
+            rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
+            file
+        })
+        .await;
+    m.cluster.namespace.busy.store(u64::MAX, Ordering::SeqCst);
+    let begun = Instant::now();
+    m.run(|_| drop(file)).await;
+    assert!(begun.elapsed() < m.cluster.config().deadline, "{:?}", begun.elapsed());
+    assert_eq!(m.cluster.namespace.locks(), 1);
+    m.cluster.namespace.busy.store(0, Ordering::SeqCst);
+    until("the lock is given up", || m.cluster.namespace.locks() == 0).await;
+    m.end().await;
+}
