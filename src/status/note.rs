@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use namespace::chain::plan::Space;
+use namespace::chain::tables;
 use wire::id::{BootId, BrickId, ChainId};
 use wire::map::{BrickInfo, Chain, ClusterMap, MemberState};
 use wire::meta::{ClusterStatus, RefusedBrick, Stuck};
@@ -40,6 +42,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     } else if brick.alive && report.is_full() {
         notes.push(format!("its disk is full, {} left: make room", bytes(report.free_bytes)));
     } else if brick.alive
+        && tables::is_short(&Space::of(&report))
         && status.map.chains_of(brick.id).any(|chain| !takes_new_files(&status.map, chain.id))
     {
         notes.push("short of room: new files go to other chains".to_owned());

@@ -46,6 +46,15 @@ pub enum Choice {
     Make(Vec<ChainId>),
 }
 
+/// Whether a brick has so little room that its chains, once they take no new files, go on taking none.
+pub fn is_short(space: &Space) -> bool {
+    has_less_than(space, OPENS_AT)
+}
+
+fn has_less_than(space: &Space, part: u64) -> bool {
+    space.free_bytes < space.total_bytes.max(space.disk_bytes) / part
+}
+
 /// The chains that are to take new files, by the room there is. A brick that nothing is known of is taken to have some.
 pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<ChainId> {
     let now: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
@@ -53,7 +62,7 @@ pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<Chai
         let part = if now.contains(&chain.id) { CLOSES_BELOW } else { OPENS_AT };
         let holds = chain.members.iter().filter(|m| m.state != MemberState::Offline);
         let mut known = holds.filter_map(|member| space.get(&member.brick));
-        known.all(|space| space.free_bytes >= space.total_bytes.max(space.disk_bytes) / part)
+        !known.any(|space| has_less_than(space, part))
     };
     let roomy: BTreeSet<ChainId> =
         map.chains.values().filter(|chain| has_room(chain)).map(|c| c.id).collect();
