@@ -13,7 +13,9 @@ use tokio::time::Instant;
 use wire::brick::{BrickReply, BrickRequest, ScrubReport};
 use wire::id::{BrickId, ChainId};
 use wire::map::ClusterMap;
-use wire::meta::{BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, SettingsChange, Stuck};
+use wire::meta::{
+    BrickRefusal, BrickReport, ClusterReply, ClusterRequest, ClusterStatus, SettingsChange, Stuck,
+};
 
 use crate::admin::{self, Admin};
 use crate::cli::ClusterOptions;
@@ -195,8 +197,12 @@ async fn drain(options: &DrainOptions) -> Result<ExitCode> {
         let mut emptying = Emptying::default();
         let mut hindered = None;
         watch(&admin, &options.cluster, |status| empty(status, brick, &mut emptying, &mut hindered)).await?;
-        let text = format!("brick {brick} is empty: `brickyard brick remove {brick}` forgets it");
-        return tell(&options.cluster, json!({ "empty": true }), &text);
+        let doubt = doubt_about(&admin.status().await?, brick);
+        let text = match &doubt {
+            None => format!("brick {brick} is empty: `brickyard brick remove {brick}` forgets it"),
+            Some(doubt) => format!("brick {brick} is in no chain any more, but {doubt}"),
+        };
+        return tell(&options.cluster, json!({ "empty": true, "doubt": doubt }), &text);
     }
     let left = admin.map().await?.chains_of(brick).count();
     let text = format!(
@@ -216,7 +222,10 @@ fn empty(
 ) -> Result<Option<Left>> {
     let chains = status.map.chains_of(brick).count();
     if chains == 0 {
-        return Ok(None);
+        // It frees each chunk when the new copies have been read.
+        let chunks = leftovers(status, brick);
+        let goes_on = chunks > 0 && emptying.stands_for((0, chunks), Instant::now()) < STANDS_FOR;
+        return Ok(goes_on.then_some(Left { steps: 0, bytes: None }));
     }
     let stuck = status::stuck_of(status, brick);
     if stuck.len() < chains {
@@ -233,6 +242,29 @@ fn empty(
         bail!("{}", full_text(brick, chains, &full));
     }
     Ok(Some(Left { steps: chains, bytes: Some(done) }))
+}
+
+/// Chunks that a brick has, if it is alive.
+fn leftovers(status: &ClusterStatus, brick: BrickId) -> u64 {
+    let is_alive = status.map.bricks.get(&brick).is_some_and(|info| info.alive);
+    status.bricks.iter().find(|(id, _)| *id == brick && is_alive).map_or(0, |(_, report)| report.chunks)
+}
+
+/// Why a brick that is in no chain any more may still have the only good copy of something, and what to do.
+fn doubt_about(status: &ClusterStatus, brick: BrickId) -> Option<String> {
+    let is_alive = status.map.bricks.get(&brick).is_some_and(|info| info.alive);
+    let lacks = |(id, report): &(BrickId, BrickReport)| *id != brick && report.lost_blocks > 0;
+    match leftovers(status, brick) {
+        0 if !is_alive && status.bricks.iter().any(lacks) => Some(
+            "others have blocks that they can't read: start it once more if that can be done, and it gives them what it has of those"
+                .to_owned(),
+        ),
+        0 => None,
+        chunks => Some(format!(
+            "it has not freed {}: run `brickyard check --data-too` before it is removed",
+            counted(chunks, "chunk", "chunks")
+        )),
+    }
 }
 
 /// Bricks that are to get copies of chains of this one, and are full.

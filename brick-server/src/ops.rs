@@ -7,6 +7,7 @@ pub mod feed;
 pub mod forward;
 pub mod inspect;
 pub mod look_back;
+pub mod mend;
 pub mod patch;
 pub mod read;
 pub mod relay;

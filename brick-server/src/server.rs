@@ -16,7 +16,7 @@ use crate::background::scrub;
 use crate::brick::Brick;
 use crate::config::FEED_DEADLINE;
 use crate::ops::feed::{self, Fed, Windows};
-use crate::ops::{change, forward, inspect, look_back, patch, read, relay, settle, trim, vacate};
+use crate::ops::{change, forward, inspect, look_back, mend, patch, read, relay, settle, trim, vacate};
 
 /// How a brick of this process is.
 #[derive(Clone)]
@@ -106,6 +106,7 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::ReadCopy { .. }
         | R::ReadLeft { .. }
         | R::Pieces { .. }
+        | R::Mend { .. }
         | R::Settled { .. } => role == Role::Brick,
         // From the administrator: whose copy counts is the head's to say all the same.
         R::Level { .. } => matches!(role, Role::Brick | Role::Admin),
@@ -226,6 +227,7 @@ async fn dispatch(
         R::ListFile { chain, ino, from, max } => inspect::list_file(brick, map, chain, ino, from, max).await,
         R::Scrub { begin } => Ok(scrub::asked(brick, begin)),
         R::Ping => return Ok((BrickReply::Done, payload)),
+        R::Mend { chain, key, offset } => mend::mend(brick, map, chain, key, offset, payload).await,
         R::Verify { key } => inspect::verify(brick, key).await,
         R::Vacate { chain, ino, from, until, session, passed_on } => {
             vacate::vacate(brick, map, vacate::Call { chain, ino, chunks: from..until, session, passed_on })

@@ -418,6 +418,16 @@ pub enum BrickRequest {
         /// Where in that, in bytes.
         offset: u32,
     },
+    /// To a member, from a brick that has left the chain and is about to free its copy of a chunk: blocks that the member can't read are put right
+    /// from the payload, which may be empty. -> `Verified`, of the whole chunk after that
+    Mend {
+        /// The chain.
+        chain: ChainRef,
+        /// The chunk.
+        key: ChunkKey,
+        /// Where the payload lies in it, in bytes; a multiple of a block.
+        offset: u32,
+    },
 }
 
 impl BrickRequest {

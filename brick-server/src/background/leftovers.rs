@@ -2,31 +2,40 @@
 //! the chain, or when it comes back and others have taken its place.
 //!
 //! Period: at the first map of a life, and when a map comes in which a chain has left the brick.
-//! Budget: a page at a time, with a pause after each.
+//! Budget: a page at a time, with a pause after each; members read as much for it as this brick may copy.
 //!
 //! 1. A chunk goes only by a map in which its chain exists and the brick is no member, and no
 //!    newer map is taken while it goes: were the brick a member again, a chunk that it has
 //!    listed as its copy would be missing later (`a_chain_that_left_is_freed`).
 //! 2. That map is on the brick's disk before, and is no older than one it has seen in any life, see [`crate::memory`]: a namespace
 //!    that was set back must not have it free what only it has (`tests`: `hosts_behind`).
+//! 3. A chunk goes only when the members need nothing of it ([`mend`]). While they can't say, it stays, and those of other chains go
+//!    (`what_nobody_can_be_asked_about_is_kept`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
-use wire::chunk::ChunkKey;
+use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{ChainId, ChunkVersion, MapEpoch};
 use wire::map::ClusterMap;
 use wire::status::Status;
 
 use crate::brick::Brick;
+use crate::chain::pace::Pace;
 use crate::config::{RETRY_PAUSE, TRIM_PAGE};
+use crate::ops::mend;
+
+/// Longest wait before what could not be freed is tried again by the same map: each attempt lists all chunks.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
     let mut epochs = brick.maps.epochs();
     // Chains it is in; none is known before the first map.
     let mut mine: Option<BTreeSet<ChainId>> = None;
+    let mut pause = RETRY_PAUSE;
     loop {
         let map = brick.map();
         let now: BTreeSet<ChainId> = map.chains_of(brick.id).map(|c| c.id).collect();
@@ -37,21 +46,17 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
                 passed = pass(&brick) => passed,
                 _ = stop.wait_for(|stop| *stop) => return,
             };
-            match passed {
-                Ok(0) => mine = Some(now),
-                Ok(freed) => {
-                    tracing::info!(brick = %brick.id, chunks = freed, "freed chunks of chains it is not in any more");
-                    mine = Some(now);
-                }
-                Err(status) => {
-                    tracing::debug!(brick = %brick.id, %status, "could not free leftovers yet");
-                    tokio::select! {
-                        biased;
-                        () = tokio::time::sleep(RETRY_PAUSE * 5) => continue,
-                        _ = stop.wait_for(|stop| *stop) => return,
-                    }
+            if let Err(status) = passed {
+                tracing::debug!(brick = %brick.id, %status, "could not free all leftovers yet");
+                pause = LONGEST_PAUSE.min(pause * 2);
+                tokio::select! {
+                    biased;
+                    () = tokio::time::sleep(pause) => continue,
+                    Ok(()) = epochs.changed() => continue,
+                    _ = stop.wait_for(|stop| *stop) => return,
                 }
             }
+            (mine, pause) = (Some(now), RETRY_PAUSE);
         } else {
             mine = Some(now).filter(|_| map.epoch > MapEpoch(0));
         }
@@ -63,29 +68,44 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Looks at all chunks once. Returns how many were freed.
-async fn pass(brick: &Arc<Brick>) -> Result<u64, Status> {
+/// Looks at all chunks once; fails if some that are to go are still there.
+async fn pass(brick: &Arc<Brick>) -> Result<(), Status> {
+    let pace = Pace::new(brick.config.copy_bytes_per_second);
     let (mut after, mut freed) = (None, 0);
+    // Chains whose members could not be asked.
+    let mut kept = BTreeSet::new();
     loop {
         let (page, end) = brick.disk(move |store| store.list(None, after, TRIM_PAGE)).await?;
         after = page.last().map(|(key, _)| *key);
-        let map = brick.map();
-        brick.until_noted(map.epoch).await;
-        let mut some = false;
+        brick.until_noted(brick.map().epoch).await;
+        let before = freed;
         for (key, header) in page {
-            if is_left(&map, header.chain, brick) && one(brick, key).await? {
-                freed += 1;
-                some = true;
+            let map = brick.map();
+            if !is_left(&map, header.chain, brick) || kept.contains(&header.chain) {
+                continue;
             }
+            if let Err(status) = mend::hand_over(brick, &map, header.chain, key, header.len).await {
+                tracing::debug!(brick = %brick.id, chain = %header.chain, %status, "its members can't say what they lack");
+                kept.insert(header.chain);
+                continue;
+            }
+            // A map that has come meanwhile is no reason to begin anew.
+            brick.until_noted(brick.map().epoch).await;
+            freed += u64::from(one(brick, key).await?);
+            pace.passed(u64::from(header.blocks) * u64::from(BLOCK_BYTES)).await;
         }
         if end || after.is_none() {
-            return Ok(freed);
+            break;
         }
-        if some {
+        if freed > before {
             brick.commit().await?;
             tokio::time::sleep(RETRY_PAUSE / 10).await;
         }
     }
+    if freed > 0 {
+        tracing::info!(brick = %brick.id, chunks = freed, "freed chunks of chains it is not in any more");
+    }
+    if kept.is_empty() { Ok(()) } else { Err(Status::Busy) }
 }
 
 /// Whether a chain of the map has others as members.

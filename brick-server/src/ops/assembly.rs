@@ -53,8 +53,8 @@ impl Assembly {
         Ok(())
     }
 
-    /// Takes what was sent for a range; blocks of zeros stay holes, those that are lost to everybody are lost
-    /// here, too.
+    /// Takes what was sent for a range; blocks of zeros stay holes, those that the sender can't read are lost
+    /// here, too, unless this copy has them (`a_block_that_only_the_older_copy_has_is_kept`).
     ///
     /// # Errors
     /// As the store.
@@ -70,12 +70,26 @@ impl Assembly {
             let at = (u64::from(lost.block) * u64::from(BLOCK_BYTES)).saturating_sub(part.offset.into());
             let at = usize::try_from(at).unwrap_or(usize::MAX).min(data.len());
             self.take_run(store, part.offset, data, from..at)?;
-            store.stage_lost(&mut self.staged, *lost)?;
             from = (at + BLOCK_BYTES as usize).min(data.len());
+            self.take_lost(store, *lost, from - at)?;
         }
         self.take_run(store, part.offset, data, from..data.len())?;
         self.next = part.offset + part.len;
         Ok(())
+    }
+
+    /// Takes a block of `len` bytes of which only the checksum was sent.
+    fn take_lost(&mut self, store: &dyn ChunkStore, lost: LostBlock, len: usize) -> Result<(), StoreError> {
+        let offset = lost.block * BLOCK_BYTES;
+        let (here, _) = store.read_what_is_left(self.to.key, offset, BLOCK_BYTES)?;
+        let mut block = here.data.to_vec();
+        block.truncate(len);
+        block.resize(BLOCK_BYTES as usize, 0);
+        if crc32c::crc32c(&block) == lost.crc {
+            store.stage(&mut self.staged, offset, &Bytes::from(block).slice(..len))
+        } else {
+            store.stage_lost(&mut self.staged, lost)
+        }
     }
 
     /// Takes a part of what was sent from `offset` on, which begins at a block.

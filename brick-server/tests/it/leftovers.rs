@@ -1,8 +1,10 @@
 //! A brick that has left a chain keeps nothing of it.
 
-use wire::brick::Change;
-use wire::map::MemberState::{Serving, Syncing};
+use bytes::Bytes;
+use wire::brick::{BrickReply, BrickRequest, Change};
+use wire::map::MemberState::{LastServing, Offline, Serving, Syncing};
 use wire::map::{ClusterMap, Member};
+use wire::net::Role;
 use wire::status::Status;
 
 use crate::support::*;
@@ -75,4 +77,104 @@ async fn an_older_map_is_not_taken_after_a_restart() {
     cluster.namespace.set_back(next);
     cluster.until_readable(&[0, 1]).await;
     assert_eq!(cluster.holds(1).await.len(), 20);
+}
+
+/// Two and a half MiB, with a block that begins with `forgotte` in the first one and in the last part.
+fn marked() -> Vec<u8> {
+    let mut data: Vec<u8> = (0..5u32 << 19).map(|at| (at % 251) as u8).collect();
+    for at in [8192, 2 << 20] {
+        data[at..at + 8].copy_from_slice(b"forgotte");
+    }
+    data
+}
+
+async fn write_all(cluster: &Cluster, ino: u64, data: &[u8]) {
+    for (offset, part) in (0..).step_by(1 << 20).zip(data.chunks(1 << 20)) {
+        cluster.write(key(ino, 0), offset, part).await;
+    }
+}
+
+async fn bad_blocks(cluster: &Cluster, brick: u32) -> u32 {
+    cluster.holds(brick).await.iter().map(|(_, _, bad)| bad).sum()
+}
+
+/// While the brick with the good copy is away its substitute gets one with rotten blocks, and the chunk is changed elsewhere.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_has_left_frees_no_block_that_nobody_else_can_read() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving)]);
+    let mut data = marked();
+    write_all(&cluster, 1, &data).await;
+    for brick in [0, 1] {
+        cluster.commit(brick).await;
+    }
+    cluster.down(1).await;
+    assert_eq!(flip(&cluster.dir_of(0), b"forgotte"), 2);
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (2, Syncing), (1, Offline)]);
+    cluster.until_readable(&[0, 2]).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (2, Serving)]);
+    cluster.write(key(1, 0), 100_000, b"changed").await;
+    data[100_000..100_007].copy_from_slice(b"changed");
+    assert_eq!((bad_blocks(&cluster, 0).await, bad_blocks(&cluster, 2).await), (2, 2));
+
+    cluster.up(1).await;
+    until("brick 1 holds nothing", async || cluster.holds(1).await.is_empty()).await;
+    for brick in [0, 2] {
+        assert_eq!(bad_blocks(&cluster, brick).await, 0, "brick {brick}");
+        for (offset, part) in (0..).step_by(1 << 20).zip(data.chunks(1 << 20)) {
+            assert!(cluster.read(brick, key(1, 0), offset, 1 << 20).await == part, "brick {brick}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_nobody_can_be_asked_about_is_kept() {
+    let mut cluster = Cluster::start(3).await;
+    let other = wire::id::ChainId(2);
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving)]);
+    cluster.namespace.set_chain(other, &[(2, Serving), (1, Serving)]);
+    cluster.write(key(1, 0), 0, b"of the first").await;
+    until("it is written to the other chain", async || {
+        let (chain, writer, change) = (cluster.chain(other), cluster.writer(), Change::Write { offset: 0 });
+        let request = BrickRequest::Change {
+            chain,
+            key: key(2, 0),
+            writer,
+            answered_below: writer.seq,
+            change,
+            again: None,
+        };
+        cluster.call(2, request, Bytes::from_static(b"of the other")).await.is_ok()
+    })
+    .await;
+    assert_eq!(cluster.holds(1).await.len(), 2);
+    cluster.down(0).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, LastServing)]);
+    cluster.namespace.set_chain(other, &[(2, Serving)]);
+    until("one is freed", async || cluster.holds(1).await.len() < 2).await;
+    assert_eq!(cluster.holds(1).await.iter().map(|(chunk, ..)| chunk.key).collect::<Vec<_>>(), [key(1, 0)]);
+    cluster.up(0).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving)]);
+    until("both are", async || cluster.holds(1).await.is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offer_changes_nothing_that_can_be_read() {
+    let cluster = Cluster::pair().await;
+    write_all(&cluster, 1, &marked()).await;
+    cluster.commit(1).await;
+    assert_eq!(flip(&cluster.dir_of(1), b"forgotte"), 2);
+    let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
+    let mend = |offset| BrickRequest::Mend { chain: cluster.chain(CHAIN), key: key(1, 0), offset };
+    let offer =
+        async |offset, bytes: Vec<u8>| match cluster.raw(&net, 1, epoch, mend(offset), bytes.into()).await {
+            Ok((BrickReply::Verified { corrupt_blocks, .. }, _)) => Ok(corrupt_blocks),
+            other => Err(status(other)),
+        };
+    assert_eq!(offer(0, vec![7; 1 << 20]).await, Ok(2));
+    assert_eq!(offer(100, vec![7; 4096]).await, Err(Status::Malformed));
+    assert_eq!(offer(u32::MAX - 4095, vec![7; 8192]).await, Err(Status::Malformed));
+    assert_eq!(status(cluster.call(1, mend(0), Bytes::new()).await), Status::Forbidden);
+    assert_eq!(offer(8192, marked()[8192..16_384].to_vec()).await, Ok(1));
+    assert!(cluster.read(1, key(1, 0), 0, 1 << 20).await == marked()[..1 << 20]);
 }

@@ -128,6 +128,27 @@ async fn a_newer_copy_is_taken_though_a_block_of_it_is_lost() {
     }
 }
 
+/// The same where that block has not changed since the head's own copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_block_that_only_the_older_copy_has_is_kept() {
+    let mut cluster = Cluster::pair().await;
+    let mut data = vec![7; 200_000];
+    data[40 * 4096..][..8].copy_from_slice(b"unlucky!");
+    cluster.write(key(1, 0), 0, &data).await;
+    cluster.commit(0).await;
+    cluster.crash(0).await;
+    cluster.namespace.set_chain(CHAIN, &[(1, Serving), (0, Offline)]);
+    data[..5].copy_from_slice(b"newer");
+    cluster.write(key(1, 0), 0, b"newer").await;
+    cluster.commit(1).await;
+    assert_eq!(flip(&cluster.dir_of(1), b"unlucky!"), 1);
+    cluster.up(0).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving)]);
+    for brick in [0, 1] {
+        assert!(cluster.read(brick, key(1, 0), 0, 200_000).await == data, "brick {brick}");
+    }
+}
+
 /// A part of a copy that comes after the copy has changed is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_parts_change_nothing() {

@@ -346,3 +346,41 @@ fn copies_are_made_at_the_rate_that_is_set() -> Result<()> {
     cluster.check(true)?;
     cluster.finish()
 }
+
+/// Blocks have rotted on one brick, and another one is drained while it is down: where the two share a chain its substitute gets them as they
+/// are. That is said, and when it is back it gives them what it has before it frees it.
+#[test]
+fn who_was_drained_while_away_brings_back_what_has_rotted_elsewhere() -> Result<()> {
+    const FILES: u64 = 32;
+    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 2 })?;
+    cluster.allow_log("");
+    let content = |number: u64| seed::bytes(number, 0, 256 << 10);
+    for number in 0..FILES {
+        let path = cluster.mountpoint().join(number.to_string());
+        std::fs::write(&path, content(number))?;
+        File::open(&path)?.sync_all()?;
+    }
+    // Stopped once, it does not write them again from its journal.
+    cluster.bricks[0].stop()?;
+    cluster.bricks[0].start()?;
+    cluster.wait_whole(LIMIT)?;
+    for number in 0..FILES {
+        flip_in(&cluster.brick_dir(0), &content(number)[100_000..100_064])?;
+    }
+    cluster.bricks[1].kill9()?;
+    let drain = |cluster: &HostCluster| -> Result<String> {
+        Ok(cluster.admin(&["brick", "drain", "1", "--wait"])?.limit(LIMIT).ok()?.text())
+    };
+    wait::until_true("it is said that it may be needed", LIMIT, || {
+        Ok(drain(&cluster)?.contains("start it once more"))
+    })?;
+    cluster.bricks[1].start()?;
+    wait::until_true("it is empty", LIMIT, || {
+        Ok(drain(&cluster)?.contains("brick 1 is empty") && cluster.status()?["bricks"][1]["chunks"] == 0)
+    })?;
+    cluster.bricks[1].stop()?;
+    cluster.admin(&["brick", "remove", "1"])?.ok()?;
+    // Where its fellow was not drained, brick 0 has rot that nobody has met yet.
+    cluster.check_and_repair()?;
+    cluster.finish()
+}
