@@ -67,10 +67,13 @@ fn a_substitute_that_fills_up_is_waited_for() -> Result<()> {
 
     disks::give(&cluster, 3, DISK_MIB)?;
     cluster.add_brick(3)?;
+    // Copies that are complete before its disk is filled up would leave it the room that it has set aside.
+    cluster.bricks[3].host().limit(200)?;
     wait::until_true("the substitute is being filled", LIMIT, || {
         Ok(brick(&cluster, 3)?["chunks"].as_u64() > Some(0))
     })?;
     let mut filler = Filler::fill(&cluster.brick_dir(3))?;
+    cluster.bricks[3].host().unlimit()?;
     wait::until_true("the substitute says that its disk is full", LIMIT, || {
         // As fast as it finds any room.
         filler.take_the_rest()?;
