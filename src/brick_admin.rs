@@ -13,9 +13,7 @@ use tokio::time::Instant;
 use wire::brick::{BrickReply, BrickRequest, ScrubReport};
 use wire::id::{BrickId, ChainId};
 use wire::map::ClusterMap;
-use wire::meta::{
-    BrickRefusal, BrickReport, ClusterReply, ClusterRequest, ClusterStatus, SettingsChange, Stuck,
-};
+use wire::meta::{BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, SettingsChange, Stuck};
 
 use crate::admin::{self, Admin};
 use crate::cli::ClusterOptions;
@@ -31,7 +29,7 @@ const STUCK_FOR: Duration = Duration::from_secs(10);
 const STANDS_FOR: Duration = Duration::from_secs(20);
 /// Shortest time until a dead brick's chains get other members: a brick that is restarted is away for about as long.
 const SHORTEST_REPAIR: Duration = Duration::from_secs(3);
-/// A namespace that does not answer for so long while its work is waited for is a failure.
+/// A namespace that does not answer for so long while its work is waited for is a failure, and so is an emptied brick that frees nothing.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What can be asked of a running cluster's bricks.
@@ -197,12 +195,15 @@ async fn drain(options: &DrainOptions) -> Result<ExitCode> {
         let mut emptying = Emptying::default();
         let mut hindered = None;
         watch(&admin, &options.cluster, |status| empty(status, brick, &mut emptying, &mut hindered)).await?;
-        let doubt = doubt_about(&admin.status().await?, brick);
-        let text = match &doubt {
-            None => format!("brick {brick} is empty: `brickyard brick remove {brick}` forgets it"),
-            Some(doubt) => format!("brick {brick} is in no chain any more, but {doubt}"),
+        let is_down = !is_alive(&admin.status().await?, brick);
+        let text = match is_down {
+            false => format!("brick {brick} is empty: `brickyard brick remove {brick}` forgets it"),
+            true => format!(
+                "brick {brick} is in no chain any more, and down: if `brickyard check --data-too` finds blocks that nobody can read, start it once \
+                 more, and it gives what it has of those; else `brickyard brick remove {brick}` forgets it"
+            ),
         };
-        return tell(&options.cluster, json!({ "empty": true, "doubt": doubt }), &text);
+        return tell(&options.cluster, json!({ "empty": true, "down": is_down }), &text);
     }
     let left = admin.map().await?.chains_of(brick).count();
     let text = format!(
@@ -222,10 +223,13 @@ fn empty(
 ) -> Result<Option<Left>> {
     let chains = status.map.chains_of(brick).count();
     if chains == 0 {
-        // It frees each chunk when the new copies have been read.
         let chunks = leftovers(status, brick);
-        let goes_on = chunks > 0 && emptying.stands_for((0, chunks), Instant::now()) < STANDS_FOR;
-        return Ok(goes_on.then_some(Left { steps: 0, bytes: None }));
+        if let Some(chunks @ 1..) = chunks
+            && emptying.stands_for((0, chunks), Instant::now()) >= PATIENCE
+        {
+            bail!("{}", leftovers_text(brick, chunks));
+        }
+        return Ok((chunks != Some(0)).then_some(Left { steps: 0, bytes: None }));
     }
     let stuck = status::stuck_of(status, brick);
     if stuck.len() < chains {
@@ -244,27 +248,27 @@ fn empty(
     Ok(Some(Left { steps: chains, bytes: Some(done) }))
 }
 
-/// Chunks that a brick has, if it is alive.
-fn leftovers(status: &ClusterStatus, brick: BrickId) -> u64 {
-    let is_alive = status.map.bricks.get(&brick).is_some_and(|info| info.alive);
-    status.bricks.iter().find(|(id, _)| *id == brick && is_alive).map_or(0, |(_, report)| report.chunks)
+fn is_alive(status: &ClusterStatus, brick: BrickId) -> bool {
+    status.map.bricks.get(&brick).is_some_and(|info| info.alive)
 }
 
-/// Why a brick that is in no chain any more may still have the only good copy of something, and what to do.
-fn doubt_about(status: &ClusterStatus, brick: BrickId) -> Option<String> {
-    let is_alive = status.map.bricks.get(&brick).is_some_and(|info| info.alive);
-    let lacks = |(id, report): &(BrickId, BrickReport)| *id != brick && report.lost_blocks > 0;
-    match leftovers(status, brick) {
-        0 if !is_alive && status.bricks.iter().any(lacks) => Some(
-            "others have blocks that they can't read: start it once more if that can be done, and it gives them what it has of those"
-                .to_owned(),
-        ),
-        0 => None,
-        chunks => Some(format!(
-            "it has not freed {}: run `brickyard check --data-too` before it is removed",
-            counted(chunks, "chunk", "chunks")
-        )),
+/// Chunks that a brick in no chain is still to hand over and free: none if it is down, and not known before it has said so.
+fn leftovers(status: &ClusterStatus, brick: BrickId) -> Option<u64> {
+    if !is_alive(status, brick) {
+        return Some(0);
     }
+    let report = status.bricks.iter().find(|(id, _)| *id == brick && !status.unheard.contains(id));
+    report.map(|(_, report)| report.chunks)
+}
+
+/// Why a brick that is in no chain any more is not to be removed yet, and what to do.
+fn leftovers_text(brick: BrickId, chunks: u64) -> String {
+    format!(
+        "brick {brick} has not freed {} yet, and may have the last good copy of a block: it does when the members of its former chains are up, it \
+         reaches them, and no disk of these or its own is full (`brickyard brick drain {brick} --wait`); or stop it, and remove it if `brickyard \
+         check --data-too` finds nothing",
+        counted(chunks, "chunk", "chunks")
+    )
 }
 
 /// Bricks that are to get copies of chains of this one, and are full.
@@ -323,6 +327,11 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
 async fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
+    let status = admin.status().await?;
+    // While it is in chains the namespace refuses.
+    if let (None, Some(chunks @ 1..)) = (status.map.chains_of(brick).next(), leftovers(&status, brick)) {
+        bail!("{}", leftovers_text(brick, chunks));
+    }
     order(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
     tell(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is forgotten"))
 }

@@ -24,16 +24,19 @@ pub fn takes_new_files(map: &ClusterMap, chain: ChainId) -> bool {
 /// What else is to be said of a brick.
 pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     let ms_of = |list: &[(BrickId, u64)]| list.iter().find(|(b, _)| *b == brick.id).map(|(_, ms)| *ms);
+    let report = report_of(status, brick.id);
     let mut notes = Vec::new();
     if status.wishes.draining.contains(&brick.id) {
         notes.push(match left_of(status, brick.id) {
+            0 if brick.alive && report.chunks > 0 => {
+                format!("draining, {} left to free", counted(report.chunks, "chunk", "chunks"))
+            }
             0 => "drained".to_owned(),
             left => {
                 format!("draining, {} left{}", counted(left, "chain", "chains"), hindrance(status, brick.id))
             }
         });
     }
-    let report = report_of(status, brick.id);
     if let Some(why) = &report.failed {
         notes.push(format!(
             "{why}; it serves again by itself when that is mended; a disk that is lost is replaced with --replace {}",

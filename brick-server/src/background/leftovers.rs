@@ -28,7 +28,7 @@ use crate::config::{RETRY_PAUSE, TRIM_PAGE};
 use crate::ops::mend;
 
 /// Longest wait before what could not be freed is tried again by the same map: each attempt lists all chunks.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
@@ -56,7 +56,9 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
                     _ = stop.wait_for(|stop| *stop) => return,
                 }
             }
-            (mine, pause) = (Some(now), RETRY_PAUSE);
+            // By later maps a chain may have come and gone, behind where it was looking.
+            mine = Some(now).filter(|_| brick.map().epoch == map.epoch);
+            pause = RETRY_PAUSE;
         } else {
             mine = Some(now).filter(|_| map.epoch > MapEpoch(0));
         }
@@ -71,9 +73,9 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
 /// Looks at all chunks once; fails if some that are to go are still there.
 async fn pass(brick: &Arc<Brick>) -> Result<(), Status> {
     let pace = Pace::new(brick.config.copy_bytes_per_second);
-    let (mut after, mut freed) = (None, 0);
+    let (mut after, mut freed, mut outcome) = (None, 0, Ok(()));
     // Chains whose members could not be asked.
-    let mut kept = BTreeSet::new();
+    let mut unasked = BTreeSet::new();
     loop {
         let (page, end) = brick.disk(move |store| store.list(None, after, TRIM_PAGE)).await?;
         after = page.last().map(|(key, _)| *key);
@@ -81,17 +83,22 @@ async fn pass(brick: &Arc<Brick>) -> Result<(), Status> {
         let before = freed;
         for (key, header) in page {
             let map = brick.map();
-            if !is_left(&map, header.chain, brick) || kept.contains(&header.chain) {
+            if !is_left(&map, header.chain, brick) || unasked.contains(&header.chain) {
                 continue;
             }
-            if let Err(status) = mend::hand_over(brick, &map, header.chain, key, header.len).await {
-                tracing::debug!(brick = %brick.id, chain = %header.chain, %status, "its members can't say what they lack");
-                kept.insert(header.chain);
-                continue;
+            match mend::hand_over(brick, &map, header.chain, key, header.len).await {
+                Ok(()) => {
+                    // A map that has come meanwhile is no reason to begin anew.
+                    brick.until_noted(brick.map().epoch).await;
+                    freed += u64::from(one(brick, key).await?);
+                }
+                Err(status) => {
+                    tracing::debug!(brick = %brick.id, chunk = %key, %status, "the members may lack something of it");
+                    // A member without room for a block of this chunk may need none of the next.
+                    unasked.extend(Some(header.chain).filter(|_| status == Status::Busy));
+                    outcome = Err(status);
+                }
             }
-            // A map that has come meanwhile is no reason to begin anew.
-            brick.until_noted(brick.map().epoch).await;
-            freed += u64::from(one(brick, key).await?);
             pace.passed(u64::from(header.blocks) * u64::from(BLOCK_BYTES)).await;
         }
         if end || after.is_none() {
@@ -105,7 +112,7 @@ async fn pass(brick: &Arc<Brick>) -> Result<(), Status> {
     if freed > 0 {
         tracing::info!(brick = %brick.id, chunks = freed, "freed chunks of chains it is not in any more");
     }
-    if kept.is_empty() { Ok(()) } else { Err(Status::Busy) }
+    outcome
 }
 
 /// Whether a chain of the map has others as members.

@@ -371,8 +371,10 @@ fn who_was_drained_while_away_brings_back_what_has_rotted_elsewhere() -> Result<
     let drain = |cluster: &HostCluster| -> Result<String> {
         Ok(cluster.admin(&["brick", "drain", "1", "--wait"])?.limit(LIMIT).ok()?.text())
     };
-    wait::until_true("it is said that it may be needed", LIMIT, || {
-        Ok(drain(&cluster)?.contains("start it once more"))
+    let said = drain(&cluster)?;
+    ensure!(said.contains("start it once more"), "{said}");
+    wait::until_true("rot was copied", LIMIT, || {
+        Ok(status::brick_sum(&cluster.status()?, "lost_blocks")? > 0)
     })?;
     cluster.bricks[1].start()?;
     wait::until_true("it is empty", LIMIT, || {
