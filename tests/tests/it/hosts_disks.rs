@@ -14,6 +14,7 @@ use brickyard_tests::{HostCluster, Run, Shape, seed, status, wait};
 
 use crate::bad_input::refused;
 use crate::hosts_misuse::{brick, not_let_in, status_tells};
+use crate::hosts_status::until_noted;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -376,7 +377,13 @@ fn who_was_drained_while_away_brings_back_what_has_rotted_elsewhere() -> Result<
     wait::until_true("rot was copied", LIMIT, || {
         Ok(status::brick_sum(&cluster.status()?, "lost_blocks")? > 0)
     })?;
+    // As long as nobody takes it, it keeps all, and can't be removed.
+    [0, 2].into_iter().try_for_each(|number| cluster.bricks[number].stop())?;
     cluster.bricks[1].start()?;
+    until_noted(&cluster, 1, &["left to free"])?;
+    let done = cluster.admin(&["brick", "remove", "1"])?.run()?;
+    refused("removing it too early", &done, &["has not freed", "drain 1 --wait"])?;
+    [2, 0].into_iter().try_for_each(|number| cluster.bricks[number].start().map(drop))?;
     wait::until_true("it is empty", LIMIT, || {
         Ok(drain(&cluster)?.contains("brick 1 is empty") && cluster.status()?["bricks"][1]["chunks"] == 0)
     })?;

@@ -11,7 +11,7 @@ use crate::bad_input::refused;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Waits for a brick's note to have all of these words; gives it back.
-fn until_noted(cluster: &HostCluster, brick: u64, words: &[&str]) -> Result<String> {
+pub fn until_noted(cluster: &HostCluster, brick: u64, words: &[&str]) -> Result<String> {
     let mut note = String::new();
     wait::until_true("the note says so", LIMIT, || {
         let status = cluster.status()?;
