@@ -648,13 +648,11 @@ mod tests {
         assert!(text.contains("1 brick would") && text.contains("add a brick"), "{text}");
     }
 
-    /// Nothing is begun where one of the bricks can't be asked.
-    #[test]
-    fn bricks_to_scrub_are_there() {
+    /// Three bricks in no chain, of which 1 is down.
+    fn three_bricks() -> ClusterMap {
         use wire::id::{BootId, ClusterId, NodeId, StoreId};
         use wire::map::BrickInfo;
         let mut map = ClusterMap::new(ClusterId([1; 16]), 1);
-        assert!(to_scrub(&map, &[]).unwrap_err().to_string().contains("no living brick"));
         for brick in 0..3 {
             let info = BrickInfo {
                 id: BrickId(brick),
@@ -667,6 +665,36 @@ mod tests {
             };
             map.bricks.insert(BrickId(brick), info);
         }
+        map
+    }
+
+    /// A brick that has left all chains is waited for until it says that it has nothing, while it frees something now and then.
+    #[test]
+    fn who_frees_nothing_for_long_is_not_called_empty() {
+        let mut status = crate::status::tests::of(three_bricks());
+        let says = |chunks| vec![(BrickId(0), wire::meta::BrickReport { chunks, ..Default::default() })];
+        let is_waited_for = |status: &ClusterStatus, brick| {
+            let mut emptying = Emptying::default();
+            emptying.stands_for((0, 5), Instant::now() - PATIENCE);
+            empty(status, BrickId(brick), &mut emptying, &mut None).map(|left| left.is_some())
+        };
+        assert!(is_waited_for(&status, 0).unwrap(), "it has said nothing yet");
+        assert!(!is_waited_for(&status, 1).unwrap(), "it is down");
+        status.bricks = says(5);
+        let said = is_waited_for(&status, 0).unwrap_err().to_string();
+        assert!(said.contains("has not freed 5 chunks"), "{said}");
+        status.bricks = says(4);
+        assert!(is_waited_for(&status, 0).unwrap());
+        status.bricks = says(0);
+        assert!(!is_waited_for(&status, 0).unwrap());
+    }
+
+    /// Nothing is begun where one of the bricks can't be asked.
+    #[test]
+    fn bricks_to_scrub_are_there() {
+        let none = ClusterMap { bricks: Default::default(), ..three_bricks() };
+        assert!(to_scrub(&none, &[]).unwrap_err().to_string().contains("no living brick"));
+        let map = three_bricks();
         assert_eq!(to_scrub(&map, &[]).unwrap(), [BrickId(0), BrickId(2)]);
         assert_eq!(to_scrub(&map, &[2, 0, 2]).unwrap(), [BrickId(0), BrickId(2)]);
         for (named, words) in

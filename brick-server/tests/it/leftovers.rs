@@ -88,9 +88,9 @@ fn marked() -> Vec<u8> {
     data
 }
 
-async fn write_all(cluster: &Cluster, ino: u64, data: &[u8]) {
+async fn write_all(cluster: &Cluster, data: &[u8]) {
     for (offset, part) in (0..).step_by(1 << 20).zip(data.chunks(1 << 20)) {
-        cluster.write(key(ino, 0), offset, part).await;
+        cluster.write(key(1, 0), offset, part).await;
     }
 }
 
@@ -104,7 +104,7 @@ async fn who_has_left_frees_no_block_that_nobody_else_can_read() {
     let mut cluster = Cluster::start(3).await;
     cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving)]);
     let mut data = marked();
-    write_all(&cluster, 1, &data).await;
+    write_all(&cluster, &data).await;
     for brick in [0, 1] {
         cluster.commit(brick).await;
     }
@@ -160,8 +160,8 @@ async fn what_nobody_can_be_asked_about_is_kept() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_offer_changes_nothing_that_can_be_read() {
-    let cluster = Cluster::pair().await;
-    write_all(&cluster, 1, &marked()).await;
+    let mut cluster = Cluster::pair().await;
+    write_all(&cluster, &marked()).await;
     cluster.commit(1).await;
     assert_eq!(flip(&cluster.dir_of(1), b"forgotte"), 2);
     let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
@@ -176,5 +176,12 @@ async fn an_offer_changes_nothing_that_can_be_read() {
     assert_eq!(offer(u32::MAX - 4095, vec![7; 8192]).await, Err(Status::Malformed));
     assert_eq!(status(cluster.call(1, mend(0), Bytes::new()).await), Status::Forbidden);
     assert_eq!(offer(8192, marked()[8192..16_384].to_vec()).await, Ok(1));
+    // What it has taken is durable, with nobody to have it from again.
+    for brick in [1, 0] {
+        cluster.crash(brick).await;
+    }
+    cluster.namespace.set_chain(CHAIN, &[(1, Serving), (0, Offline)]);
+    cluster.up(1).await;
+    assert_eq!(bad_blocks(&cluster, 1).await, 1);
     assert!(cluster.read(1, key(1, 0), 0, 1 << 20).await == marked()[..1 << 20]);
 }

@@ -646,10 +646,10 @@ async fn the_time_of_birth_is_told() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_locked_file_is_closed_during_an_outage() {
     let Some(m) = mounted().await else { return };
-    m.run(|dir| fs::write(dir.join("file"), b"").unwrap()).await;
-    let file = m.run(|dir| fs::File::open(dir.join("file")).unwrap()).await;
     let file = m
-        .run(|_| {
+        .run(|dir| {
+            fs::write(dir.join("file"), b"").unwrap();
+            let file = fs::File::open(dir.join("file")).unwrap();
             rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
             file
         })

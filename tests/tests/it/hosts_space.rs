@@ -154,6 +154,10 @@ fn a_full_brick_stops_no_new_files() -> Result<()> {
         filler.take_the_rest()?;
         Ok(closed()? > 0)
     })?;
+    for fellow in 1..4 {
+        let told = brick(&cluster, fellow)?;
+        ensure!(told["note"].as_str().is_some_and(|note| !note.contains("short of room")), "{told}");
+    }
     let at_first = used(&cluster, 0)?;
     for number in 0..40 {
         // As fast as it finds any room.
