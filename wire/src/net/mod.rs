@@ -42,6 +42,7 @@ mod pool;
 mod probe;
 mod quic;
 mod quic_server;
+mod records;
 mod serving;
 mod stream;
 mod tls;

@@ -8,7 +8,7 @@
 //!    when nothing could be written for that long although we did not
 //!    (`a_silent_peer_is_noticed`).
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::buffer::Buffer;
 use crate::frame::{Frame, FrameKind, HEAD_BYTES, Head};
 use crate::handshake::MAX_HANDSHAKE_BYTES;
+use crate::net::records::Sealer;
 use crate::net::serving::Work;
 
 /// Frames written with one call of the transport, so that small ones share a TLS record.
@@ -167,24 +168,20 @@ async fn read_payload<R: AsyncRead + Unpin>(
         return Ok(Bytes::new());
     }
     let mut payload = Buffer::any(length);
-    let mut rest = &mut payload[..];
-    while !rest.is_empty() {
-        read_more(reader, &mut rest, alive).await?;
+    let mut filled = 0;
+    while filled < length {
+        filled += more(reader.read(&mut payload[filled..]).await?, alive)?;
     }
     Ok(Bytes::from_owner(payload))
 }
 
-/// Reads at least a byte of a frame that has begun.
-async fn read_more<R: AsyncRead + Unpin>(
-    reader: &mut R,
-    into: &mut impl BufMut,
-    alive: &Liveness,
-) -> io::Result<()> {
-    if reader.read_buf(into).await? == 0 {
+/// Takes note of a read of so many bytes within a frame.
+fn more(bytes: usize, alive: &Liveness) -> io::Result<usize> {
+    if bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     alive.heard();
-    Ok(())
+    Ok(bytes)
 }
 
 /// Reads a header. Parts of it may be kept for long, so it has memory of its own.
@@ -205,7 +202,7 @@ pub(crate) async fn read_watched<R: AsyncRead + Unpin>(
 ) -> io::Result<BytesMut> {
     let mut part = BytesMut::with_capacity(length).limit(length);
     while part.has_remaining_mut() {
-        read_more(reader, &mut part, alive).await?;
+        more(reader.read_buf(&mut part).await?, alive)?;
         show(part.get_mut());
     }
     Ok(part.into_inner())
@@ -245,7 +242,7 @@ pub(crate) struct Outgoing {
 /// Writes what comes through the queue until its senders are gone, and a sign of life when
 /// nothing did for `keepalive`.
 pub(crate) async fn write_frames<W: AsyncWrite + Unpin>(
-    mut writer: W,
+    mut writer: Sealer<W>,
     mut queue: mpsc::Receiver<Outgoing>,
     alive: &Liveness,
     keepalive: Duration,
@@ -280,36 +277,21 @@ pub(crate) async fn write_frames<W: AsyncWrite + Unpin>(
         write_batch(&mut writer, &batch, alive).await?;
         batch.clear();
     }
-    writer.shutdown().await
+    writer.close().await
 }
 
 async fn write_batch<W: AsyncWrite + Unpin>(
-    writer: &mut W,
+    writer: &mut Sealer<W>,
     batch: &[Outgoing],
     alive: &Liveness,
 ) -> io::Result<()> {
     let heads: Vec<[u8; HEAD_BYTES]> =
         batch.iter().map(|item| Head::of(item.kind, item.call, &item.frame).encode()).collect();
-    let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(3 * batch.len());
-    for (item, head) in batch.iter().zip(&heads) {
-        slices.push(IoSlice::new(head));
-        for part in [&item.frame.header, &item.frame.payload] {
-            if !part.is_empty() {
-                slices.push(IoSlice::new(part));
-            }
-        }
-    }
-    let mut rest = slices.as_mut_slice();
-    while !rest.is_empty() {
-        alive.write_begins();
-        let written = writer.write_vectored(rest).await?;
-        if written == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-        IoSlice::advance_slices(&mut rest, written);
-    }
+    let frames = batch.iter().map(|item| &item.frame).zip(&heads);
+    let parts: Vec<&[u8]> =
+        frames.flat_map(|(frame, head)| [head, &*frame.header, &*frame.payload]).collect();
     alive.write_begins();
-    writer.flush().await?;
+    writer.write(&parts, || alive.write_begins()).await?;
     alive.write_ended();
     Ok(())
 }

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use crate::frame::{Frame, FrameKind};
 use crate::handshake::{Hello, Service};
@@ -24,12 +24,16 @@ use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::memory::Decrement;
 use crate::net::pool::judge_answer;
+use crate::net::records::{ByRecord, Opener, Sealer, Secrets, take_over};
 use crate::net::stream::{
     Liveness, Outgoing, Stage, read_body, read_head, read_message, write_frames, write_message,
 };
 
 /// See [`TlsLink::connect`]. Longer than a handshake takes on any link that files are used over.
 const ANOTHER_AFTER: Duration = Duration::from_secs(1);
+
+/// A connection whose ends have greeted each other.
+pub(crate) type Halves = (Opener<OwnedReadHalf>, Sealer<OwnedWriteHalf>);
 
 /// The failure inside an I/O error of a TLS stream.
 pub(crate) fn tls_failure(error: &io::Error) -> Option<Failure> {
@@ -138,19 +142,22 @@ impl TlsLink {
         tcp.set_nodelay(true).map_err(broken)?;
         let name = ServerName::try_from(context.crypto.server_name())
             .map_err(|error| NetError::Tls { to, detail: error.to_string() })?;
-        let mut stream = TlsConnector::from(crypto).connect(name, tcp).await.map_err(broken)?;
+        let secrets = Arc::<Secrets>::default();
+        let connector = TlsConnector::from(secrets.client(&crypto));
+        let mut stream = connector.connect(name, ByRecord::new(tcp)).await.map_err(broken)?;
         let hello = Hello { version: context.config.protocol_version, service, caller: context.identity };
         write_message(&mut stream, &hello.encode()).await.map_err(broken)?;
         let answer = read_message(&mut stream).await.map_err(broken)?;
         let certified = peer_identity(stream.get_ref().1.peer_certificates())?;
         judge_answer(&to, &hello, &answer, Some(&certified))?;
+        let halves = take_over(stream.into_inner(), &secrets, TcpStream::into_split).map_err(broken)?;
 
         let calls = Arc::new(Calls {
             waiting: Mutex::new(Waiting { calls: HashMap::new(), ended: None }),
             leaving: AtomicBool::new(false),
         });
         let (queue, queued) = mpsc::channel(context.config.queue_frames.max(1));
-        let driver = tokio::spawn(drive(stream, queued, calls.clone(), context.config.clone()));
+        let driver = tokio::spawn(drive(halves, queued, calls.clone(), context.config.clone()));
         Ok(TlsLink { to, calls, queue, next_call: AtomicU64::new(1), in_flight: AtomicUsize::new(0), driver })
     }
 
@@ -227,12 +234,11 @@ impl Drop for Place<'_> {
 
 /// Owns the connection: reads, writes and watches it until one of them ends.
 async fn drive(
-    stream: TlsStream<TcpStream>,
+    (mut reader, writer): Halves,
     queue: mpsc::Receiver<Outgoing>,
     calls: Arc<Calls>,
     config: NetConfig,
 ) {
-    let (mut reader, writer) = tokio::io::split(stream);
     let alive = Liveness::new();
     let why = tokio::select! {
         error = read_replies(&mut reader, &calls, &alive) => error.to_string(),

@@ -21,6 +21,7 @@ use crate::join::{
     JOIN_VERSION, JoinAnswer, JoinMessageError, JoinRefusal, JoinRequest, MAX_JOIN_BYTES, decode, encode,
 };
 use crate::net::crypto::{ALPN_JOIN, peer_identity};
+use crate::net::records::{ByRecord, Secrets, take_over};
 use crate::net::serving::{
     Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, Share, Work, reached,
 };
@@ -28,6 +29,7 @@ use crate::net::stream::{
     Liveness, Outgoing, read_body, read_head, read_header, read_message, read_message_up_to, read_watched,
     write_frames, write_message,
 };
+use crate::net::tls::Halves;
 use crate::net::{Arriving, CUT_THROUGH_BYTES, Joiner, Peer};
 
 /// Connections the kernel keeps ready for us to accept.
@@ -37,6 +39,9 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// Joiners of one listener at the same time; each may cost a flush of the disk.
 const JOINING: usize = 16;
+
+/// A connection until its ends have greeted each other.
+type Greeting = TlsStream<ByRecord<TcpStream>>;
 
 /// Opens the listener and serves it in a task of its own.
 pub(crate) fn listen(
@@ -108,7 +113,7 @@ enum Unmet {
     /// Turned away, which has been logged.
     Silent,
     /// The same, after last words on this socket.
-    Spoken(TcpStream),
+    Spoken(ByRecord<TcpStream>),
 }
 
 impl Acceptor {
@@ -116,15 +121,17 @@ impl Acceptor {
     async fn accept(
         self,
         shared: &ServingShared,
-        stream: TcpStream,
+        stream: ByRecord<TcpStream>,
+        secrets: &Arc<Secrets>,
         from: SocketAddr,
-    ) -> Result<TlsStream<TcpStream>, Unmet> {
-        let fallen = |(error, socket): (io::Error, TcpStream)| {
+    ) -> Result<Greeting, Unmet> {
+        let members = secrets.server(&self.members);
+        let fallen = |(error, socket): (io::Error, _)| {
             shared.fell(from, &error);
             Unmet::Spoken(socket)
         };
         let Some((config, joiner)) = self.joiners else {
-            return TlsAcceptor::from(self.members).accept(stream).into_fallible().await.map_err(fallen);
+            return TlsAcceptor::from(members).accept(stream).into_fallible().await.map_err(fallen);
         };
         let mut hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
         let start = match (&mut hello).await {
@@ -136,7 +143,7 @@ impl Acceptor {
         };
         let joins = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == ALPN_JOIN));
         if !joins {
-            return start.into_stream(self.members).into_fallible().await.map_err(fallen);
+            return start.into_stream(members).into_fallible().await.map_err(fallen);
         }
         let Ok(_place) = self.joining.try_acquire() else {
             shared.turned_away(from, "too many want to join at the same time");
@@ -154,11 +161,7 @@ impl Acceptor {
 }
 
 /// Hears one request to join and answers it.
-async fn take_in(
-    stream: &mut TlsStream<TcpStream>,
-    joiner: Arc<dyn Joiner>,
-    from: SocketAddr,
-) -> io::Result<()> {
+async fn take_in(stream: &mut Greeting, joiner: Arc<dyn Joiner>, from: SocketAddr) -> io::Result<()> {
     let asked = read_message_up_to(stream, MAX_JOIN_BYTES).await?;
     let answer = match decode::<JoinRequest>(&asked) {
         // In a task of its own: a certificate that was begun is counted, whoever still waits.
@@ -189,13 +192,13 @@ async fn serve_connection(
         () = reached(&mut phase, Phase::Closed) => return,
     };
     match met {
-        Ok(Ok((stream, peer))) => {
+        Ok(Ok((halves, peer))) => {
             let _counted = ConnectionCount::new(&shared);
-            let why = drive(&shared, stream, peer.clone()).await;
+            let why = drive(&shared, halves, peer.clone()).await;
             debug!(connection = peer.connection, why, "a connection ended");
         }
         // Turned away in time: being slow to hang up is no second offence.
-        Ok(Err(Unmet::Spoken(socket))) => linger(socket).await,
+        Ok(Err(Unmet::Spoken(socket))) => linger(socket.into_inner()).await,
         Ok(Err(Unmet::Silent)) => {}
         Err(_) => shared.turned_away(from, "no handshake in time"),
     }
@@ -207,13 +210,14 @@ async fn meet(
     acceptor: Acceptor,
     stream: TcpStream,
     from: SocketAddr,
-) -> Result<(TlsStream<TcpStream>, Arc<Peer>), Unmet> {
+) -> Result<(Halves, Arc<Peer>), Unmet> {
     let turned_away = |why: &dyn std::fmt::Display| shared.turned_away(from, &why.to_string());
     if let Err(error) = stream.set_nodelay(true) {
         turned_away(&error);
         return Err(Unmet::Silent);
     }
-    let mut stream = acceptor.accept(shared, stream, from).await?;
+    let secrets = Arc::default();
+    let mut stream = acceptor.accept(shared, ByRecord::new(stream), &secrets, from).await?;
     let certified = match peer_identity(stream.get_ref().1.peer_certificates()) {
         Ok(identity) => identity,
         Err(error) => {
@@ -232,9 +236,13 @@ async fn meet(
         }
         io::Result::Ok(answer)
     };
-    match exchange.await {
-        Ok(Some(Answer::Welcome(_))) => Ok((stream, shared.new_peer(certified, from.to_string()))),
-        Ok(_) => Err(Unmet::Spoken(stream.into_inner().0)),
+    let halves = match exchange.await {
+        Ok(Some(Answer::Welcome(_))) => take_over(stream.into_inner(), &secrets, TcpStream::into_split),
+        Ok(_) => return Err(Unmet::Spoken(stream.into_inner().0)),
+        Err(error) => Err(error),
+    };
+    match halves {
+        Ok(halves) => Ok((halves, shared.new_peer(certified, from.to_string()))),
         Err(error) => {
             turned_away(&error);
             Err(Unmet::Silent)
@@ -260,9 +268,8 @@ async fn linger(mut socket: TcpStream) {
 }
 
 /// Owns the connection until it ends; says why it did.
-async fn drive(shared: &Arc<ServingShared>, stream: TlsStream<TcpStream>, peer: Arc<Peer>) -> String {
+async fn drive(shared: &Arc<ServingShared>, (reader, writer): Halves, peer: Arc<Peer>) -> String {
     let config = shared.config();
-    let (reader, writer) = tokio::io::split(stream);
     let (replies, queue) = mpsc::channel(config.queue_frames.max(1));
     let alive = Liveness::new();
     let mut phase = shared.phase();
