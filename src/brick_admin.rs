@@ -327,11 +327,6 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
 async fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
-    let status = admin.status().await?;
-    // While it is in chains the namespace refuses.
-    if let (None, Some(chunks @ 1..)) = (status.map.chains_of(brick).next(), leftovers(&status, brick)) {
-        bail!("{}", leftovers_text(brick, chunks));
-    }
     order(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
     tell(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is forgotten"))
 }
@@ -545,6 +540,10 @@ fn refusal(brick: BrickId, why: &BrickRefusal) -> String {
                 counted(*replicas, "copy", "copies")
             )
         }
+        BrickRefusal::Leftovers(Some(chunks)) => leftovers_text(brick, *chunks),
+        BrickRefusal::Leftovers(None) => format!(
+            "brick {brick} has not told yet whether it has freed all it had: `brickyard brick drain {brick} --wait` waits for that"
+        ),
     }
 }
 

@@ -571,7 +571,7 @@ impl Namespace {
             }
             C::Suspect { brick, boot } => Ok(self.suspect(brick, boot)),
             C::DrainBrick { brick, drain } => self.order(Op::DrainBrick { brick, drain }).await,
-            C::RemoveBrick { brick, force } => self.order(Op::RemoveBrick { brick, force }).await,
+            C::RemoveBrick { brick, force } => self.remove_brick(brick, force).await,
             C::Rebalance { on } => self.order(Op::Rebalance { on }).await,
             C::Configure(change) => self.order(Op::Configure(change)).await,
             C::Journal(change) => self.journal(change).await,

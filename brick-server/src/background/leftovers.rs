@@ -47,7 +47,9 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
                 _ = stop.wait_for(|stop| *stop) => return,
             };
             if let Err(status) = passed {
-                tracing::debug!(brick = %brick.id, %status, "could not free all leftovers yet");
+                if pause < LONGEST_PAUSE && pause * 2 >= LONGEST_PAUSE {
+                    tracing::info!(brick = %brick.id, %status, "keeps chunks of chains it has left until their members are known to need none");
+                }
                 pause = LONGEST_PAUSE.min(pause * 2);
                 tokio::select! {
                     biased;

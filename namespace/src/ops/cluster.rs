@@ -10,7 +10,9 @@ use wire::brick::BrickProtocol;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, MapEpoch, SessionId};
 use wire::map::{Chain, MemberState};
 use wire::mark::MapMark;
-use wire::meta::{BrickRegistration, BrickReport, ClusterReply, ClusterStatus, MapMemory, SessionStatus};
+use wire::meta::{
+    BrickRefusal, BrickRegistration, BrickReport, ClusterReply, ClusterStatus, MapMemory, SessionStatus,
+};
 use wire::net::{CallError, Endpoint, Peer, Probed, Protocol};
 use wire::ping::ping;
 use wire::status::Status;
@@ -385,6 +387,25 @@ impl Namespace {
                 Ok(ClusterReply::Done)
             }
         }
+    }
+
+    /// Forgets a brick. Not one that lives and still has chunks of chains that it has left: among them may be the last good copy of a block.
+    pub async fn remove_brick(&self, brick: BrickId, force: bool) -> Result<ClusterReply, Status> {
+        let map = self.map();
+        if let Some(info) = map.bricks.get(&brick).filter(|info| info.alive && info.boot != BootId(0)) {
+            // Chains are not left to the state machine: the last one may leave before the order comes to it.
+            let chains: Vec<ChainId> = map.chains_of(brick).map(|chain| chain.id).collect();
+            let refusal = match (chains.is_empty(), lock(&self.watchers.bricks).chunks(brick, info.boot)) {
+                (true, Some(0)) => None,
+                (true, chunks) => Some(BrickRefusal::Leftovers(chunks)),
+                (false, _) if force => Some(BrickRefusal::Alive),
+                (false, _) => Some(BrickRefusal::HoldsChains(chains)),
+            };
+            if let Some(refusal) = refusal {
+                return Ok(ClusterReply::Refused(refusal));
+            }
+        }
+        self.order(Op::RemoveBrick { brick, force }).await
     }
 
     /// A member has been brought up to date.

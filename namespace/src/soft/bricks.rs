@@ -320,6 +320,12 @@ impl Bricks {
         self.unheard(map).is_empty()
     }
 
+    /// How many chunks a brick has by its last report, if it was heard in this life.
+    pub fn chunks(&self, brick: BrickId, boot: BootId) -> Option<u64> {
+        let seen = self.seen.get(&brick).filter(|seen| seen.heard.is_some_and(|(_, life)| life == boot))?;
+        seen.report.as_ref().map(|report| report.chunks)
+    }
+
     /// Last report of each.
     pub fn reports(&self) -> Vec<(BrickId, BrickReport)> {
         self.seen.iter().filter_map(|(b, seen)| Some((*b, seen.report.clone()?))).collect()
@@ -358,6 +364,14 @@ mod tests {
 
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
+    }
+
+    #[test]
+    fn who_has_not_told_is_not_taken_for_empty() {
+        let mut bricks = Bricks::new(DEAD, GRACE);
+        assert_eq!(bricks.chunks(BrickId(0), BootId(1)), None);
+        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), Instant::now());
+        assert_eq!([1, 2].map(|life| bricks.chunks(BrickId(0), BootId(life))), [Some(0), None]);
     }
 
     #[test]

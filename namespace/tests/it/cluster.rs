@@ -47,6 +47,8 @@ pub struct FakeBrick {
     pub listed: AtomicU64,
     /// Bytes it says are free, of 1000 GiB.
     pub free: AtomicU64,
+    /// Chunks it says it has.
+    pub holds: AtomicU64,
 }
 
 impl TypedHandler<BrickProtocol> for FakeBrick {
@@ -78,6 +80,7 @@ impl FakeBrick {
             chunks: Mutex::new(BTreeSet::new()),
             listed: AtomicU64::new(0),
             free: AtomicU64::new(500 << 30),
+            holds: AtomicU64::new(0),
         }
     }
 
@@ -363,6 +366,7 @@ async fn beat(brick: Arc<FakeBrick>, net: Net, to: Endpoint) {
                 report: BrickReport {
                     total_bytes: 1000 << 30,
                     free_bytes: brick.free.load(Ordering::SeqCst),
+                    chunks: brick.holds.load(Ordering::SeqCst),
                     ..BrickReport::default()
                 },
             });

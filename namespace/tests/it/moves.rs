@@ -2,6 +2,7 @@
 //! service with bricks that only say what they are told to.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use namespace::chain::growth::{self, HEADS_A_BRICK, MOST_CHAINS_A_BRICK};
@@ -309,10 +310,11 @@ async fn empty(cluster: &Cluster, id: u32) {
 }
 
 /// A brick is emptied while every chain keeps its copies, over a restart of the namespace, and
-/// can be removed then.
+/// can be removed when it has handed over all that it had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_brick_is_drained_and_removed() {
     let mut cluster = Cluster::new(6, quick).await;
+    cluster.bricks[2].holds.store(5, Ordering::SeqCst);
     let drain = ClusterRequest::DrainBrick { brick: BrickId(2), drain: true };
     assert_eq!(cluster.ask(drain).await, Ok(ClusterReply::Done));
     until("the first move is under way", async || {
@@ -324,8 +326,16 @@ async fn a_brick_is_drained_and_removed() {
     let status = cluster.status().await;
     assert_eq!(status.wishes.draining, [BrickId(2)].into());
     assert!(status.map.chains.values().all(|c| c.members.len() == 2));
-    let remove = ClusterRequest::RemoveBrick { brick: BrickId(2), force: false };
-    assert_eq!(cluster.ask(remove).await, Ok(ClusterReply::Done));
+    let remove = |force| ClusterRequest::RemoveBrick { brick: BrickId(2), force };
+    let refused = |chunks| Ok(ClusterReply::Refused(BrickRefusal::Leftovers(chunks)));
+    for force in [false, true] {
+        assert_eq!(cluster.ask(remove(force)).await, refused(Some(5)));
+    }
+    cluster.bricks[2].holds.store(0, Ordering::SeqCst);
+    until("it is removed", async || {
+        (cluster.ask(remove(false)).await == Ok(ClusterReply::Done)).then_some(())
+    })
+    .await;
     let status = cluster.status().await;
     assert!(!status.map.bricks.contains_key(&BrickId(2)) && status.wishes.draining.is_empty());
     cluster.stop().await;

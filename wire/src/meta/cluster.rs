@@ -168,6 +168,8 @@ pub enum BrickRefusal {
         /// Copies wanted.
         replicas: u8,
     },
+    /// It lives, and has not handed over so many chunks of chains that it has left; `None`: it has not told yet how many.
+    Leftovers(Option<u64>),
 }
 
 /// Who else changes the files of a mount.
