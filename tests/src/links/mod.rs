@@ -18,11 +18,13 @@ use crate::run::{Run, need};
 use crate::seed;
 use crate::wait::{self, together};
 
+mod steady;
+
 /// Time of one measurement with iperf3, in seconds.
 const IPERF_SECONDS: u32 = 4;
 const LIMIT: Duration = Duration::from_secs(120);
-/// Of links that the processors of one machine can't fill, in Mbit/s. They are limited in the same way as slower ones, which takes the processors less time.
-const UNBOUND_MBIT: u32 = 10_000;
+/// See [`steady`].
+const PAIRS_A_ROUND: usize = 4;
 
 /// How it is measured.
 #[derive(Debug, Clone, Copy)]
@@ -48,33 +50,21 @@ pub struct Figures {
     pub links: Vec<f64>,
     /// The filesystem.
     pub files: Vec<f64>,
-    /// Of readers: the turn over these links, and the one over links that are never full.
-    turns: Vec<(Turn, Turn)>,
+    /// Of readers: beside the limit of the processors.
+    steady: Vec<steady::Pairs>,
 }
 
-/// What readers got, and what the processors did meanwhile: shares of their time, 0 to 1.
-#[derive(Debug, Clone, Copy)]
-struct Turn {
-    /// In MB/s.
-    rate: f64,
-    /// Programs, and the kernel on their behalf.
-    programs: f64,
-    /// Interrupts, hard and soft: here they are switch, shaper and network cards of all hosts.
-    interrupts: f64,
-}
-
-impl Turn {
-    /// What readers would get over these links, in MB/s, if all the time that interrupts leave went to programs, and a byte cost those no
-    /// more than over `unbound` links. Being busy does not tell whether a byte that comes slowly takes more work; this does.
-    fn at_the_cost_of(&self, unbound: &Turn) -> f64 {
-        unbound.rate * (1.0 - self.interrupts) / unbound.programs
-    }
+/// The value below which a share (0 to 1) of all lie.
+fn quantile(values: &[f64], share: f64) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let at = (sorted.len().saturating_sub(1) as f64) * share;
+    let value = |at: f64| sorted.get(at as usize).copied().unwrap_or_default();
+    value(at) + (value(at.ceil()) - value(at)) * at.fract()
 }
 
 fn median(values: &[f64]) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted.get(sorted.len() / 2).copied().unwrap_or_default()
+    quantile(values, 0.5)
 }
 
 impl fmt::Display for Figures {
@@ -83,21 +73,7 @@ impl fmt::Display for Figures {
         write!(f, "iperf3 {links:.1} MB/s, files {files:.1} MB/s: {:.1} %", files / links * 100.0)?;
         let rounds: Vec<_> = self.files.iter().map(|files| format!("{:.1}", files / links * 100.0)).collect();
         write!(f, " ({})", rounds.join(", "))?;
-        if self.turns.is_empty() {
-            return Ok(());
-        }
-        let of = |figure: fn(&Turn, &Turn) -> f64| {
-            median(&self.turns.iter().map(|(turn, unbound)| figure(turn, unbound)).collect::<Vec<_>>())
-        };
-        let (busy, interrupts) =
-            (of(|turn, _| turn.programs + turn.interrupts), of(|turn, _| turn.interrupts));
-        write!(f, "\n  processors {:.0} % busy, {:.0} % with interrupts", busy * 100.0, interrupts * 100.0)?;
-        let (unbound, interrupts) = (of(|_, unbound| unbound.rate), of(|_, unbound| unbound.interrupts));
-        write!(f, "\n  over links of {UNBOUND_MBIT} Mbit/s, {:.0} % with interrupts,", interrupts * 100.0)?;
-        write!(f, " {unbound:.1} MB/s: {:.1} %", files / unbound * 100.0)?;
-        let best = of(Turn::at_the_cost_of);
-        write!(f, "\n  at that cost of a byte, with the interrupts of these links, {best:.1} MB/s")?;
-        write!(f, ": {:.1} %", files / best * 100.0)
+        self.steady.iter().try_for_each(|pairs| write!(f, "\n{pairs}\n    {}", pairs.verdict(links)))
     }
 }
 
@@ -118,7 +94,7 @@ pub fn one_writer(plan: Plan, replicas: u32, waits: Waits) -> Result<Figures> {
         Waits::EachTime => "oflag=dsync",
     };
     let mut cluster = HostCluster::start(Shape { bricks: 4, replicas })?;
-    limit(&mut cluster, &[], plan.mbit)?;
+    limit(&hosts_of(&mut cluster), plan.mbit)?;
     let source = source(&cluster, plan)?;
     let mut figures = Figures::default();
     for round in 0..plan.rounds {
@@ -147,61 +123,43 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     let hosts: Vec<Host> = readers.iter().map(|reader| reader.mount.host().clone()).collect();
     let bricks: Vec<Host> = cluster.bricks.iter().map(|brick| brick.host().clone()).collect();
     let pairs: Vec<(&Host, &Host)> = hosts.iter().zip(bricks.iter().cycle()).collect();
+    let all = [hosts_of(&mut cluster), hosts.clone()].concat();
+    limit(&all, plan.mbit)?;
     let mut figures = Figures::default();
     for _ in 0..plan.rounds {
-        limit(&mut cluster, &hosts, plan.mbit)?;
         figures.links.push(iperf(&pairs, true)?);
-        // So that both turns that count follow another one. A virtual machine gives back memory that lies idle for some seconds, and
-        // getting it again takes a third of the time of reading into it.
-        limit(&mut cluster, &hosts, UNBOUND_MBIT)?;
-        read_together(&mut readers, plan.mib)?;
-        limit(&mut cluster, &hosts, plan.mbit)?;
-        let turn = read_together(&mut readers, plan.mib)?;
-        figures.files.push(turn.rate);
-        limit(&mut cluster, &hosts, UNBOUND_MBIT)?;
-        figures.turns.push((turn, read_together(&mut readers, plan.mib)?));
+        // This one does not count. A virtual machine gives back memory that lies idle for some seconds, and getting it again takes a third of
+        // the time of reading into it.
+        mounted(&mut readers, |readers| read_together(readers, plan.mib))?;
+        figures.files.push(mounted(&mut readers, |readers| read_together(readers, plan.mib))?);
+    }
+    for way in [steady::Way::Cached, steady::Way::Direct] {
+        figures.steady.push(mounted(&mut readers, |readers| {
+            steady::measure(readers, way, plan.mbit, plan.rounds * PAIRS_A_ROUND, |mbit| limit(&all, mbit))
+        })?);
     }
     cluster.allow_log("");
     cluster.finish()?;
     Ok(figures)
 }
 
-/// Time of all processors since the machine was started.
-struct Ticks {
-    programs: f64,
-    interrupts: f64,
-    all: f64,
-}
-
-fn ticks() -> Result<Ticks> {
-    let stat = std::fs::read_to_string("/proc/stat")?;
-    // User, nice, system, idle, iowait, irq, softirq.
-    let kinds: Vec<f64> =
-        stat.split_whitespace().skip(1).take(7).map(str::parse).collect::<Result<_, _>>()?;
-    let (programs, interrupts) = (kinds.iter().take(3).sum(), kinds.iter().skip(5).sum());
-    Ok(Ticks { programs, interrupts, all: kinds.iter().sum() })
-}
-
-/// Each reads its file: all of them until the last one is done.
-///
-/// They mount for this alone. So nothing is cached, and their connections are new, as those of iperf3 are: old ones would begin at the
-/// speed that the links had before.
-fn read_together(readers: &mut [Reader], mib: usize) -> Result<Turn> {
+/// Readers mount for each measurement: so nothing is cached, and their connections are new, as those of iperf3 are.
+fn mounted<T>(readers: &mut [Reader], measure: impl FnOnce(&[Reader]) -> Result<T>) -> Result<T> {
     readers.iter_mut().try_for_each(|reader| reader.mount.start().map(drop))?;
+    let measured = measure(readers)?;
+    readers.iter_mut().try_for_each(|reader| reader.mount.stop())?;
+    Ok(measured)
+}
+
+/// Each reads its file: all of them until the last one is done, in MB/s.
+fn read_together(readers: &[Reader], mib: usize) -> Result<f64> {
     let read = |reader: &Reader| {
         let run = copy(&reader.file, Path::new("/dev/null"), "status=none");
         move || run.ok()
     };
-    let (before, begun) = (ticks()?, Instant::now());
+    let begun = Instant::now();
     together(readers.iter().map(read).collect())?;
-    let (took, after) = (begun.elapsed(), ticks()?);
-    readers.iter_mut().try_for_each(|reader| reader.mount.stop())?;
-    let all = after.all - before.all;
-    Ok(Turn {
-        rate: rate(mib * readers.len(), took),
-        programs: (after.programs - before.programs) / all,
-        interrupts: (after.interrupts - before.interrupts) / all,
-    })
+    Ok(rate(mib * readers.len(), begun.elapsed()))
 }
 
 /// A mount on a host of its own.
@@ -229,13 +187,13 @@ impl Reader {
     }
 }
 
-fn limit(cluster: &mut HostCluster, more: &[Host], mbit: u32) -> Result<()> {
-    cluster
-        .all()
-        .iter()
-        .map(|process| process.host().clone())
-        .chain(more.iter().cloned())
-        .try_for_each(|host| host.limit(mbit))
+fn hosts_of(cluster: &mut HostCluster) -> Vec<Host> {
+    cluster.all().iter().map(|process| process.host().clone()).collect()
+}
+
+/// All at a time: one after the other it takes seconds beside readers.
+fn limit(hosts: &[Host], mbit: u32) -> Result<()> {
+    together(hosts.iter().map(|host| move || host.limit(mbit)).collect()).map(drop)
 }
 
 /// A file of bytes that nothing can compress, in memory.

@@ -1,0 +1,209 @@
+//! Which limit readers meet, that of the links or that of the processors, and how much of it they reach. The processors' limit is what they get
+//! over links that are never full.
+//!
+//! The speed of a processor that is shared with other machines changes by a third within a minute. So the readers read on and on, while the links
+//! are made slow and fast in turns of a few seconds, and each turn is held against its neighbour.
+
+use std::fmt;
+use std::fs::File;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use rustix::fs::{Advice, fadvise};
+
+use super::{Reader, median, quantile};
+
+/// Of links that the processors of one machine can't fill, in Mbit/s. They are limited in the same way as slower ones, which takes the processors less time.
+const UNBOUND_MBIT: u32 = 10_000;
+/// Processors that are busy for this share of their time are at their limit.
+const SATURATED: f64 = 0.95;
+/// After a change of the links, for connections to find their new speed.
+const SETTLING: Duration = Duration::from_millis(500);
+/// What is counted of a turn.
+const COUNTED: Duration = Duration::from_millis(1500);
+
+/// Of one read.
+const READ_BYTES: usize = 1 << 20;
+/// What `O_DIRECT` wants of memory.
+const PAGE_BYTES: usize = 4096;
+
+/// How a file is read, from its beginning to its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Way {
+    /// As `dd` does: one read after the other, through the kernel's cache. The mount reads ahead.
+    Cached,
+    /// As QEMU and databases do: past that cache. Nobody reads ahead, so they have several reads under way.
+    Direct,
+}
+
+impl Way {
+    fn reads_at_a_time(self) -> usize {
+        match self {
+            Way::Cached => 1,
+            Way::Direct => 16,
+        }
+    }
+}
+
+/// Turns over the links that are measured, each with one over links that are never full.
+#[derive(Debug)]
+pub struct Pairs {
+    way: Way,
+    turns: Vec<(Turn, Turn)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Turn {
+    /// What readers got, in MB/s. No more than came over their links meanwhile: what was read ahead in the turn before does not count.
+    rate: f64,
+    /// Share of the processors' time, 0 to 1.
+    busy: f64,
+    /// Of that, interrupts: here they are switch, shaper and network cards of all hosts.
+    interrupts: f64,
+}
+
+impl Pairs {
+    fn each(&self, figure: impl Fn(&Turn, &Turn) -> f64) -> Vec<f64> {
+        self.turns.iter().map(|(turn, unbound)| figure(turn, unbound)).collect()
+    }
+
+    /// Which limit is the lower one, beside links that carry `links` MB/s together, and how much of it is reached.
+    pub fn verdict(&self, links: f64) -> String {
+        // Readers that wait for something else are slow over fast links too, and that is no limit of the processors.
+        let processors =
+            |unbound: &Turn| if unbound.busy >= SATURATED { unbound.rate } else { f64::INFINITY };
+        let are_lower = self.turns.iter().filter(|(_, unbound)| processors(unbound) < links).count();
+        let lower = if 2 * are_lower > self.turns.len() { "processors" } else { "links" };
+        let shares = self.each(|turn, unbound| 100.0 * turn.rate / processors(unbound).min(links));
+        let [low, share, high] = [0.25, 0.5, 0.75].map(|at| quantile(&shares, at));
+        format!("the lower limit is that of the {lower}: {share:.1} % of it (quartiles {low:.1}, {high:.1})")
+    }
+}
+
+impl fmt::Display for Pairs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let told = |turns: Vec<Turn>| {
+            let of = |figure: fn(&Turn) -> f64| median(&turns.iter().map(figure).collect::<Vec<_>>());
+            format!(
+                "{:.1} MB/s, processors {:.0} % busy, {:.0} % with interrupts",
+                of(|turn| turn.rate),
+                of(|turn| turn.busy) * 100.0,
+                of(|turn| turn.interrupts) * 100.0
+            )
+        };
+        let (turns, unbound) = self.turns.iter().copied().unzip();
+        let way = match self.way {
+            Way::Cached => "through the kernel's cache".to_owned(),
+            Way::Direct => format!("with O_DIRECT, {} reads at a time", self.way.reads_at_a_time()),
+        };
+        writeln!(f, "  on and on {way}, medians of {}: {}", self.turns.len(), told(turns))?;
+        write!(f, "    in between, over links of {UNBOUND_MBIT} Mbit/s: {}", told(unbound))
+    }
+}
+
+/// Measures so many pairs of turns. `limit` sets all links to a speed in Mbit/s.
+pub(super) fn measure(
+    readers: &[Reader],
+    way: Way,
+    mbit: u32,
+    pairs: usize,
+    limit: impl Fn(u32) -> Result<()>,
+) -> Result<Pairs> {
+    let streams = readers.iter().map(|reader| Stream::open(&reader.file, way)).collect::<Result<Vec<_>>>()?;
+    let (read, done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let turn = |mbit| {
+        limit(mbit)?;
+        std::thread::sleep(SETTLING);
+        let before = Counts::now(readers, &read)?;
+        std::thread::sleep(COUNTED);
+        anyhow::Ok(Counts::now(readers, &read)?.since(&before))
+    };
+    std::thread::scope(|scope| {
+        let each = streams.iter().flat_map(|stream| std::iter::repeat_n(stream, way.reads_at_a_time()));
+        let threads: Vec<_> = each.map(|stream| scope.spawn(|| stream.read_on(&read, &done))).collect();
+        // The first one does not count: memory is got, and connections are made.
+        let turns = turn(UNBOUND_MBIT)
+            .and_then(|_| (0..pairs).map(|_| Ok((turn(mbit)?, turn(UNBOUND_MBIT)?))).collect::<Result<_>>());
+        done.store(true, Ordering::Relaxed);
+        for thread in threads {
+            thread.join().map_err(|_| anyhow!("a reader panicked"))??;
+        }
+        Ok(Pairs { way, turns: turns? })
+    })
+}
+
+/// A file that is read again and again, and never out of the kernel's cache.
+struct Stream {
+    file: File,
+    bytes: u64,
+    /// Bytes that were asked for, over all passes.
+    asked: AtomicU64,
+}
+
+impl Stream {
+    fn open(path: &Path, way: Way) -> Result<Stream> {
+        let flags = if way == Way::Direct { libc::O_DIRECT } else { 0 };
+        let file = File::options().read(true).custom_flags(flags).open(path);
+        let file = file.with_context(|| format!("cannot open {}", path.display()))?;
+        Ok(Stream { bytes: file.metadata()?.len(), file, asked: AtomicU64::new(0) })
+    }
+
+    fn read_on(&self, read: &AtomicU64, done: &AtomicBool) -> Result<()> {
+        let mut memory = vec![0; READ_BYTES + PAGE_BYTES];
+        let aligned = memory.as_ptr().align_offset(PAGE_BYTES);
+        while !done.load(Ordering::Relaxed) {
+            let asked = self.asked.fetch_add(READ_BYTES as u64, Ordering::Relaxed);
+            let at = asked.checked_rem(self.bytes).context("there is nothing to read")?;
+            // As in a cache that is full, a page goes for each one that comes.
+            let behind = (at + self.bytes / 2) % self.bytes;
+            fadvise(&self.file, behind, NonZeroU64::new(READ_BYTES as u64), Advice::DontNeed)?;
+            self.file.read_exact_at(&mut memory[aligned..][..READ_BYTES], at).context("cannot read")?;
+            read.fetch_add(READ_BYTES as u64, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+/// What only grows.
+struct Counts {
+    at: Instant,
+    /// Bytes that readers have got,
+    read: u64,
+    /// and their hosts.
+    arrived: u64,
+    /// Time of all processors: user, nice, system, idle, iowait, irq, softirq.
+    ticks: Vec<f64>,
+}
+
+impl Counts {
+    fn now(readers: &[Reader], read: &AtomicU64) -> Result<Counts> {
+        let stat = std::fs::read_to_string("/proc/stat")?;
+        let ticks: Vec<f64> =
+            stat.split_whitespace().skip(1).take(7).map(str::parse).collect::<Result<_, _>>()?;
+        ensure!(ticks.len() == 7, "/proc/stat is too short");
+        let arrived = readers.iter().map(arrived).sum::<Result<_>>()?;
+        Ok(Counts { at: Instant::now(), read: read.load(Ordering::Relaxed), arrived, ticks })
+    }
+
+    fn since(&self, before: &Counts) -> Turn {
+        let ticks: Vec<f64> = self.ticks.iter().zip(&before.ticks).map(|(now, then)| now - then).collect();
+        let share = |kinds: &[f64]| kinds.iter().sum::<f64>() / ticks.iter().sum::<f64>();
+        let bytes = (self.read - before.read).min(self.arrived - before.arrived);
+        Turn {
+            rate: bytes as f64 / 1e6 / (self.at - before.at).as_secs_f64(),
+            busy: 1.0 - share(&ticks[3..5]),
+            interrupts: share(&ticks[5..]),
+        }
+    }
+}
+
+/// Bytes that have come over the link of a reader's host.
+fn arrived(reader: &Reader) -> Result<u64> {
+    let devices = std::fs::read_to_string(format!("/proc/{}/net/dev", reader.mount.pid()?))?;
+    let counts = devices.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().next());
+    Ok(counts.context("a host has no link")?.parse()?)
+}
