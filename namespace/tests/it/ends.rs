@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use wire::id::{Ino, MapEpoch};
+use wire::map::ClusterMap;
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
@@ -91,8 +92,11 @@ async fn a_silent_machine_loses_the_end() {
         }
     })
     .await;
-    // At once: sessions that end later are told of with this one.
-    let blocked = cluster.map().await.blocked;
+    // At once: sessions that end later are told of with this one. A map is durable a moment before it is handed out, and mounts wait for it too.
+    let named = ClusterRequest::GetMap { after: MapEpoch(map.0 - 1), wait_ms: 20_000 };
+    let Ok(ClusterReply::Map(ClusterMap { blocked, .. })) = cluster.ask(named).await else {
+        panic!("no map")
+    };
     assert_eq!(silent.renew(None).await, Err(Status::SessionGone));
     assert!(blocked.since(silent.session).is_some_and(|since| since <= map));
 }
