@@ -326,6 +326,10 @@ async fn a_brick_is_drained_and_removed() {
     let status = cluster.status().await;
     assert_eq!(status.wishes.draining, [BrickId(2)].into());
     assert!(status.map.chains.values().all(|c| c.members.len() == 2));
+    let in_chains = |force| cluster.ask(ClusterRequest::RemoveBrick { brick: BrickId(3), force });
+    let its_chains = status.map.chains_of(BrickId(3)).map(|chain| chain.id).collect();
+    assert_eq!(in_chains(false).await, Ok(ClusterReply::Refused(BrickRefusal::HoldsChains(its_chains))));
+    assert_eq!(in_chains(true).await, Ok(ClusterReply::Refused(BrickRefusal::Alive)));
     let remove = |force| ClusterRequest::RemoveBrick { brick: BrickId(2), force };
     let refused = |chunks| Ok(ClusterReply::Refused(BrickRefusal::Leftovers(chunks)));
     for force in [false, true] {

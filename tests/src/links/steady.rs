@@ -207,3 +207,25 @@ fn arrived(reader: &Reader) -> Result<u64> {
     let counts = devices.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().next());
     Ok(counts.context("a host has no link")?.parse()?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of readers that get 450 MB/s of links that carry 600.
+    fn verdict(unbound_rate: f64, busy: f64) -> String {
+        let turn = |rate| Turn { rate, busy, interrupts: 0.0 };
+        Pairs { way: Way::Cached, turns: vec![(turn(450.0), turn(unbound_rate)); 3] }.verdict(600.0)
+    }
+
+    #[test]
+    fn the_lower_limit_counts() {
+        assert!(verdict(500.0, 1.0).contains("the processors: 90.0 %"));
+        assert!(verdict(900.0, 1.0).contains("the links: 75.0 %"));
+    }
+
+    #[test]
+    fn idle_processors_excuse_nothing() {
+        assert!(verdict(450.0, 0.5).contains("the links: 75.0 %"));
+    }
+}
