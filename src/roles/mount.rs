@@ -13,30 +13,25 @@
 //! 5. A mount's session is the same client's after a restart: it is named by its credential, machine and mount
 //!    point.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod chains;
+
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use fs_client::{Client, ClientConfig, Mount, MountConfig};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
-use wire::id::BrickId;
-use wire::map::{Chain, ClusterMap};
-use wire::net::{CallError, Credential, Endpoint, MemoryHub, Net, NetConfig, NetError, Role};
-use wire::ping::ping;
+use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 
 use super::exporter::{self, Exporter};
 use super::life::{self, Ending};
 use super::options::{TOKEN_VARIABLE, USAGE, Wanted, without_token};
 use super::{joining, place};
 use crate::cli::{LogFormat, LogOptions};
-use crate::show::counted;
 use crate::{logging, refusal};
 
 /// The name it is called by.
@@ -45,10 +40,6 @@ pub const PROGRAM: &str = "mount.brickyard";
 const CREDENTIALS: &str = "/var/lib/brickyard";
 /// Where mounts in the background log.
 const LOGS: &str = "/var/log/brickyard";
-/// Wait between two looks whether the cluster has chains that are served.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Longest waits for a brick to show that it is there: one that is late is asked again, since its machine may only have stood still.
-const LOOKS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 
 /// Whether the program was called by this role's name.
 pub fn is_called(name: &OsString) -> bool {
@@ -282,7 +273,7 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
         Err(_) => bail!("the namespace has not answered for {} s", wanted.wait.as_secs()),
     };
     let started = async {
-        wait_for_chains(&client, &net, until, wanted.wait).await?;
+        chains::wait(&client, &net, until, wanted.wait).await?;
         Ok(Mount::start(client.clone(), &wanted.mountpoint, mount_config(wanted)).await?)
     }
     .await;
@@ -307,130 +298,6 @@ async fn connect(config: ClientConfig, net: &Net) -> Result<Client, fs_client::E
             done => return done,
         }
     }
-}
-
-/// A cluster that is just being born has nowhere to put files yet, and in one whose bricks are all away whoever touches a file
-/// would hang: both are waited for. Where some chains are served, files of the others wait as they do when bricks go later.
-async fn wait_for_chains(client: &Client, net: &Net, until: Instant, patience: Duration) -> Result<()> {
-    /// Bricks that answer serve their chains within this time.
-    const SOON: Duration = Duration::from_secs(5);
-    let (mut told, soon) = (String::new(), until.min(Instant::now() + SOON));
-    loop {
-        let map = client.map();
-        let lacking = match map.current_table() {
-            None => lacking(&map),
-            Some(_) => {
-                let away = away(net, &map).await;
-                let is_coming = away.chains > 0 && away.bricks.is_empty() && Instant::now() < soon;
-                if is_coming {
-                    tokio::time::sleep(PAUSE).await;
-                    continue;
-                }
-                if away.chains < map.chains.len() {
-                    if away.chains > 0 {
-                        tracing::warn!(
-                            "files on {} of {} chains wait: {away}",
-                            away.chains,
-                            map.chains.len()
-                        );
-                    }
-                    return Ok(());
-                }
-                format!("no file can be read or written: {away}")
-            }
-        };
-        if Instant::now() > until {
-            bail!(
-                "{lacking}. Waited for it for {} s (-o wait=SECONDS); see `brickyard status`",
-                patience.as_secs()
-            );
-        }
-        if told != lacking {
-            tracing::info!("{lacking}");
-            told = lacking;
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-}
-
-/// What is not there of a cluster's bricks.
-struct Away {
-    /// Chains that nobody serves.
-    chains: usize,
-    /// The bricks that would serve them, with where they are looked for.
-    bricks: BTreeMap<BrickId, String>,
-}
-
-impl std::fmt::Display for Away {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        /// More than these help nobody.
-        const SHOWN: usize = 8;
-        let bricks: Vec<String> =
-            self.bricks.iter().take(SHOWN).map(|(brick, place)| format!("{brick} ({place})")).collect();
-        let more = match self.bricks.len().saturating_sub(SHOWN) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        let (word, verb) = if self.bricks.len() == 1 { ("brick", "does") } else { ("bricks", "do") };
-        write!(f, "{word} {}{more} {verb} not answer; start them", bricks.join(", "))
-    }
-}
-
-/// Whether a brick answers that can be asked until some time.
-async fn is_there<Answer>(mut ask: impl FnMut(Instant) -> Answer) -> bool
-where
-    Answer: Future<Output = Result<(), CallError>>,
-{
-    for look in LOOKS {
-        match ask(Instant::now() + look).await {
-            Ok(()) => return true,
-            Err(CallError::Net(NetError::Deadline { .. })) => {}
-            Err(_) => return false,
-        }
-    }
-    false
-}
-
-/// Looks for those who serve chains. The map alone does not tell: a namespace that has just started takes bricks that it knew for
-/// alive until they had time to speak.
-async fn away(net: &Net, map: &ClusterMap) -> Away {
-    let heads: BTreeSet<BrickId> = map.chains.values().filter_map(Chain::head).collect();
-    let mut looks = JoinSet::new();
-    for brick in heads {
-        let Some(endpoint) = map.endpoint_of(brick).copied() else { continue };
-        let (net, epoch) = (net.clone(), map.epoch);
-        looks.spawn(async move {
-            is_there(|until| ping(&net, (brick, &endpoint), epoch, until)).await.then_some(brick)
-        });
-    }
-    let mut there = BTreeSet::new();
-    while let Some(look) = looks.join_next().await {
-        there.extend(look.ok().flatten());
-    }
-    let served = |chain: &&Chain| chain.head().is_some_and(|head| there.contains(&head));
-    let mut away = Away { chains: 0, bricks: BTreeMap::new() };
-    for chain in map.chains.values().filter(|chain| !served(chain)) {
-        away.chains += 1;
-        for brick in chain.with_all().filter(|brick| !there.contains(brick)) {
-            if let Some(info) = map.bricks.get(&brick) {
-                away.bricks.insert(brick, format!("{} on {}", info.endpoint, info.host));
-            }
-        }
-    }
-    away
-}
-
-/// What a cluster waits for that has no chains yet.
-fn lacking(map: &ClusterMap) -> String {
-    let up = || map.bricks.values().filter(|brick| brick.alive);
-    let machines: BTreeSet<&str> = up().map(|brick| brick.host.as_str()).collect();
-    format!(
-        "the cluster can store nothing yet and waits for bricks: {} on {} up; start more, on at least {}, or as many as \
-         `brickyard init --bricks` said",
-        counted(up().count(), "brick", "bricks"),
-        counted(machines.len(), "machine is", "machines are"),
-        counted(map.replicas, "machine", "machines")
-    )
 }
 
 /// The credential that was named, or the one that a token stands for.
@@ -495,27 +362,5 @@ fn only_kept() -> Result<PathBuf> {
         _ => bail!(
             "this machine has no credential: give -o token=TOKEN or -o cred=FILE (see `brickyard token`)"
         ),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use wire::net::Delivery;
-
-    use super::*;
-
-    /// A brick that is late once is there; one that is late again is away, and one that does not run is not asked again.
-    #[tokio::test]
-    async fn a_brick_that_is_late_is_asked_again() {
-        let to = Endpoint::Memory(1);
-        let late = || Err(CallError::Net(NetError::Deadline { to, delivery: Delivery::Sent }));
-        let away = || Err(CallError::Net(NetError::Unreachable { to, detail: "refused".to_owned() }));
-        for (answers, expected) in
-            [([late(), Ok(())], true), ([late(), late()], false), ([away(), Ok(())], false)]
-        {
-            let mut answers = answers.into_iter();
-            let ask = |_| std::future::ready(answers.next().unwrap_or(Ok(())));
-            assert_eq!(is_there(ask).await, expected);
-        }
     }
 }

@@ -1,0 +1,193 @@
+//! What a mount waits for before it is mounted: chains that are served.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use fs_client::Client;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use wire::id::BrickId;
+use wire::map::{Chain, ClusterMap};
+use wire::net::{CallError, Net, NetError};
+use wire::ping::ping;
+
+use crate::show::counted;
+
+/// Wait between two looks whether the cluster has chains that are served.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Longest waits for a brick to show that it is there: one that is late is asked again, since its machine may only have stood still.
+const LOOKS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+
+/// A cluster that is just being born has nowhere to put files yet, and in one whose bricks are all away whoever touches a file
+/// would hang: both are waited for. Where some chains are served, files of the others wait as they do when bricks go later.
+pub(super) async fn wait(client: &Client, net: &Net, until: Instant, patience: Duration) -> Result<()> {
+    /// Bricks that answer serve their chains within this time.
+    const SOON: Duration = Duration::from_secs(5);
+    let (mut told, soon) = (String::new(), until.min(Instant::now() + SOON));
+    loop {
+        let map = client.map();
+        let lacking = match map.current_table() {
+            None => lacking(&map),
+            Some(_) => {
+                let away = Away::of(&map, &answering(net, &map).await);
+                let is_coming = away.chains > 0 && away.bricks.is_empty() && Instant::now() < soon;
+                if is_coming {
+                    tokio::time::sleep(PAUSE).await;
+                    continue;
+                }
+                if away.chains < map.chains.len() {
+                    if away.chains > 0 {
+                        tracing::warn!(
+                            "files on {} of {} chains wait: {away}",
+                            away.chains,
+                            map.chains.len()
+                        );
+                    }
+                    return Ok(());
+                }
+                format!("no file can be read or written: {away}")
+            }
+        };
+        if Instant::now() > until {
+            bail!(
+                "{lacking}. Waited for it for {} s (-o wait=SECONDS); see `brickyard status`",
+                patience.as_secs()
+            );
+        }
+        if told != lacking {
+            tracing::info!("{lacking}");
+            told = lacking;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// What is not there of a cluster's bricks.
+struct Away {
+    /// Chains that nobody serves.
+    chains: usize,
+    /// The bricks that would serve them, with where they are looked for.
+    bricks: BTreeMap<BrickId, String>,
+}
+
+impl Away {
+    /// Where these bricks are there.
+    fn of(map: &ClusterMap, there: &BTreeSet<BrickId>) -> Away {
+        let served = |chain: &&Chain| chain.head().is_some_and(|head| there.contains(&head));
+        let mut away = Away { chains: 0, bricks: BTreeMap::new() };
+        for chain in map.chains.values().filter(|chain| !served(chain)) {
+            away.chains += 1;
+            for brick in chain.with_all().filter(|brick| !there.contains(brick)) {
+                if let Some(info) = map.bricks.get(&brick) {
+                    away.bricks.insert(brick, format!("{} on {}", info.endpoint, info.host));
+                }
+            }
+        }
+        away
+    }
+}
+
+impl std::fmt::Display for Away {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        /// More than these help nobody.
+        const SHOWN: usize = 8;
+        if self.bricks.is_empty() {
+            return write!(f, "their bricks answer, but do not serve them yet");
+        }
+        let bricks: Vec<String> =
+            self.bricks.iter().take(SHOWN).map(|(brick, place)| format!("{brick} ({place})")).collect();
+        let more = match self.bricks.len().saturating_sub(SHOWN) {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let (word, verb) = if self.bricks.len() == 1 { ("brick", "does") } else { ("bricks", "do") };
+        write!(f, "{word} {}{more} {verb} not answer; start them", bricks.join(", "))
+    }
+}
+
+/// Whether a brick answers that can be asked until some time.
+async fn is_there<Answer>(mut ask: impl FnMut(Instant) -> Answer) -> bool
+where
+    Answer: Future<Output = Result<(), CallError>>,
+{
+    for look in LOOKS {
+        match ask(Instant::now() + look).await {
+            Ok(()) => return true,
+            Err(CallError::Net(NetError::Deadline { .. })) => {}
+            Err(_) => return false,
+        }
+    }
+    false
+}
+
+/// The bricks that may be missed: those that serve chains, or are waited for by them.
+fn needed(map: &ClusterMap) -> BTreeSet<BrickId> {
+    map.chains.values().flat_map(Chain::with_all).collect()
+}
+
+/// Those of them that answer. The map alone does not tell: a namespace that has just started takes bricks that it knew for alive until they had
+/// time to speak, and one that has just come up is still gone in it.
+async fn answering(net: &Net, map: &ClusterMap) -> BTreeSet<BrickId> {
+    let mut looks = JoinSet::new();
+    for brick in needed(map) {
+        let Some(endpoint) = map.endpoint_of(brick).copied() else { continue };
+        let (net, epoch) = (net.clone(), map.epoch);
+        looks.spawn(async move {
+            is_there(|until| ping(&net, (brick, &endpoint), epoch, until)).await.then_some(brick)
+        });
+    }
+    looks.join_all().await.into_iter().flatten().collect()
+}
+
+/// What a cluster waits for that has no chains yet.
+fn lacking(map: &ClusterMap) -> String {
+    let up = || map.bricks.values().filter(|brick| brick.alive);
+    let machines: BTreeSet<&str> = up().map(|brick| brick.host.as_str()).collect();
+    format!(
+        "the cluster can store nothing yet and waits for bricks: {} on {} up; start more, on at least {}, or as many as \
+         `brickyard init --bricks` said",
+        counted(up().count(), "brick", "bricks"),
+        counted(machines.len(), "machine is", "machines are"),
+        counted(map.replicas, "machine", "machines")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::id::{BootId, ChainEpoch, ChainId, ClusterId, NodeId, StoreId};
+    use wire::map::{BrickInfo, Member, MemberState};
+    use wire::net::{Delivery, Endpoint};
+
+    use super::*;
+
+    /// A brick that has come up a moment ago heads no chain yet. It is asked all the same, and nobody is told to start it.
+    #[test]
+    fn a_brick_that_is_waited_for_is_asked() {
+        let (mut map, id, brick) = (ClusterMap::new(ClusterId([0; 16]), 1), ChainId(1), BrickId(2));
+        let members = vec![Member { brick, state: MemberState::LastServing }];
+        map.chains.insert(id, Chain { id, epoch: ChainEpoch(1), members });
+        let (store, node, endpoint) = (StoreId([0; 16]), NodeId([0; 16]), Endpoint::Memory(1));
+        let host = "far".to_owned();
+        let info = BrickInfo { id: brick, store, node, host, endpoint, boot: BootId(0), alive: false };
+        map.bricks.insert(brick, info);
+        let told = |there| Away::of(&map, &there).to_string();
+        assert_eq!(told(needed(&map)), "their bricks answer, but do not serve them yet");
+        assert_eq!(told(BTreeSet::new()), format!("brick 2 ({endpoint} on far) does not answer; start them"));
+    }
+
+    /// A brick that is late once is there; one that is late again is away, and one that does not run is not asked again.
+    #[tokio::test]
+    async fn a_brick_that_is_late_is_asked_again() {
+        let to = Endpoint::Memory(1);
+        let late = || Err(CallError::Net(NetError::Deadline { to, delivery: Delivery::Sent }));
+        let away = || Err(CallError::Net(NetError::Unreachable { to, detail: "refused".to_owned() }));
+        for (answers, expected) in
+            [([late(), Ok(())], true), ([late(), late()], false), ([away(), Ok(())], false)]
+        {
+            let mut answers = answers.into_iter();
+            let ask = |_| std::future::ready(answers.next().unwrap_or(Ok(())));
+            assert_eq!(is_there(ask).await, expected);
+        }
+    }
+}
