@@ -19,6 +19,8 @@ use wire::brick::Change;
 use wire::chunk::{ChunkKey, DEFAULT_CHUNK_BYTES};
 use wire::id::{BrickId, ChainId, ChunkVersion, ClusterId, Ino};
 
+use crate::measure::median;
+
 const MIB: usize = 1 << 20;
 const BLOCK: usize = 4096;
 const CLUSTER: ClusterId = ClusterId([0xbe; 16]);
@@ -60,11 +62,6 @@ pub struct Outcome {
     pub synced: StoreCounters,
     /// MiB/s of reading everything in order after it was overwritten at random.
     pub reread: f64,
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
 /// Numbers from a seed: SplitMix64.
@@ -331,8 +328,8 @@ fn measure_in(dir: &Path, size: Size) -> Result<Outcome> {
     ];
     let rows = names.into_iter().zip(all).map(|(name, [store, disk])| Row {
         name,
-        store: median(store),
-        disk: median(disk),
+        store: median(&store),
+        disk: median(&disk),
     });
     drop(sides.dir);
     Ok(Outcome { rows: rows.collect(), random, synced, reread })
