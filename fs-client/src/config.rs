@@ -52,6 +52,9 @@ pub struct ClientConfig {
     pub readahead_handle_bytes: u64,
     /// Bytes read ahead for all handles at most. Default 64 MiB.
     pub readahead_bytes: usize,
+    /// Large files that a mount reads past the kernel's cache at a time; 0: none. Each may take up to 80 MiB of memory more. Default 0: the kernel
+    /// then does not learn by a read that another machine has changed the file, which mappings and asynchronous reads depend on.
+    pub streams: u16,
 }
 
 impl ClientConfig {
@@ -76,6 +79,7 @@ impl ClientConfig {
             kept_bytes: wire::meta::MAX_KEPT_BYTES,
             readahead_handle_bytes: 32 << 20,
             readahead_bytes: 64 << 20,
+            streams: 0,
         }
     }
 

@@ -266,6 +266,7 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     let namespaces = wanted.namespaces.iter().copied().map(Endpoint::Tls).collect();
     let mut config = ClientConfig::for_mount(credential.identity().node.for_purpose(&purpose), namespaces);
     config.class = wanted.class;
+    config.streams = wanted.streams;
     config.host = host;
     config.mount = place.display().to_string();
     let client = match tokio::time::timeout_at(until, connect(config, &net)).await {

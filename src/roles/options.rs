@@ -35,6 +35,9 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
   -o wait=SECONDS   how long to wait for the cluster: that it answers, and has bricks for files [default: 60]
   -o class=CLASS    how soon others may have the locks of this machine when it is cut off or dies: standard (12 s),
                     or ha (5 s) for services that another machine takes over [default: standard]
+  -o streams=N      read so many files of 64 MiB and more at a time past the kernel's cache, where one program has them open only to read:
+                    less work for the processor, if they are read once and in order. What is read twice may be fetched twice, and
+                    io_uring and aio see that another machine has made such a file longer only after a stat [default: 0]
   -o metrics=ADDR   serve metrics for Prometheus
   -o host=NAME      name of this machine [default: the host name]";
 
@@ -121,6 +124,8 @@ pub struct Wanted {
     /// See [`USAGE`].
     pub class: SessionClass,
     /// See [`USAGE`].
+    pub streams: u16,
+    /// See [`USAGE`].
     pub metrics: Option<SocketAddr>,
     /// See [`USAGE`].
     pub host: Option<String>,
@@ -192,6 +197,7 @@ impl Wanted {
             log_level: "info".to_owned(),
             wait: Duration::from_secs(60),
             class: SessionClass::Standard,
+            streams: 0,
             metrics: None,
             host: None,
         };
@@ -244,6 +250,12 @@ impl Wanted {
                     "ha" => SessionClass::Ha,
                     other => bail!("mount option class is standard or ha, not {other:?}"),
                 };
+            }
+            "streams" => {
+                self.streams = some()?
+                    .parse()
+                    .ok()
+                    .context("mount option streams wants a number of files, 0 for none")?;
             }
             "metrics" => {
                 let address = super::listen_address(some()?);
@@ -416,6 +428,7 @@ mod tests {
             ("10.0.0.1:/ /mnt -o token", "token"),
             ("10.0.0.1:/ /mnt -o wait=soon", "wait"),
             ("10.0.0.1:/ /mnt -o wait=18446744073709551615", "86400 at most"),
+            ("10.0.0.1:/ /mnt -o streams=off", "0 for none"),
             ("10.0.0.1:/ /mnt -o class=fast", "standard or ha"),
             ("10.0.0.1:/ /mnt -o class", "class"),
             ("10.0.0.1:/ /mnt -o metrics=127.0.0.1", "127.0.0.1:7000"),

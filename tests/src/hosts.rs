@@ -154,6 +154,13 @@ impl Process {
         Ok(self.child.as_ref().with_context(|| format!("{} does not run", self.name))?.id())
     }
 
+    /// Bytes that have come over the link of its host.
+    pub fn received_bytes(&self) -> Result<u64> {
+        let devices = std::fs::read_to_string(format!("/proc/{}/net/dev", self.pid()?))?;
+        let counts = devices.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().next());
+        Ok(counts.context("a host has no link")?.parse()?)
+    }
+
     /// Sends it a signal.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_raw(self.pid()? as i32).context("no process id")?;

@@ -16,17 +16,19 @@ pub struct Mapping {
 impl Mapping {
     /// Maps `length` bytes; the file must be open for reading and writing and at least that long.
     pub fn shared(file: &File, length: usize) -> io::Result<Self> {
+        Self::new(file, length, libc::PROT_READ | libc::PROT_WRITE)
+    }
+
+    /// The same of a file that is open for reading only. Storing into it ends the process.
+    pub fn read_only(file: &File, length: usize) -> io::Result<Self> {
+        Self::new(file, length, libc::PROT_READ)
+    }
+
+    fn new(file: &File, length: usize, rights: libc::c_int) -> io::Result<Self> {
         // SAFETY: a new mapping at an address the kernel chooses, of a descriptor we hold; the
         // result is checked before use.
         let start = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                length,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_SHARED,
-                file.as_raw_fd(),
-                0,
-            )
+            libc::mmap(std::ptr::null_mut(), length, rights, libc::MAP_SHARED, file.as_raw_fd(), 0)
         };
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());

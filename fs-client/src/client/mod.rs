@@ -13,7 +13,7 @@
 //! | `window` | how much may be written before writers wait |
 //! | `throttle` | how much is on its way to and from bricks at a time |
 //! | `end` | the end of a file that several machines append to |
-//! | `read`, `readahead` | reading |
+//! | `read`, `readahead`, `stream` | reading |
 //! | `content` | small files, which the namespace keeps |
 //! | `names`, `space`, `paths` | everything else programs ask for |
 //! | `survey` | which chunks of a file exist |
@@ -46,6 +46,7 @@ mod readahead;
 mod retry;
 mod session;
 mod space;
+mod stream;
 mod survey;
 mod table;
 mod throttle;
@@ -75,6 +76,7 @@ pub(crate) use leases::Borrower;
 pub use locks::Lock;
 pub use names::DirPage;
 pub use open::{Created, File, OpenOptions, SyncMode};
+pub(crate) use read::Reader;
 pub use space::FallocateMode;
 pub(crate) use write::Position;
 
@@ -123,6 +125,7 @@ pub(crate) struct Shared {
     writing: throttle::Throttle,
     reading: throttle::Throttle,
     pub(crate) readahead_window: Arc<Semaphore>,
+    streams: stream::Streams,
     pub(crate) wanted_ends: end::WantedEnds,
     /// Who may wait for changes at the namespace.
     pub(crate) watches: Semaphore,
@@ -182,6 +185,7 @@ impl Client {
             flight_slots: Semaphore::new(config.flights.max(1)),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
             reading: throttle::Throttle::new(throttle::READ_HORIZON),
+            streams: stream::Streams::new(config.streams),
             readahead_window: Arc::new(Semaphore::new(config.readahead_bytes)),
             wanted_ends: end::WantedEnds::default(),
             watches: Semaphore::new(changes::WAITS),

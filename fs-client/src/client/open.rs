@@ -9,7 +9,7 @@
 //!    another one has taken that since (`what_was_found_by_its_name_is_opened`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -24,6 +24,7 @@ use super::again::Order;
 use super::estates::SeenLosses;
 use super::inode::{BeenCut, Late, OpenInode, State, Told, joined};
 use super::readahead::Readahead;
+use super::stream::Stream;
 use super::table::{Creation, User};
 use super::{Client, Shared};
 use crate::config::Sharing;
@@ -99,6 +100,8 @@ pub struct File {
     pub(crate) failures_at_close: AtomicU64,
     pub(crate) seen_losses: SeenLosses,
     pub(crate) readahead: Mutex<Readahead>,
+    /// See [`Client::make_stream`].
+    pub(crate) stream: OnceLock<Stream>,
     /// What locks taken through it are known by.
     pub(crate) handle: LockHandle,
     /// See [`File::is_lost`].
@@ -367,6 +370,7 @@ impl Shared {
             failures_at_close: AtomicU64::new(known),
             seen_losses: self.estates.losses.seen(),
             readahead: Mutex::default(),
+            stream: OnceLock::new(),
             handle: self.lock_handle(),
             lost: AtomicBool::new(false),
             closed: AtomicBool::new(false),

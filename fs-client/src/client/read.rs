@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use wire::layout::{FileLayout, Piece};
 
 use super::gather::PIECE_BYTES;
@@ -21,6 +20,7 @@ use super::held::Content;
 use super::inode::State;
 use super::open::File;
 use super::readahead::{Outcome, Slot};
+use super::stream::Stream;
 use super::{Client, Shared};
 use crate::error::Error;
 use crate::locked;
@@ -33,14 +33,55 @@ const MOST_BYTES: u64 = 16 << 20;
 const UNWATCHED_AGE: Duration = Duration::from_secs(1);
 /// And when the caller looks at them before each read.
 const WATCHED_AGE: Duration = Duration::from_secs(30);
+/// Pieces that a stream reads ahead even where others have all the room for that: the kernel reads nothing ahead for it.
+const STREAM_PIECES: u64 = 4;
 
-/// How much the caller knows of changes made elsewhere.
+/// For whom something is read: what it knows of changes made elsewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Knowledge {
-    /// It has asked for the attributes just now.
-    Fresh,
-    /// It relies on this read to find out.
-    None,
+pub(crate) enum Reader {
+    /// Who relies on this read to find out about changes made elsewhere.
+    Unaware,
+    /// Who has asked for the attributes just now, as the kernel does before it reads from its pages.
+    Aware,
+    /// The same, for a program that reads past those pages.
+    PastPages,
+}
+
+impl Reader {
+    /// The stream that it reads from, if any.
+    fn stream(self, file: &File) -> Option<&Stream> {
+        file.stream.get().filter(|_| self == Reader::PastPages)
+    }
+}
+
+/// A piece that memory did not have when a read was planned, and how the file was then.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Wanted {
+    /// Where in the file it begins.
+    at: u64,
+    pub(super) piece: Piece,
+    pub(super) layout: FileLayout,
+    pub(super) size: u64,
+    pub(super) version: u64,
+    /// See [`Plan::clean`].
+    clean: bool,
+}
+
+impl Wanted {
+    /// Its place in the file.
+    pub(super) fn range(&self) -> Range<u64> {
+        self.at..self.at + u64::from(self.piece.len)
+    }
+
+    /// Its bytes, of the whole piece that was read ahead.
+    fn part_of(&self, whole: &Bytes) -> Bytes {
+        part_of(whole, self.at / PIECE_BYTES * PIECE_BYTES, &self.range())
+    }
+
+    /// Its bytes, if a stream keeps them.
+    fn kept_by(&self, stream: Option<&Stream>) -> Option<Bytes> {
+        stream?.find(self.version, &self.range())
+    }
 }
 
 /// How a read is to be answered.
@@ -48,6 +89,7 @@ struct Plan {
     start: u64,
     end: u64,
     layout: FileLayout,
+    size: u64,
     version: u64,
     /// Nothing is gathered or in flight: what the bricks have is all there is.
     clean: bool,
@@ -93,6 +135,7 @@ fn plan(state: &State, offset: u64, len: u64) -> Plan {
         start,
         end,
         layout: state.attr.layout,
+        size: state.size(),
         version: state.version,
         clean: state.is_written(),
         in_doubt,
@@ -152,26 +195,31 @@ impl Plan {
         out.freeze()
     }
 
-    /// The pieces to be had from bricks, with where in the file they begin.
-    fn pieces(&self) -> Vec<(u64, Piece)> {
+    /// The pieces to be had from bricks.
+    fn pieces(&self) -> Vec<Wanted> {
+        let Plan { layout, size, version, clean, .. } = *self;
         // Where there is no place for bytes yet there are none.
-        let gaps = if self.layout.is_valid() { &self.gaps[..] } else { &[] };
+        let gaps = if layout.is_valid() { &self.gaps[..] } else { &[] };
         gaps.iter()
             .flat_map(|gap| {
-                let start = gap.start;
-                self.layout
-                    .pieces(start, gap.end - start, PIECE_BYTES as u32)
-                    .map(move |piece| (start + piece.at, piece))
+                let pieces = layout.pieces(gap.start, gap.end - gap.start, PIECE_BYTES as u32);
+                pieces.map(move |piece| Wanted {
+                    at: gap.start + piece.at,
+                    piece,
+                    layout,
+                    size,
+                    version,
+                    clean,
+                })
             })
             .collect()
     }
 }
 
-/// The part of a piece read ahead that a read wants; what is missing at its end is zeros.
-fn part_of(whole: &Bytes, piece_start: u64, at: u64, len: u32) -> Bytes {
-    let from = ((at - piece_start) as usize).min(whole.len());
-    let to = (from + len as usize).min(whole.len());
-    whole.slice(from..to)
+/// A range of a file, out of what was read from `start` on; what is missing at its end is zeros.
+pub(super) fn part_of(read: &Bytes, start: u64, range: &Range<u64>) -> Bytes {
+    let inside = |at: u64| ((at - start) as usize).min(read.len());
+    read.slice(inside(range.start)..inside(range.end))
 }
 
 impl Client {
@@ -180,25 +228,36 @@ impl Client {
     /// # Errors
     /// If the bytes can't be had.
     pub async fn read_at(&self, file: &Arc<File>, offset: u64, len: usize) -> Result<Bytes, Error> {
-        let work = self.shared.read(file, offset, len as u64, Knowledge::None);
-        self.shared.operations.run("read", file.ino(), work).await
+        self.read_for(Reader::Unaware, file, offset, len).await
     }
 
-    /// The same for a caller that asks for the attributes before each read, as the kernel does.
-    pub(crate) async fn read_fresh(&self, file: &Arc<File>, offset: u64, len: usize) -> Result<Bytes, Error> {
-        let work = self.shared.read(file, offset, len as u64, Knowledge::Fresh);
+    /// The same for any reader.
+    pub(crate) async fn read_for(
+        &self,
+        reader: Reader,
+        file: &Arc<File>,
+        offset: u64,
+        len: usize,
+    ) -> Result<Bytes, Error> {
+        let work = self.shared.read(file, offset, len as u64, reader);
         self.shared.operations.run("read", file.ino(), work).await
     }
 
     /// The same if memory has all of it.
-    pub(crate) fn try_read_fresh(&self, file: &Arc<File>, offset: u64, len: usize) -> Option<Bytes> {
-        self.shared.try_read(file, offset, len as u64)
+    pub(crate) fn try_read_for(
+        &self,
+        reader: Reader,
+        file: &Arc<File>,
+        offset: u64,
+        len: usize,
+    ) -> Option<Bytes> {
+        self.shared.try_read(file, offset, len as u64, reader)
     }
 }
 
 impl Shared {
-    fn try_read(self: &Arc<Self>, file: &Arc<File>, offset: u64, len: u64) -> Option<Bytes> {
-        if !file.options.read || file.options.direct {
+    fn try_read(self: &Arc<Self>, file: &Arc<File>, offset: u64, len: u64, reader: Reader) -> Option<Bytes> {
+        if !file.options.read || reader == Reader::Unaware {
             return None;
         }
         let plan = {
@@ -209,16 +268,17 @@ impl Shared {
             }
             plan
         };
-        let mut parts = Vec::new();
-        for (at, piece) in plan.pieces() {
-            let number = at / PIECE_BYTES;
-            let needed = at % PIECE_BYTES + u64::from(piece.len);
-            let outcome = locked(&file.readahead).find(number, plan.version, WATCHED_AGE, needed)?;
-            let Some(Ok(whole)) = &*outcome.borrow() else { return None };
-            parts.push((at, part_of(whole, number * PIECE_BYTES, at, piece.len)));
+        let (pieces, mut parts) = (plan.pieces(), Vec::new());
+        for wanted in &pieces {
+            let read_ahead = || {
+                let outcome = locked(&file.readahead).find(&wanted.range(), wanted.version, WATCHED_AGE)?;
+                let Some(Ok(whole)) = &*outcome.borrow() else { return None };
+                Some(wanted.part_of(whole))
+            };
+            parts.push((wanted.at, wanted.kept_by(reader.stream(file)).or_else(read_ahead)?));
         }
-        self.read_ahead(file, &plan);
-        parts.iter().for_each(|(at, part)| locked(&file.readahead).took(at / PIECE_BYTES, part.len() as u64));
+        self.read_ahead(file, &plan, reader);
+        pieces.iter().for_each(|wanted| locked(&file.readahead).took(&wanted.range()));
         let bytes = plan.assemble(&parts);
         add(&self.outside.metrics.read_memory_bytes, bytes.len() as u64);
         self.count_read(&bytes);
@@ -235,18 +295,18 @@ impl Shared {
         file: &Arc<File>,
         offset: u64,
         len: u64,
-        knowledge: Knowledge,
+        reader: Reader,
     ) -> Result<Bytes, Error> {
         if !file.options.read {
             return Err(Error::BadHandle("reading"));
         }
-        if knowledge == Knowledge::None && offset.saturating_add(len) > locked(&file.inode.state).size() {
+        if reader == Reader::Unaware && offset.saturating_add(len) > locked(&file.inode.state).size() {
             // It may have grown elsewhere.
             self.get_attr(file.ino()).await?;
         }
         loop {
             let resends = locked(&file.inode.state).resends;
-            let bytes = self.read_once(file, offset, len, knowledge).await?;
+            let bytes = self.read_once(file, offset, len, reader).await?;
             let range = offset..offset + bytes.len() as u64;
             if !self.send_lost_again(&file.inode, &range, resends).await {
                 self.count_read(&bytes);
@@ -261,9 +321,9 @@ impl Shared {
         file: &Arc<File>,
         offset: u64,
         len: u64,
-        knowledge: Knowledge,
+        reader: Reader,
     ) -> Result<Bytes, Error> {
-        if knowledge == Knowledge::None && locked(&file.inode.state).attr.kept {
+        if reader == Reader::Unaware && locked(&file.inode.state).attr.kept {
             self.learn_content(&file.inode).await?;
         }
         let plan = loop {
@@ -277,22 +337,16 @@ impl Shared {
                 break plan;
             }
         };
-        let age = match knowledge {
-            Knowledge::Fresh => WATCHED_AGE,
-            Knowledge::None => UNWATCHED_AGE,
-        };
-        self.read_ahead(file, &plan);
-        let pieces = plan.pieces();
-        let parts = match pieces.as_slice() {
+        self.read_ahead(file, &plan, reader);
+        let parts = match plan.pieces().as_slice() {
             [] => Vec::new(),
-            [(at, piece)] => vec![(*at, self.one_piece(file, &plan, *at, *piece, age).await?)],
+            [wanted] => vec![(wanted.at, self.one_piece(file, wanted, reader).await?)],
             many => {
                 let mut reads = JoinSet::new();
-                let plan = Arc::new(PlanFacts { layout: plan.layout, version: plan.version });
-                for (at, piece) in many.iter().copied() {
-                    let (shared, file, plan) = (self.clone(), file.clone(), plan.clone());
+                for wanted in many.iter().copied() {
+                    let (shared, file) = (self.clone(), file.clone());
                     reads.spawn(part_of_operation(async move {
-                        (at, shared.one_piece_of(&file, &plan, at, piece, age).await)
+                        (wanted.at, shared.one_piece(&file, &wanted, reader).await)
                     }));
                 }
                 let mut parts = Vec::with_capacity(many.len());
@@ -306,49 +360,31 @@ impl Shared {
         Ok(plan.assemble(&parts))
     }
 
-    async fn one_piece(
-        self: &Arc<Self>,
-        file: &Arc<File>,
-        plan: &Plan,
-        at: u64,
-        piece: Piece,
-        age: Duration,
-    ) -> Result<Bytes, Error> {
-        let facts = PlanFacts { layout: plan.layout, version: plan.version };
-        self.one_piece_of(file, &facts, at, piece, age).await
-    }
-
-    /// One piece, from what was read ahead or from the bricks.
-    async fn one_piece_of(
-        self: &Arc<Self>,
-        file: &Arc<File>,
-        facts: &PlanFacts,
-        at: u64,
-        piece: Piece,
-        age: Duration,
-    ) -> Result<Bytes, Error> {
-        let number = at / PIECE_BYTES;
-        let needed = at % PIECE_BYTES + u64::from(piece.len);
-        let ahead = locked(&file.readahead).find(number, facts.version, age, needed);
-        if let Some(mut outcome) = ahead
-            && let Ok(done) = outcome.wait_for(Option::is_some).await
-            && let Some(Ok(whole)) = &*done
-        {
-            let bytes = part_of(whole, number * PIECE_BYTES, at, piece.len);
-            locked(&file.readahead).took(number, bytes.len() as u64);
+    /// One piece, from what was read before or from the bricks.
+    async fn one_piece(&self, file: &File, wanted: &Wanted, reader: Reader) -> Result<Bytes, Error> {
+        let stream = reader.stream(file);
+        let known = match wanted.kept_by(stream) {
+            None => wait_for_ahead(file, wanted, reader).await,
+            kept => kept,
+        };
+        if let Some(bytes) = known {
+            locked(&file.readahead).took(&wanted.range());
             add(&self.outside.metrics.read_memory_bytes, bytes.len() as u64);
             return Ok(bytes);
         }
         // Nothing was read ahead, or that failed: this read finds out for itself.
-        self.read_piece(file.ino(), &facts.layout, piece).await
+        match stream.filter(|_| wanted.clean) {
+            Some(stream) => self.read_and_keep(file.ino(), stream, wanted).await,
+            None => self.read_piece(file.ino(), &wanted.layout, wanted.piece).await,
+        }
     }
 
     /// Reads on ahead of a sequential reader, as far as the budgets go.
-    fn read_ahead(self: &Arc<Self>, file: &Arc<File>, plan: &Plan) {
+    fn read_ahead(self: &Arc<Self>, file: &Arc<File>, plan: &Plan, reader: Reader) {
         if file.options.direct || plan.is_kept || plan.start == plan.end {
             return;
         }
-        let size = locked(&file.inode.state).size();
+        let size = plan.size;
         let mut ahead = locked(&file.readahead);
         let most = self.outside.config.readahead_handle_bytes;
         let pieces = ahead.note(plan.start, plan.end - plan.start, size, most);
@@ -356,26 +392,20 @@ impl Shared {
             ahead.clear();
             return;
         }
+        let granted = reader.stream(file).map_or(0, |_| pieces.start + STREAM_PIECES);
         for number in pieces {
             let start = number * PIECE_BYTES;
             let len = PIECE_BYTES.min(size - start);
             if ahead.slots.get(&number).is_some_and(|slot| slot.version == plan.version && slot.len == len) {
                 continue;
             }
-            let Ok(permit) = self.readahead_window.clone().try_acquire_many_owned(PIECE_BYTES as u32) else {
+            let room = self.readahead_window.clone().try_acquire_many_owned(PIECE_BYTES as u32).ok();
+            if room.is_none() && number >= granted {
                 return;
-            };
+            }
             let Some(piece) = plan.layout.pieces(start, len, PIECE_BYTES as u32).next() else { return };
             let (done, outcome) = watch::channel::<Outcome>(None);
-            let slot = Slot {
-                outcome,
-                started: Instant::now(),
-                version: plan.version,
-                len,
-                taken: 0,
-                _permit: permit,
-            };
-            ahead.slots.insert(number, slot);
+            ahead.slots.insert(number, Slot::new(outcome, plan.version, len, room));
             add(&self.outside.metrics.readahead_pieces, 1);
             let (shared, ino, layout) = (self.clone(), file.ino(), plan.layout);
             self.runtime.spawn(async move {
@@ -389,8 +419,11 @@ impl Shared {
     }
 }
 
-/// What reading a piece needs to know of the plan.
-struct PlanFacts {
-    layout: FileLayout,
-    version: u64,
+/// The bytes of a piece that is being read ahead or was, unless that fails.
+async fn wait_for_ahead(file: &File, wanted: &Wanted, reader: Reader) -> Option<Bytes> {
+    let age = if reader == Reader::Unaware { UNWATCHED_AGE } else { WATCHED_AGE };
+    let mut outcome = locked(&file.readahead).find(&wanted.range(), wanted.version, age)?;
+    let done = outcome.wait_for(Option::is_some).await.ok()?;
+    let Some(Ok(whole)) = &*done else { return None };
+    Some(wanted.part_of(whole))
 }

@@ -3,8 +3,10 @@
 //! 1. What was read ahead is used only while nothing was written to the inode here since it was
 //!    asked for, and nothing was in flight then: each slot carries the inode's version
 //!    (`reads_ahead_never_show_old_bytes`).
+//! 2. It is in proportion to what was read in order, in however small steps (`a_glance_reads_little_ahead`).
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +24,10 @@ const SLACK_BYTES: u64 = 8 * PIECE_BYTES;
 const STREAK: u32 = 2;
 /// Least that is read ahead.
 const LEAST_BYTES: u64 = 256 << 10;
+/// Most that is read ahead, for each byte that was read in order.
+const AHEAD_A_BYTE: u64 = 8;
+/// What was handed out of a piece is noted by pages.
+const PAGE_BYTES: u64 = 4096;
 
 /// What a slot's read came to; `None` while under way.
 pub(crate) type Outcome = Option<Result<Bytes, Error>>;
@@ -29,14 +35,27 @@ pub(crate) type Outcome = Option<Result<Bytes, Error>>;
 /// A piece being read or read ahead.
 #[derive(Debug)]
 pub(crate) struct Slot {
-    pub(crate) outcome: watch::Receiver<Outcome>,
-    pub(crate) started: Instant,
+    outcome: watch::Receiver<Outcome>,
+    started: Instant,
     pub(crate) version: u64,
     /// How much of the piece was within the file.
     pub(crate) len: u64,
-    /// Bytes of it that were handed out.
-    pub(crate) taken: u64,
-    pub(crate) _permit: OwnedSemaphorePermit,
+    /// Its pages whose last byte was not handed out yet.
+    left: Vec<bool>,
+    _room: Option<OwnedSemaphorePermit>,
+}
+
+impl Slot {
+    /// Of a read of `len` bytes that begins now.
+    pub(crate) fn new(
+        outcome: watch::Receiver<Outcome>,
+        version: u64,
+        len: u64,
+        room: Option<OwnedSemaphorePermit>,
+    ) -> Slot {
+        let left = vec![true; len.div_ceil(PAGE_BYTES) as usize];
+        Slot { outcome, started: Instant::now(), version, len, left, _room: room }
+    }
 }
 
 /// The pieces read ahead for one handle, by number of the piece in the file.
@@ -45,6 +64,8 @@ pub(crate) struct Readahead {
     /// Where a sequential reader would go on.
     next: u64,
     streak: u32,
+    /// Of the reads in that streak.
+    streak_bytes: u64,
     pub(crate) slots: BTreeMap<u64, Slot>,
 }
 
@@ -54,45 +75,52 @@ impl Readahead {
         self.slots.clear();
     }
 
-    /// The outcome to wait for if a piece was asked for in this version, not longer ago than
-    /// `age`, at least `len` bytes of it.
+    /// The outcome to wait for if a range within one piece was asked for in this version, not longer ago than `age`.
     pub(crate) fn find(
         &self,
-        piece: u64,
+        range: &Range<u64>,
         version: u64,
         age: Duration,
-        len: u64,
     ) -> Option<watch::Receiver<Outcome>> {
+        let piece = range.start / PIECE_BYTES;
         let slot = self.slots.get(&piece)?;
-        let fits = slot.version == version && slot.len >= len && slot.started.elapsed() <= age;
-        fits.then(|| slot.outcome.clone())
+        let is_within = range.end <= piece * PIECE_BYTES + slot.len;
+        (slot.version == version && is_within && slot.started.elapsed() <= age).then(|| slot.outcome.clone())
     }
 
-    /// Notes that bytes of a piece were handed out. One that was handed out whole is not kept: the kernel has it.
-    pub(crate) fn took(&mut self, piece: u64, bytes: u64) {
+    /// Notes that a range within one piece was handed out. A piece that was handed out whole is not kept.
+    pub(crate) fn took(&mut self, range: &Range<u64>) {
+        let piece = range.start / PIECE_BYTES;
         let Some(slot) = self.slots.get_mut(&piece) else { return };
-        slot.taken += bytes;
-        if slot.taken >= slot.len {
+        let (from, to) = (range.start - piece * PIECE_BYTES, range.end - piece * PIECE_BYTES);
+        let until = if to >= slot.len { slot.left.len() } else { (to / PAGE_BYTES) as usize };
+        if let Some(pages) = slot.left.get_mut((from / PAGE_BYTES) as usize..until) {
+            pages.fill(false);
+        }
+        if !slot.left.contains(&true) {
             self.slots.remove(&piece);
         }
     }
 
     /// Notes a read; returns the numbers of the pieces to be read ahead now.
-    pub(crate) fn note(&mut self, offset: u64, len: u64, size: u64, most: u64) -> std::ops::Range<u64> {
+    pub(crate) fn note(&mut self, offset: u64, len: u64, size: u64, most: u64) -> Range<u64> {
         let end = offset + len;
         let near = offset <= self.next.saturating_add(SLACK_BYTES)
             && self.next <= offset.saturating_add(SLACK_BYTES);
         if !near || (self.streak == 0 && offset != self.next) {
             self.streak = u32::from(offset == 0);
+            self.streak_bytes = len;
             self.next = end;
             self.clear();
             return 0..0;
         }
         self.streak = self.streak.saturating_add(1);
+        self.streak_bytes = self.streak_bytes.saturating_add(len);
         self.next = self.next.max(end);
         let passed = self.next.saturating_sub(SLACK_BYTES) / PIECE_BYTES;
         self.slots.retain(|piece, _| *piece >= passed);
-        if self.streak < STREAK {
+        let most = most.min(self.streak_bytes.saturating_mul(AHEAD_A_BYTE));
+        if self.streak < STREAK || self.streak_bytes < LEAST_BYTES {
             return 0..0;
         }
         let ahead = (len.max(LEAST_BYTES) << (self.streak - STREAK).min(8)).min(most);
@@ -107,8 +135,6 @@ impl Readahead {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -134,7 +160,6 @@ mod tests {
         let (step, size) = (256 << 10, 64 * MIB);
         for seed in 0..50u64 {
             let mut ahead = Readahead::default();
-            let window = Arc::new(tokio::sync::Semaphore::new(usize::MAX >> 4));
             let (_done, outcome) = watch::channel::<Outcome>(None);
             let mut reads: Vec<u64> = (0..size / step).map(|nth| nth * step).collect();
             // What the kernel reads ahead at a time is shuffled, but for the beginning of the file.
@@ -150,19 +175,37 @@ mod tests {
                 for number in ahead.note(offset, step, size, 8 * MIB) {
                     ahead.slots.entry(number).or_insert_with(|| {
                         asked += 1;
-                        let permit = window.clone().try_acquire_owned().unwrap();
-                        let (outcome, started) = (outcome.clone(), Instant::now());
-                        Slot { outcome, started, version: 0, len: MIB, taken: 0, _permit: permit }
+                        Slot::new(outcome.clone(), 0, MIB, None)
                     });
                 }
-                let piece = offset / PIECE_BYTES;
-                match ahead.find(piece, 0, Duration::from_secs(60), offset % PIECE_BYTES + step) {
-                    Some(_) => ahead.took(piece, step),
+                match ahead.find(&(offset..offset + step), 0, Duration::from_secs(60)) {
+                    Some(_) => ahead.took(&(offset..offset + step)),
                     None => alone += 1,
                 }
             }
             assert!(asked <= 64 && alone <= 8, "seed {seed}: {asked} pieces, {alone} reads of their own");
         }
+    }
+
+    /// Rule 2.
+    #[test]
+    fn a_glance_reads_little_ahead() {
+        let mut ahead = Readahead::default();
+        let mut note = |nth: u64| ahead.note(nth * 4096, 4096, 1000 * MIB, 32 * MIB).end;
+        assert_eq!((0..50).map(&mut note).max(), Some(0));
+        assert_eq!((50..256).map(&mut note).max(), Some(9));
+    }
+
+    /// A shell reads a page for each line, and goes back to the end of that.
+    #[test]
+    fn a_piece_stays_until_all_of_it_was_read() {
+        let (mut ahead, len) = (Readahead::default(), MIB - 10);
+        ahead.slots.insert(1, Slot::new(watch::channel(None).1, 0, len, None));
+        let last = (0..len).step_by(100).find(|at| {
+            ahead.took(&(MIB + at..MIB + len.min(at + 4096)));
+            ahead.slots.is_empty()
+        });
+        assert_eq!(last, Some((len - 4096).next_multiple_of(100)));
     }
 
     /// Jumping about reads nothing ahead; nor does the end of the file.

@@ -15,7 +15,7 @@ use wire::status::FsError;
 use super::held::Content;
 use super::inode::{Flight, OpenInode};
 use super::open::File;
-use super::read::Knowledge;
+use super::read::Reader;
 use super::retry::Retry;
 use super::survey::{Fill, Survey};
 use super::write::Position;
@@ -462,7 +462,7 @@ impl Shared {
                 Err(error) => return Err(error),
             };
             while *at < hole {
-                let bytes = self.read(from, *at, COPY_BYTES.min(hole - *at), Knowledge::Fresh).await?;
+                let bytes = self.read(from, *at, COPY_BYTES.min(hole - *at), Reader::Aware).await?;
                 if bytes.is_empty() {
                     return Ok(());
                 }

@@ -74,6 +74,12 @@ pub(super) fn open_flags(options: OpenOptions, (sharing, maps_direct): (Sharing,
     flags
 }
 
+/// Whether files may be read past the kernel's pages without `O_DIRECT`. Alone, it keeps them from one `open` to the next, which is worth more; and an older
+/// kernel would not let such a file be mapped into memory.
+pub(super) fn may_stream((sharing, maps_direct): (Sharing, bool)) -> bool {
+    sharing == Sharing::Shared && maps_direct
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -32,6 +32,7 @@ mod hosts_page;
 mod hosts_shared;
 mod hosts_space;
 mod hosts_status;
+mod hosts_streams;
 mod hosts_watch;
 mod jobs;
 mod layers;

@@ -4,7 +4,7 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::{Adapter, MAX_WRITE_BYTES, answer_data, answer_nothing};
-use crate::client::{FallocateMode, Position, SyncMode};
+use crate::client::{FallocateMode, Position, Reader, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::errno;
@@ -35,18 +35,23 @@ fn answer_written(reply: Reply, bytes: usize, result: Result<(), Error>) {
 }
 
 impl Adapter {
-    pub(super) fn read(&self, handle: u64, offset: u64, size: u32, reply: Reply) {
+    pub(super) fn read(&self, handle: u64, offset: u64, size: u32, past_pages: bool, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(handle));
-        if let Some(bytes) = self.client.try_read_fresh(&file, offset, size as usize) {
+        let reader = match (file.options().direct, past_pages) {
+            (true, _) => Reader::Unaware,
+            (false, false) => Reader::Aware,
+            (false, true) => Reader::PastPages,
+        };
+        // As the kernel does before it reads from its pages.
+        let must_ask = reader == Reader::PastPages && self.client.known_inode(file.ino()).is_none();
+        if !must_ask && let Some(bytes) = self.client.try_read_for(reader, &file, offset, size as usize) {
             return reply.data(&bytes);
         }
         self.spawn(reply, |client, reply| async move {
-            let bytes = if file.options().direct {
-                client.read_at(&file, offset, size as usize).await
-            } else {
-                client.read_fresh(&file, offset, size as usize).await
-            };
-            answer_data(reply, bytes);
+            if must_ask {
+                or_reply!(reply, Box::pin(client.getattr(file.ino())).await);
+            }
+            answer_data(reply, client.read_for(reader, &file, offset, size as usize).await);
         });
     }
 

@@ -342,7 +342,9 @@ impl Handler for Adapter {
                     |client| async move { client.create_unnamed(ino, new, options).await },
                 );
             }
-            O::Read { handle, offset, size, .. } => self.read(handle, offset, size, reply),
+            O::Read { handle, offset, size, past_pages, .. } => {
+                self.read(handle, offset, size, past_pages, reply)
+            }
             O::Write { handle, offset, data, how } => {
                 self.write((handle, request.uid), offset, how, data, reply)
             }

@@ -13,10 +13,10 @@ use super::Adapter;
 use crate::client::{Client, Created, File};
 use crate::config::Sharing;
 use crate::error::Error;
-use crate::mount::caching::{Validity, open_flags};
+use crate::mount::caching::{Validity, may_stream, open_flags};
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
-use crate::mount::kernel::Reply;
+use crate::mount::kernel::{OPEN_DIRECT, Reply};
 
 impl Adapter {
     /// What [`open_flags`] depend on, beside the options.
@@ -34,7 +34,8 @@ impl Adapter {
             };
             match opened {
                 Ok(file) => {
-                    let flags = open_flags(file.options(), caching);
+                    let is_stream = may_stream(caching) && client.make_stream(&file);
+                    let flags = if is_stream { OPEN_DIRECT } else { open_flags(file.options(), caching) };
                     let handle = files.insert(file);
                     if !reply.opened(handle, flags) {
                         close_unheard(&client, &files, handle).await;

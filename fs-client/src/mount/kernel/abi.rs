@@ -119,6 +119,8 @@ pub(super) mod init {
 pub(in crate::mount) const WRITE_OF_PAGES: u32 = 1 << 0;
 /// The kernel says whose locks count, as it does with what is written past its pages.
 pub(in crate::mount) const WRITE_SAYS_OWNER: u32 = 1 << 1;
+/// The same of what is read past them.
+pub(in crate::mount) const READ_SAYS_OWNER: u32 = 1 << 1;
 /// Who writes past the kernel's pages takes the set-user-id bit away by that.
 pub(in crate::mount) const WRITE_DROPS_PRIVILEGES: u32 = 1 << 2;
 /// Who sets the access list takes the set-group-id bit away by that.

@@ -136,6 +136,8 @@ pub(in crate::mount) enum Operation<'a> {
         size: u32,
         /// Of the open file, as they are now.
         flags: u32,
+        /// It goes to the program, and not into the kernel's pages. The kernel has not asked for the attributes before.
+        past_pages: bool,
     },
     Write {
         handle: u64,
@@ -323,8 +325,9 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: u64) -> Option<Opera
         }
         abi::READ => {
             let (handle, offset, size) = (input.u64()?, input.u64()?, input.u32()?);
-            input.skip(12)?;
-            O::Read { handle, offset, size, flags: input.u32()? }
+            let past_pages = input.u32()? & abi::READ_SAYS_OWNER != 0;
+            let _owner = input.u64()?;
+            O::Read { handle, offset, size, flags: input.u32()?, past_pages }
         }
         abi::WRITE => {
             let (handle, offset, size) = (input.u64()?, input.u64()?, input.u32()?);
@@ -627,7 +630,12 @@ mod tests {
             (
                 abi::READ,
                 sent().n64(&[1, 2]).n32(&[3, 0]).n64(&[4]).n32(&[5, 0]),
-                O::Read { handle: 1, offset: 2, size: 3, flags: 5 },
+                O::Read { handle: 1, offset: 2, size: 3, flags: 5, past_pages: false },
+            ),
+            (
+                abi::READ,
+                sent().n64(&[1, 2]).n32(&[3, 2]).n64(&[4]).n32(&[5, 0]),
+                O::Read { handle: 1, offset: 2, size: 3, flags: 5, past_pages: true },
             ),
             (abi::RELEASE, sent().n64(&[1]).n32(&[2, 0]).n64(&[3]), O::Release { handle: 1 }),
             (abi::FSYNC, sent().n64(&[1]).n32(&[1, 0]), O::Fsync { handle: 1 }),
