@@ -18,7 +18,10 @@ use crate::run::{Run, need};
 use crate::seed;
 use crate::wait::{self, together};
 
+mod processors;
 mod steady;
+
+use processors::Ticks;
 
 /// Time of one measurement with iperf3, in seconds.
 const IPERF_SECONDS: u32 = 4;
@@ -48,6 +51,8 @@ impl fmt::Display for Plan {
 pub struct Figures {
     /// The links as iperf3 sees them.
     pub links: Vec<f64>,
+    /// Of readers: the share of the processors' time that this takes.
+    links_busy: Vec<f64>,
     /// The filesystem.
     pub files: Vec<f64>,
     /// Of readers: beside the limit of the processors.
@@ -73,7 +78,14 @@ impl fmt::Display for Figures {
         write!(f, "iperf3 {links:.1} MB/s, files {files:.1} MB/s: {:.1} %", files / links * 100.0)?;
         let rounds: Vec<_> = self.files.iter().map(|files| format!("{:.1}", files / links * 100.0)).collect();
         write!(f, " ({})", rounds.join(", "))?;
-        self.steady.iter().try_for_each(|pairs| write!(f, "\n{pairs}\n    {}", pairs.verdict(links)))
+        if !self.links_busy.is_empty() {
+            write!(
+                f,
+                "\n  iperf3 alone keeps the processors {:.0} % busy",
+                median(&self.links_busy) * 100.0
+            )?;
+        }
+        self.steady.iter().try_for_each(|pairs| write!(f, "\n{pairs}"))
     }
 }
 
@@ -127,14 +139,16 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     limit(&all, plan.mbit)?;
     let mut figures = Figures::default();
     for _ in 0..plan.rounds {
+        let before = Ticks::now()?;
         figures.links.push(iperf(&pairs, true)?);
+        figures.links_busy.push(Ticks::now()?.since(&before).busy);
         // This one does not count. A virtual machine gives back memory that lies idle for some seconds, and getting it again takes a third of
         // the time of reading into it.
-        mounted(&mut readers, |readers| read_together(readers, plan.mib))?;
-        figures.files.push(mounted(&mut readers, |readers| read_together(readers, plan.mib))?);
+        mounted(&mut readers, "", |readers| read_together(readers, plan.mib))?;
+        figures.files.push(mounted(&mut readers, "", |readers| read_together(readers, plan.mib))?);
     }
-    for way in [steady::Way::Cached, steady::Way::Direct] {
-        figures.steady.push(mounted(&mut readers, |readers| {
+    for way in [steady::Way::Cached, steady::Way::Streamed, steady::Way::Direct] {
+        figures.steady.push(mounted(&mut readers, way.mount_options(), |readers| {
             steady::measure(readers, way, plan.mbit, plan.rounds * PAIRS_A_ROUND, |mbit| limit(&all, mbit))
         })?);
     }
@@ -143,9 +157,17 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     Ok(figures)
 }
 
-/// Readers mount for each measurement: so nothing is cached, and their connections are new, as those of iperf3 are.
-fn mounted<T>(readers: &mut [Reader], measure: impl FnOnce(&[Reader]) -> Result<T>) -> Result<T> {
-    readers.iter_mut().try_for_each(|reader| reader.mount.start().map(drop))?;
+/// Readers mount for each measurement: so nothing is cached, and their connections are new, as those of iperf3 are. `options`: more of
+/// them, each after a comma.
+fn mounted<T>(
+    readers: &mut [Reader],
+    options: &str,
+    measure: impl FnOnce(&[Reader]) -> Result<T>,
+) -> Result<T> {
+    for reader in readers.iter_mut() {
+        reader.mount.set_args(format!("{}{options}", reader.line).split(' ').map(OsString::from).collect());
+        reader.mount.start()?;
+    }
     let measured = measure(readers)?;
     readers.iter_mut().try_for_each(|reader| reader.mount.stop())?;
     Ok(measured)
@@ -165,6 +187,8 @@ fn read_together(readers: &[Reader], mib: usize) -> Result<f64> {
 /// A mount on a host of its own.
 struct Reader {
     mount: Process,
+    /// Its arguments, the options last.
+    line: String,
     file: PathBuf,
 }
 
@@ -181,9 +205,8 @@ impl Reader {
             credential.display(),
             cluster.token("client", &[])?
         );
-        let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let mount = Process::new(&format!("reader{number}"), &host, &binary()?, args);
-        Ok(Reader { mount, file: dir.join(format!("read{number}")) })
+        let mount = Process::new(&format!("reader{number}"), &host, &binary()?, Vec::new());
+        Ok(Reader { mount, line, file: dir.join(format!("read{number}")) })
     }
 }
 

@@ -12,13 +12,16 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use rustix::fs::{Advice, fadvise};
 
+use super::processors::{Load, Ticks};
 use super::{Reader, median, quantile};
 
 /// Of links that the processors of one machine can't fill, in Mbit/s. They are limited in the same way as slower ones, which takes the processors less time.
 const UNBOUND_MBIT: u32 = 10_000;
+/// Of a frame of Ethernet, what TCP carries. iperf3 gets that too, but not while the processors are taken away from it: it would let readers pass then.
+const PAYLOAD: f64 = 1448.0 / 1514.0;
 /// Processors that are busy for this share of their time are at their limit.
 const SATURATED: f64 = 0.95;
 /// After a change of the links, for connections to find their new speed.
@@ -36,14 +39,21 @@ const PAGE_BYTES: usize = 4096;
 pub enum Way {
     /// As `dd` does: one read after the other, through the kernel's cache. The mount reads ahead.
     Cached,
-    /// As QEMU and databases do: past that cache. Nobody reads ahead, so they have several reads under way.
+    /// The same on a mount that reads large files past that cache.
+    Streamed,
+    /// As QEMU and databases do: with `O_DIRECT`. Nobody reads ahead, so they have several reads under way.
     Direct,
 }
 
 impl Way {
+    /// Each after a comma.
+    pub(super) fn mount_options(self) -> &'static str {
+        if self == Way::Streamed { ",streams=1" } else { "" }
+    }
+
     fn reads_at_a_time(self) -> usize {
         match self {
-            Way::Cached => 1,
+            Way::Cached | Way::Streamed => 1,
             Way::Direct => 16,
         }
     }
@@ -53,6 +63,8 @@ impl Way {
 #[derive(Debug)]
 pub struct Pairs {
     way: Way,
+    /// What the links of all readers carry together, in MB/s.
+    links: f64,
     turns: Vec<(Turn, Turn)>,
 }
 
@@ -60,10 +72,7 @@ pub struct Pairs {
 struct Turn {
     /// What readers got, in MB/s. No more than came over their links meanwhile: what was read ahead in the turn before does not count.
     rate: f64,
-    /// Share of the processors' time, 0 to 1.
-    busy: f64,
-    /// Of that, interrupts: here they are switch, shaper and network cards of all hosts.
-    interrupts: f64,
+    load: Load,
 }
 
 impl Pairs {
@@ -71,11 +80,12 @@ impl Pairs {
         self.turns.iter().map(|(turn, unbound)| figure(turn, unbound)).collect()
     }
 
-    /// Which limit is the lower one, beside links that carry `links` MB/s together, and how much of it is reached.
-    pub fn verdict(&self, links: f64) -> String {
+    /// Which limit is the lower one, and how much of it is reached.
+    fn verdict(&self) -> String {
+        let links = self.links;
         // Readers that wait for something else are slow over fast links too, and that is no limit of the processors.
         let processors =
-            |unbound: &Turn| if unbound.busy >= SATURATED { unbound.rate } else { f64::INFINITY };
+            |unbound: &Turn| if unbound.load.busy >= SATURATED { unbound.rate } else { f64::INFINITY };
         let are_lower = self.turns.iter().filter(|(_, unbound)| processors(unbound) < links).count();
         let lower = if 2 * are_lower > self.turns.len() { "processors" } else { "links" };
         let shares = self.each(|turn, unbound| 100.0 * turn.rate / processors(unbound).min(links));
@@ -91,17 +101,19 @@ impl fmt::Display for Pairs {
             format!(
                 "{:.1} MB/s, processors {:.0} % busy, {:.0} % with interrupts",
                 of(|turn| turn.rate),
-                of(|turn| turn.busy) * 100.0,
-                of(|turn| turn.interrupts) * 100.0
+                of(|turn| turn.load.busy) * 100.0,
+                of(|turn| turn.load.interrupts) * 100.0
             )
         };
         let (turns, unbound) = self.turns.iter().copied().unzip();
         let way = match self.way {
             Way::Cached => "through the kernel's cache".to_owned(),
+            Way::Streamed => "past that cache, mounted with streams=1".to_owned(),
             Way::Direct => format!("with O_DIRECT, {} reads at a time", self.way.reads_at_a_time()),
         };
         writeln!(f, "  on and on {way}, medians of {}: {}", self.turns.len(), told(turns))?;
-        write!(f, "    in between, over links of {UNBOUND_MBIT} Mbit/s: {}", told(unbound))
+        writeln!(f, "    in between, over links of {UNBOUND_MBIT} Mbit/s: {}", told(unbound))?;
+        write!(f, "    the links carry {:.1} MB/s; {}", self.links, self.verdict())
     }
 }
 
@@ -132,7 +144,8 @@ pub(super) fn measure(
         for thread in threads {
             thread.join().map_err(|_| anyhow!("a reader panicked"))??;
         }
-        Ok(Pairs { way, turns: turns? })
+        let links = readers.len() as f64 * f64::from(mbit) / 8.0 * PAYLOAD;
+        Ok(Pairs { way, links, turns: turns? })
     })
 }
 
@@ -175,37 +188,23 @@ struct Counts {
     read: u64,
     /// and their hosts.
     arrived: u64,
-    /// Time of all processors: user, nice, system, idle, iowait, irq, softirq.
-    ticks: Vec<f64>,
+    ticks: Ticks,
 }
 
 impl Counts {
     fn now(readers: &[Reader], read: &AtomicU64) -> Result<Counts> {
-        let stat = std::fs::read_to_string("/proc/stat")?;
-        let ticks: Vec<f64> =
-            stat.split_whitespace().skip(1).take(7).map(str::parse).collect::<Result<_, _>>()?;
-        ensure!(ticks.len() == 7, "/proc/stat is too short");
-        let arrived = readers.iter().map(arrived).sum::<Result<_>>()?;
+        let ticks = Ticks::now()?;
+        let arrived = readers.iter().map(|reader| reader.mount.received_bytes()).sum::<Result<_>>()?;
         Ok(Counts { at: Instant::now(), read: read.load(Ordering::Relaxed), arrived, ticks })
     }
 
     fn since(&self, before: &Counts) -> Turn {
-        let ticks: Vec<f64> = self.ticks.iter().zip(&before.ticks).map(|(now, then)| now - then).collect();
-        let share = |kinds: &[f64]| kinds.iter().sum::<f64>() / ticks.iter().sum::<f64>();
         let bytes = (self.read - before.read).min(self.arrived - before.arrived);
         Turn {
             rate: bytes as f64 / 1e6 / (self.at - before.at).as_secs_f64(),
-            busy: 1.0 - share(&ticks[3..5]),
-            interrupts: share(&ticks[5..]),
+            load: self.ticks.since(&before.ticks),
         }
     }
-}
-
-/// Bytes that have come over the link of a reader's host.
-fn arrived(reader: &Reader) -> Result<u64> {
-    let devices = std::fs::read_to_string(format!("/proc/{}/net/dev", reader.mount.pid()?))?;
-    let counts = devices.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().next());
-    Ok(counts.context("a host has no link")?.parse()?)
 }
 
 #[cfg(test)]
@@ -214,8 +213,8 @@ mod tests {
 
     /// Of readers that get 450 MB/s of links that carry 600.
     fn verdict(unbound_rate: f64, busy: f64) -> String {
-        let turn = |rate| Turn { rate, busy, interrupts: 0.0 };
-        Pairs { way: Way::Cached, turns: vec![(turn(450.0), turn(unbound_rate)); 3] }.verdict(600.0)
+        let turn = |rate| Turn { rate, load: Load { busy, interrupts: 0.0 } };
+        Pairs { way: Way::Cached, links: 600.0, turns: vec![(turn(450.0), turn(unbound_rate)); 3] }.verdict()
     }
 
     #[test]
