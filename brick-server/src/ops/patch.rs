@@ -3,12 +3,14 @@
 //! 1. The copy changes at once and whole, and only from what the head found it to be: parts
 //!    that come late, after the copy has changed, change nothing (`late_parts_change_nothing`).
 //! 2. It has the digest the head named before it is shown.
+//! 3. Any member may tell the others to drop a chunk, and holds its gate meanwhile. Who holds the gate here may be waiting for that one, so it is
+//!    waited for only a moment (`brick-server/tests`: `members_that_tell_each_other_of_a_trim_hold_up_nobody`).
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use wire::brick::{BrickReply, ChainRef, ChunkSummary, Extent, Lineage, LostBlock};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::{ChunkVersion, MapEpoch};
@@ -18,7 +20,7 @@ use wire::status::Status;
 use crate::brick::{Brick, lock, version_of};
 use crate::chain::rules::Wish;
 use crate::chain::runs;
-use crate::config::{STAGED_CHUNKS, STAGED_FOR};
+use crate::config::{PEER_PATIENCE, STAGED_CHUNKS, STAGED_FOR};
 use crate::ops::assembly::Assembly;
 use crate::store::{ChunkStore, Shrunk};
 
@@ -171,10 +173,10 @@ pub fn are_in_order(lost: &[LostBlock], offset: u32, len: usize) -> bool {
         && lost.windows(2).all(|two| two[0].block < two[1].block)
 }
 
-/// Removes a chunk that the head does not have, unless it is newer.
+/// Removes a chunk that another member does not have, unless it is newer.
 ///
 /// # Errors
-/// As a status.
+/// As a status. [`Status::Busy`] if its gate is not had soon: rule 3.
 pub async fn drop_chunk(
     brick: &Brick,
     map: MapEpoch,
@@ -182,8 +184,12 @@ pub async fn drop_chunk(
     key: ChunkKey,
     version: ChunkVersion,
 ) -> Result<BrickReply, Status> {
-    brick.admit(map, chain, Wish::Look).await?;
-    let _gate = brick.alone(key).await?;
+    let place = brick.admit(map, chain, Wish::Look).await?;
+    let members = &place.chain()?.members;
+    // The nearer to the head the shorter, so that of two who wait for each other one gets through.
+    let rank = members.iter().take_while(|member| member.brick != brick.id).count() as u32;
+    let patience = PEER_PATIENCE * (rank + 1) / (members.len() as u32 + 1);
+    let _gate = timeout(patience, brick.alone(key)).await.map_err(|_| Status::Busy)??;
     brick.admit_now(chain, Wish::Look)?;
     lock(&brick.writers).forget(key);
     let lineages = brick.lineages.clone();

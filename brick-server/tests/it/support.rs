@@ -203,12 +203,15 @@ pub struct Cluster {
 impl Cluster {
     /// Bricks 0..n, formatted and serving; no chains yet.
     pub async fn start(n: u32) -> Cluster {
+        Cluster::start_at(MemoryHub::new(), n).await
+    }
+
+    async fn start_at(hub: MemoryHub, n: u32) -> Cluster {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
             .with_test_writer()
             .try_init();
         let authority = Authority::create(CLUSTER).unwrap();
-        let hub = MemoryHub::new();
         let namespace = Arc::new(FakeNamespace::new());
         let net = net(&authority, &hub, Role::Namespace, 1);
         let handler = Typed::<MetaProtocol, _>::handler(namespace.clone());
@@ -233,7 +236,12 @@ impl Cluster {
 
     /// Two bricks, one chain.
     pub async fn pair() -> Cluster {
-        let cluster = Cluster::start(2).await;
+        Cluster::pair_at(MemoryHub::new()).await
+    }
+
+    /// The same where calls fare as this hub has it.
+    pub async fn pair_at(hub: MemoryHub) -> Cluster {
+        let cluster = Cluster::start_at(hub, 2).await;
         cluster.namespace.set_chain(CHAIN, &[(0, MemberState::Serving), (1, MemberState::Serving)]);
         cluster.until_readable(&[0, 1]).await;
         cluster
