@@ -52,8 +52,8 @@ pub struct ClientConfig {
     pub readahead_handle_bytes: u64,
     /// Bytes read ahead for all handles at most. Default 64 MiB.
     pub readahead_bytes: usize,
-    /// Large files that a mount reads past the kernel's cache at a time; 0: none. Each may take up to 80 MiB of memory more. Default 0: the kernel
-    /// then does not learn by a read that another machine has changed the file, which mappings and asynchronous reads depend on.
+    /// Large files that a mount reads past the kernel's cache at a time; 0: none. Each may take up to 80 MiB of memory more. The kernel does
+    /// not learn by a read of such a file that another machine has changed it, which mappings and asynchronous reads depend on. Default 0.
     pub streams: u16,
 }
 

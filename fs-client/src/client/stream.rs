@@ -4,7 +4,7 @@
 //! 1. A handle is a stream only if nobody else here has the file open: many readers share the kernel's pages (`tests`: `readers_share_pages`).
 //! 2. What a stream keeps is used only in the version of the inode that it was read in (`what_is_kept_is_what_the_file_had`).
 //! 3. So many streams as configured keep [`KEPT_BYTES`] each at most (`what_was_used_last_is_kept`).
-//! 4. A file in which a stream has jumped about is left to the kernel from then on (`tests`: `who_jumps_about_gets_pages_next_time`).
+//! 4. A file in which a stream has jumped about is left to the kernel while that is remembered (`tests`: `who_jumps_about_gets_pages_next_time`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -54,6 +54,10 @@ impl Streams {
         }
         jumped_in.push_back(ino);
     }
+
+    fn remembers(&self, ino: Ino) -> bool {
+        locked(&self.jumped_in).contains(&ino)
+    }
 }
 
 /// What a handle has that is one.
@@ -74,14 +78,16 @@ impl Client {
     /// Makes a stream of a handle that was just opened, if that is likely to pay. Whether it is one.
     pub(crate) fn make_stream(&self, file: &File) -> bool {
         let streams = &self.shared.streams;
-        let is_large_and_alone = {
+        let is_large_and_alone = || {
             let state = locked(&file.inode.state);
             state.size() >= LEAST_BYTES && state.readers + state.writers == 1
         };
-        if file.options.write
+        // On most mounts there never is a place: their `open` takes no lock for this.
+        if streams.places.available_permits() == 0
+            || file.options.write
             || file.options.direct
-            || !is_large_and_alone
-            || locked(&streams.jumped_in).contains(&file.ino())
+            || !is_large_and_alone()
+            || streams.remembers(file.ino())
         {
             return false;
         }
@@ -260,6 +266,13 @@ mod tests {
         }
         assert_eq!(read(&mut recent, 180 * MIB..181 * MIB), 0);
         assert_eq!(read(&mut recent, 2 * MIB..3 * MIB), MIB);
+    }
+
+    #[test]
+    fn the_last_files_that_were_jumped_in_are_remembered() {
+        let (streams, last) = (Streams::new(1), MOST_REMEMBERED as u64);
+        (0..=last).for_each(|ino| streams.remember(Ino(ino)));
+        assert_eq!([0, 1, last].map(|ino| streams.remembers(Ino(ino))), [false, true, true]);
     }
 
     /// Columns that are read side by side in small steps take few calls and little more than their bytes, and are no jumps.
