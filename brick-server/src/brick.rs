@@ -34,6 +34,7 @@ use crate::chain::pace::Pace;
 use crate::chain::reach::Reach;
 use crate::chain::rules::{self, Standings, Wish};
 use crate::chain::syncs::Syncs;
+use crate::chain::tombstones::Tombstones;
 use crate::chain::writers::Writers;
 use crate::config::{
     Config, GATE_DEADLINE, PEER_DEADLINE, PEER_PATIENCE, REFUSED_FOR, SILENT_FOR, SUSPECT_AGAIN,
@@ -66,6 +67,7 @@ pub struct Brick {
     pub(crate) pool: Pool,
     pub(crate) gates: Gates,
     pub(crate) writers: Mutex<Writers>,
+    pub(crate) tombstones: Mutex<Tombstones>,
     pub(crate) copied: Mutex<Copied>,
     pub(crate) trims: Mutex<trim::Orders>,
     /// When the namespace was told last of a brick that is away.
@@ -169,6 +171,7 @@ impl Brick {
             pool: parts.pool,
             gates: Gates::default(),
             writers: Mutex::default(),
+            tombstones: Mutex::default(),
             copied: Mutex::default(),
             trims: Mutex::default(),
             suspected: Mutex::default(),

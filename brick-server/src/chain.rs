@@ -12,6 +12,8 @@ pub mod pieces;
 pub mod reach;
 pub mod rules;
 pub mod runs;
+pub mod sectors;
 pub mod syncs;
+pub mod tombstones;
 pub mod voids;
 pub mod writers;

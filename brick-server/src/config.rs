@@ -121,7 +121,7 @@ pub const POOL_JOBS: usize = 8192;
 /// compared anew.
 pub const PENDING_CHUNKS: usize = 16_384;
 /// Chunks for which recent writers are remembered in memory, and how many each.
-pub const WRITER_CHUNKS: usize = 2048;
+pub const WRITER_CHUNKS: usize = 16_384;
 /// See [`WRITER_CHUNKS`].
 pub const WRITERS_A_CHUNK: usize = 16;
 /// Sessions whose answered calls are remembered.

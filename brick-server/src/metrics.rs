@@ -74,7 +74,7 @@ counters! {
     repaired_blocks,
     /// Chunks taken over from another member.
     pulled_chunks,
-    /// Bytes of chunks that travelled between members to make copies equal, counted by who
+    /// Bytes of chunks, and of their digests, that travelled between members to make copies equal, counted by who
     /// asked for it.
     resync_bytes,
     /// Chunks given to another member.

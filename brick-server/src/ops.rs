@@ -3,6 +3,7 @@
 pub mod assembly;
 pub mod change;
 pub mod copy;
+pub mod dropping;
 pub mod feed;
 pub mod forward;
 pub mod inspect;

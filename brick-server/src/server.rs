@@ -16,7 +16,9 @@ use crate::background::scrub;
 use crate::brick::Brick;
 use crate::config::FEED_DEADLINE;
 use crate::ops::feed::{self, Fed, Windows};
-use crate::ops::{change, forward, inspect, look_back, mend, patch, read, relay, settle, trim, vacate};
+use crate::ops::{
+    change, dropping, forward, inspect, look_back, mend, patch, read, relay, settle, trim, vacate,
+};
 
 /// How a brick of this process is.
 #[derive(Clone)]
@@ -103,9 +105,11 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::Feed { .. }
         | R::Patch { .. }
         | R::Drop { .. }
+        | R::Spent { .. }
         | R::ReadCopy { .. }
         | R::ReadLeft { .. }
         | R::Pieces { .. }
+        | R::Digests { .. }
         | R::Mend { .. }
         | R::Settled { .. } => role == Role::Brick,
         // From the administrator: whose copy counts is the head's to say all the same.
@@ -206,14 +210,25 @@ async fn dispatch(
             forward::forward(brick, map, call, payload).await
         }
         R::Feed { chain, feed, offset } => feed::follow(brick, chain, feed, offset, payload).await,
-        R::Patch { chain, to, base, offset, covers, first, last, lost, lineage } => {
-            let part = patch::Part { to, base, offset, covers, first, last };
-            patch::patch(brick, map, chain, part, (lost, lineage), payload).await
+        R::Patch { chain, to, base, ranges, first, last, lost, lineage } => {
+            patch::patch(
+                brick,
+                map,
+                chain,
+                patch::Part { to, base, ranges, first, last, lost, lineage },
+                payload,
+            )
+            .await
         }
         R::Settled { chain, keys, wait } => settle::settled(brick, map, chain, keys, wait).await,
         R::Level { chain, key, member } => settle::level(brick, map, chain, key, member).await,
-        R::Pieces { chain, key, blocks_of } => inspect::pieces(brick, map, chain, key, blocks_of).await,
-        R::Drop { chain, key, version } => patch::drop_chunk(brick, map, chain, key, version).await,
+        R::Pieces { chain, key } => inspect::pieces(brick, map, chain, key).await,
+        R::Digests { chain, key, ranges, unit_bytes, salt } => {
+            let digests = inspect::digests(brick, map, chain, key, ranges, unit_bytes, salt).await?;
+            return Ok((BrickReply::Done, digests));
+        }
+        R::Drop { chain, key, version } => dropping::drop_chunk(brick, map, chain, key, version).await,
+        R::Spent { chain, key, version } => dropping::spent(brick, map, chain, key, version).await,
         R::Trim { ino, chunk_bytes, size, order } => {
             trim::trim(brick, map, order, ino, chunk_bytes, size).await
         }

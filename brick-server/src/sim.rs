@@ -14,6 +14,7 @@
 //! 4. What a blocked session had under way is either seen by whoever came after it at once, or
 //!    never (4).
 //! 5. What was refused for good (no space) is never seen.
+//! 6. What was cut or punched stays away, and takes nothing that was written after it.
 //!
 //! `BRICKYARD_SEED=n` runs one seed, `BRICKYARD_SIM_STEPS=n` as many steps as wanted; `./dev
 //! simulate` sets them. A step is a message sent or a piece of work of a store.
@@ -23,20 +24,21 @@
 
 mod clients;
 mod cluster;
+mod cutter;
 mod namespace;
 mod oracle;
 mod store;
 mod world;
 
-use cluster::Plan;
+use cluster::{Plan, Work};
 
-/// Steps of each of the four tests, unless told otherwise: together ten million, some ten seconds.
+/// Steps of each of the six tests, unless told otherwise: together fifteen million.
 const STEPS: u64 = 2_500_000;
 /// Steps of one run.
 const STEPS_A_RUN: u64 = 20_000;
 
 /// Runs seed after seed until enough steps were done.
-fn simulate(name: &str, members: u32, first_seed: u64) {
+fn simulate(name: &str, work: Work, members: u32, first_seed: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let wanted = number("BRICKYARD_SIM_STEPS").unwrap_or(STEPS);
     let (mut steps, mut runs, mut fed) = (0, 0, 0);
@@ -52,7 +54,7 @@ fn simulate(name: &str, members: u32, first_seed: u64) {
     let mut seed = only.unwrap_or(first_seed);
     while steps < wanted {
         eprintln!("{name}: BRICKYARD_SEED={seed}");
-        let done = cluster::run(Plan { seed, members, bricks: members + 1, steps: STEPS_A_RUN });
+        let done = cluster::run(Plan { seed, work, members, bricks: members + 1, steps: STEPS_A_RUN });
         steps += done.steps;
         fed += done.fed;
         runs += 1;
@@ -70,30 +72,42 @@ fn simulate(name: &str, members: u32, first_seed: u64) {
 /// Chains of two.
 #[test]
 fn pairs_survive_everything() {
-    simulate("pairs", 2, 1);
+    simulate("pairs", Work::Cells, 2, 1);
 }
 
 /// Chains of three.
 #[test]
 fn threes_survive_everything() {
-    simulate("threes", 3, 100_001);
+    simulate("threes", Work::Cells, 3, 100_001);
 }
 
 /// Chains of two, other seeds: tests run beside each other.
 #[test]
 fn more_pairs_survive_everything() {
-    simulate("more pairs", 2, 200_001);
+    simulate("more pairs", Work::Cells, 2, 200_001);
 }
 
 /// Chains of three, other seeds.
 #[test]
 fn more_threes_survive_everything() {
-    simulate("more threes", 3, 300_001);
+    simulate("more threes", Work::Cells, 3, 300_001);
+}
+
+/// Chains of two whose files are cut.
+#[test]
+fn cut_pairs_survive_everything() {
+    simulate("cut pairs", Work::Cuts, 2, 400_001);
+}
+
+/// Chains of three whose files are cut.
+#[test]
+fn cut_threes_survive_everything() {
+    simulate("cut threes", Work::Cuts, 3, 500_001);
 }
 
 /// The same seed gives the same history, to the last message.
 #[test]
 fn a_seed_repeats_itself() {
-    let run = || cluster::run(Plan { seed: 7, members: 3, bricks: 4, steps: 5_000 });
+    let run = || cluster::run(Plan { seed: 7, work: Work::Cells, members: 3, bricks: 4, steps: 5_000 });
     assert_eq!(run(), run());
 }

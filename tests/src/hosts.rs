@@ -156,9 +156,18 @@ impl Process {
 
     /// Bytes that have come over the link of its host.
     pub fn received_bytes(&self) -> Result<u64> {
+        self.link_count(0)
+    }
+
+    /// Bytes that have gone out over it.
+    pub fn sent_bytes(&self) -> Result<u64> {
+        self.link_count(8)
+    }
+
+    fn link_count(&self, column: usize) -> Result<u64> {
         let devices = std::fs::read_to_string(format!("/proc/{}/net/dev", self.pid()?))?;
-        let counts = devices.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().next());
-        Ok(counts.context("a host has no link")?.parse()?)
+        let count = devices.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().nth(column));
+        Ok(count.context("a host has no link")?.parse()?)
     }
 
     /// Sends it a signal.

@@ -146,6 +146,13 @@ pub struct Extent {
     pub len: u32,
 }
 
+impl Extent {
+    /// The first byte behind it; at most `u32::MAX`.
+    pub fn end(&self) -> u32 {
+        self.offset.saturating_add(self.len)
+    }
+}
+
 /// Which order to trim comes later. One that its sender has given up may be on its way still, or wait in a brick, when a later one has been
 /// answered and the file is written again.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -324,15 +331,12 @@ pub enum BrickRequest {
         /// The member.
         member: BrickId,
     },
-    /// Between members: digests of the 64 KiB pieces of a chunk, or of the 4 KiB blocks of some
-    /// of them. -> `Pieces`
+    /// Between members: digests of the 64 KiB pieces of a chunk. -> `Pieces`
     Pieces {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Pieces of which each block is wanted; none: all pieces as a whole.
-        blocks_of: Vec<u32>,
     },
     /// Head to member: a part of the chunk in which both copies differ; what no part covers
     /// stays as the member has it. The member switches over once the last part is there and
@@ -344,15 +348,13 @@ pub enum BrickRequest {
         to: ChunkSummary,
         /// Version and digest that the member holds; version 0: no such chunk.
         base: (ChunkVersion, u64),
-        /// Where this part begins, in bytes; parts come in order.
-        offset: u32,
-        /// How many bytes it replaces; those beyond the payload become zeros.
-        covers: u32,
+        /// What the payload replaces: in order, each from a sector of 512 bytes on, all within a MiB. Parts come in order, and share no block.
+        ranges: Vec<Extent>,
         /// First part: forget earlier parts.
         first: bool,
         /// Last part: switch over.
         last: bool,
-        /// Blocks of this part, in order, that nobody can read any more.
+        /// Blocks of this part, in order, that nobody can read any more. It is one range then, from a block on.
         lost: Vec<LostBlock>,
         /// With the last part: what is known of the head's copy.
         lineage: Option<Lineage>,
@@ -427,6 +429,30 @@ pub enum BrickRequest {
         key: ChunkKey,
         /// Where the payload lies in it, in bytes; a multiple of a block.
         offset: u32,
+    },
+    /// Between members, to find out what differs within [pieces](BrickRequest::Pieces). -> `Done`; the payload has, for each unit of each range,
+    /// the first 8 bytes of its keyed BLAKE3. Beyond the end of the chunk are zeros.
+    Digests {
+        /// The chain.
+        chain: ChainRef,
+        /// The chunk.
+        key: ChunkKey,
+        /// As those of a [`BrickRequest::Patch`].
+        ranges: Vec<Extent>,
+        /// A block or a sector, in bytes.
+        unit_bytes: u32,
+        /// The key of BLAKE3.
+        salt: [u8; 32],
+    },
+    /// To the head, from a member that is about to send a [`BrickRequest::Drop`] with this version: if the chunk is made anew, it is to have a
+    /// higher one. Answered when no change of the chunk is under way. -> `Done`
+    Spent {
+        /// The chain.
+        chain: ChainRef,
+        /// The chunk.
+        key: ChunkKey,
+        /// Below 2^63.
+        version: ChunkVersion,
     },
 }
 
@@ -550,10 +576,9 @@ pub enum BrickReply {
     Pieces {
         /// The chunk, if it exists.
         chunk: Option<ChunkSummary>,
-        /// BLAKE3 of each 64 KiB up to its end, the last one as if followed by zeros; or of each
-        /// 4 KiB of the pieces asked for, likewise.
+        /// BLAKE3 of each 64 KiB up to its end, the last one as if followed by zeros.
         digests: Vec<[u8; 32]>,
-        /// What is known of the copy, if it was asked for as a whole.
+        /// What is known of the copy.
         lineage: Option<Lineage>,
     },
     /// The scrubber.

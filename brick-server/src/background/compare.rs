@@ -9,7 +9,7 @@ use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
 use wire::status::Status;
 
-use crate::brick::{Brick, Place};
+use crate::brick::{Brick, Place, lock};
 use crate::config::LIST_MAX;
 use crate::ops::{copy, inspect, settle};
 
@@ -154,6 +154,7 @@ async fn level_gated(
         higher_is_theirs(place, mine.as_ref(), found.as_ref())
     };
     if take {
+        lock(&brick.writers).forget(key);
         copy::pull(brick, place, key, other).await?;
     }
     // If the lower version was taken, its number is raised here.

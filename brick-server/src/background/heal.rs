@@ -18,7 +18,7 @@ use wire::status::Status;
 use crate::brick::{Brick, Place, lock};
 use crate::chain::rules::Wish;
 use crate::config::PENDING_CHUNKS;
-use crate::ops::{change, trim};
+use crate::ops::{change, dropping};
 
 /// A chunk is looked at no sooner than this after it was noted: mostly a retry or the other
 /// member's own trim has settled it by then.
@@ -142,7 +142,7 @@ async fn settle(brick: &Brick, key: ChunkKey, note: &Note) -> Result<(), Status>
     let here = ChainRef { id: chain.id, epoch: chain.epoch };
     let place = brick.admit_now(here, Wish::Read)?;
     if let Some(version) = note.trimmed {
-        trim::tell(brick, &place, key, version).await?;
+        dropping::tell(brick, &place, key, version).await?;
     }
     if chain.head() == Some(brick.id) { level_chunk(brick, &place, key).await } else { Ok(()) }
 }

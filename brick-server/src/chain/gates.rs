@@ -3,7 +3,7 @@
 //!
 //! A gate exists while somebody is at it. Whoever holds one may call other bricks, but no
 //! call that needs a gate there is made from a member to its head: so there are no circles.
-//! The one exception does not wait for long (rule 3 of [`crate::ops::patch`]).
+//! The one exception does not wait for long (rule 2 of [`crate::ops::dropping`]).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -25,11 +25,12 @@ pub struct Answer {
     pub members: Vec<(BrickId, BootId)>,
 }
 
-/// Answers lately given, the oldest chunks forgotten first.
+/// Answers lately given; the chunk that was left alone for longest is forgotten first.
 #[derive(Debug, Default)]
 pub struct Writers {
-    chunks: HashMap<ChunkKey, VecDeque<(WriterId, Answer)>>,
-    order: VecDeque<ChunkKey>,
+    /// Each with its place in `order`.
+    chunks: HashMap<ChunkKey, (u64, VecDeque<(WriterId, Answer)>)>,
+    order: BTreeMap<u64, ChunkKey>,
     /// Below these numbers every call of the session was answered.
     floors: BTreeMap<SessionId, CallSeq>,
 }
@@ -37,7 +38,7 @@ pub struct Writers {
 impl Writers {
     /// The answer a writer was given.
     pub fn find(&self, key: ChunkKey, writer: WriterId) -> Option<Answer> {
-        self.chunks.get(&key)?.iter().find(|(w, _)| *w == writer).map(|(_, answer)| answer.clone())
+        self.chunks.get(&key)?.1.iter().find(|(w, _)| *w == writer).map(|(_, answer)| answer.clone())
     }
 
     /// Notes that a session waits for no call below `answered_below` any more. Says whether
@@ -54,16 +55,18 @@ impl Writers {
 
     /// Remembers an answer.
     pub fn record(&mut self, key: ChunkKey, writer: WriterId, answer: Answer) {
-        if !self.chunks.contains_key(&key) {
-            while self.order.len() >= WRITER_CHUNKS
-                && let Some(oldest) = self.order.pop_front()
-            {
-                self.chunks.remove(&oldest);
+        let last = self.order.last_key_value().map_or(0, |(place, _)| place + 1);
+        self.order.insert(last, key);
+        match self.chunks.get(&key) {
+            Some((place, _)) => drop(self.order.remove(place)),
+            None if self.order.len() > WRITER_CHUNKS => {
+                self.order.pop_first().and_then(|(_, oldest)| self.chunks.remove(&oldest));
             }
-            self.order.push_back(key);
+            None => {}
         }
         let floors = &self.floors;
-        let answers = self.chunks.entry(key).or_default();
+        let (place, answers) = self.chunks.entry(key).or_default();
+        *place = last;
         answers.retain(|(w, _)| *w != writer);
         if answers.len() >= WRITERS_A_CHUNK {
             // Those nobody waits for first.
@@ -77,8 +80,8 @@ impl Writers {
 
     /// The chunk was replaced: what was changed before may not be in it.
     pub fn forget(&mut self, key: ChunkKey) {
-        if self.chunks.remove(&key).is_some() {
-            self.order.retain(|other| *other != key);
+        if let Some((place, _)) = self.chunks.remove(&key) {
+            self.order.remove(&place);
         }
     }
 }
@@ -114,7 +117,7 @@ mod tests {
             let last = 2 * WRITERS_A_CHUNK as u64 - 1;
             assert_eq!(writers.find(key, writer(last)), Some(answer(last + 1)));
             assert_eq!(writers.find(key, writer(0)), None);
-            assert!(writers.chunks[&key].len() <= WRITERS_A_CHUNK);
+            assert!(writers.chunks[&key].1.len() <= WRITERS_A_CHUNK);
         }
         assert_eq!(writers.chunks.len(), WRITER_CHUNKS);
         let key = ChunkKey { ino: Ino(2 * WRITER_CHUNKS as u64 - 1), index: 0 };
@@ -136,5 +139,15 @@ mod tests {
             writers.is_wanted(WriterId { session: SessionId(session), seq: CallSeq(1) }, CallSeq(1));
         }
         assert!(writers.floors.len() <= WRITER_SESSIONS);
+    }
+
+    /// However long ago it was first written to.
+    #[test]
+    fn a_chunk_that_was_just_changed_is_not_forgotten() {
+        let (mut writers, key) = (Writers::default(), |index| ChunkKey { ino: Ino(1), index });
+        for index in (0..WRITER_CHUNKS as u64).chain([0, u64::MAX]) {
+            writers.record(key(index), writer(1), answer(1));
+        }
+        assert_eq!([0, 1, 2].map(|index| writers.find(key(index), writer(1)).is_some()), [true, false, true]);
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use wire::brick::{ChunkSummary, Extent, LostBlock};
 use wire::chunk::{BLOCK_BYTES, MAX_IO_BYTES};
 
+use crate::chain::sectors::{self, Window};
 use crate::store::{ChunkStore, Staged, StoreError};
 
 /// Content on its way, complete up to some point.
@@ -27,9 +28,9 @@ impl Assembly {
         &self.to
     }
 
-    /// Up to here it is complete, in bytes.
-    pub fn next(&self) -> u32 {
-        self.next
+    /// Whether it is complete no further than to the block in which these ranges begin.
+    pub fn is_before(&self, ranges: &[Extent]) -> bool {
+        ranges.is_empty() || self.next <= sectors::hull(ranges).offset
     }
 
     /// Takes over what this copy has up to `end`.
@@ -53,28 +54,39 @@ impl Assembly {
         Ok(())
     }
 
-    /// Takes what was sent for a range; blocks of zeros stay holes, those that the sender can't read are lost
-    /// here, too, unless this copy has them (`a_block_that_only_the_older_copy_has_is_kept`).
+    /// Takes what was sent for a [batch](sectors::are_a_batch) of ranges, and what this copy has before and between them. With `lost`
+    /// blocks it is one range, which begins at a block. Blocks of zeros become holes; those that the sender can't read are lost here, too,
+    /// unless this copy has them (`a_block_that_only_the_older_copy_has_is_kept`).
     ///
     /// # Errors
     /// As the store.
     pub fn take(
         &mut self,
         store: &dyn ChunkStore,
-        part: Extent,
-        data: &Bytes,
+        ranges: &[Extent],
+        mut data: Bytes,
         lost: &[LostBlock],
     ) -> Result<(), StoreError> {
+        if ranges.is_empty() {
+            return Ok(());
+        }
+        let mut part = sectors::hull(ranges);
+        part.len = part.end().next_multiple_of(BLOCK_BYTES).min(self.to.len) - part.offset;
+        if ranges != [part] {
+            let here = store.read(self.to.key, part.offset, part.len)?.data;
+            data = Window::new(part, here).beneath(ranges, &data);
+        }
+        self.keep(store, part.offset)?;
         let mut from = 0;
         for lost in lost {
             let at = (u64::from(lost.block) * u64::from(BLOCK_BYTES)).saturating_sub(part.offset.into());
             let at = usize::try_from(at).unwrap_or(usize::MAX).min(data.len());
-            self.take_run(store, part.offset, data, from..at)?;
+            self.take_run(store, part.offset, &data, from..at)?;
             from = (at + BLOCK_BYTES as usize).min(data.len());
             self.take_lost(store, *lost, from - at)?;
         }
-        self.take_run(store, part.offset, data, from..data.len())?;
-        self.next = part.offset + part.len;
+        self.take_run(store, part.offset, &data, from..data.len())?;
+        self.next = part.end();
         Ok(())
     }
 

@@ -308,8 +308,12 @@ async fn carry_out(
     // Where something may have been sent and lost before it leaves a trace all the same.
     let is_void = is_void(&change, header.as_ref());
     if is_void && !lock(&brick.lineages).keeps_traces(key, Instant::now()) {
-        let members = vec![(brick.id, brick.boot)];
-        return Ok(BrickReply::Changed { version: base, allocated_delta_bytes: 0, members });
+        // Remembered like any other: should it come once more, there may be something to take by then.
+        return Ok(finish(
+            brick,
+            &call,
+            Done { version: base, allocated_delta_bytes: 0, members: Vec::new(), bytes: 0 },
+        ));
     }
     let done = carry_out_at(brick, place, call, header, None, payload).await?;
     Ok(finish(brick, &call, done))

@@ -1,7 +1,7 @@
 //! Making copies of a chunk equal between members. The caller holds the chunk's gate here.
 //!
-//! 1. Only blocks that differ travel: digests of pieces of 64 KiB say where to look, those of
-//!    their blocks what to send (`resync_ships_only_what_differs`).
+//! 1. Only sectors that differ travel to a member: digests of pieces of 64 KiB say where to look, those of their blocks and sectors what
+//!    to send (`resync_ships_only_what_differs`). What a head takes from a member, after a crash, it takes in pieces.
 //! 2. What was copied was checked against the digest of its source before it is believed.
 
 use bytes::Bytes;
@@ -15,13 +15,12 @@ use wire::status::Status;
 use crate::brick::{Brick, Place, lock};
 use crate::chain::pieces::{self, Digest};
 use crate::chain::runs;
+use crate::chain::sectors::{self, SECTOR_BYTES, Window};
 use crate::error::status_of;
 use crate::ops::assembly::Assembly;
-use crate::ops::{inspect, patch, repair};
+use crate::ops::{dropping, inspect, patch, repair};
 use crate::store::{ChunkStore, Header, PIECE_BYTES, PieceDigest, ReadBytes, StoreError};
 
-/// Blocks of a piece.
-const BLOCKS_A_PIECE: u32 = PIECE_BYTES / BLOCK_BYTES;
 /// How often a member that changes meanwhile is tried again.
 const ATTEMPTS: usize = 3;
 
@@ -84,13 +83,13 @@ async fn their_pieces(
     place: &Place,
     key: ChunkKey,
     member: BrickId,
-    blocks_of: Vec<u32>,
 ) -> Result<Theirs, Status> {
-    let request = BrickRequest::Pieces { chain: place.chain, key, blocks_of };
+    let request = BrickRequest::Pieces { chain: place.chain, key };
     match brick.ask(place, member, request, Bytes::new()).await {
         Ok((BrickReply::Pieces { chunk, digests, lineage }, _))
             if lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written)) =>
         {
+            brick.metrics.resync_bytes.add(digests.as_flattened().len() as u64);
             Ok(Theirs { chunk, digests, lineage })
         }
         Ok(_) => Err(Status::Busy),
@@ -119,60 +118,35 @@ pub async fn our_pieces(
     Ok((found.0, found.1.into_iter().map(|piece| piece.0).collect()))
 }
 
-/// Digests of the blocks of some pieces of this copy.
-///
-/// # Errors
-/// As a status.
-pub async fn our_blocks(
-    brick: &Brick,
-    key: ChunkKey,
-    pieces: Vec<u32>,
-) -> Result<(Option<Header>, Vec<Digest>), Status> {
-    brick
-        .disk(move |store| {
-            let mut digests = Vec::with_capacity(pieces.len() * BLOCKS_A_PIECE as usize);
-            for piece in pieces {
-                let mut bytes = store.read(key, piece * PIECE_BYTES, PIECE_BYTES)?.data.to_vec();
-                bytes.resize(PIECE_BYTES as usize, 0);
-                digests.extend(bytes.chunks(BLOCK_BYTES as usize).map(|b| *blake3::hash(b).as_bytes()));
-            }
-            Ok((store.chunk(key)?, digests))
-        })
-        .await
-}
-
-/// The blocks in which pieces that differ do; the pieces whole if the other copy is another
-/// one by now, which is found out when it is sent.
-async fn blocks_of(
+/// The sectors of a batch of ranges in which a member's copy differs from `ours`; all from the first to the last if something there can't be read. That it is another
+/// one by now is found out when they are sent.
+async fn narrowed(
     brick: &Brick,
     place: &Place,
     key: ChunkKey,
-    to: BrickId,
-    parts: Vec<Extent>,
-    len: u32,
+    member: BrickId,
+    (ours, salt): (&Window, Digest),
+    mut ranges: Vec<Extent>,
 ) -> Result<Vec<Extent>, Status> {
-    let numbers: Vec<u32> =
-        parts.iter().flat_map(|p| p.offset / PIECE_BYTES..(p.offset + p.len).div_ceil(PIECE_BYTES)).collect();
-    let theirs = match their_pieces(brick, place, key, to, numbers.clone()).await {
-        Ok(found) => found.digests,
-        Err(Status::Corrupt) => return Ok(parts),
-        Err(status) => return Err(status),
-    };
-    let (_, ours) = our_blocks(brick, key, numbers.clone()).await?;
-    if theirs.len() != ours.len() {
-        return Err(Status::Busy);
+    let whole = vec![sectors::hull(&ranges)];
+    for unit_bytes in [BLOCK_BYTES, SECTOR_BYTES] {
+        if ranges.is_empty() {
+            break;
+        }
+        let request =
+            BrickRequest::Digests { chain: place.chain, key, ranges: ranges.clone(), unit_bytes, salt };
+        let theirs = match brick.ask(place, member, request, Bytes::new()).await {
+            Ok((_, digests)) => digests,
+            Err(CallError::Status(Status::Corrupt)) => return Ok(whole),
+            Err(error) => return Err(status_of_call(&error)),
+        };
+        brick.metrics.resync_bytes.add(theirs.len() as u64);
+        let ours = ours.clone();
+        // Hashing is for the threads of the disk.
+        let found = brick.disk(move |_| Ok(ours.differing(&ranges, unit_bytes, &salt, &theirs))).await?;
+        ranges = found.ok_or(Status::Busy)?;
     }
-    // Both lists in their places, equal in between.
-    let blocks = (len.div_ceil(PIECE_BYTES) * BLOCKS_A_PIECE) as usize;
-    let (mut at_home, mut there) = (vec![[0; 32]; blocks], vec![[0; 32]; blocks]);
-    for (at, number) in numbers.iter().enumerate() {
-        let from = at * BLOCKS_A_PIECE as usize;
-        let to = (number * BLOCKS_A_PIECE) as usize;
-        let piece = BLOCKS_A_PIECE as usize;
-        at_home[to..to + piece].copy_from_slice(&ours[from..from + piece]);
-        there[to..to + piece].copy_from_slice(&theirs[from..from + piece]);
-    }
-    Ok(pieces::differing(&at_home, &there, [0; 32], BLOCK_BYTES, len, MAX_IO_BYTES))
+    Ok(ranges)
 }
 
 /// What has to travel so that a chunk of `len` bytes with these digests is had by who has those.
@@ -206,12 +180,11 @@ pub async fn pull(
     from: BrickId,
 ) -> Result<Option<Header>, Status> {
     for _ in 0..ATTEMPTS {
-        let (summary, digests, lineage) = match their_pieces(brick, place, key, from, Vec::new()).await {
+        let (summary, digests, lineage) = match their_pieces(brick, place, key, from).await {
             // Something in that copy is beyond repair: all that is left of it is taken. What it lacks is sent again.
             Err(Status::Corrupt) => (theirs(brick, place, key, from).await?, None, Some(Lineage::default())),
             found => found.map(|found| (found.chunk, Some(found.digests), found.lineage))?,
         };
-        lock(&brick.writers).forget(key);
         brick.given(lineage.as_ref()).await?;
         let lineages = brick.lineages.clone();
         let version = summary.map_or(ChunkVersion(0), |summary| summary.version);
@@ -249,6 +222,7 @@ async fn fetch(
         false => BrickRequest::ReadCopy { chain, key, offset, len },
     };
     match brick.ask(place, from, request, Bytes::new()).await {
+        Ok((_, data)) if data.len() != len as usize => Ok(None),
         Ok((BrickReply::Read { version }, data)) if version == summary.version => {
             Ok(Some((data, Vec::new())))
         }
@@ -293,8 +267,7 @@ async fn pull_version(
         brick.metrics.resync_bytes.add(data.len() as u64);
         assembly = brick
             .disk(move |store| {
-                assembly.keep(store, part.offset)?;
-                assembly.take(store, part, &data, &lost)?;
+                assembly.take(store, &[part], data, &lost)?;
                 Ok(assembly)
             })
             .await?;
@@ -320,17 +293,17 @@ async fn pull_version(
     brick.chunk(key).await
 }
 
-/// Gives a member what its copy lacks of this one. Returns the bytes that travelled.
+/// Gives a member what its copy lacks of this one.
 ///
 /// # Errors
-/// As a status; the member has the whole copy or what it had.
+/// As a status; the member has the whole copy or what it had. [`Status::Behind`]: it has buried this version, and those up to that one.
 async fn push(
     brick: &Brick,
     place: &Place,
     key: ChunkKey,
     to: BrickId,
     theirs: Option<ChunkSummary>,
-) -> Result<u64, Status> {
+) -> Result<(), Status> {
     lock(&brick.copied).mark(key);
     let mut in_doubt = false;
     let (header, digests) = match our_pieces(brick, place, key).await {
@@ -349,7 +322,7 @@ async fn push(
         None => Vec::new(),
         Some(_) if in_doubt => Vec::new(),
         Some(known) if mine.len <= PIECE_BYTES || known.digest == mine.digest => Vec::new(),
-        Some(known) => match their_pieces(brick, place, key, to, Vec::new()).await {
+        Some(known) => match their_pieces(brick, place, key, to).await {
             Ok(Theirs { chunk: Some(now), digests, .. })
                 if (now.version, now.digest) == (known.version, known.digest) =>
             {
@@ -369,42 +342,49 @@ async fn push(
         parts.clear();
     } else if theirs.is_some() && mine.len <= PIECE_BYTES {
         // It may be zeros here and something else there.
-        parts = vec![Extent { offset: 0, len: mine.len }];
+        parts = everything(mine.len);
     }
-    if !parts.is_empty() && theirs.is_some() && !in_doubt {
-        parts = blocks_of(brick, place, key, to, parts, mine.len).await?;
+    let mut batches = sectors::batches(&parts);
+    if batches.is_empty() {
+        batches.push(Vec::new());
     }
-    if parts.is_empty() {
-        parts.push(Extent { offset: 0, len: 0 });
-    }
-    let last = parts.len() - 1;
+    let last = batches.len() - 1;
+    let salt = sectors::key_of(&digests);
     let lineage = lock(&brick.lineages).of(key, header.version, Instant::now());
-    let mut bytes = 0;
-    for (at, part) in parts.into_iter().enumerate() {
-        let (data, lost) = read_for_copy(brick, place, key, part).await?;
-        if data.version != header.version {
+    for (at, mut ranges) in batches.into_iter().enumerate() {
+        let hull = sectors::hull(&ranges);
+        let (read, lost) = read_for_copy(brick, place, key, hull).await?;
+        if read.version != header.version {
             return Err(Status::Busy);
         }
+        let ours = Window::new(hull, read.data);
+        if !lost.is_empty() {
+            ranges = vec![hull];
+        } else if theirs.is_some() && !in_doubt {
+            ranges = narrowed(brick, place, key, to, (&ours, salt), ranges).await?;
+        }
+        let payload = ours.gather(&ranges);
         let request = BrickRequest::Patch {
             chain: place.chain,
             to: mine,
             base: patch::base_of(theirs.as_ref()),
-            offset: part.offset,
-            covers: part.len,
+            ranges,
             first: at == 0,
             last: at == last,
             lost,
             lineage: lineage.clone().filter(|_| at == last),
         };
-        bytes += data.data.len() as u64;
-        if let Err(error) = brick.ask(place, to, request, data.data).await {
+        brick.metrics.resync_bytes.add(payload.len() as u64);
+        if let Err(error) = brick.ask(place, to, request, payload).await {
             tracing::debug!(brick = %brick.id, chunk = %key, %to, %error, "a copy was not taken");
-            return Err(status_of_call(&error));
+            return Err(match error {
+                CallError::Status(buried @ Status::Behind(_)) => buried,
+                error => status_of_call(&error),
+            });
         }
     }
     brick.metrics.pushed_chunks.add(1);
-    brick.metrics.resync_bytes.add(bytes);
-    Ok(bytes)
+    Ok(())
 }
 
 /// A part of this copy, and the blocks of it that are beyond repair.
@@ -429,57 +409,60 @@ pub async fn read_for_copy(
     }
 }
 
-/// Removes a member's copy, unless it is newer.
-///
-/// # Errors
-/// As a status.
-pub async fn drop_there(
-    brick: &Brick,
-    place: &Place,
-    key: ChunkKey,
-    to: BrickId,
-    version: ChunkVersion,
-) -> Result<(), Status> {
-    let request = BrickRequest::Drop { chain: place.chain, key, version };
-    match brick.ask(place, to, request, Bytes::new()).await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(status_of_call(&error)),
-    }
-}
-
-/// Makes a member hold exactly what this copy holds; the bytes that travelled. Where the member
+/// Makes a member hold exactly what this copy holds. Where the member
 /// is at the same version or a later one with other bytes, this copy's version is raised above
 /// it first: a number must not stand for two contents.
 ///
 /// # Errors
 /// As a status.
-pub async fn equalise(brick: &Brick, place: &Place, key: ChunkKey, to: BrickId) -> Result<u64, Status> {
+pub async fn equalise(brick: &Brick, place: &Place, key: ChunkKey, to: BrickId) -> Result<(), Status> {
     let mine = brick.chunk(key).await?;
     let other = theirs(brick, place, key, to).await?;
     if equal(mine.as_ref(), other.as_ref()) {
-        return Ok(0);
+        return Ok(());
     }
     tracing::debug!(brick = %brick.id, %to, chunk = %key, ?mine, ?other, "copies differ");
     match (mine, other) {
-        (None, None) => Ok(0),
-        (None, Some(other)) => drop_there(brick, place, key, to, other.version).await.map(|()| 0),
+        (None, None) => Ok(()),
+        (None, Some(other)) => dropping::drop_there(brick, place, key, to, other.version).await,
         (Some(mine), Some(other)) if other.version >= mine.version => {
-            let chain = place.chain.id;
-            let next = lock(&brick.lineages).next(key, other.version, Instant::now());
-            let lineages = brick.lineages.clone();
-            let raise = move |store: &dyn ChunkStore| {
-                lock(&lineages).raised(key, mine.version, Instant::now());
-                store.set_version(key, chain, next)
-            };
-            brick.disk_in(place.chain, None, raise).await?;
-            // Members that were equal are behind by a number now.
-            if place.others(brick.id)?.len() > 1 {
-                brick.pending.add_uneven(brick, key, chain);
-            }
+            raise(brick, place, key, mine.version, other.version).await?;
             push(brick, place, key, to, Some(other)).await
         }
-        (Some(_), other) => push(brick, place, key, to, other).await,
+        (Some(mine), other) => match push(brick, place, key, to, other).await {
+            Err(Status::Behind(buried)) => {
+                raise(brick, place, key, mine.version, buried).await?;
+                // Once more only if it has removed yet another one meanwhile.
+                push(brick, place, key, to, other)
+                    .await
+                    .map_err(|status| if let Status::Behind(_) = status { Status::Busy } else { status })
+            }
+            done => done,
+        },
     }
+}
+
+/// Gives this copy, which is at `version`, a number above a member's.
+async fn raise(
+    brick: &Brick,
+    place: &Place,
+    key: ChunkKey,
+    version: ChunkVersion,
+    above: ChunkVersion,
+) -> Result<(), Status> {
+    let chain = place.chain.id;
+    let next = lock(&brick.lineages).next(key, above.max(version), Instant::now());
+    let lineages = brick.lineages.clone();
+    let raise = move |store: &dyn ChunkStore| {
+        lock(&lineages).raised(key, version, Instant::now());
+        store.set_version(key, chain, next)
+    };
+    brick.disk_in(place.chain, None, raise).await?;
+    // Members that were equal are behind by a number now.
+    if place.others(brick.id)?.len() > 1 {
+        brick.pending.add_uneven(brick, key, chain);
+    }
+    Ok(())
 }
 
 /// Has a member make everything durable that it was given; says in which life.
@@ -501,7 +484,7 @@ pub async fn commit_there(brick: &Brick, place: &Place, member: BrickId) -> Resu
 pub async fn level(brick: &Brick, place: &Place, key: ChunkKey, to: BrickId) -> Result<BootId, Status> {
     for _ in 0..ATTEMPTS {
         match equalise(brick, place, key, to).await {
-            Ok(_) => {}
+            Ok(()) => {}
             Err(Status::Busy) => continue,
             Err(status) => return Err(status),
         }

@@ -73,7 +73,8 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
     let serving = place.chain()?.state_of(brick.id) == Some(MemberState::Serving);
     // A lineage that the head keeps and this brick does not comes with a copy.
     let knows = floor.is_none_or(|floor| lock(&brick.lineages).can_follow(key, base, floor, Instant::now()));
-    if version != base || !knows {
+    let is_buried = header.is_none() && lock(&brick.tombstones).over(key, to, Instant::now()).is_some();
+    if version != base || !knows || is_buried {
         if serving {
             // Others may have more, or less.
             brick.mark(key, chain, to);

@@ -1,17 +1,20 @@
 //! Questions about chunks: where data is, which there are, whether they are good.
 
+use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, ChunkSummary};
-use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
+use wire::brick::{BrickReply, ChainRef, ChunkSummary, Extent};
+use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{ChainId, Ino, MapEpoch};
 use wire::status::Status;
 
 use crate::background::scrub;
 use crate::brick::{Brick, lock, version_of};
+use crate::chain::pieces::Digest;
 use crate::chain::rules::Wish;
+use crate::chain::sectors::{self, SECTOR_BYTES, Window};
 use crate::config::{LIST_MAX, MARKS_A_CALL};
 use crate::ops::{copy, read, settle};
-use crate::store::{ChunkStore, Header, PIECE_BYTES, StoreError};
+use crate::store::{ChunkStore, Header, StoreError};
 
 /// Chunks taken from the store at a time when those of one file are listed: behind its last one
 /// begin other files, which are read for nothing.
@@ -56,19 +59,9 @@ pub async fn pieces(
     map: MapEpoch,
     chain: ChainRef,
     key: ChunkKey,
-    blocks_of: Vec<u32>,
 ) -> Result<BrickReply, Status> {
-    let most = MAX_CHUNK_BYTES / PIECE_BYTES;
-    if blocks_of.iter().any(|piece| *piece >= most) || blocks_of.len() > most as usize {
-        return Err(Status::Malformed);
-    }
     let place = brick.admit(map, chain, Wish::Look).await?;
     lock(&brick.copied).mark(key);
-    if !blocks_of.is_empty() {
-        let (header, digests) = copy::our_blocks(brick, key, blocks_of).await?;
-        let chunk = header.map(|header| summary(key, &header));
-        return Ok(BrickReply::Pieces { chunk, digests, lineage: None });
-    }
     let (header, digests) = copy::our_pieces(brick, &place, key).await?;
     let version = version_of(header.as_ref());
     let lineage = lock(&brick.lineages).of(key, version, Instant::now());
@@ -77,6 +70,31 @@ pub async fn pieces(
         return Err(Status::Busy);
     }
     Ok(BrickReply::Pieces { chunk: header.map(|header| summary(key, &header)), digests, lineage })
+}
+
+/// Short digests of the blocks or sectors of some ranges, for the same.
+///
+/// # Errors
+/// As a status; [`Status::Corrupt`] if something between the first range and the last can't be read.
+pub async fn digests(
+    brick: &Brick,
+    map: MapEpoch,
+    chain: ChainRef,
+    key: ChunkKey,
+    ranges: Vec<Extent>,
+    unit_bytes: u32,
+    salt: Digest,
+) -> Result<Bytes, Status> {
+    if !sectors::are_a_batch(&ranges) || ![BLOCK_BYTES, SECTOR_BYTES].contains(&unit_bytes) {
+        return Err(Status::Malformed);
+    }
+    brick.admit(map, chain, Wish::Look).await?;
+    let hull = sectors::hull(&ranges);
+    let digests = move |store: &dyn ChunkStore| {
+        let window = Window::new(hull, store.read(key, hull.offset, hull.len)?.data);
+        Ok(window.digests(&ranges, unit_bytes, &salt).into())
+    };
+    brick.disk(digests).await
 }
 
 /// Chunks in order of key.

@@ -1,28 +1,26 @@
-//! A member is given what its copy of a chunk lacks, or told to drop the chunk.
+//! A member is given what its copy of a chunk lacks.
 //!
 //! 1. The copy changes at once and whole, and only from what the head found it to be: parts
 //!    that come late, after the copy has changed, change nothing (`late_parts_change_nothing`).
 //! 2. It has the digest the head named before it is shown.
-//! 3. Any member may tell the others to drop a chunk, and holds its gate meanwhile. Who holds the gate here may be waiting for that one, so it is
-//!    waited for only a moment (`brick-server/tests`: `members_that_tell_each_other_of_a_trim_hold_up_nobody`).
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ChunkSummary, Extent, Lineage, LostBlock};
-use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
+use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChunkVersion, MapEpoch};
 use wire::map::MemberState;
 use wire::status::Status;
 
 use crate::brick::{Brick, lock, version_of};
 use crate::chain::rules::Wish;
-use crate::chain::runs;
-use crate::config::{PEER_PATIENCE, STAGED_CHUNKS, STAGED_FOR};
+use crate::chain::{runs, sectors};
+use crate::config::{STAGED_CHUNKS, STAGED_FOR};
 use crate::ops::assembly::Assembly;
-use crate::store::{ChunkStore, Shrunk};
+use crate::store::ChunkStore;
 
 /// Copies of which not all parts have come.
 #[derive(Debug, Default)]
@@ -57,44 +55,54 @@ impl Staging {
 }
 
 /// One part of what differs.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub struct Part {
     /// What the chunk is to be.
     pub to: ChunkSummary,
     /// What it is now: version and digest.
     pub base: (ChunkVersion, u64),
-    /// Where the part begins, in bytes.
-    pub offset: u32,
-    /// What it replaces, in bytes.
-    pub covers: u32,
+    /// What it replaces.
+    pub ranges: Vec<Extent>,
     /// Forget earlier parts.
     pub first: bool,
     /// Switch over.
     pub last: bool,
+    /// Blocks of it that nobody can read.
+    pub lost: Vec<LostBlock>,
+    /// What is known of the sender's copy.
+    pub lineage: Option<Lineage>,
+}
+
+impl Part {
+    /// Whether it makes sense, with a payload of so many bytes.
+    fn is_fit(&self, bytes: usize) -> bool {
+        let are_lost_fit = match self.ranges[..] {
+            [only] if only.offset.is_multiple_of(BLOCK_BYTES) => are_in_order(&self.lost, only.offset, bytes),
+            _ => self.lost.is_empty(),
+        };
+        sectors::are_a_batch(&self.ranges)
+            && sectors::bytes_in(&self.ranges) == bytes
+            && sectors::hull(&self.ranges).end() <= self.to.len
+            && self.to.len <= MAX_CHUNK_BYTES
+            && are_lost_fit
+            && self.lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written))
+    }
 }
 
 /// Takes a part; with the last one the chunk is the new one.
 ///
 /// # Errors
 /// [`Status::Busy`] if earlier parts are gone or the copy is another one by now: it is begun
-/// anew then. [`Status::Corrupt`] if what is to stay can't be read.
+/// anew then. [`Status::Corrupt`] if what is to stay can't be read. [`Status::Behind`] with the version up to which the chunk is
+/// [buried](crate::chain::tombstones) here.
 pub async fn patch(
     brick: &Brick,
     map: MapEpoch,
     chain: ChainRef,
-    part: Part,
-    (lost, lineage): (Vec<LostBlock>, Option<Lineage>),
+    mut part: Part,
     payload: Bytes,
 ) -> Result<BrickReply, Status> {
-    let end = u64::from(part.offset) + u64::from(part.covers);
-    let fits = payload.len() <= MAX_IO_BYTES as usize
-        && payload.len() as u64 <= u64::from(part.covers)
-        && part.offset.is_multiple_of(BLOCK_BYTES)
-        && end <= u64::from(MAX_CHUNK_BYTES)
-        && part.to.len <= MAX_CHUNK_BYTES
-        && are_in_order(&lost, part.offset, payload.len())
-        && lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written));
-    if !fits {
+    if !part.is_fit(payload.len()) {
         return Err(Status::Malformed);
     }
     brick.admit(map, chain, Wish::Follow).await?;
@@ -108,8 +116,14 @@ pub async fn patch(
     if now != part.base {
         return Err(Status::Busy);
     }
+    if now.0 == ChunkVersion(0)
+        && let Some(buried) = lock(&brick.tombstones).over(key, part.to.version, Instant::now())
+    {
+        return Err(Status::Behind(buried));
+    }
+    let lineage = part.lineage.take();
     brick.given(lineage.as_ref()).await?;
-    if part.first && part.last && part.covers == 0 && now.1 == part.to.digest && len == part.to.len {
+    if part.first && part.last && part.ranges.is_empty() && now.1 == part.to.digest && len == part.to.len {
         // Only the number differs: that takes no space, which a full brick does not have.
         let version = part.to.version;
         let lineages = brick.lineages.clone();
@@ -125,17 +139,15 @@ pub async fn patch(
     let begun = Copy { base: part.base, since: Instant::now(), assembly: Assembly::new(part.to) };
     let copy = match before {
         _ if part.first => begun,
-        Some(copy) if copy.assembly.next() <= part.offset => copy,
+        Some(copy) if copy.assembly.is_before(&part.ranges) => copy,
         _ => return Err(Status::Busy),
     };
     lock(&brick.copied).mark(key);
-    let last = part.last;
+    let (last, version) = (part.last, part.to.version);
     let copy = brick
         .disk(move |store| {
             let mut copy = copy;
-            copy.assembly.keep(store, part.offset)?;
-            let range = Extent { offset: part.offset, len: part.covers };
-            copy.assembly.take(store, range, &payload, &lost)?;
+            copy.assembly.take(store, &part.ranges, payload, &part.lost)?;
             if last {
                 copy.assembly.keep(store, part.to.len)?;
             }
@@ -152,7 +164,7 @@ pub async fn patch(
     }
     lock(&brick.writers).forget(key);
     if place.chain()?.state_of(brick.id) == Some(MemberState::Serving) {
-        brick.mark(key, chain, part.to.version);
+        brick.mark(key, chain, version);
     }
     let (to, staged) = copy.assembly.done();
     let lineages = brick.lineages.clone();
@@ -171,41 +183,6 @@ pub fn are_in_order(lost: &[LostBlock], offset: u32, len: usize) -> bool {
     let end = u64::from(first) + len.div_ceil(BLOCK_BYTES as usize) as u64;
     lost.iter().all(|lost| lost.block >= first && u64::from(lost.block) < end)
         && lost.windows(2).all(|two| two[0].block < two[1].block)
-}
-
-/// Removes a chunk that another member does not have, unless it is newer.
-///
-/// # Errors
-/// As a status. [`Status::Busy`] if its gate is not had soon: rule 3.
-pub async fn drop_chunk(
-    brick: &Brick,
-    map: MapEpoch,
-    chain: ChainRef,
-    key: ChunkKey,
-    version: ChunkVersion,
-) -> Result<BrickReply, Status> {
-    let place = brick.admit(map, chain, Wish::Look).await?;
-    let members = &place.chain()?.members;
-    // The nearer to the head the shorter, so that of two who wait for each other one gets through.
-    let rank = members.iter().take_while(|member| member.brick != brick.id).count() as u32;
-    let patience = PEER_PATIENCE * (rank + 1) / (members.len() as u32 + 1);
-    let _gate = timeout(patience, brick.alone(key)).await.map_err(|_| Status::Busy)??;
-    brick.admit_now(chain, Wish::Look)?;
-    lock(&brick.writers).forget(key);
-    let lineages = brick.lineages.clone();
-    let remove = move |store: &dyn ChunkStore| {
-        let removed = store.remove(key, version)?;
-        if let Some(Shrunk { before, .. }) = removed {
-            let mut lineages = lock(&lineages);
-            lineages.removed(before.version);
-            lineages.taken(key, Some(Lineage::default()), ChunkVersion(0), Instant::now());
-        }
-        Ok(removed)
-    };
-    if brick.disk_in(chain, None, remove).await?.is_some() {
-        brick.metrics.dropped_chunks.add(1);
-    }
-    Ok(BrickReply::Done)
 }
 
 /// What a member holds, as the base of a patch.

@@ -7,10 +7,11 @@
 use bytes::Bytes;
 use wire::brick::{BrickReply, BrickRequest, ChainRef};
 use wire::chunk::ChunkKey;
-use wire::id::{BrickId, ChunkVersion, MapEpoch, SessionId};
+use wire::id::{BrickId, MapEpoch, SessionId};
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock, version_of};
+use crate::chain::gates::Passage;
 use crate::chain::marks::Mark;
 use crate::chain::rules::Wish;
 use crate::config::MARKS_A_CALL;
@@ -39,7 +40,7 @@ pub async fn settled(
     }
     let mut versions = Vec::with_capacity(keys.len());
     for key in keys {
-        let gate = if wait { Some(brick.shared(key).await?) } else { brick.gates.try_shared(key) };
+        let gate = gate_to_look(brick, key, wait).await?;
         if gate.is_none() || brick.pending.has(key) {
             versions.push(None);
             continue;
@@ -49,6 +50,11 @@ pub async fn settled(
     // Had the chain changed meanwhile, somebody else would speak for it.
     brick.admit_now(chain, Wish::Change)?;
     Ok(BrickReply::Settled { versions })
+}
+
+/// The gate of a chunk; nothing if it is being changed, and that is not to be waited for.
+async fn gate_to_look(brick: &Brick, key: ChunkKey, wait: bool) -> Result<Option<Passage>, Status> {
+    Ok(if wait { Some(brick.shared(key).await?) } else { brick.gates.try_shared(key) })
 }
 
 /// Makes sure that nothing of the sessions that are blocked by now is left on some members only:
@@ -132,11 +138,16 @@ pub async fn resolve(
             left += 1;
             continue;
         };
-        let mine: ChunkVersion = version_of(brick.chunk(*key).await?.as_ref());
-        if mine == settled {
+        // A change is marked before it shows: without the gate it could show after its mark has gone.
+        let Some(gate) = gate_to_look(brick, *key, wait).await? else {
+            left += 1;
+            continue;
+        };
+        if version_of(brick.chunk(*key).await?.as_ref()) == settled {
             // One that was set anew meanwhile stays.
             lock(&brick.marks).clear(*key, *mark);
         } else {
+            drop(gate);
             left += 1;
             if lock(&brick.marks).find(*key) == Some(*mark) {
                 ask_to_level(brick, place, *key).await?;

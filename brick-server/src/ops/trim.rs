@@ -203,6 +203,9 @@ async fn one(wish: &Wish<'_>, key: ChunkKey, cut: Option<u32>) -> Result<Option<
     };
     let Some(Shrunk { before, freed_blocks }) = shrunk else { return Ok(None) };
     lock(&brick.lineages).cut(key, cut.unwrap_or(0), before.version, Instant::now());
+    if cut.is_none() {
+        lock(&brick.tombstones).set(key, before.version, Instant::now());
+    }
     brick.metrics.trimmed_chunks.add(1);
     if lock(&brick.copied).take(key) || cut.is_some() {
         // Another member may have got a copy after it was trimmed there.
@@ -228,21 +231,6 @@ async fn shorten(brick: &Brick, key: ChunkKey, len: u32) -> Result<Option<Shrunk
         other => return other.map_err(|e| status_of(&e)),
     }
     attempt().await?.map_err(|e| status_of(&e))
-}
-
-/// Tells another member that a chunk which was trimmed here is gone, or what is left of it.
-///
-/// # Errors
-/// As a status.
-pub async fn tell(brick: &Brick, place: &Place, key: ChunkKey, version: ChunkVersion) -> Result<(), Status> {
-    let _gate = brick.alone(key).await?;
-    if brick.chunk(key).await?.is_some() {
-        return Ok(());
-    }
-    for to in place.others(brick.id)? {
-        copy::drop_there(brick, place, key, to, version).await?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use wire::brick::{Again, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, WriterId};
 use wire::chunk::ChunkKey;
 use wire::durability::{Holders, Verdict};
-use wire::id::{BootId, BrickId, CallSeq, Ino, SessionId};
+use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, Ino, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::{CallError, Endpoint, Net};
@@ -26,7 +26,7 @@ pub const CHUNKS: u64 = 3;
 /// Clients there are.
 pub const CLIENTS: u32 = 3;
 /// Longest wait for one answer, as the client library has it.
-const ATTEMPT: Duration = Duration::from_secs(12);
+pub const ATTEMPT: Duration = Duration::from_secs(12);
 
 /// Where a client's cell lies: two in a block, then the next piece of 64 KiB.
 pub fn cell_of(client: u32, chunk: u64) -> CellId {
@@ -60,7 +60,7 @@ pub struct Client {
     pub held: BTreeMap<CellId, Acked>,
 }
 
-enum Wrote {
+pub enum Wrote {
     Done(Acked),
     /// Refused for good.
     No,
@@ -68,6 +68,18 @@ enum Wrote {
     /// It may be lost, and others have written since.
     Overtaken,
 }
+
+/// What a read has found, and where.
+#[derive(Debug)]
+pub struct Seen {
+    pub value: u64,
+    version: ChunkVersion,
+    chain: ChainRef,
+    from: BrickId,
+}
+
+/// In which life each brick has committed, if it has.
+type Committed = BTreeMap<BrickId, Option<BootId>>;
 
 impl Client {
     fn world(&self) -> &Arc<World> {
@@ -96,7 +108,7 @@ impl Client {
         }
     }
 
-    async fn pause(&mut self) {
+    pub async fn pause(&mut self) {
         sleep(self.world().dice.ms(1, 50)).await;
         self.refresh(200).await;
     }
@@ -118,22 +130,38 @@ impl Client {
         ChainRef { id: CHAIN, epoch: self.map.chains[&CHAIN].epoch }
     }
 
-    /// Writes a value, again and again until it is done or refused for good; `again`: when it was acknowledged before.
+    /// Writes a value; `again`: when it was acknowledged before.
     async fn write_value(&mut self, cell: CellId, value: u64, again: Option<Again>) -> Wrote {
-        self.seq += 1;
-        let writer = WriterId { session: self.session, seq: CallSeq(self.seq) };
         let words = 2 + self.world().dice.below(5) as usize;
         let payload: Bytes = value.to_le_bytes().repeat(words).into();
+        let wrote = self.change(cell.0, Change::Write { offset: cell.1 }, &payload, value, again).await;
+        if let Wrote::Done(acked) = &wrote {
+            self.oracle().acked(cell, acked.clone());
+        }
+        wrote
+    }
+
+    /// Sends a change that puts a value into a cell, again and again until it is done or refused for good.
+    pub async fn change(
+        &mut self,
+        key: ChunkKey,
+        change: Change,
+        payload: &Bytes,
+        value: u64,
+        again: Option<Again>,
+    ) -> Wrote {
+        self.seq += 1;
+        let writer = WriterId { session: self.session, seq: CallSeq(self.seq) };
         let mut first = true;
-        tracing::info!(?cell, value, ?writer, "writes");
+        tracing::info!(%key, ?change, value, ?writer, ?again, "writes");
         loop {
             if let Some(head) = self.map.chains[&CHAIN].head() {
                 let request = BrickRequest::Change {
                     chain: self.chain(),
-                    key: cell.0,
+                    key,
                     writer,
                     answered_below: writer.seq,
-                    change: Change::Write { offset: cell.1 },
+                    change,
                     again: again.clone(),
                 };
                 match self.call(head, request, payload.clone()).await {
@@ -146,9 +174,7 @@ impl Client {
                         };
                         let holders = Holders::of(&self.map.chains[&CHAIN], &members);
                         let first_version = again.as_ref().map_or(version, |again| again.first);
-                        let acked = Acked::new(value, version, first_version, holders);
-                        self.oracle().acked(cell, acked.clone());
-                        return Wrote::Done(acked);
+                        return Wrote::Done(Acked::new(value, version, first_version, holders));
                     }
                     Ok(other) => panic!("{other:?}"),
                     Err(CallError::Status(Status::SessionGone)) => return Wrote::SessionGone,
@@ -219,9 +245,17 @@ impl Client {
         }
     }
 
-    /// Reads a cell from some member, again and again until one answers.
+    /// Reads a cell, and has the oracle look at it.
     async fn read(&mut self, cell: CellId) -> u64 {
         let floor = self.oracle().begin_read(cell);
+        let Seen { value, version, chain, from } = self.look(cell).await;
+        let tenure = self.world().tenure(chain.epoch.0);
+        self.oracle().end_read(cell, &floor, (tenure, version.0), value, from);
+        value
+    }
+
+    /// Reads a cell from some member, again and again until one answers.
+    pub async fn look(&mut self, cell: CellId) -> Seen {
         loop {
             let serving: Vec<BrickId> = self.map.chains[&CHAIN].serving().collect();
             if !serving.is_empty() {
@@ -235,13 +269,29 @@ impl Client {
                             .map_or(0, |b| b.iter().rev().fold(0, |n, b| n << 8 | u64::from(*b)))
                     };
                     assert_eq!(word(0), word(8), "a torn write of {cell:?}");
-                    let tenure = self.world().tenure(chain.epoch.0);
-                    self.oracle().end_read(cell, &floor, (tenure, version.0), word(0), from);
-                    return word(0);
+                    return Seen { value: word(0), version, chain, from };
                 }
             }
             self.pause().await;
         }
+    }
+
+    /// Asks all who hold one of these to commit.
+    pub async fn commit_at(&self, held: impl IntoIterator<Item = &Acked>) -> Committed {
+        let holders = held.into_iter().flat_map(|acked| acked.holders.members.iter());
+        let mut bricks: Committed = holders.map(|holder| (holder.brick, None)).collect();
+        for (brick, outcome) in &mut bricks {
+            if let Ok((BrickReply::Committed { boot }, _)) =
+                self.call(*brick, BrickRequest::Commit, Bytes::new()).await
+            {
+                *outcome = Some(boot);
+            }
+        }
+        bricks
+    }
+
+    pub fn judge(&self, acked: &Acked, committed: &Committed) -> Verdict {
+        acked.holders.judge(self.map.chains.get(&CHAIN), |brick| committed.get(&brick).copied().flatten())
     }
 
     /// One round of commits over everything this client holds, as the client library does it.
@@ -253,24 +303,12 @@ impl Client {
             .flat_map(|cell| self.oracle().uncommitted(*cell).into_iter().map(|a| (*cell, a)))
             .collect();
         let all_cells = self.held.clone();
-        let mut bricks: BTreeMap<BrickId, Option<BootId>> = BTreeMap::new();
-        for acked in held.iter().map(|(_, acked)| acked).chain(all_cells.values()) {
-            bricks.extend(acked.holders.members.iter().map(|holder| (holder.brick, None)));
-        }
-        for (brick, outcome) in &mut bricks {
-            if let Ok((BrickReply::Committed { boot }, _)) =
-                self.call(*brick, BrickRequest::Commit, Bytes::new()).await
-            {
-                *outcome = Some(boot);
-            }
-        }
-        let judge = |client: &Client, acked: &Acked| {
-            let committed = |brick| bricks.get(&brick).copied().flatten();
-            acked.holders.judge(client.map.chains.get(&CHAIN), committed)
-        };
+        let committed = self
+            .commit_at(held.iter().map(|(_, acked)| acked).chain(all_cells.values()).collect::<Vec<_>>())
+            .await;
         let mut all = true;
         for (cell, acked) in held {
-            match judge(self, &acked) {
+            match self.judge(&acked, &committed) {
                 Verdict::Durable => self.oracle().committed(cell, &acked),
                 Verdict::Unknown => all = false,
                 Verdict::Again => {
@@ -284,7 +322,7 @@ impl Client {
             }
         }
         for (cell, acked) in all_cells {
-            match judge(self, &acked) {
+            match self.judge(&acked, &committed) {
                 Verdict::Durable => {
                     self.oracle().committed(cell, &acked);
                     self.held.remove(&cell);

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use tracing::Level;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply};
-use wire::id::{BootId, BrickId, ClusterId, NodeId, SessionId, StoreId};
+use wire::id::{BootId, BrickId, ClusterId, Ino, NodeId, SessionId, StoreId};
 use wire::map::MemberState;
 use wire::meta::MetaProtocol;
 use wire::net::{
@@ -28,6 +29,7 @@ use crate::namespace::Namespaces;
 use crate::pool::Pool;
 use crate::server::{Seat, Server};
 use crate::sim::clients::{CHUNKS, CLIENTS, Client, Shared};
+use crate::sim::cutter::Cutter;
 use crate::sim::namespace::{CHAIN, SimNamespace};
 use crate::sim::oracle::Oracle;
 use crate::sim::store::{Disk, SimStore};
@@ -38,10 +40,20 @@ const CLUSTER: ClusterId = ClusterId([9; 16]);
 /// Longest time, in the simulation, until all is at rest once nothing fails any more.
 const REST_AFTER: Duration = Duration::from_secs(300);
 
+/// What clients do, and in which weather.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    /// They share chunks ([`crate::sim::clients`]), and one misfortune follows the other.
+    Cells,
+    /// Each cuts a file ([`crate::sim::cutter`]). Many calls come late, and there is time for them to do harm: another epoch would end that.
+    Cuts,
+}
+
 /// What a run is to be.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
     pub seed: u64,
+    pub work: Work,
     /// Members of the chain.
     pub members: u32,
     /// Bricks there are.
@@ -92,10 +104,12 @@ impl TypedHandler<BrickProtocol> for Door {
         let process = self.process.clone();
         Box::pin(process.subject(async move {
             let server = self.server.read().ok().and_then(|server| server.clone());
-            match server {
-                Some(server) => server.handle(peer, request, payload).await,
-                None => (Err(Status::Busy), Bytes::new()),
-            }
+            let Some(server) = server else { return (Err(Status::Busy), Bytes::new()) };
+            let told = tracing::enabled!(Level::DEBUG).then(|| request.clone());
+            tracing::debug!(call = ?told, "comes");
+            let answer = server.handle(peer, request, payload).await;
+            tracing::debug!(call = ?told, answer = ?answer.0, "is answered");
+            answer
         }))
     }
 }
@@ -364,7 +378,11 @@ pub fn run(plan: Plan) -> Done {
 
 async fn story(plan: Plan) -> Done {
     let begun = Instant::now();
-    let world = World::new(plan.seed);
+    let (late_one_in, calm_ms) = match plan.work {
+        Work::Cells => (400, 1500),
+        Work::Cuts => (15, 8000),
+    };
+    let world = World::new(plan.seed, late_one_in);
     let hub = MemoryHub::with_weather(Arc::new(Sky(world.clone())));
     let nets = nets(plan, &hub);
     let namespace = SimNamespace::new(world.clone(), CLUSTER);
@@ -407,21 +425,33 @@ async fn story(plan: Plan) -> Done {
         turns: (0..CHUNKS).map(|_| tokio::sync::Mutex::default()).collect(),
     });
     let mut clients = JoinSet::new();
+    let client = |number: u32, session: u64| Client {
+        number,
+        shared: shared.clone(),
+        net: cluster.nets[&(100 + number)].clone(),
+        map: namespace.map(),
+        session: SessionId(session),
+        seq: 0,
+        held: BTreeMap::new(),
+    };
     for number in 0..CLIENTS {
-        let client = Client {
-            number,
-            shared: shared.clone(),
-            net: cluster.nets[&(100 + number)].clone(),
-            map: namespace.map(),
-            session: SessionId(u64::from(number) + 1),
-            seq: 0,
-            held: BTreeMap::new(),
+        match plan.work {
+            Work::Cells => clients.spawn(client(number, u64::from(number) + 1).run()),
+            Work::Cuts => {
+                let cutter = Cutter {
+                    ino: Ino(u64::from(number) + 1),
+                    clients: [0, 1].map(|which| client(number, u64::MAX - u64::from(2 * number + which))),
+                    namespace: namespace.clone(),
+                    net: cluster.nets[&200].clone(),
+                    orders: 0,
+                };
+                clients.spawn(cutter.run())
+            }
         };
-        clients.spawn(client.run());
     }
     let mut ends = Vec::new();
     while world.steps() < plan.steps {
-        sleep(world.dice.ms(20, 1500)).await;
+        sleep(world.dice.ms(20, calm_ms)).await;
         // A client that panicked has found something.
         while let Some(done) = clients.try_join_next() {
             done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));

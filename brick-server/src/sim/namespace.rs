@@ -81,9 +81,9 @@ impl SimNamespace {
         lock(&self.map).epoch
     }
 
-    /// Puts a brick that is no member in the place of one: it is synced first.
+    /// Puts a living brick that is no member in the place of one: it is synced first.
     pub fn substitute(&self, new: BrickId) {
-        if lock(&self.map).chains[&CHAIN].state_of(new).is_none() {
+        if self.state_of(new).is_none() && lock(&self.map).bricks[&new].alive {
             self.law(|chain| {
                 chain.members.push(Member { brick: new, state: MemberState::Waiting });
             });

@@ -178,7 +178,14 @@ impl ChunkStore for SimStore {
         if version != base {
             return Err(StoreError::Version(version));
         }
-        let Change::Write { offset } = change else { return Err(StoreError::Range) };
+        let offset = match change {
+            Change::Write { offset } => offset,
+            // Of whole blocks.
+            Change::Punch { offset, len } => {
+                let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(|block| (block, None));
+                return Ok(Prepared::new(Edit { key, base, end: 0, blocks: blocks.collect() }));
+            }
+        };
         if state.full {
             return Err(StoreError::NoSpace);
         }
@@ -310,8 +317,27 @@ impl ChunkStore for SimStore {
         Ok(Some(Shrunk { before, freed_blocks: before.blocks }))
     }
 
-    fn cut(&self, _: ChunkKey, _: u32) -> Result<Option<Shrunk>, StoreError> {
-        Err(StoreError::Range)
+    /// At a block.
+    fn cut(&self, key: ChunkKey, len: u32) -> Result<Option<Shrunk>, StoreError> {
+        let mut state = lock(&self.state);
+        state.check()?;
+        let Some(Chunk { header: before, mut blocks }) =
+            state.live.get(&key).filter(|chunk| chunk.header.len > len).cloned()
+        else {
+            return Ok(None);
+        };
+        let freed_blocks = blocks.split_off(&(len / BLOCK_BYTES)).len() as u32;
+        let version = ChunkVersion(before.version.0 + 1);
+        let header = Header {
+            version,
+            len,
+            blocks: blocks.len() as u32,
+            digest: digest(&blocks),
+            delta_blocks: 0,
+            ..before
+        };
+        state.put(key, Some(Chunk { header, blocks }));
+        Ok(Some(Shrunk { before, freed_blocks }))
     }
 
     fn repair(&self, _: ChunkKey, _: ChunkVersion, _: u32, _: &[u8]) -> Result<bool, StoreError> {

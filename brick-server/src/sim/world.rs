@@ -119,6 +119,8 @@ impl Drop for Gone<'_> {
 #[derive(Debug)]
 pub struct World {
     pub dice: Dice,
+    /// One call in so many comes late.
+    late_one_in: u64,
     steps: AtomicU64,
     /// Of everything that happened, to compare two runs.
     trace: AtomicU64,
@@ -139,9 +141,10 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(seed: u64) -> Arc<World> {
+    pub fn new(seed: u64, late_one_in: u64) -> Arc<World> {
         Arc::new(World {
             dice: Dice::new(seed),
+            late_one_in,
             steps: AtomicU64::new(0),
             trace: AtomicU64::new(seed),
             fair: AtomicBool::new(false),
@@ -318,11 +321,18 @@ impl Weather for Sky {
         if world.is_fair() {
             return fine;
         }
+        if dice.one_in(world.late_one_in) {
+            // The connection breaks, and the request comes all the same.
+            let latest = if dice.one_in(2) { 600 } else { 6000 };
+            return Fate {
+                arrives_after: Some(dice.ms(1, latest)),
+                breaks_after: Some(dice.ms(0, 200)),
+                ..fine
+            };
+        }
         match dice.below(400) {
             // Lost; the caller learns it sooner or later.
             0 => Fate { arrives_after: None, breaks_after: Some(dice.ms(1, 2000)), ..fine },
-            // The connection breaks, and the request comes all the same, late.
-            1 => Fate { arrives_after: Some(dice.ms(1, 6000)), breaks_after: Some(dice.ms(0, 200)), ..fine },
             // The reply is lost.
             2 => Fate { reply_after: dice.ms(100, 3000), breaks_after: Some(dice.ms(0, 100)), ..fine },
             3..=10 => Fate { arrives_after: Some(dice.ms(1, 300)), ..fine },

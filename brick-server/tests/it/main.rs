@@ -7,6 +7,7 @@ extern crate brickyard_brick_server as brick_server;
 mod again;
 mod chains;
 mod cut_through;
+mod dropping;
 mod failures;
 mod full_links;
 mod leftovers;

@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
 use wire::brick::Change;
 use wire::id::BrickId;
 use wire::map::MemberState::{Offline, Serving, Syncing};
-use wire::net::{Fate, Identity, MemoryHub, Role, Weather};
 
 use crate::support::{CHAIN, Cluster, key, until};
 
@@ -150,36 +148,4 @@ async fn equal_copies_are_compared_quickly() {
         assert_eq!(cluster.metrics(0).pulled_chunks + cluster.metrics(0).pushed_chunks, 0);
     }
     assert!(quickest < Duration::from_secs(3), "{quickest:?}");
-}
-
-/// What bricks ask is on its way for so long that their calls to each other cross.
-struct Far;
-
-impl Weather for Far {
-    fn fate(&self, from: &Identity, _: u64) -> Fate {
-        let way = Duration::from_millis(if from.role == Role::Brick { 300 } else { 0 });
-        Fate { arrives_after: Some(way), ..Fate::default() }
-    }
-}
-
-/// A second after a chunk was cut, and then removed, each member tells the other one that it is gone. They waited for each other's gate, and so did
-/// everybody else, for 15 s.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_tell_each_other_of_a_trim_hold_up_nobody() {
-    let cluster = Cluster::pair_at(MemoryHub::with_weather(Arc::new(Far))).await;
-    for ino in 1..4 {
-        cluster.write(key(ino, 0), 0, &[1; 300]).await;
-        for size in [100, 0] {
-            tokio::join!(cluster.trim(0, ino, size), cluster.trim(1, ino, size));
-        }
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_secs(2) {
-            let read = timeout(Duration::from_secs(8), cluster.read(0, key(ino, 0), 0, 300)).await;
-            assert!(read.expect("a reader is held up").is_empty());
-            sleep(Duration::from_millis(20)).await;
-        }
-        cluster.write(key(ino, 0), 0, &[2; 50]).await;
-    }
-    cluster.until_equal(0, 1).await;
-    assert_eq!(cluster.holds(1).await.len(), 3);
 }

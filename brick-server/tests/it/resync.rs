@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, Change};
+use wire::brick::{BrickReply, BrickRequest, Change, Extent, LostBlock};
 use wire::id::{BrickId, ChunkVersion};
 use wire::map::MemberState::{Offline, Serving, Syncing};
 use wire::net::Role;
@@ -57,6 +57,91 @@ async fn resync_ships_only_what_differs() {
     assert!(moved <= 2 * changed, "moved {moved} bytes for {changed} that changed");
     assert!(moved >= changed, "moved {moved} bytes only");
     assert_eq!(cluster.read(1, key(3, 0), 900_000, 9).await, "meanwhile");
+}
+
+/// Sectors here and there, alone in their piece, side by side, across blocks, zeros, and the last one, which is not whole: with all the
+/// digests less than twice their bytes travel.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resync_ships_sectors() {
+    const LEN: usize = (3 << 20) + 700;
+    let mut cluster = Cluster::pair().await;
+    let mut content: Vec<u8> = (0..LEN).map(|at| (at % 251) as u8 + 1).collect();
+    for (part, data) in content.chunks(1 << 20).enumerate() {
+        cluster.write(key(1, 0), (part as u32) << 20, data).await;
+    }
+    cluster.commit(1).await;
+    cluster.crash(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    let lonely = (0..48).map(|piece| (piece * 128 + piece * 37 % 128, 512, 253));
+    let others = [(1, 512, 0), (3, 512, 254), (7, 1024, 255), (2047, 1024, 252), (6145, 188, 0)];
+    let mut changed = 0;
+    for (sector, len, byte) in lonely.chain(others) {
+        content[sector * 512..][..len].fill(byte);
+        cluster.write(key(1, 0), sector as u32 * 512, &vec![byte; len]).await;
+        changed += len as u64;
+    }
+    let before = cluster.metrics(0).resync_bytes;
+    cluster.up(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+    until_serving(&cluster, 1).await;
+    let moved = cluster.metrics(0).resync_bytes - before;
+    assert!((changed..=2 * changed).contains(&moved), "moved {moved} bytes for {changed} that changed");
+    for (part, data) in content.chunks(1 << 20).enumerate() {
+        assert!(cluster.read(1, key(1, 0), (part as u32) << 20, 1 << 20).await == data, "MiB {part}");
+    }
+    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+}
+
+/// A hole where the file had been cut leaves a chunk without bytes. A member that missed both gets it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
+    let mut cluster = Cluster::pair().await;
+    cluster.write(key(1, 0), 0, b"old").await;
+    cluster.commit(1).await;
+    cluster.crash(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    cluster.until_readable(&[0]).await;
+    cluster.trim(0, 1, 0).await;
+    cluster.change(key(1, 0), Change::Punch { offset: 0, len: 100 }, &[]).await;
+    assert_eq!(cluster.holds(0).await[0].0.len, 0);
+    cluster.up(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+    until_serving(&cluster, 1).await;
+    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+}
+
+/// Ranges that don't fit their payload, the chunk or each other change nothing, and nothing is told of them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ranges_that_make_no_sense_are_refused() {
+    let cluster = Cluster::pair().await;
+    cluster.write(key(1, 0), 0, &[1; 9000]).await;
+    let held = cluster.holds(1).await;
+    let (chain, to) = (cluster.chain(CHAIN), held[0].0);
+    let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
+    let refusal =
+        async |request, bytes| status(cluster.raw(&net, 1, epoch, request, vec![2; bytes].into()).await);
+    let extents =
+        |ranges: &[(u32, u32)]| ranges.iter().map(|&(offset, len)| Extent { offset, len }).collect();
+    let lost = vec![LostBlock { block: 0, crc: 0 }];
+    for (ranges, bytes, lost) in [
+        (&[(0, 512)][..], 511, vec![]),
+        (&[(0, 512)], 513, vec![]),
+        (&[(8704, 512)], 512, vec![]),
+        (&[(512, 512), (0, 512)], 1024, vec![]),
+        (&[(512, 512)], 512, lost.clone()),
+        (&[(0, 512), (1024, 512)], 1024, lost),
+    ] {
+        let (base, ranges) = ((to.version, to.digest), extents(ranges));
+        let patch =
+            BrickRequest::Patch { chain, to, base, ranges, first: true, last: true, lost, lineage: None };
+        assert_eq!(refusal(patch, bytes).await, Status::Malformed);
+    }
+    for (ranges, unit_bytes) in [(&[(0, 512)][..], 0), (&[(0, 512)], 1), (&[(0, 512), (1 << 20, 512)], 512)] {
+        let digests =
+            BrickRequest::Digests { chain, key: to.key, ranges: extents(ranges), unit_bytes, salt: [0; 32] };
+        assert_eq!(refusal(digests, 0).await, Status::Malformed);
+    }
+    assert_eq!(cluster.holds(1).await, held);
 }
 
 /// The head's heartbeats say how many bytes there are to bring a member up to date, and ever more of them
@@ -161,8 +246,7 @@ async fn late_parts_change_nothing() {
         chain: cluster.chain(CHAIN),
         to,
         base,
-        offset: 0,
-        covers: 5,
+        ranges: vec![Extent { offset: 0, len: 5 }],
         first: true,
         last: true,
         lost: Vec::new(),
@@ -194,8 +278,7 @@ async fn an_older_copy_is_made_equal_when_the_administrator_asks() {
         chain,
         to: before,
         base: (now.version, now.digest),
-        offset: 0,
-        covers: 5,
+        ranges: vec![Extent { offset: 0, len: 5 }],
         first: true,
         last: true,
         lost: Vec::new(),
@@ -218,21 +301,7 @@ async fn an_older_copy_is_made_equal_when_the_administrator_asks() {
 async fn a_change_the_head_does_not_know_is_never_seen() {
     let cluster = Cluster::pair().await;
     cluster.write(key(1, 0), 0, b"agreed").await;
-    let forward = BrickRequest::Forward {
-        chain: cluster.chain(CHAIN),
-        key: key(1, 0),
-        writer: cluster.writer(),
-        base: ChunkVersion(1),
-        to: ChunkVersion(2),
-        change: Change::Write { offset: 0 },
-        again: None,
-        floor: None,
-        fed: None,
-    };
-    let net = cluster.net(Role::Brick);
-    let epoch = cluster.namespace.map().epoch;
-    let (reply, _) = cluster.raw(&net, 1, epoch, forward, Bytes::from_static(b"phantom")).await.unwrap();
-    assert!(matches!(reply, BrickReply::Changed { .. }));
+    cluster.forward(1, key(1, 0), ChunkVersion(1), ChunkVersion(2), b"phantom").await;
     for _ in 0..20 {
         for brick in [1, 0] {
             assert_eq!(cluster.read(brick, key(1, 0), 0, 9).await, "agreed");

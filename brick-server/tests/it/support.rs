@@ -425,6 +425,32 @@ impl Cluster {
         self.change(key, Change::Write { offset }, data).await.0
     }
 
+    /// Gives a member a write as its head would, which knows nothing of it.
+    pub async fn forward(
+        &self,
+        brick: u32,
+        key: ChunkKey,
+        base: ChunkVersion,
+        to: ChunkVersion,
+        data: &[u8],
+    ) {
+        let (chain, writer, change) = (self.chain(CHAIN), self.writer(), Change::Write { offset: 0 });
+        let request = BrickRequest::Forward {
+            chain,
+            key,
+            writer,
+            base,
+            to,
+            change,
+            again: None,
+            floor: None,
+            fed: None,
+        };
+        let (net, map) = (self.net(Role::Brick), self.namespace.map().epoch);
+        let (reply, _) = self.raw(&net, brick, map, request, Bytes::copy_from_slice(data)).await.unwrap();
+        assert!(matches!(reply, BrickReply::Changed { .. }), "{reply:?}");
+    }
+
     pub async fn try_read(
         &self,
         brick: u32,

@@ -1,7 +1,5 @@
 //! Faults of single machines in a cluster of several, and how long programs have to wait.
 
-use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +11,7 @@ use brickyard_tests::hosts::BRICK_PORT;
 use brickyard_tests::netns::Host;
 use brickyard_tests::place::setting;
 use brickyard_tests::stall::Steady;
-use brickyard_tests::{HostCluster, Run, Shape, seed, status, still, thrash, wait};
+use brickyard_tests::{HostCluster, Run, Shape, seed, still, thrash, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -474,86 +472,6 @@ fn a_disk_that_hangs_is_left_and_taken_back() -> Result<()> {
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
     ensure!(std::fs::read(&path)? == vec![2; 300_000], "what was written while the disk hung reads wrong");
-    cluster.check(true)?;
-    cluster.allow_log("");
-    cluster.finish()
-}
-
-fn resynced(cluster: &HostCluster) -> Result<u64> {
-    let mut sum = 0;
-    for brick in &cluster.bricks {
-        let page = format!(
-            "exec 3<>/dev/tcp/{}/9100; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; cat <&3",
-            brick.host().address()
-        );
-        let text = cluster.client().run("bash").args(["-c", &page]).ok()?.text();
-        let line = text.lines().find(|line| line.starts_with("brickyard_brick_resync_bytes"));
-        let value = line.and_then(|line| line.split_whitespace().last()).with_context(|| text.clone())?;
-        sum += value.parse::<u64>()?;
-    }
-    Ok(sum)
-}
-
-/// A machine was away while a file was written to here and there: of the file's chunks travel the parts that differ, at most twice the
-/// bytes that changed, though the writer goes on meanwhile.
-#[test]
-fn a_member_that_was_away_gets_what_changed() -> Result<()> {
-    const STEP: usize = 64 << 10;
-    const STEPS: u64 = 2048;
-    const AWAY: Duration = Duration::from_secs(60);
-    let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        let dir = cluster.brick_dir(number);
-        let brick = &mut cluster.bricks[number];
-        brick.stop()?;
-        let metrics = format!("{}:9100", brick.host().address());
-        let args =
-            ["brick".as_ref(), "--dir".as_ref(), dir.as_os_str(), "--metrics".as_ref(), metrics.as_ref()];
-        brick.set_args(args.map(OsStr::to_owned).to_vec());
-        brick.start()?;
-    }
-    cluster.start_mount()?;
-    let path = cluster.mountpoint().join("file");
-    let file = File::create(&path)?;
-    let mut versions = vec![0; STEPS as usize];
-    let write =
-        |step: u64, version: u64| file.write_all_at(&seed::bytes(version, step, STEP), step * STEP as u64);
-    for step in 0..STEPS {
-        write(step, 0)?;
-    }
-    file.sync_all()?;
-    cluster.wait_whole(LIMIT)?;
-    let before = resynced(&cluster)?;
-    // Scattered, some of them twice, each one durable. A quarter of each chunk at most: copying those whole would show.
-    let mut turn = 0u64;
-    let mut some = |versions: &mut Vec<u64>| -> Result<u64> {
-        turn += 1;
-        let step = turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) % (STEPS / 4) * 4;
-        versions[step as usize] = turn;
-        write(step, turn)?;
-        file.sync_data()?;
-        Ok(step)
-    };
-    cluster.bricks[1].host().cut()?;
-    let begun = Instant::now();
-    let mut changed = BTreeSet::new();
-    while begun.elapsed() < AWAY {
-        changed.insert(some(&mut versions)?);
-    }
-    cluster.bricks[1].host().heal()?;
-    wait::until_true("it is up to date again while the writer goes on", LIMIT, || {
-        some(&mut versions)?;
-        status::all_whole(&cluster.status()?)
-    })?;
-    let (moved, changed) = (resynced(&cluster)? - before, changed.len() as u64 * STEP as u64);
-    eprintln!("{changed} bytes changed in {} s, {moved} bytes moved", AWAY.as_secs());
-    ensure!(moved > 0 && moved <= 2 * changed, "{changed} bytes changed, {moved} bytes moved");
-    drop(file);
-    let content = std::fs::read(&path)?;
-    for (step, version) in (0..STEPS).zip(versions) {
-        let at = step as usize * STEP;
-        ensure!(content[at..at + STEP] == seed::bytes(version, step, STEP), "wrong bytes in step {step}");
-    }
     cluster.check(true)?;
     cluster.allow_log("");
     cluster.finish()

@@ -29,6 +29,7 @@ mod hosts_members;
 mod hosts_misuse;
 mod hosts_names;
 mod hosts_page;
+mod hosts_resync;
 mod hosts_shared;
 mod hosts_space;
 mod hosts_status;

@@ -1,0 +1,217 @@
+//! Which sectors of some ranges two members hold different bytes in, and how those alone travel.
+//!
+//! [`super::pieces`] finds the 64 KiB that differ. Within them the blocks are compared, and within those the sectors, by digests that are
+//! short so that they cost less than they spare: 192 bytes to find a sector of 512. That is rsync's idea (Tridgell and Mackerras, 1996),
+//! without its search for bytes that have moved.
+//!
+//! 1. What is sent, laid over the other copy, makes it equal; no sector that is equal is sent (`sectors_that_differ_make_a_copy_equal`).
+//! 2. The digests are keyed by the content of the sender's copy: who writes a file can't look for two sectors that have the same one.
+
+use bytes::Bytes;
+use wire::brick::Extent;
+use wire::chunk::{BLOCK_BYTES, MAX_CHUNK_BYTES, MAX_IO_BYTES};
+
+use crate::chain::pieces::Digest;
+
+/// The least that is sent, in bytes: what disks of virtual machines write at least.
+pub const SECTOR_BYTES: u32 = 512;
+/// Of a short digest, in bytes.
+const SHORT_BYTES: usize = 8;
+
+/// Rule 2: the key for a copy with these digests of its pieces.
+pub fn key_of(pieces: &[Digest]) -> Digest {
+    *blake3::hash(pieces.as_flattened()).as_bytes()
+}
+
+/// Whether ranges are fit for one call: none is empty, each begins at a sector behind the one before, and their [`hull`] is one read.
+pub fn are_a_batch(ranges: &[Extent]) -> bool {
+    let is_fit = |range: &Extent| {
+        range.len > 0
+            && range.offset.is_multiple_of(SECTOR_BYTES)
+            && range.offset.checked_add(range.len).is_some_and(|end| end <= MAX_CHUNK_BYTES)
+    };
+    ranges.iter().all(is_fit)
+        && ranges.windows(2).all(|two| two[0].end() <= two[1].offset)
+        && hull(ranges).len <= MAX_IO_BYTES
+}
+
+/// Ranges in order, each of which is one read, in as few batches as can be.
+pub fn batches(ranges: &[Extent]) -> Vec<Vec<Extent>> {
+    let mut batches: Vec<Vec<Extent>> = Vec::new();
+    for range in ranges {
+        match batches.last_mut() {
+            Some(batch) if range.end() - hull(batch).offset <= MAX_IO_BYTES => batch.push(*range),
+            _ => batches.push(vec![*range]),
+        }
+    }
+    batches
+}
+
+/// From the block in which the first of these ranges begins to the end of the last.
+pub fn hull(ranges: &[Extent]) -> Extent {
+    let offset = ranges.first().map_or(0, |first| first.offset - first.offset % BLOCK_BYTES);
+    Extent { offset, len: ranges.last().map_or(0, Extent::end) - offset }
+}
+
+/// Bytes of all these ranges.
+pub fn bytes_in(ranges: &[Extent]) -> usize {
+    ranges.iter().map(|range| range.len as usize).sum()
+}
+
+/// The ranges in units of so many bytes; the last one of each may be shorter.
+fn units(ranges: &[Extent], unit_bytes: u32) -> impl Iterator<Item = Extent> {
+    ranges.iter().flat_map(move |range| {
+        let unit = move |offset| Extent { offset, len: unit_bytes.min(range.end() - offset) };
+        (range.offset..range.end()).step_by(unit_bytes as usize).map(unit)
+    })
+}
+
+/// What a copy has in a range. All ranges that it is asked about lie within that.
+#[derive(Debug, Clone)]
+pub struct Window {
+    offset: u32,
+    bytes: Bytes,
+}
+
+impl Window {
+    /// Of what a read of `range` gave; beyond the end of a copy are zeros.
+    pub fn new(range: Extent, read: Bytes) -> Window {
+        let len = range.len as usize;
+        let bytes = match read.len() < len {
+            true => [&read[..], &vec![0; len - read.len()]].concat().into(),
+            false => read,
+        };
+        Window { offset: range.offset, bytes }
+    }
+
+    fn place_of(&self, range: Extent) -> std::ops::Range<usize> {
+        (range.offset - self.offset) as usize..(range.end() - self.offset) as usize
+    }
+
+    /// A short digest for each unit of the ranges, one after the other.
+    pub fn digests(&self, ranges: &[Extent], unit_bytes: u32, key: &Digest) -> Vec<u8> {
+        let mut digests = Vec::new();
+        for unit in units(ranges, unit_bytes) {
+            let digest = blake3::keyed_hash(key, &self.bytes[self.place_of(unit)]);
+            digests.extend_from_slice(&digest.as_bytes()[..SHORT_BYTES]);
+        }
+        digests
+    }
+
+    /// Where in the ranges the copy differs whose [`Window::digests`] are `theirs`; nothing if those are not of these ranges.
+    pub fn differing(
+        &self,
+        ranges: &[Extent],
+        unit_bytes: u32,
+        key: &Digest,
+        theirs: &[u8],
+    ) -> Option<Vec<Extent>> {
+        let ours = self.digests(ranges, unit_bytes, key);
+        if ours.len() != theirs.len() {
+            return None;
+        }
+        let both = ours.chunks(SHORT_BYTES).zip(theirs.chunks(SHORT_BYTES));
+        let mut found: Vec<Extent> = Vec::new();
+        for (unit, _) in units(ranges, unit_bytes).zip(both).filter(|(_, (ours, theirs))| ours != theirs) {
+            match found.last_mut() {
+                Some(last) if last.end() == unit.offset => last.len += unit.len,
+                _ => found.push(unit),
+            }
+        }
+        Some(found)
+    }
+
+    /// The bytes of the ranges, one after the other.
+    pub fn gather(&self, ranges: &[Extent]) -> Bytes {
+        match ranges {
+            [only] => self.bytes.slice(self.place_of(*only)),
+            _ => ranges
+                .iter()
+                .map(|range| &self.bytes[self.place_of(*range)])
+                .collect::<Vec<_>>()
+                .concat()
+                .into(),
+        }
+    }
+
+    /// All its bytes, with what another one has [gathered](Window::gather) laid over them.
+    pub fn beneath(&self, ranges: &[Extent], mut gathered: &[u8]) -> Bytes {
+        let mut bytes = self.bytes.to_vec();
+        for range in ranges {
+            let (these, rest) = gathered.split_at(range.len as usize);
+            bytes[self.place_of(*range)].copy_from_slice(these);
+            gathered = rest;
+        }
+        bytes.into()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEY: Digest = [7; 32];
+
+    fn range(offset: u32, len: u32) -> Extent {
+        Extent { offset, len }
+    }
+
+    proptest! {
+        /// Rule 1, also where the other copy is shorter, and the last sector is not whole.
+        #[test]
+        fn sectors_that_differ_make_a_copy_equal(
+            len in 1u32..40_000,
+            their_len in 0usize..50_000,
+            changes in prop::collection::vec((0usize..40_000, 1usize..700), 0..12),
+        ) {
+            let all = range(3 * BLOCK_BYTES, len);
+            let mut ours: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+            let theirs = Window::new(all, ours[..their_len.min(ours.len())].to_vec().into());
+            for (at, len) in changes {
+                ours.iter_mut().skip(at).take(len).for_each(|byte| *byte = 255);
+            }
+            let ours = Window::new(all, ours.into());
+            let mut ranges = vec![all];
+            for unit in [BLOCK_BYTES, SECTOR_BYTES] {
+                ranges = ours.differing(&ranges, unit, &KEY, &theirs.digests(&ranges, unit, &KEY)).unwrap();
+                prop_assert!(are_a_batch(&ranges));
+            }
+            for sector in units(&ranges, SECTOR_BYTES) {
+                prop_assert_ne!(ours.gather(&[sector]), theirs.gather(&[sector]));
+            }
+            prop_assert_eq!(theirs.beneath(&ranges, &ours.gather(&ranges)), ours.bytes);
+        }
+    }
+
+    /// Rule 2; and digests of something else are not compared.
+    #[test]
+    fn digests_are_of_one_key_and_one_question() {
+        let all = [range(0, BLOCK_BYTES)];
+        let copy = Window::new(all[0], Bytes::new());
+        let digests = |pieces: &[Digest]| copy.digests(&all, SECTOR_BYTES, &key_of(pieces));
+        assert_ne!(digests(&[[1; 32]]), digests(&[[2; 32]]));
+        assert_eq!(copy.differing(&all, BLOCK_BYTES, &KEY, &digests(&[])), None);
+    }
+
+    #[test]
+    fn a_batch_is_in_order_and_one_read() {
+        let far = MAX_IO_BYTES - SECTOR_BYTES;
+        assert!(are_a_batch(&[]) && are_a_batch(&[range(512, 3), range(far, 512)]));
+        for ranges in [
+            &[range(512, 0)][..],
+            &[range(100, 512)],
+            &[range(1024, 512), range(0, 512)],
+            &[range(0, 513), range(512, 512)],
+            &[range(512, 3), range(far, 513)],
+            &[range(MAX_CHUNK_BYTES, 1)],
+            &[range(512, u32::MAX)],
+        ] {
+            assert!(!are_a_batch(ranges), "{ranges:?}");
+        }
+        let ranges = [range(0, 4096), range(far, 512), range(MAX_IO_BYTES, MAX_IO_BYTES)];
+        assert_eq!(batches(&ranges), [&ranges[..2], &ranges[2..]]);
+    }
+}

@@ -1,0 +1,73 @@
+//! Chunks that were removed a moment ago, and at which version.
+//!
+//! What the head sends for a chunk that is not there fits a member that has just removed it as well as one that never had it. If it comes late
+//! it would bring the chunk back; so a member makes none anew at a version that is buried, and a head that means it names a higher one.
+//!
+//! 1. A tombstone stands for [`STANDS_FOR`], unless [`MOST`] later ones have pushed it out (`tombstones_stand_for_a_while`).
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use wire::chunk::ChunkKey;
+use wire::id::ChunkVersion;
+
+/// Longer than a call can be on its way.
+const STANDS_FOR: Duration = Duration::from_secs(120);
+/// Some 25 MB.
+const MOST: usize = 1 << 18;
+
+/// See the module's head.
+#[derive(Debug, Default)]
+pub struct Tombstones {
+    last: HashMap<ChunkKey, (ChunkVersion, Instant)>,
+    in_order: VecDeque<(ChunkKey, Instant)>,
+}
+
+impl Tombstones {
+    /// All versions of a chunk up to this one are gone.
+    pub fn set(&mut self, key: ChunkKey, version: ChunkVersion, now: Instant) {
+        while let Some(&(oldest, since)) = self.in_order.front()
+            && (self.in_order.len() >= MOST || since + STANDS_FOR <= now)
+        {
+            self.in_order.pop_front();
+            if self.last.get(&oldest).is_some_and(|(_, last)| *last == since) {
+                self.last.remove(&oldest);
+            }
+        }
+        let version = self.over(key, version, now).unwrap_or(version);
+        self.last.insert(key, (version, now));
+        self.in_order.push_back((key, now));
+    }
+
+    /// Up to which version a chunk is buried, if this one is.
+    pub fn over(&self, key: ChunkKey, version: ChunkVersion, now: Instant) -> Option<ChunkVersion> {
+        let (buried, since) = *self.last.get(&key)?;
+        (version <= buried && now < since + STANDS_FOR).then_some(buried)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::id::Ino;
+
+    use super::*;
+
+    #[test]
+    fn tombstones_stand_for_a_while() {
+        let (mut stones, start) = (Tombstones::default(), Instant::now());
+        let (key, at) = (|index| ChunkKey { ino: Ino(1), index }, ChunkVersion);
+        stones.set(key(0), at(5), start);
+        stones.set(key(0), at(3), start + STANDS_FOR / 2);
+        let later = start + STANDS_FOR;
+        stones.set(key(1), at(1), later);
+        assert_eq!(
+            [4, 5, 6].map(|version| stones.over(key(0), at(version), later)),
+            [Some(at(5)), Some(at(5)), None]
+        );
+        assert_eq!(stones.over(key(0), at(1), later + STANDS_FOR / 2), None);
+        (2..MOST as u64 + 2).for_each(|index| stones.set(key(index), at(1), later));
+        assert_eq!([1, 2].map(|index| stones.over(key(index), at(1), later)), [None, Some(at(1))]);
+        assert_eq!(stones.last.len(), MOST);
+    }
+}

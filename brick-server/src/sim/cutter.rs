@@ -1,0 +1,122 @@
+//! A file of one chunk, which is written, punched, shortened and removed: one thing after the other, each until it is durable. So every read has
+//! one right answer, whatever comes late of what was done before.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, TrimOrder};
+use wire::chunk::{BLOCK_BYTES, ChunkKey, MIN_CHUNK_BYTES};
+use wire::durability::Verdict;
+use wire::id::Ino;
+use wire::map::{BrickInfo, ClusterMap};
+use wire::net::Net;
+
+use crate::sim::clients::{ATTEMPT, Client, Wrote};
+use crate::sim::namespace::{CHAIN, SimNamespace};
+
+/// Where the value lies: in the second block, so that the chunk can be shortened.
+const AT: u32 = BLOCK_BYTES;
+
+pub struct Cutter {
+    pub ino: Ino,
+    /// Two, so that one's later calls say nothing of the other's earlier ones. Their sessions are never blocked.
+    pub clients: [Client; 2],
+    pub namespace: Arc<SimNamespace>,
+    /// The namespace's.
+    pub net: Net,
+    pub orders: u64,
+}
+
+impl Cutter {
+    pub async fn run(mut self) {
+        let shared = self.clients[0].shared.clone();
+        let dice = &shared.world.dice;
+        let key = ChunkKey { ino: self.ino, index: 0 };
+        let (mut written, mut expected) = (0u64, 0);
+        while !shared.stop.load(Ordering::Relaxed) {
+            let client = &mut self.clients[dice.below(2) as usize];
+            match dice.below(24) {
+                0..=4 => {
+                    written += 1;
+                    let payload = written.to_le_bytes().repeat(2 + dice.below(5) as usize).into();
+                    if durably(client, key, Change::Write { offset: AT }, payload, written).await {
+                        expected = written;
+                    }
+                }
+                5 | 6 => {
+                    if durably(client, key, Change::Punch { offset: AT, len: BLOCK_BYTES }, Bytes::new(), 0)
+                        .await
+                    {
+                        expected = 0;
+                    }
+                }
+                7..=11 => {
+                    self.cut(if dice.one_in(2) { 0 } else { AT.into() }).await;
+                    expected = 0;
+                }
+                12 => sleep(dice.ms(1, 1500)).await,
+                _ => {
+                    let seen = client.look((key, AT)).await;
+                    assert_eq!(seen.value, expected, "{key}: {seen:?}, {:?}", Instant::now());
+                }
+            }
+        }
+    }
+
+    /// As the namespace does: in rounds, until all living bricks have found nothing by one map, in which somebody serves.
+    async fn cut(&mut self, size: u64) {
+        tracing::info!(ino = %self.ino, size, "cuts");
+        loop {
+            let map = self.namespace.map();
+            self.orders += 1;
+            let living = map.bricks.values().filter(|brick| brick.alive);
+            let found = join_all(living.map(|brick| self.ask(&map, brick, size))).await;
+            let is_through = found.iter().all(|chunks| *chunks == Some(0));
+            if is_through && self.namespace.map().epoch == map.epoch && map.chains[&CHAIN].head().is_some() {
+                tracing::info!(ino = %self.ino, size, "is cut");
+                return;
+            }
+            sleep(self.clients[0].shared.world.dice.ms(1, 50)).await;
+        }
+    }
+
+    /// How many chunks a brick has cut, if it answers.
+    async fn ask(&self, map: &ClusterMap, brick: &BrickInfo, size: u64) -> Option<u64> {
+        let order = TrimOrder { term: 1, number: self.orders };
+        let request = BrickRequest::Trim { ino: self.ino, chunk_bytes: MIN_CHUNK_BYTES, size, order };
+        let call = BrickCall { brick: brick.id, map: map.epoch, request };
+        let deadline = Instant::now() + ATTEMPT;
+        match self.net.request::<BrickProtocol>(&brick.endpoint, &call, Bytes::new(), deadline).await {
+            Ok((BrickReply::Trimmed { cut_chunks, .. }, _)) => Some(cut_chunks),
+            _ => None,
+        }
+    }
+}
+
+/// Makes a change, and sees to it that it is durable. `false`: it was refused for good.
+async fn durably(client: &mut Client, key: ChunkKey, change: Change, payload: Bytes, value: u64) -> bool {
+    let (mut again, mut was_taken) = (None, false);
+    loop {
+        match client.change(key, change, &payload, value, again.clone()).await {
+            Wrote::Done(acked) => loop {
+                was_taken = true;
+                let committed = client.commit_at([&acked]).await;
+                match client.judge(&acked, &committed) {
+                    Verdict::Durable => return true,
+                    Verdict::Unknown => client.pause().await,
+                    Verdict::Again => {
+                        again = Some(acked.again());
+                        break;
+                    }
+                }
+            },
+            Wrote::No if !was_taken => return false,
+            Wrote::No => client.pause().await,
+            Wrote::Overtaken => again = None,
+            Wrote::SessionGone => panic!("nobody has blocked it"),
+        }
+    }
+}

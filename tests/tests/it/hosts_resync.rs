@@ -1,0 +1,129 @@
+//! What travels to a machine that was away: at most twice the bytes that changed.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use brickyard_tests::{HostCluster, Shape, seed, status, wait};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const FILE_BYTES: u64 = 128 << 20;
+
+/// A file that is written to here and there, in steps of one size. A quarter of them at most: copying chunks whole would show.
+struct Scattered {
+    path: PathBuf,
+    file: File,
+    step_bytes: u64,
+    content: Vec<u8>,
+    random: seed::Rng,
+    changed: BTreeSet<u64>,
+}
+
+impl Scattered {
+    fn on(cluster: &HostCluster, step_bytes: u64) -> Result<Scattered> {
+        let (path, content) = (cluster.mountpoint().join("file"), seed::bytes(0, 0, FILE_BYTES as usize));
+        let file = File::create(&path)?;
+        file.write_all_at(&content, 0)?;
+        file.sync_all()?;
+        cluster.wait_whole(LIMIT)?;
+        Ok(Scattered { path, file, step_bytes, content, random: seed::Rng::new(1), changed: BTreeSet::new() })
+    }
+
+    /// One more step, durably; some come twice.
+    fn write(&mut self) -> Result<()> {
+        let at = self.random.below(FILE_BYTES / self.step_bytes / 4) * 4 * self.step_bytes;
+        let bytes = &mut self.content[at as usize..][..self.step_bytes as usize];
+        seed::fill(1 + self.random.below(u64::MAX - 1), at, bytes);
+        self.file.write_all_at(bytes, at)?;
+        self.changed.insert(at);
+        Ok(self.file.sync_data()?)
+    }
+
+    fn changed_bytes(&self) -> u64 {
+        self.changed.len() as u64 * self.step_bytes
+    }
+
+    /// The end of a test: so much has travelled for what changed, and the file is right on both members.
+    fn finish(self, mut cluster: HostCluster, changed: u64, moved: u64) -> Result<()> {
+        eprintln!("{changed} bytes changed, {moved} bytes moved");
+        ensure!(moved > 0 && moved <= 2 * changed, "{changed} bytes changed, {moved} bytes moved");
+        drop(self.file);
+        ensure!(std::fs::read(&self.path)? == self.content, "the file reads wrong");
+        cluster.check(true)?;
+        cluster.allow_log("");
+        cluster.finish()
+    }
+}
+
+/// What the bricks say has travelled to make copies equal, in bytes.
+fn resynced(cluster: &HostCluster) -> Result<u64> {
+    let mut sum = 0;
+    for brick in &cluster.bricks {
+        let page = format!(
+            "exec 3<>/dev/tcp/{}/9100; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; cat <&3",
+            brick.host().address()
+        );
+        let text = cluster.client().run("bash").args(["-c", &page]).ok()?.text();
+        let line = text.lines().find(|line| line.starts_with("brickyard_brick_resync_bytes"));
+        let value = line.and_then(|line| line.split_whitespace().last()).with_context(|| text.clone())?;
+        sum += value.parse::<u64>()?;
+    }
+    Ok(sum)
+}
+
+/// After a minute, and though the writer goes on meanwhile.
+#[test]
+fn a_member_that_was_away_gets_what_changed() -> Result<()> {
+    const AWAY: Duration = Duration::from_secs(60);
+    let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
+    for number in 0..2 {
+        let dir = cluster.brick_dir(number);
+        let brick = &mut cluster.bricks[number];
+        brick.stop()?;
+        let metrics = format!("{}:9100", brick.host().address());
+        let args =
+            ["brick".as_ref(), "--dir".as_ref(), dir.as_os_str(), "--metrics".as_ref(), metrics.as_ref()];
+        brick.set_args(args.map(OsStr::to_owned).to_vec());
+        brick.start()?;
+    }
+    cluster.start_mount()?;
+    let mut file = Scattered::on(&cluster, 64 << 10)?;
+    let before = resynced(&cluster)?;
+    cluster.bricks[1].host().cut()?;
+    let begun = Instant::now();
+    while begun.elapsed() < AWAY {
+        file.write()?;
+    }
+    let changed = file.changed_bytes();
+    cluster.bricks[1].host().heal()?;
+    wait::until_true("it is up to date again while the writer goes on", LIMIT, || {
+        file.write()?;
+        status::all_whole(&cluster.status()?)
+    })?;
+    let moved = resynced(&cluster)? - before;
+    file.finish(cluster, changed, moved)
+}
+
+/// Single sectors, as virtual machines may write them. All is counted that passes the member's link either way, headers and heartbeats too.
+#[test]
+fn scattered_sectors_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
+    const SECTORS: usize = 4000;
+    let cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let mut file = Scattered::on(&cluster, 512)?;
+    let away = &cluster.bricks[1];
+    let on_its_link = || anyhow::Ok(away.received_bytes()? + away.sent_bytes()?);
+    away.host().cut()?;
+    while file.changed.len() < SECTORS {
+        file.write()?;
+    }
+    let before = on_its_link()?;
+    away.host().heal()?;
+    cluster.wait_whole(LIMIT)?;
+    let (changed, moved) = (file.changed_bytes(), on_its_link()? - before);
+    ensure!(moved >= changed, "{moved} bytes can't have brought it {changed}");
+    file.finish(cluster, changed, moved)
+}
