@@ -124,6 +124,8 @@ pub const PENDING_CHUNKS: usize = 16_384;
 pub const WRITER_CHUNKS: usize = 16_384;
 /// See [`WRITER_CHUNKS`].
 pub const WRITERS_A_CHUNK: usize = 16;
+/// Answers beyond those that are kept since their calls may come once more: some 20 MB.
+pub const ANSWERS_ASIDE: usize = 100_000;
 /// Sessions whose answered calls are remembered.
 pub const WRITER_SESSIONS: usize = 4096;
 /// Chunks of which a member does not know whether all have its version; beyond that it

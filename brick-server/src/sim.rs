@@ -32,7 +32,7 @@ mod world;
 
 use cluster::{Plan, Work};
 
-/// Steps of each of the six tests, unless told otherwise: together fifteen million.
+/// Steps of each test, unless told otherwise: some four seconds. Those that cut files make twice as many.
 const STEPS: u64 = 2_500_000;
 /// Steps of one run.
 const STEPS_A_RUN: u64 = 20_000;
@@ -40,7 +40,7 @@ const STEPS_A_RUN: u64 = 20_000;
 /// Runs seed after seed until enough steps were done.
 fn simulate(name: &str, work: Work, members: u32, first_seed: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let wanted = number("BRICKYARD_SIM_STEPS").unwrap_or(STEPS);
+    let wanted = number("BRICKYARD_SIM_STEPS").unwrap_or(if work == Work::Cuts { 2 * STEPS } else { STEPS });
     let (mut steps, mut runs, mut fed) = (0, 0, 0);
     let begun = std::time::Instant::now();
     let only = number("BRICKYARD_SEED");

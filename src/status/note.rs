@@ -39,7 +39,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     }
     if let Some(why) = &report.failed {
         notes.push(format!(
-            "{why}; it serves again by itself when that is mended; a disk that is lost is replaced with --replace {}",
+            "{why}; while its process runs it serves again by itself when that is mended; a disk that is lost is replaced with --replace {}",
             brick.id
         ));
     } else if brick.alive && report.is_full() {

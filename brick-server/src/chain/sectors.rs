@@ -66,6 +66,18 @@ fn units(ranges: &[Extent], unit_bytes: u32) -> impl Iterator<Item = Extent> {
     })
 }
 
+/// Units in order; those that follow each other as one range.
+fn joined(units: impl Iterator<Item = Extent>) -> Vec<Extent> {
+    let mut ranges: Vec<Extent> = Vec::new();
+    for unit in units {
+        match ranges.last_mut() {
+            Some(last) if last.end() == unit.offset => last.len += unit.len,
+            _ => ranges.push(unit),
+        }
+    }
+    ranges
+}
+
 /// What a copy has in a range. All ranges that it is asked about lie within that.
 #[derive(Debug, Clone)]
 pub struct Window {
@@ -111,14 +123,16 @@ impl Window {
             return None;
         }
         let both = ours.chunks(SHORT_BYTES).zip(theirs.chunks(SHORT_BYTES));
-        let mut found: Vec<Extent> = Vec::new();
-        for (unit, _) in units(ranges, unit_bytes).zip(both).filter(|(_, (ours, theirs))| ours != theirs) {
-            match found.last_mut() {
-                Some(last) if last.end() == unit.offset => last.len += unit.len,
-                _ => found.push(unit),
-            }
-        }
-        Some(found)
+        let differing = units(ranges, unit_bytes).zip(both).filter(|(_, (ours, theirs))| ours != theirs);
+        Some(joined(differing.map(|(unit, _)| unit)))
+    }
+
+    /// Where in the ranges it differs from a copy that has nothing.
+    pub fn without_zeros(&self, ranges: &[Extent]) -> Vec<Extent> {
+        joined(
+            units(ranges, SECTOR_BYTES)
+                .filter(|sector| self.bytes[self.place_of(*sector)].iter().any(|byte| *byte != 0)),
+        )
     }
 
     /// The bytes of the ranges, one after the other.

@@ -288,7 +288,7 @@ async fn carry_out(
 ) -> Result<BrickReply, Status> {
     let Call { chain, key, writer, change, .. } = call;
     check_wanted(brick, &call)?;
-    let known = lock(&brick.writers).find(key, writer);
+    let known = lock(&brick.writers).find(key, writer, chain.epoch);
     if let Some(answer) = known {
         if answer.epoch == chain.epoch && !answer.members.is_empty() {
             return Ok(reply(answer));

@@ -360,7 +360,9 @@ async fn push(
         let ours = Window::new(hull, read.data);
         if !lost.is_empty() {
             ranges = vec![hull];
-        } else if theirs.is_some() && !in_doubt {
+        } else if theirs.is_none() {
+            ranges = ours.without_zeros(&ranges);
+        } else if !in_doubt {
             ranges = narrowed(brick, place, key, to, (&ours, salt), ranges).await?;
         }
         let payload = ours.gather(&ranges);

@@ -95,7 +95,7 @@ pub async fn lead(brick: &Brick, windows: &Windows, call: &BrickCall, payload: &
     }
     let place = brick.admit_now(chain, Wish::Change).ok()?;
     brick.check_session(&place, writer.session).ok()?;
-    if lock(&brick.writers).find(key, writer).is_some() {
+    if lock(&brick.writers).find(key, writer, chain.epoch).is_some() {
         return None;
     }
     let mut members = behind(&place, brick.id).ok()?;

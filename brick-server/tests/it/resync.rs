@@ -92,6 +92,23 @@ async fn resync_ships_sectors() {
     assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
 }
 
+/// As of a thin disk of a virtual machine: the zeros between its blocks travelled too, fifteen times as many. Also one of nothing but zeros.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_a_new_sparse_chunk_only_its_data_travels() {
+    let mut cluster = Cluster::pair().await;
+    cluster.crash(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    for piece in 0..40 {
+        cluster.write(key(1, 0), piece * 65_536 + piece % 15 * 4096 + 512, &[7; 4096]).await;
+    }
+    cluster.write(key(2, 0), 0, &[0; 9000]).await;
+    cluster.up(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+    until_serving(&cluster, 1).await;
+    assert_eq!(cluster.metrics(0).resync_bytes, 40 * 4096);
+    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+}
+
 /// A hole where the file had been cut leaves a chunk without bytes. A member that missed both gets it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
