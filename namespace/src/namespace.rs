@@ -277,7 +277,7 @@ impl Namespace {
             detail: "missing".to_owned(),
         })?;
         let map = Arc::new(decode_map(keys::MAP, &map)?);
-        let mut sessions = Sessions::new(self.config.session_ttls());
+        let mut sessions = Sessions::new(self.config.session_ttls(), map.epoch);
         let mut before = BTreeSet::new();
         for (key, _) in self.db.all(b"S")? {
             let session = SessionId(keys::first(&key).unwrap_or_default());
@@ -291,13 +291,15 @@ impl Namespace {
         *lock(&self.watchers.recalls) = recalls;
         let seen = load(&*self.db, keys::CLOCK)?.unwrap_or_default();
         *lock(&self.watchers.sessions) = sessions;
-        lock(&self.watchers.ends).begin(before);
+        // Answers may come to what was asked in earlier reigns, of any member: each begins with a later map, and has numbers of its own.
+        let first_number = map.epoch.0 << 32;
+        *lock(&self.watchers.ends) = Ends::new(before, first_number);
         lock(&self.watchers.leases).begin(map.reign);
         lock(&self.watchers.estates).set(Arc::new(estates::read(&*self.db)?));
         *lock(&self.watchers.opens) = Opens::default();
         *lock(&self.watchers.apart) = Apart::default();
         *lock(&self.watchers.doubts) = Doubts::default();
-        *lock(&self.watchers.errands) = Errands::default();
+        *lock(&self.watchers.errands) = Errands::after(first_number);
         *lock(&self.watchers.refusals) = Refusals::default();
         // What a disk had told when this member led before may have been given up since.
         *lock(&self.watchers.reached) = Reached::default();

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use wire::id::{CallSeq, SessionId};
+use wire::id::{CallSeq, MapEpoch, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{
     Access, CheckRequest, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaProtocol,
@@ -134,7 +134,7 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
         orphans: Notify::new(),
         suspected: Notify::new(),
         informed: Notify::new(),
-        sessions: Mutex::new(Sessions::new(config.session_ttls())),
+        sessions: Mutex::new(Sessions::new(config.session_ttls(), MapEpoch(0))),
         opens: Mutex::default(),
         lock_waits: Mutex::default(),
         closings: Mutex::default(),
@@ -470,7 +470,7 @@ impl Namespace {
         }
         match call.request {
             MetaRequest::Cluster(request) => {
-                self.cluster(peer, call.session, request).await.map(MetaReply::Cluster)
+                self.cluster(peer, call.session, call.seq, request).await.map(MetaReply::Cluster)
             }
             MetaRequest::Check(request) => self.check(request).await.map(MetaReply::Check),
             MetaRequest::Fs(_) | MetaRequest::LookBack(_) | MetaRequest::Peer => Err(Status::Malformed),
@@ -488,16 +488,16 @@ impl Namespace {
         let session = session.map(|s| self.session(Some(s))).transpose()?;
         match request {
             FsRequest::Open { access: Access::Read, .. } => {
-                let reply = self.open_for_read(session.ok_or(Status::Malformed)?, &request)?;
+                let reply = self.open_for_read(session.ok_or(Status::Malformed)?, seq, &request)?;
                 // Only who leads knows for others what is open.
                 self.log.read_lease().await?;
                 Ok(reply)
             }
             FsRequest::Close { access: Access::Read, ino } => {
-                self.close_for_read(session.ok_or(Status::Malformed)?, ino)
+                self.close_for_read(session.ok_or(Status::Malformed)?, seq, ino)
             }
             FsRequest::CloseAll(closes) => {
-                self.close_all_for_read(session.ok_or(Status::Malformed)?, &closes)
+                self.close_all_for_read(session.ok_or(Status::Malformed)?, seq, &closes)
             }
             FsRequest::TestLock(wish) => self.test_lock(session.ok_or(Status::Malformed)?, &wish).await,
             FsRequest::AwaitLock { wish, wait_ms } => {
@@ -521,6 +521,7 @@ impl Namespace {
         self: &Arc<Self>,
         peer: &Arc<Peer>,
         session: Option<SessionId>,
+        seq: CallSeq,
         request: ClusterRequest,
     ) -> Result<ClusterReply, Status> {
         use ClusterRequest as C;
@@ -541,10 +542,10 @@ impl Namespace {
             self.log.read_barrier().await?;
         }
         match request {
-            C::OpenSession { client, host, mount, sharing, class } => {
-                self.open_session(NewSession { client, host, mount, sharing, class }).await
+            C::OpenSession { client, host, mount, sharing, class, attempt } => {
+                self.open_session(NewSession { client, host, mount, sharing, class }, attempt).await
             }
-            C::Renew { map, open } => self.renew(self.session(session)?, map, open),
+            C::Renew { map, open } => self.renew(self.session(session)?, seq, map, open),
             C::CloseSession => self.close_session(session.ok_or(Status::Malformed)?).await,
             C::GetMap { after, wait_ms } => self.get_map(session, after, wait_ms).await,
             C::ComeUp { brick, lives, saw, records } => self.come_up(brick, &lives, saw, records).await,

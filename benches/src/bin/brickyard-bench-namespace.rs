@@ -17,8 +17,8 @@ use namespace::{Config, Running, start};
 use wire::id::{CallSeq, ClusterId, DirCookie, Ino, NodeId, SessionId};
 use wire::leader::Members;
 use wire::meta::{
-    ClusterReply, ClusterRequest, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MetaCall, MetaProtocol,
-    MetaReply, MetaRequest, Name, NewInode, SessionClass, Sharing,
+    Attempt, ClusterReply, ClusterRequest, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MetaCall,
+    MetaProtocol, MetaReply, MetaRequest, Name, NewInode, SessionClass, Sharing,
 };
 use wire::net::{Authority, Endpoint, MemoryHub, Net, NetConfig, Role};
 
@@ -110,6 +110,7 @@ async fn open_session(net: &Net, members: &Members, number: u8) -> Result<Sessio
         mount: "/m".to_owned(),
         sharing: Sharing::Shared,
         class: SessionClass::Standard,
+        attempt: Attempt::next(),
     };
     match ask(net, members, None, 0, MetaRequest::Cluster(open)).await? {
         MetaReply::Cluster(ClusterReply::Session(grant)) => Ok(grant.session),

@@ -7,6 +7,8 @@
 //!    (`a_cut_that_comes_late_takes_nothing_that_is_durable`).
 //! 4. What the namespace had been told of stays when a session ends, and is kept until it is durable
 //!    (`what_was_told_before_a_session_ended_is_still_kept`).
+//! 5. What is too old for bricks to know would be written as if it were new. A mount that was away gives it up: others may have written there
+//!    (`who_was_away_for_long_undoes_nothing`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use wire::meta::{Access, FsReply, FsRequest};
 use super::Shared;
 use super::held::Held;
 use super::inode::{Again, BeenCut, Flight, OpenInode, State};
+use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
@@ -63,6 +66,13 @@ impl Shared {
             // It lets nobody open a file for writing before.
             let mut told = inode.gate.lock().await;
             self.tell_open(inode, &mut told, Access::Write).await?;
+        }
+        let lies_beneath_content = {
+            let state = locked(&inode.state);
+            state.attr.kept && !state.held.is_empty()
+        };
+        if lies_beneath_content {
+            self.until_on_bricks(inode).await?;
         }
         // What was appended gets places behind what the file has now.
         self.until_placed(inode).await;
@@ -133,6 +143,12 @@ impl Shared {
                 continue;
             }
             let again = Again::of(&held, state.reported);
+            let is_shared = self.outside.config.sharing != Sharing::Sole;
+            if again.said.is_none() && is_shared && self.session.was_away_since(held.since) {
+                tracing::error!(inode = %inode.ino, offset, "written data may be lost, and it is too late to send it again; its writers will be told");
+                state.fail(Error::SessionOver);
+                continue;
+            }
             self.relaunch(inode, &mut state, *offset, held, Some(again));
         }
         self.account_held(kept, state.held.cost());

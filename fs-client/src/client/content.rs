@@ -6,6 +6,7 @@
 //! 1. While the namespace keeps the content, or may be about to, nothing is sent to bricks but by [`Shared::put_on_bricks`]
 //!    (`random_operations_equal_a_plain_buffer`).
 //! 2. Who has begun to put it there stays the one until that is done: another one could write to it before an earlier attempt arrives.
+//! 3. It is the one for as long as its session lasts: in the next one it asks anew (`who_lost_its_session_puts_no_old_content_on_bricks`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -345,7 +346,7 @@ impl Shared {
         let ino = inode.ino;
         let deadline = Instant::now() + self.outside.config.deadline;
         let mut retry = Retry::until(&self.outside.metrics, deadline);
-        loop {
+        'anew: loop {
             let session = self.session.id();
             let (attr, content, map) = match self.fs(FsRequest::TakeContent { ino }).await? {
                 FsReply::Attr(attr) => {
@@ -377,9 +378,11 @@ impl Shared {
             let parts = [(0, held::Content::Data(content)), (len, held::Content::Zeros(rest))];
             let mut holders = Vec::new();
             for (at, part) in parts.iter().filter(|(_, part)| part.len() > 0) {
-                let (by, what) = ((&**inode, begun, None), (part, None));
-                let changed = self.change(by, &attr.layout, *at, what, deadline).await?;
-                holders.push(changed.holders);
+                let (by, what) = ((&**inode, begun, Some(session)), (part, None));
+                match self.change(by, &attr.layout, *at, what, deadline).await {
+                    Err(Error::SessionOver) => continue 'anew,
+                    changed => holders.push(changed?.holders),
+                }
             }
             let members = holders.iter().flat_map(|holders| holders.members.iter());
             let committed = self.commit_bricks(members.map(|holder| holder.brick).collect(), deadline).await;

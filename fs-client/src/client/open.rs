@@ -7,6 +7,7 @@
 //! 3. A file without a name is opened by nobody here who has its number only, and does not have it open: closes are told a little later, so that
 //!    it may be there for a moment still (`layers::files_are_found_by_their_handles`). Who has just found it by its name opens it, though
 //!    another one has taken that since (`what_was_found_by_its_name_is_opened`).
+//! 4. A close that failed may have been carried out: who opens the file again tells the namespace (`a_close_that_failed_may_be_done`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -534,29 +535,32 @@ impl Shared {
         let mut result = Ok(Answer::Nothing);
         // Who puts the content on bricks is the one until that is done; it is closed then.
         if told.write && writers == 0 && !moves {
-            self.table.note_close(inode.ino);
             result = if is_written {
                 self.tell(inode, &mut told, Occasion::Close).await
             } else {
                 let kept = self.keep_told(inode, &mut told, Occasion::Close).await;
                 kept.map(|kept| kept.map_or(Answer::NotKept, Answer::Attr))
             };
-            if matches!(result, Ok(Answer::NotKept)) {
-                return result;
-            }
-            if matches!(result, Ok(Answer::BeenCut)) {
+            self.table.note_close(inode.ino);
+            if matches!(result, Ok(Answer::NotKept | Answer::BeenCut)) {
                 return result;
             }
         }
         if told.read && readers == 0 {
+            let closed = self.tell_close(inode.ino, Access::Read).await;
             self.table.note_close(inode.ino);
-            match self.tell_close(inode.ino, Access::Read).await {
+            match closed {
                 Ok(()) => told.read = false,
                 Err(error) if error.is_gone() => told.read = false,
                 Err(error) => result = result.and(Err(error)),
             }
         }
         inode.told_any.store(told.read || told.write, Ordering::Relaxed);
+        if result.is_err() && (told.read || told.write) {
+            // Rule 4.
+            told.looked_back &= inode.told_before.load(Ordering::Relaxed);
+            self.open_later(inode);
+        }
         result
     }
 

@@ -10,6 +10,8 @@
 //!    again (`a_new_session_knows_what_is_open`).
 //! 5. In a new session nothing that was written is told before it is noted of every file what may have been cut with the last one
 //!    (`nothing_is_told_before_a_session_is_settled`).
+//! 6. Between two sessions the mount that made an empty file may have given it content that the namespace keeps. What is written here goes above that
+//!    (`what_is_written_lies_above_content_kept_meanwhile`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,11 +21,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
+use wire::id::{BootId, BrickId, CallSeq, MapEpoch, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{
-    Access, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaReply, MetaRequest, Recall,
-    SessionGrant,
+    Access, Attempt, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaReply, MetaRequest,
+    Recall, SessionGrant,
 };
 use wire::net::{CallError, Delivery};
 use wire::status::{Advice, Status};
@@ -81,6 +83,8 @@ pub(crate) struct Session {
     numbers: Mutex<Numbers>,
     /// How long it lives without being heard, and when the last call was made that kept it alive.
     trust: Mutex<(Duration, Asked)>,
+    /// When it was last heard again after it had been in jeopardy, or was replaced.
+    came_back: Mutex<Option<Instant>>,
     /// When steps in estates were told last that were taken: who is at work there is heard by that, though it does not keep the session alive.
     told: Mutex<Asked>,
     /// It was heard, or another one has taken its place.
@@ -100,6 +104,7 @@ impl Session {
         Self {
             trust: Mutex::new((ttl_of(&grant), asked)),
             settled: AtomicU64::new(grant.session.0),
+            came_back: Mutex::default(),
             told: Mutex::new(asked),
             renewed: Notify::new(),
             hurry: Notify::new(),
@@ -117,6 +122,7 @@ impl Session {
 
     /// Another one takes its place.
     fn replace(&self, session: SessionId, renew_ms: u32) {
+        *locked(&self.came_back) = Some(Instant::now());
         *locked(&self.current) = (session, Duration::from_millis(u64::from(renew_ms.max(10))));
     }
 
@@ -133,6 +139,9 @@ impl Session {
 
     /// The namespace has answered a call that keeps the session alive and was made then.
     fn note_heard(&self, asked: Asked) {
+        if self.is_in_jeopardy() {
+            *locked(&self.came_back) = Some(Instant::now());
+        }
         let mut trust = locked(&self.trust);
         if asked.at > trust.1.at {
             trust.1 = asked;
@@ -157,6 +166,11 @@ impl Session {
     pub(crate) fn is_in_jeopardy(&self) -> bool {
         let (ttl, heard) = *locked(&self.trust);
         heard.ago(slept()) >= ttl * 3 / 4
+    }
+
+    /// Whether this mount has been out of touch since then: others may have gone on without it.
+    pub(crate) fn was_away_since(&self, then: Instant) -> bool {
+        self.is_in_jeopardy() || locked(&self.came_back).is_some_and(|back| back >= then)
     }
 
     /// How long ago the last call was made that kept it alive.
@@ -225,7 +239,7 @@ pub(crate) async fn open_session(
     deadline: Instant,
 ) -> Result<(SessionGrant, Asked), Error> {
     let config = &shared.config;
-    let call = MetaCall {
+    let call = || MetaCall {
         session: None,
         seq: CallSeq(0),
         answered_below: CallSeq(0),
@@ -235,6 +249,7 @@ pub(crate) async fn open_session(
             mount: config.mount.clone(),
             sharing: config.sharing,
             class: config.class,
+            attempt: Attempt::next(),
         }),
     };
     let mut retry = Retry::until(&shared.metrics, deadline);
@@ -245,7 +260,7 @@ pub(crate) async fn open_session(
         add(&shared.metrics.meta_calls, 1);
         let attempt = retry.attempt(config.attempt_timeout);
         let asked = Asked::now();
-        match shared.members.ask(&shared.net, &call, Bytes::new(), attempt).await {
+        match shared.members.ask(&shared.net, &call(), Bytes::new(), attempt).await {
             Ok((MetaReply::Cluster(ClusterReply::Session(grant)), _)) => {
                 add(&shared.metrics.sessions, 1);
                 tracing::info!(session = %grant.session, map = %grant.map.epoch, "opened a session");
@@ -262,6 +277,12 @@ pub(crate) async fn open_session(
 
 fn no_namespace() -> Error {
     Error::Protocol { who: "the configuration".to_owned(), detail: "it names no namespace".to_owned() }
+}
+
+/// Whether the namespace has to know which call it is: also of what is open for reading, so that a close that comes late closes nothing.
+fn is_numbered(request: &FsRequest) -> bool {
+    request.is_change()
+        || matches!(request, FsRequest::Open { .. } | FsRequest::Close { .. } | FsRequest::CloseAll(_))
 }
 
 /// Whether a request must not be done twice: it would undo what others did in between, or end in an error though it was done.
@@ -348,8 +369,9 @@ impl Shared {
     ) -> Result<FsReply, Error> {
         self.may_ask(&request)?;
         let (is_for_once, mut in_doubt) = (is_for_once(&request), false);
-        let number = request.is_change().then(|| self.session.take_number());
-        let _awaited = number.map(|number| Awaited(&self.session, number));
+        let number = is_numbered(&request).then(|| self.session.take_number());
+        // Answers are kept of changes only.
+        let _awaited = number.map(|number| Awaited(&self.session, number)).filter(|_| request.is_change());
         // What was made here is known better than by leases.
         let is_own = request.inode().is_some_and(|ino| self.is_own(ino));
         let asking = if is_own { None } else { self.leases.ask(&request) };
@@ -540,7 +562,7 @@ impl Shared {
             [(Access::Read, readers, told.read), (Access::Write, writers, told.write)]
         {
             // What has no handle any more is about to be closed; who opens it before that has to tell.
-            is_known &= if handles > 0 { self.open_once(inode.ino, access, deadline).await } else { !told };
+            is_known &= if handles > 0 { self.open_once(inode, access, deadline).await } else { !told };
         }
         if !is_known {
             self.open_later(inode);
@@ -548,8 +570,8 @@ impl Shared {
     }
 
     /// One attempt to say that an inode is open; whether there is nothing more to be said.
-    async fn open_once(&self, ino: Ino, access: Access, deadline: Instant) -> bool {
-        let number = self.session.take_number();
+    async fn open_once(&self, inode: &OpenInode, access: Access, deadline: Instant) -> bool {
+        let (ino, number) = (inode.ino, self.session.take_number());
         let _awaited = Awaited(&self.session, number);
         let call = MetaCall {
             session: Some(self.session.id()),
@@ -559,6 +581,15 @@ impl Shared {
         };
         let attempt = deadline.min(Instant::now() + self.outside.config.attempt_timeout);
         match self.meta_once(&call, attempt).await {
+            Ok(MetaReply::Fs(FsReply::Attr(attr) | FsReply::Full(attr))) if attr.kept => {
+                // Rule 6.
+                let mut state = locked(&inode.state);
+                state.absorb(&attr);
+                if !state.held.is_empty() {
+                    state.session_over(self.stamps.load(Ordering::SeqCst));
+                }
+                true
+            }
             Ok(_) => true,
             Err(error) => {
                 tracing::debug!(inode = %ino, %error, "could not open again in the new session");
@@ -596,7 +627,7 @@ impl Shared {
 
     /// Keeps the session alive until the client stops.
     pub(crate) async fn keep_session(self: Arc<Self>) {
-        let mut tell = false;
+        let (mut tell, mut map) = (false, self.map().epoch);
         let (mut silent, mut warned) = (false, false);
         loop {
             let pause = match (silent, tell) {
@@ -614,18 +645,20 @@ impl Shared {
                 return;
             }
             let session = self.session.id();
+            // First: what is in the list is closed by a later call.
+            let number = tell.then(|| Awaited(&self.session, self.session.take_number()));
             let open = tell.then(|| self.open_inodes());
-            let map = self.map().epoch;
             let asked = Asked::now();
             let deadline = asked.at + self.renewal_limit();
             let call = MetaCall {
                 session: Some(session),
-                seq: CallSeq(0),
+                seq: CallSeq(number.map_or(0, |number| number.1)),
                 answered_below: self.session.answered_below(),
                 request: MetaRequest::Cluster(ClusterRequest::Renew { map, open }),
             };
             match self.meta_once(&call, deadline).await {
-                Ok(MetaReply::Cluster(ClusterReply::Renewed { tell_open, .. })) => {
+                Ok(MetaReply::Cluster(ClusterReply::Renewed { map: now, tell_open })) => {
+                    map = now;
                     if warned {
                         tracing::info!("the namespace answers again");
                     }

@@ -176,6 +176,8 @@ impl Table {
         self.reports.fetch_add(1, Ordering::SeqCst);
     }
 
+    /// When a close has been answered, with the inode's gate held still: a creation that began while it was on its way may have come first
+    /// (`what_is_created_beside_its_close_is_open`).
     pub(super) fn note_close(&self, ino: Ino) {
         let mut creating = locked(&self.creating);
         if creating.under_way > 0 {

@@ -49,7 +49,9 @@ impl Shared {
             let report =
                 is_placed && state.unreported_since.is_some_and(|since| old(since, config.flush_age));
             let commit = state.held.oldest().is_some_and(|since| old(since, config.commit_age));
-            (report, commit, is_placed && state.readers + state.writers == 0)
+            // After a close that failed, handles of the other kind may be left.
+            let is_closed = state.readers + state.writers == 0 || inode.told_before.load(Ordering::Relaxed);
+            (report, commit, is_placed && is_closed)
         };
         if self.is_leaderless() {
             // Who told the namespace now would keep others from opening the file.

@@ -518,8 +518,8 @@ impl Shared {
                     at += len;
                 }
                 replaced.iter().for_each(|range| state.held.untell(range));
-                if begun < self.session.id() {
-                    // The namespace may have had it cut when it gave up that session.
+                if begun < self.session.id() || state.attr.kept {
+                    // The namespace may have had it cut when it gave up that session, or has taken content since.
                     state.been_cut = Some(BeenCut { size: 0, stamp, session_over: true });
                 }
             }

@@ -1,13 +1,16 @@
 //! Small files, whose content the namespace keeps.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use brickyard_fs_client::{Client, ClientConfig, OpenOptions, Sharing};
-use wire::id::{Ino, NodeId};
-use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMode, SetTime, Timestamp};
+use brickyard_fs_client::{Client, ClientConfig, File, OpenOptions, Sharing};
+use wire::brick::BrickRequest;
+use wire::id::{Ino, NodeId, SessionId};
+use wire::meta::{Access, AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMode, SetTime, Timestamp};
+use wire::status::Status;
 
-use crate::cluster::{Cluster, pattern, read_write, until};
+use crate::cluster::{Cluster, Fault, pattern, read_write, until};
 
 async fn keeper(cluster: &Cluster, sharing: Sharing) -> Client {
     keeper_with(cluster, sharing, cluster.config().flush_age).await
@@ -173,6 +176,77 @@ async fn two_who_write_to_it_lose_nothing() {
     }
     one.shutdown().await.unwrap();
     other.shutdown().await.unwrap();
+}
+
+/// One is cut off from the bricks while it moves the content there, and loses its session. Another one may move it then, and write over it.
+#[tokio::test(flavor = "multi_thread")]
+async fn who_lost_its_session_puts_no_old_content_on_bricks() {
+    let cluster = Cluster::start().await;
+    let one = keeper(&cluster, Sharing::Shared).await;
+    let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
+    let ino = file.ino();
+    one.write_at(&file, 0, &[1; 100]).await.unwrap();
+    one.fsync(&file).await.unwrap();
+    // Its first session, and the next.
+    cluster.world.fault(|_, request| {
+        let is_cut_off = matches!(request, BrickRequest::Change { writer, .. } if writer.session.0 <= 2);
+        is_cut_off.then_some(Fault::Refuse(Status::Busy))
+    });
+    let takings = || {
+        let log = cluster.namespace.log.lock().unwrap();
+        log.iter().filter(|call| matches!(call, FsRequest::TakeContent { .. })).count()
+    };
+    let grow = |client: Client, file: Arc<File>, at, bytes: Vec<u8>| {
+        tokio::spawn(async move {
+            client.write_at(&file, at, &bytes).await.unwrap();
+            client.fsync(&file).await.unwrap();
+            client.release(file).await.unwrap();
+        })
+    };
+    let first = grow(one.clone(), file, 10_000, vec![2; 100]);
+    until("it moves the content", || takings() == 1).await;
+    cluster.namespace.expire_sessions();
+    until("it has another session", || cluster.namespace.sessions() == 1).await;
+    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, client: NodeId([6; 16]), ..cluster.config() };
+    let other = cluster.client_with(config).await;
+    let second = grow(other.clone(), other.open(ino, read_write()).await.unwrap(), 0, vec![3; 5000]);
+    until("the other one is through, or waits for the first", || second.is_finished() || takings() > 3).await;
+    cluster.world.heal();
+    first.await.unwrap();
+    second.await.unwrap();
+    assert!(content(&other, ino).await == [vec![3; 5000], vec![0; 5000], vec![2; 100]].concat());
+    one.shutdown().await.unwrap();
+    other.shutdown().await.unwrap();
+}
+
+/// Whether it notices that its session is over before it writes, or after.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_written_lies_above_content_kept_meanwhile() {
+    for notices_first in [false, true] {
+        let cluster = Cluster::start().await;
+        let one = keeper(&cluster, Sharing::Shared).await;
+        let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, client: NodeId([6; 16]), ..cluster.config() };
+        let other = cluster.client_with(config).await;
+        let small = other.create_path(b"file", 0o644, read_write()).await.unwrap();
+        let ino = small.ino();
+        let file = one.open(ino, read_write()).await.unwrap();
+        cluster.namespace.deaf.store(u64::MAX, Ordering::SeqCst);
+        cluster.namespace.expire_session(SessionId(1));
+        other.write_at(&small, 0, &[1; 100]).await.unwrap();
+        other.release(small).await.unwrap();
+        assert!(cluster.namespace.attr_of(ino).kept);
+        if notices_first {
+            cluster.namespace.deaf.store(0, Ordering::SeqCst);
+            until("it is open again", || cluster.namespace.is_open(ino, Access::Write)).await;
+        }
+        one.write_at(&file, 50, &[2; 5000]).await.unwrap();
+        one.fsync(&file).await.unwrap();
+        cluster.namespace.deaf.store(0, Ordering::SeqCst);
+        one.release(file).await.unwrap();
+        assert!(content(&other, ino).await == [vec![1; 50], vec![2; 5000]].concat(), "{notices_first}");
+        one.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
 }
 
 /// Nobody knows whether the namespace keeps it when its answer is lost: it is asked before bricks get anything.

@@ -496,6 +496,30 @@ async fn what_was_told_before_a_session_ended_is_still_kept() {
     client.shutdown().await.unwrap();
 }
 
+/// Nothing could be committed for so long that bricks, which have restarted, can't tell any more what was written since. Where that was so
+/// for everybody it is sent again.
+#[tokio::test(start_paused = true)]
+async fn who_was_away_for_long_undoes_nothing() {
+    for was_away in [false, true] {
+        let cluster = Cluster::start().await;
+        let client = cluster.client().await;
+        let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+        cluster.world.fault(|_, request| {
+            matches!(request, BrickRequest::Commit).then_some(Fault::Refuse(Status::Busy))
+        });
+        client.write_at(&file, 0, b"old").await.unwrap();
+        client.flush(&file).await.unwrap();
+        cluster.namespace.deaf.store(if was_away { u64::MAX } else { 0 }, Ordering::SeqCst);
+        tokio::time::sleep(wire::brick::AGAIN_WITHIN).await;
+        cluster.namespace.deaf.store(0, Ordering::SeqCst);
+        (0..3).for_each(|brick| cluster.world.restart(BrickId(brick)));
+        cluster.world.heal();
+        let synced = client.fsync(&file).await.map_err(|error| error.errno());
+        let expected = if was_away { (Err(Errno::IO), 0) } else { (Ok(()), 1) };
+        assert_eq!((synced, client.metrics().resends), expected);
+    }
+}
+
 /// An error that turns up when the kernel gives a handle back, which nobody listens to, is told to who opens the file next.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_error_after_the_last_close_is_told_to_the_next() {

@@ -715,6 +715,18 @@ impl FakeNamespace {
         inner.open.clear();
         inner.locks.clear();
         inner.recalls.clear();
+        inner
+            .nodes
+            .values_mut()
+            .filter_map(|node| node.content.as_mut())
+            .for_each(|(_, taken_by)| *taken_by = None);
+    }
+
+    /// Forgets one, which holds nothing but open files.
+    pub fn expire_session(&self, session: SessionId) {
+        let mut inner = self.inner.lock().unwrap();
+        inner.sessions.retain(|other| *other != session);
+        inner.open.retain(|(by, ..)| *by != session);
     }
 
     /// How many sessions live.

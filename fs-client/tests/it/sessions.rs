@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use brickyard_fs_client::ClientConfig;
+use brickyard_fs_client::{ClientConfig, OpenOptions};
 use rustix::io::Errno;
 use wire::id::Ino;
 use wire::meta::{Access, FsRequest, Name, NewInode, RenameMode};
@@ -122,6 +122,53 @@ async fn a_new_session_knows_what_is_open() {
     drop(held);
     closing.await.unwrap().unwrap();
     assert!(!cluster.namespace.is_open(ino, Access::Write));
+    client.shutdown().await.unwrap();
+}
+
+/// No answer to it came in time.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_close_that_failed_may_be_done() {
+    let cluster = Cluster::start().await;
+    let client =
+        cluster.client_with(ClientConfig { deadline: Duration::from_secs(2), ..cluster.config() }).await;
+    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let ino = file.ino();
+    cluster.namespace.lose_replies.store(u64::MAX, Ordering::SeqCst);
+    client.release(file).await.unwrap_err();
+    assert!(!cluster.namespace.is_open(ino, Access::Write));
+    cluster.namespace.lose_replies.store(0, Ordering::SeqCst);
+    let file = client.open(ino, read_write()).await.unwrap();
+    assert!(cluster.namespace.is_open(ino, Access::Write));
+    // Or not: it is made up for, though a reader stays.
+    let reader = client.open(ino, OpenOptions { write: false, ..read_write() }).await.unwrap();
+    cluster.namespace.busy.store(u64::MAX, Ordering::SeqCst);
+    client.release(file).await.unwrap_err();
+    cluster.namespace.busy.store(0, Ordering::SeqCst);
+    until("it to be closed for writing", || !cluster.namespace.is_open(ino, Access::Write)).await;
+    assert!(cluster.namespace.is_open(ino, Access::Read));
+    client.release(reader).await.unwrap();
+    client.shutdown().await.unwrap();
+}
+
+/// Closes wait a moment for each other, and `open` with `O_CREAT` gets ahead of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_created_beside_its_close_is_open() {
+    let cluster = Cluster::start().await;
+    let client = cluster
+        .client_with(ClientConfig { closes_every: Duration::from_micros(1), ..cluster.config() })
+        .await;
+    let create = async || client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let mut file = create().await;
+    for round in 0..200 {
+        let closing = client.clone();
+        let closing = tokio::spawn(async move { closing.release(file).await });
+        // Each round at another point of the close.
+        std::thread::sleep(Duration::from_micros(20 * round));
+        file = create().await;
+        closing.await.unwrap().unwrap();
+        assert!(cluster.namespace.is_open(file.ino(), Access::Write), "round {round}");
+    }
+    client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
 }
 

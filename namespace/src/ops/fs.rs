@@ -2,7 +2,7 @@
 //! also when no living brick has the cut bytes any more, so that nobody reads them again.
 
 use tokio::time::Instant;
-use wire::id::{Ino, SessionId};
+use wire::id::{CallSeq, Ino, SessionId};
 use wire::meta::{Access, FsReply, FsRequest, LateChanges, MAX_CLOSES, WriteReport};
 use wire::status::{FsError, Status};
 
@@ -37,7 +37,7 @@ impl Namespace {
                 let reply = {
                     let _creating = Held::new(self);
                     let reply = self.done(who, request).await;
-                    self.opened(session, reply)
+                    self.opened(session, who.seq, reply)
                 };
                 self.settled(reply).await
             }
@@ -90,7 +90,7 @@ impl Namespace {
                 Ok(reply)
             }
             FsRequest::CloseAll(ref closes) => {
-                self.close_all_for_read(session, closes)?;
+                self.close_all_for_read(session, who.seq, closes)?;
                 self.done(who, request).await
             }
             _ => self.done(who, request).await,
@@ -121,9 +121,14 @@ impl Namespace {
     }
 
     /// What a create found or made is open in the session.
-    fn opened(&self, session: SessionId, reply: Result<FsReply, Status>) -> Result<FsReply, Status> {
+    fn opened(
+        &self,
+        session: SessionId,
+        seq: CallSeq,
+        reply: Result<FsReply, Status>,
+    ) -> Result<FsReply, Status> {
         if let Ok(FsReply::Created { attr, .. }) = &reply
-            && !lock(&self.watchers.opens).open(session, attr.ino)
+            && !lock(&self.watchers.opens).open(session, seq, attr.ino)
         {
             // Only a retry can find it gone: it was unlinked after the first answer.
             return Err(FsError::Stale.into());
@@ -156,15 +161,20 @@ impl Namespace {
     }
 
     /// `Open` for reading: remembered in memory.
-    pub fn open_for_read(&self, session: SessionId, request: &FsRequest) -> Result<FsReply, Status> {
+    pub fn open_for_read(
+        &self,
+        session: SessionId,
+        seq: CallSeq,
+        request: &FsRequest,
+    ) -> Result<FsReply, Status> {
         let FsRequest::Open { ino, .. } = *request else { return Err(Status::Malformed) };
-        if !lock(&self.watchers.opens).open(session, ino) {
+        if !lock(&self.watchers.opens).open(session, seq, ino) {
             return Err(FsError::Stale.into());
         }
         // It is held now, so what is read next stays.
         let attr = self.get_attr(ino);
         if attr.is_err() {
-            lock(&self.watchers.opens).close(session, ino);
+            lock(&self.watchers.opens).close(session, seq, ino);
         }
         attr
     }
@@ -173,20 +183,21 @@ impl Namespace {
     pub fn close_all_for_read(
         &self,
         session: SessionId,
+        seq: CallSeq,
         closes: &[(Ino, Access)],
     ) -> Result<FsReply, Status> {
         if closes.len() > MAX_CLOSES {
             return Err(Status::Malformed);
         }
         for (ino, _) in closes.iter().filter(|(_, access)| *access == Access::Read) {
-            self.close_for_read(session, *ino)?;
+            self.close_for_read(session, seq, *ino)?;
         }
         Ok(FsReply::Done)
     }
 
     /// `Close` of what was open for reading.
-    pub fn close_for_read(&self, session: SessionId, ino: Ino) -> Result<FsReply, Status> {
-        lock(&self.watchers.opens).close(session, ino);
+    pub fn close_for_read(&self, session: SessionId, seq: CallSeq, ino: Ino) -> Result<FsReply, Status> {
+        lock(&self.watchers.opens).close(session, seq, ino);
         let orphan = self.db.get(&keys::orphan(ino)).map_err(|error| self.failed(&error))?;
         if orphan.is_some() {
             self.watchers.orphans.notify_one();

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use wire::id::{Ino, MapEpoch, SessionId};
-use wire::meta::{Access, ClusterReply, SessionClass, SessionGrant};
+use wire::id::{CallSeq, Ino, MapEpoch, SessionId};
+use wire::meta::{Access, Attempt, ClusterReply, SessionClass, SessionGrant};
 use wire::status::Status;
 
 use crate::machine::command::{NewSession, Op, Outcome};
@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Namespace {
     /// Starts a session.
-    pub async fn open_session(&self, new: NewSession) -> Result<ClusterReply, Status> {
+    pub async fn open_session(&self, new: NewSession, attempt: Attempt) -> Result<ClusterReply, Status> {
         if new.host.len() > MAX_TEXT_BYTES || new.mount.len() > MAX_TEXT_BYTES {
             return Err(Status::Malformed);
         }
@@ -26,10 +26,15 @@ impl Namespace {
             SessionClass::Standard => (self.config.session_ttl, self.config.session_renew),
             SessionClass::Ha => (self.config.ha_session_ttl, self.config.ha_session_renew),
         };
-        let begin = Op::BeginSession(new);
-        let mut begun = self.propose(begin.clone()).await;
+        let begin = async || {
+            if !lock(&self.watchers.sessions).is_latest(new.client, attempt, Instant::now()) {
+                return Err(Status::Busy);
+            }
+            self.propose(Op::BeginSession(new.clone())).await
+        };
+        let mut begun = begin().await;
         if begun == Err(Status::NotAlone) && self.end_silent(|_| true).await {
-            begun = self.propose(begin).await;
+            begun = begin().await;
         }
         let Outcome::Session(session) = begun? else { return Err(Status::Malformed) };
         let ms = |time: std::time::Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
@@ -45,13 +50,14 @@ impl Namespace {
     pub fn renew(
         &self,
         session: SessionId,
-        _map: MapEpoch,
+        seq: CallSeq,
+        map: MapEpoch,
         open: Option<Vec<(Ino, Access)>>,
     ) -> Result<ClusterReply, Status> {
-        let told = open.is_some();
+        let told = open.is_some().then_some(map);
         // First what is open: once all have told, orphans are freed.
         for (ino, access) in open.into_iter().flatten() {
-            if access == Access::Read && !lock(&self.watchers.opens).open(session, ino) {
+            if access == Access::Read && !lock(&self.watchers.opens).open(session, seq, ino) {
                 tracing::warn!(%session, %ino, "a session told too late that it has a removed file open");
             }
         }

@@ -46,19 +46,20 @@ pub struct Ends {
     files: HashMap<Ino, End>,
     /// Sessions that began before this member led.
     before: BTreeSet<SessionId>,
-    /// Turns that were given.
+    /// Stands for all turns of earlier reigns.
+    first: u64,
+    /// The last turn that was given.
     turns: u64,
-    /// What sessions are to be asked for, each with the number of the turn; 0 where nobody knows of one.
+    /// What sessions are to be asked for, each with the number of the turn; `first` where nobody knows of one.
     wanted: HashMap<SessionId, BTreeMap<Ino, u64>>,
     /// When it is looked again which files nobody appends to.
     many: usize,
 }
 
 impl Ends {
-    /// This member begins to lead, with these sessions.
-    pub fn begin(&mut self, before: BTreeSet<SessionId>) {
-        // Numbers go on: what was asked in an earlier reign of this member may be answered now.
-        *self = Self { before, turns: self.turns, ..Self::default() };
+    /// This member begins to lead, with these sessions. Nobody was asked for a turn as high as `first` in an earlier reign.
+    pub fn new(before: BTreeSet<SessionId>, first: u64) -> Self {
+        Self { before, first, turns: first, ..Self::default() }
     }
 
     /// Where those stand in line who want the end of a file.
@@ -86,7 +87,7 @@ impl Ends {
         };
         let may_have = |other: &SessionId| match holder {
             Some((holder, turn)) if holder == *other => Some(turn),
-            _ => is_unknown(other).then_some(0),
+            _ => is_unknown(other).then_some(self.first),
         };
         let others = writers.iter().filter(|other| **other != session);
         let asked: Vec<Turn> = others.filter_map(|other| Some((*other, may_have(other)?))).collect();
@@ -118,6 +119,9 @@ impl Ends {
 
     /// A session does not have the end of a file, or not any more: that is its answer to having been asked for this turn.
     pub fn given_up(&mut self, session: SessionId, ino: Ino, turn: u64) {
+        if turn < self.first {
+            return;
+        }
         let end = self.files.entry(ino).or_default();
         match end.holder {
             Some((holder, now)) if holder == session && now != turn => return,
@@ -218,8 +222,7 @@ mod tests {
     /// Rule 2.
     #[test]
     fn who_was_there_before_is_asked() {
-        let mut ends = Ends::default();
-        ends.begin(both());
+        let mut ends = Ends::new(both(), 0);
         let all = BTreeSet::from([A, B, C]);
         assert_eq!(ends.take(C, FILE, &all), Err(vec![A, B]));
         assert_eq!((ends.wanted(A), ends.wanted(C)), (vec![(FILE, 0)], Vec::new()));
@@ -245,10 +248,12 @@ mod tests {
             assert_eq!(ends.take(B, FILE, &both()), Err(vec![A]));
         }
         // Nor of the reign before.
-        ends.begin(BTreeSet::new());
-        ends.take(A, FILE, &both()).unwrap_or_default();
-        ends.given_up(A, FILE, 2);
+        let mut ends = Ends::new(both(), 10);
+        ends.given_up(A, FILE, 1);
         assert_eq!(ends.take(B, FILE, &both()), Err(vec![A]));
+        assert_eq!(ends.wanted(A), [(FILE, 10)]);
+        ends.given_up(A, FILE, 10);
+        assert_eq!(ends.take(B, FILE, &both()), Ok(()));
     }
 
     /// Rule 4.

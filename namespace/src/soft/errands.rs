@@ -39,6 +39,11 @@ pub struct Errands {
 }
 
 impl Errands {
+    /// None yet; their numbers will be above `last`.
+    pub fn after(last: u64) -> Self {
+        Self { last, ..Self::default() }
+    }
+
     /// Leaves a call for a brick. The answer fails if this service does not lead any more.
     pub fn leave(&mut self, brick: BrickId, call: BrickRequest) -> oneshot::Receiver<Answer> {
         // Who asked may have gone, with the answer.

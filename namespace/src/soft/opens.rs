@@ -4,10 +4,11 @@
 //!    meet: whoever comes second sees the first (`opening_and_freeing_exclude_each_other`).
 //! 2. A file that `create` found or made is open from before it could have been freed
 //!    (`orphans_wait_for_creates_under_way`).
+//! 3. A close that comes after a later opening closes nothing (`namespace/tests`: `a_late_close_frees_no_file`).
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use wire::id::{Ino, SessionId};
+use wire::id::{CallSeq, Ino, SessionId};
 
 /// A `create` under way that will open what it finds.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,7 +17,8 @@ pub struct Creating(u64);
 /// Who has what open.
 #[derive(Debug, Default)]
 pub struct Opens {
-    by_session: HashMap<SessionId, HashSet<Ino>>,
+    /// Each with the last call that opened it.
+    by_session: HashMap<SessionId, HashMap<Ino, CallSeq>>,
     holders: HashMap<Ino, u32>,
     freeing: HashSet<Ino>,
     next_create: u64,
@@ -26,23 +28,26 @@ pub struct Opens {
 }
 
 impl Opens {
-    /// The session has it open now; false if it is being freed.
+    /// The session has it open now, by this call; false if it is being freed.
     #[must_use]
-    pub fn open(&mut self, session: SessionId, ino: Ino) -> bool {
+    pub fn open(&mut self, session: SessionId, seq: CallSeq, ino: Ino) -> bool {
         if self.freeing.contains(&ino) {
             return false;
         }
-        if self.by_session.entry(session).or_default().insert(ino) {
+        let opened = self.by_session.entry(session).or_default().entry(ino).or_insert_with(|| {
             *self.holders.entry(ino).or_default() += 1;
-        }
+            seq
+        });
+        *opened = seq.max(*opened);
         true
     }
 
-    /// The session has it open no more.
-    pub fn close(&mut self, session: SessionId, ino: Ino) {
+    /// The session has it open no more, unless a later call than this has opened it.
+    pub fn close(&mut self, session: SessionId, seq: CallSeq, ino: Ino) {
         if let Some(inos) = self.by_session.get_mut(&session)
-            && inos.remove(&ino)
+            && inos.get(&ino).is_some_and(|opened| *opened <= seq)
         {
+            inos.remove(&ino);
             if inos.is_empty() {
                 self.by_session.remove(&session);
             }
@@ -52,7 +57,7 @@ impl Opens {
 
     /// The session is over.
     pub fn end(&mut self, session: SessionId) {
-        for ino in self.by_session.remove(&session).unwrap_or_default() {
+        for ino in self.by_session.remove(&session).unwrap_or_default().into_keys() {
             self.release(ino);
         }
     }
@@ -108,23 +113,24 @@ mod tests {
 
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);
+    const CALL: CallSeq = CallSeq(1);
     const X: Ino = Ino(7);
 
     /// Invariant 1.
     #[test]
     fn opening_and_freeing_exclude_each_other() {
         let mut opens = Opens::default();
-        assert!(opens.open(A, X) && opens.open(A, X) && opens.open(B, X));
+        assert!(opens.open(A, CALL, X) && opens.open(A, CALL, X) && opens.open(B, CALL, X));
         assert!(opens.free(&[X]).is_empty());
-        opens.close(A, X);
-        opens.close(A, X);
+        opens.close(A, CALL, X);
+        opens.close(A, CALL, X);
         assert!(opens.free(&[X]).is_empty());
         opens.end(B);
         assert_eq!(opens.free(&[X]), [X]);
-        assert!(!opens.open(A, X));
+        assert!(!opens.open(A, CALL, X));
         assert!(opens.free(&[X]).is_empty());
         opens.freed(&[X]);
-        assert!(opens.open(A, X));
+        assert!(opens.open(A, CALL, X));
     }
 
     /// Invariant 2.

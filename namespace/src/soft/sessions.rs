@@ -4,13 +4,18 @@
 //!    all the same, so that what the dead had open is freed (`sessions_are_given_up_for_somebody`).
 //! 2. One that has directories for itself that others need loses these and nothing else (`who_is_silent_loses_its_estates_first`).
 //! 3. Nobody becomes silent by time in which nobody could be heard (`sessions_outlive_a_leader_without_a_majority`).
+//! 4. An attempt to open a session that comes to this leader after a later one ends nothing (`namespace/tests`: `a_late_opening_ends_no_session`).
+//! 5. A list of open files that was made for an earlier reign does not count as having told (`namespace/tests`: `open_files_survive_a_restart`).
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::id::SessionId;
-use wire::meta::SessionClass;
+use wire::id::{MapEpoch, NodeId, SessionId};
+use wire::meta::{Attempt, SessionClass};
+
+/// Longer than a call can be on its way.
+const ATTEMPTS_KEPT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy)]
 struct Live {
@@ -62,13 +67,29 @@ pub struct Heard {
 #[derive(Debug, Default)]
 pub struct Sessions {
     ttls: Ttls,
+    /// Of the map with which this reign began.
+    since: MapEpoch,
     live: HashMap<SessionId, Live>,
+    /// The latest of each mount, and when it came.
+    attempts: HashMap<NodeId, (Attempt, Instant)>,
 }
 
 impl Sessions {
-    /// None yet.
-    pub fn new(ttls: Ttls) -> Self {
-        Self { ttls, live: HashMap::new() }
+    /// None yet, in a reign that begins with this map.
+    pub fn new(ttls: Ttls, since: MapEpoch) -> Self {
+        Self { ttls, since, ..Self::default() }
+    }
+
+    /// A mount wants a session. Whether no later attempt of the same process has come.
+    pub fn is_latest(&mut self, client: NodeId, attempt: Attempt, now: Instant) -> bool {
+        self.attempts.retain(|_, (_, came)| now < *came + ATTEMPTS_KEPT);
+        let is_later =
+            |(known, _): &(Attempt, Instant)| known.life == attempt.life && known.number > attempt.number;
+        let is_latest = !self.attempts.get(&client).is_some_and(is_later);
+        if is_latest {
+            self.attempts.insert(client, (attempt, now));
+        }
+        is_latest
     }
 
     /// One that is known from before the start: it has a full time to live, and is asked what it
@@ -92,12 +113,12 @@ impl Sessions {
         self.live.contains_key(&session)
     }
 
-    /// It was heard; `told` if it said what it has open. Gives whether it has to be asked
+    /// It was heard; `told` if it said what it has open, when it was asked with that map. Gives whether it has to be asked
     /// for that, or nothing if it does not live.
-    pub fn renew(&mut self, session: SessionId, now: Instant, told: bool) -> Option<bool> {
+    pub fn renew(&mut self, session: SessionId, now: Instant, told: Option<MapEpoch>) -> Option<bool> {
         let live = self.live.get_mut(&session)?;
         live.heard = now;
-        live.told |= told;
+        live.told |= told.is_some_and(|asked| asked >= self.since);
         Some(!live.told)
     }
 
@@ -201,7 +222,7 @@ mod tests {
     const STANDARD: SessionClass = SessionClass::Standard;
 
     fn none() -> Sessions {
-        Sessions::new(Ttls { standard: TTL, ha: Duration::from_secs(5) })
+        Sessions::new(Ttls { standard: TTL, ha: Duration::from_secs(5) }, MapEpoch(1))
     }
 
     /// A session lives for its time from the last renewal, longer when this process stood still.
@@ -216,7 +237,7 @@ mod tests {
         for session in 1..4 {
             sessions.need(SessionId(session), soon(start));
         }
-        assert_eq!(sessions.renew(SessionId(2), later, false), Some(false));
+        assert_eq!(sessions.renew(SessionId(2), later, None), Some(false));
         assert!(sessions.expired(later, LONGEST).is_empty());
         let mut heard = sessions.heard(start + TTL);
         heard.sort_by_key(|heard| heard.session);
@@ -234,7 +255,7 @@ mod tests {
         sessions.extend(Duration::from_secs(1));
         assert!(sessions.expired(start + TTL, LONGEST).is_empty());
         sessions.ended(SessionId(1));
-        assert_eq!(sessions.renew(SessionId(1), later, false), None);
+        assert_eq!(sessions.renew(SessionId(1), later, None), None);
     }
 
     /// After a restart a session is asked what it has open until it says so.
@@ -244,8 +265,8 @@ mod tests {
         let mut sessions = none();
         sessions.known(SessionId(1), STANDARD, start);
         assert!(!sessions.all_told());
-        assert_eq!(sessions.renew(SessionId(1), start, false), Some(true));
-        assert_eq!(sessions.renew(SessionId(1), start, true), Some(false));
+        assert_eq!(sessions.renew(SessionId(1), start, None), Some(true));
+        assert_eq!(sessions.renew(SessionId(1), start, Some(MapEpoch(1))), Some(false));
         assert!(sessions.all_told());
     }
 
@@ -265,7 +286,7 @@ mod tests {
         // Whoever needed it has gone.
         assert!(sessions.expired(late + second * 2, LONGEST).is_empty());
         sessions.need(SessionId(1), late + second);
-        assert_eq!(sessions.renew(SessionId(1), late, false), Some(false));
+        assert_eq!(sessions.renew(SessionId(1), late, None), Some(false));
         assert!(sessions.expired(late, LONGEST).is_empty() && !sessions.is_silent(SessionId(1), late));
         assert_eq!(sessions.expired(late + LONGEST, LONGEST), [SessionId(1)]);
         sessions.known(SessionId(2), STANDARD, start);

@@ -310,6 +310,7 @@ impl Cluster {
             mount: "/mnt".into(),
             sharing,
             class: SessionClass::Standard,
+            attempt: Attempt::next(),
         };
         let reply = call(&net, self.endpoint(), None, 0, MetaRequest::Cluster(client)).await?;
         let MetaReply::Cluster(ClusterReply::Session(grant)) = reply else { panic!("{reply:?}") };
@@ -442,7 +443,7 @@ impl Client {
     }
 
     pub async fn renew(&self, open: Option<Vec<(Ino, Access)>>) -> Result<bool, Status> {
-        match self.cluster(ClusterRequest::Renew { map: MapEpoch(0), open }).await? {
+        match self.cluster(ClusterRequest::Renew { map: MapEpoch(u64::MAX), open }).await? {
             ClusterReply::Renewed { tell_open, .. } => Ok(tell_open),
             other => panic!("{other:?}"),
         }

@@ -62,9 +62,10 @@ async fn the_end_of_a_file_goes_from_one_to_the_other() {
     // Whoever leads now knows nothing of that.
     cluster.restart().await;
     let waits = spawn_take(&one, ino);
-    assert_eq!(wanted(&other).await, [(ino, 0)]);
+    let (earlier, asked) = (asked, wanted(&other).await);
+    assert!(asked[0].0 == ino && asked[0].1 > earlier[0].1, "{asked:?} after {earlier:?}");
     report(&other, ino, 500).await;
-    other.fs(FsRequest::GiveEnd { ino, turn: 0 }).await.unwrap();
+    other.fs(FsRequest::GiveEnd { ino, turn: asked[0].1 }).await.unwrap();
     assert_eq!(waits.await.unwrap().unwrap().0, 500);
     // Who closes the file has no end to give up.
     one.fs(FsRequest::Close { ino, access: Access::Write }).await.unwrap();

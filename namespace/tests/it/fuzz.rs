@@ -98,6 +98,7 @@ fn of_the_cluster(cluster: &Cluster) -> Vec<ClusterRequest> {
             mount: "/m".into(),
             sharing: Sharing::Shared,
             class: SessionClass::Standard,
+            attempt: Attempt::next(),
         },
         ClusterRequest::Renew { map, open: Some(vec![(Ino(2), Access::Read)]) },
         ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 },

@@ -169,6 +169,52 @@ async fn unlinked_files_live_while_open() {
     cluster.sound().await;
 }
 
+/// Its repetition was answered, and the file opened again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_close_frees_no_file() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let one = cluster.client(1).await;
+    let (ino, other) = (one.create("kept", Access::Read).await, one.create("other", Access::Write).await);
+    let closes = [
+        (one.next(), FsRequest::Close { ino, access: Access::Read }),
+        (one.next(), FsRequest::CloseAll(vec![(ino, Access::Read), (other, Access::Write)])),
+    ];
+    let close = async || {
+        for (seq, request) in &closes {
+            one.fs_as(*seq, request.clone()).await.unwrap();
+        }
+    };
+    close().await;
+    one.fs(FsRequest::Open { ino, access: Access::Read }).await.unwrap();
+    close().await;
+    one.unlink("kept").await;
+    one.unlink("other").await;
+    gone(&one, other).await;
+    assert!(exists(&one, ino).await);
+    one.fs(FsRequest::Close { ino, access: Access::Read }).await.unwrap();
+    gone(&one, ino).await;
+}
+
+/// The mount has its session from the next attempt. Another process takes it all the same.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_opening_ends_no_session() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let late = Attempt::next();
+    let one = cluster.client(1).await;
+    let open = |attempt| ClusterRequest::OpenSession {
+        client: wire::id::NodeId([1; 16]),
+        host: "host1".into(),
+        mount: "/mnt".into(),
+        sharing: Sharing::Shared,
+        class: SessionClass::Standard,
+        attempt,
+    };
+    assert_eq!(one.cluster(open(late)).await, Err(Status::Busy));
+    assert_eq!(one.renew(None).await, Ok(false));
+    one.cluster(open(Attempt { life: BootId(!late.life.0), number: 0 })).await.unwrap();
+    assert_eq!(one.renew(None).await, Err(Status::SessionGone));
+}
+
 /// After a restart nothing is freed before every session has said what it has open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_files_survive_a_restart() {
@@ -178,8 +224,11 @@ async fn open_files_survive_a_restart() {
     let other = two.create("other", Access::Read).await;
     one.unlink("kept").await;
     one.unlink("other").await;
+    let renewal = |map, open| one.cluster(ClusterRequest::Renew { map, open });
+    let Ok(ClusterReply::Renewed { map, .. }) = renewal(MapEpoch(0), None).await else { panic!() };
     cluster.restart().await;
-    assert!(one.renew(None).await.unwrap(), "it is asked");
+    renewal(map, Some(Vec::new())).await.unwrap();
+    assert!(one.renew(None).await.unwrap(), "it is asked, though a list for the reign before has come");
     assert!(!one.renew(Some(vec![(kept, Access::Read)])).await.unwrap());
     assert!(exists(&one, other).await, "the second was not heard yet");
     assert!(!two.renew(Some(Vec::new())).await.unwrap());

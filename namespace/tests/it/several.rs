@@ -166,6 +166,7 @@ impl Members {
             mount: "/mnt".into(),
             sharing: Sharing::Shared,
             class: SessionClass::Standard,
+            attempt: Attempt::next(),
         };
         let ClusterReply::Session(grant) = caller.cluster(request).await.unwrap() else { panic!() };
         caller.session = Some(grant.session);

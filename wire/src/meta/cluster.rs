@@ -1,6 +1,9 @@
 //! Sessions, the map, and what bricks tell the namespace.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -333,6 +336,24 @@ pub enum Stuck {
     Away,
 }
 
+/// Which attempt to open a session this is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    /// Drawn by the process that makes it.
+    pub life: BootId,
+    /// Grows within that process.
+    pub number: u64,
+}
+
+impl Attempt {
+    /// The next one of this process.
+    pub fn next() -> Attempt {
+        static LIFE: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
+        static MADE: AtomicU64 = AtomicU64::new(0);
+        Attempt { life: BootId(*LIFE), number: MADE.fetch_add(1, Ordering::Relaxed) }
+    }
+}
+
 /// Calls about the cluster itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterRequest {
@@ -350,11 +371,13 @@ pub enum ClusterRequest {
         sharing: Sharing,
         /// How soon it may lose what it has.
         class: SessionClass,
+        /// One that comes after a later one is refused: it would end the session that is in use.
+        attempt: Attempt,
     },
-    /// Keeps the session of the call alive. `reading` is everything it has open for
-    /// reading, told when the answer to the last renewal asked for it. -> `Renewed`
+    /// Keeps the session of the call alive. What it has open is told when the answer to the last renewal asked for it; the call has a number
+    /// then, which was taken before the list was made. -> `Renewed`
     Renew {
-        /// Map epoch the client has.
+        /// Map epoch in the answer to the last renewal: a list for an earlier leader is not complete.
         map: MapEpoch,
         /// All inodes it has open, when asked for.
         open: Option<Vec<(Ino, Access)>>,

@@ -24,9 +24,9 @@ use crate::net::Protocol;
 pub use attr::{Attr, FileKind, SetTime, Timestamp};
 pub use check::{CheckReply, CheckRequest, InodeSummary, MAX_REPAIRS, Repair};
 pub use cluster::{
-    AdoptRefusal, AuthorityText, Away, Behind, BrickRefusal, BrickRegistration, BrickReport, ClusterReply,
-    ClusterRequest, ClusterStatus, MAX_PATHS, MapMemory, MemberInfo, MemberRefusal, NewBrick, RefusedBrick,
-    SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
+    AdoptRefusal, Attempt, AuthorityText, Away, Behind, BrickRefusal, BrickRegistration, BrickReport,
+    ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MapMemory, MemberInfo, MemberRefusal, NewBrick,
+    RefusedBrick, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
 };
 pub use estate::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
 pub use fs::{
@@ -66,7 +66,7 @@ pub const MAX_DIR_ENTRIES: u32 = 1024;
 pub struct MetaCall {
     /// Who asks; `None` before there is a session, and for calls that need none.
     pub session: Option<SessionId>,
-    /// Number of the call in its session. Only looked at for calls that change something.
+    /// Number of the call in its session. Only looked at for calls that change something, or say what is open.
     pub seq: CallSeq,
     /// The caller has the answers of all its calls below this number, so the namespace
     /// may forget them.
