@@ -7,12 +7,14 @@
 //!    (`a_cut_that_comes_late_takes_nothing_that_is_durable`).
 //! 4. What the namespace had been told of stays when a session ends, and is kept until it is durable
 //!    (`what_was_told_before_a_session_ended_is_still_kept`).
-//! 5. What is too old for bricks to know would be written as if it were new. A mount that was away gives it up: others may have written there
-//!    (`who_was_away_for_long_undoes_nothing`).
+//! 5. What is too old for bricks to know would be written as if it were new. If others may have written to the file since they could see it,
+//!    it is given up (`what_is_sent_again_too_late_undoes_nothing`).
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use wire::brick::AGAIN_WITHIN;
 use wire::id::BrickId;
 use wire::map::ClusterMap;
@@ -25,6 +27,9 @@ use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
+
+/// A report that comes later than this after a write may hide that others have written in between.
+const TOLD_SOON: Duration = Duration::from_secs(60);
 
 /// How the caller has the inode's order.
 #[derive(Clone, Copy)]
@@ -120,12 +125,13 @@ impl Shared {
     }
 
     /// Sends again what is held at these offsets and was acknowledged by `stamp`; whether some of it can't be sent now. Nobody has the
-    /// inode's order alone.
+    /// inode's order alone. `last_writer`: what [`Shared::forget_gone`] has found.
     pub(super) fn launch_again(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
         offsets: &[u64],
         stamp: u64,
+        last_writer: Option<Instant>,
     ) -> bool {
         tracing::info!(inode = %inode.ino, pieces = offsets.len(),
             "a brick restarted or was replaced before it committed; sending data again");
@@ -143,8 +149,9 @@ impl Shared {
                 continue;
             }
             let again = Again::of(&held, state.reported);
-            let is_shared = self.outside.config.sharing != Sharing::Sole;
-            if again.said.is_none() && is_shared && self.session.was_away_since(held.since) {
+            let is_last = last_writer.is_some_and(|told| told <= held.since + TOLD_SOON);
+            if again.said.is_none() && again.told && !is_last && self.outside.config.sharing != Sharing::Sole
+            {
                 tracing::error!(inode = %inode.ino, offset, "written data may be lost, and it is too late to send it again; its writers will be told");
                 state.fail(Error::SessionOver);
                 continue;
@@ -177,7 +184,7 @@ impl Shared {
                 return state.resends != resends;
             }
         }
-        self.forget_gone(inode).await;
+        let last_writer = self.forget_gone(inode).await;
         let order = inode.order.read().await;
         let changed = inode.changed.notified();
         let map = self.map();
@@ -185,7 +192,7 @@ impl Shared {
             let state = locked(&inode.state);
             state.held.within(range).filter(|(_, held)| is_lost(&map, held)).map(|(at, _)| at).collect()
         };
-        if !lost.is_empty() && self.launch_again(inode, &lost, u64::MAX) {
+        if !lost.is_empty() && self.launch_again(inode, &lost, u64::MAX, last_writer) {
             // What is newer and on its way comes first.
             drop(order);
             changed.await;
@@ -194,11 +201,12 @@ impl Shared {
     }
 
     /// Forgets what must not be made anew: of an inode that was deleted for good, and behind an end that others have cut the file to after
-    /// they were told what was written there.
-    pub(super) async fn forget_gone(self: &Arc<Self>, inode: &Arc<OpenInode>) {
+    /// they were told what was written there. If the last write that the namespace knows of is one of this mount: when it was told.
+    pub(super) async fn forget_gone(self: &Arc<Self>, inode: &Arc<OpenInode>) -> Option<Instant> {
         let answer = self.fs(FsRequest::GetAttr { ino: inode.ino }).await;
         let mut state = locked(&inode.state);
         let (kept, reported) = (state.held.cost(), state.reported);
+        let is_own = matches!(&answer, Ok(FsReply::Attr(attr)) if state.own_mtime == Some(attr.mtime));
         match answer {
             // Without a leader it may be older than what is known here.
             Ok(FsReply::Attr(attr)) if attr.ctime >= state.attr.ctime => {
@@ -215,6 +223,7 @@ impl Shared {
             Ok(_) | Err(_) => {}
         }
         self.account_held(kept, state.held.cost());
+        state.last_told.filter(|_| is_own && !self.is_leaderless())
     }
 
     /// Sends what was held, and counts it.

@@ -376,10 +376,10 @@ impl Shared {
         if again.is_empty() {
             return Ok(unknown);
         }
-        self.forget_gone(inode).await;
+        let last_writer = self.forget_gone(inode).await;
         // Who has the file alone has waited for all that is under way, and cuts it: nothing may be sent behind its back.
         let Ok(_order) = inode.order.try_read() else { return Ok(true) };
-        Ok(self.launch_again(inode, &again, stamp) | unknown)
+        Ok(self.launch_again(inode, &again, stamp, last_writer) | unknown)
     }
 
     /// Commits in the background: when asked to, and what is old.

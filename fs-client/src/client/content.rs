@@ -321,17 +321,17 @@ impl Shared {
         loop {
             let work = self.put_on_bricks(inode);
             let Err(error) = self.operations.run("write-behind", inode.ino, work).await else { break };
-            if error.is_gone() {
-                break;
+            let is_gone = error.is_gone();
+            if !is_gone {
+                tracing::error!(inode = %inode.ino, %error, "written data is lost; its writers will be told");
             }
-            tracing::error!(inode = %inode.ino, %error, "written data is lost; its writers will be told");
             {
                 let mut state = locked(&inode.state);
                 self.forget_gathered(&mut state);
                 state.fail(error);
             }
             inode.changed.notify_waiters();
-            if !self.sleep_unless_stopping(AGAIN).await {
+            if is_gone || !self.sleep_unless_stopping(AGAIN).await {
                 break;
             }
         }

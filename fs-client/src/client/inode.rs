@@ -129,6 +129,8 @@ pub(crate) struct State {
     pub(crate) reported: u64,
     /// `mtime` as the namespace said when it was told last what was written here.
     pub(crate) own_mtime: Option<Timestamp>,
+    /// When the namespace last answered to what was written here.
+    pub(crate) last_told: Option<Instant>,
     /// What was acknowledged and not reported.
     pub(crate) unreported: Option<WriteReport>,
     pub(crate) unreported_since: Option<Instant>,
@@ -248,6 +250,7 @@ impl OpenInode {
                 been_cut: None,
                 reported: 0,
                 own_mtime: None,
+                last_told: None,
                 unreported: None,
                 unreported_since: None,
                 is_lost: false,
@@ -317,6 +320,7 @@ impl State {
     /// The same for the answer to what was written here.
     pub(crate) fn absorb_own(&mut self, attr: &Attr) {
         let pending = self.pending_mtime;
+        self.last_told = Some(Instant::now());
         self.absorb(attr);
         self.pending_mtime = pending;
     }

@@ -83,8 +83,6 @@ pub(crate) struct Session {
     numbers: Mutex<Numbers>,
     /// How long it lives without being heard, and when the last call was made that kept it alive.
     trust: Mutex<(Duration, Asked)>,
-    /// When it was last heard again after it had been in jeopardy, or was replaced.
-    came_back: Mutex<Option<Instant>>,
     /// When steps in estates were told last that were taken: who is at work there is heard by that, though it does not keep the session alive.
     told: Mutex<Asked>,
     /// It was heard, or another one has taken its place.
@@ -104,7 +102,6 @@ impl Session {
         Self {
             trust: Mutex::new((ttl_of(&grant), asked)),
             settled: AtomicU64::new(grant.session.0),
-            came_back: Mutex::default(),
             told: Mutex::new(asked),
             renewed: Notify::new(),
             hurry: Notify::new(),
@@ -122,7 +119,6 @@ impl Session {
 
     /// Another one takes its place.
     fn replace(&self, session: SessionId, renew_ms: u32) {
-        *locked(&self.came_back) = Some(Instant::now());
         *locked(&self.current) = (session, Duration::from_millis(u64::from(renew_ms.max(10))));
     }
 
@@ -139,9 +135,6 @@ impl Session {
 
     /// The namespace has answered a call that keeps the session alive and was made then.
     fn note_heard(&self, asked: Asked) {
-        if self.is_in_jeopardy() {
-            *locked(&self.came_back) = Some(Instant::now());
-        }
         let mut trust = locked(&self.trust);
         if asked.at > trust.1.at {
             trust.1 = asked;
@@ -166,11 +159,6 @@ impl Session {
     pub(crate) fn is_in_jeopardy(&self) -> bool {
         let (ttl, heard) = *locked(&self.trust);
         heard.ago(slept()) >= ttl * 3 / 4
-    }
-
-    /// Whether this mount has been out of touch since then: others may have gone on without it.
-    pub(crate) fn was_away_since(&self, then: Instant) -> bool {
-        self.is_in_jeopardy() || locked(&self.came_back).is_some_and(|back| back >= then)
     }
 
     /// How long ago the last call was made that kept it alive.

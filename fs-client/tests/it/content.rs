@@ -249,6 +249,20 @@ async fn what_is_written_lies_above_content_kept_meanwhile() {
     }
 }
 
+/// It was asked for again and again, without a pause and without an end.
+#[tokio::test(flavor = "multi_thread")]
+async fn content_that_is_gone_is_not_waited_for() {
+    let cluster = Cluster::start().await;
+    let client = keeper(&cluster, Sharing::Shared).await;
+    let file = client.create_path(b"file", 0o644, read_write()).await.unwrap();
+    client.write_at(&file, 0, &[1; 100]).await.unwrap();
+    client.fsync(&file).await.unwrap();
+    client.write_at(&file, 10_000, &[2; 100]).await.unwrap();
+    cluster.namespace.forget(file.ino());
+    let synced = tokio::time::timeout(Duration::from_secs(30), client.fsync(&file)).await;
+    synced.expect("it hangs").unwrap_err();
+}
+
 /// Nobody knows whether the namespace keeps it when its answer is lost: it is asked before bricks get anything.
 #[tokio::test]
 async fn a_lost_answer_loses_no_content() {

@@ -8,7 +8,7 @@ use brickyard_fs_client::{ClientConfig, Error, FallocateMode, OpenOptions};
 use rustix::io::Errno;
 use wire::brick::BrickRequest;
 use wire::chunk::DEFAULT_CHUNK_BYTES;
-use wire::id::{BrickId, Ino};
+use wire::id::{BrickId, Ino, NodeId};
 use wire::map::MemberState;
 use wire::meta::{AttrChanges, Name};
 use wire::status::{FsError, Status};
@@ -496,11 +496,11 @@ async fn what_was_told_before_a_session_ended_is_still_kept() {
     client.shutdown().await.unwrap();
 }
 
-/// Nothing could be committed for so long that bricks, which have restarted, can't tell any more what was written since. Where that was so
-/// for everybody it is sent again.
+/// Nothing could be committed for so long that bricks, which have restarted, can't tell any more what was written since. It is sent again
+/// if nobody else has written, as after all servers were down.
 #[tokio::test(start_paused = true)]
-async fn who_was_away_for_long_undoes_nothing() {
-    for was_away in [false, true] {
+async fn what_is_sent_again_too_late_undoes_nothing() {
+    for another_writes in [false, true] {
         let cluster = Cluster::start().await;
         let client = cluster.client().await;
         let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
@@ -509,13 +509,20 @@ async fn who_was_away_for_long_undoes_nothing() {
         });
         client.write_at(&file, 0, b"old").await.unwrap();
         client.flush(&file).await.unwrap();
-        cluster.namespace.deaf.store(if was_away { u64::MAX } else { 0 }, Ordering::SeqCst);
+        cluster.namespace.deaf.store(u64::MAX, Ordering::SeqCst);
         tokio::time::sleep(wire::brick::AGAIN_WITHIN).await;
         cluster.namespace.deaf.store(0, Ordering::SeqCst);
+        if another_writes {
+            let other =
+                cluster.client_with(ClientConfig { client: NodeId([6; 16]), ..cluster.config() }).await;
+            let same = other.open(file.ino(), read_write()).await.unwrap();
+            other.write_at(&same, 0, b"new").await.unwrap();
+            other.release(same).await.unwrap();
+        }
         (0..3).for_each(|brick| cluster.world.restart(BrickId(brick)));
         cluster.world.heal();
         let synced = client.fsync(&file).await.map_err(|error| error.errno());
-        let expected = if was_away { (Err(Errno::IO), 0) } else { (Ok(()), 1) };
+        let expected = if another_writes { (Err(Errno::IO), 0) } else { (Ok(()), 1) };
         assert_eq!((synced, client.metrics().resends), expected);
     }
 }
