@@ -484,7 +484,7 @@ fn inflict(cluster: &mut HostCluster, scene: &Scene, kind: &str, brick: usize, r
             scene.times_tight.fetch_add(1, Ordering::Relaxed);
             let mut filler = Filler::fill(&dir)?;
             last(rng.between(1_000, 3_000));
-            // What the brick had set aside, too.
+            // What has come free meanwhile, too.
             filler.take_the_rest()?;
             last(rng.between(1_000, 3_000));
             filler.remove()?;

@@ -27,7 +27,7 @@ use super::lease::lock;
 use super::lives::{self, LIVES_FILE, Lives};
 use super::log;
 use super::open::Medium;
-use super::reserve::{RESERVE_FILE, Reserve, Space};
+use super::reserve::{Reserve, Space};
 use super::rocks::RocksIndex;
 use super::seen::{self, MAP_FILE};
 use super::{ChunkStore, StoreError};
@@ -62,6 +62,8 @@ const IO_VARIABLE: &str = "BRICKYARD_DISK_IO";
 const MAGIC: &str = "brickyard brick";
 /// Bytes that a new brick takes at once: its journal, and an empty index with some room to breathe.
 const NEW_BYTES: u64 = 2 * SEGMENT_BYTES + (8 << 20);
+/// Bytes that are borrowed to note a map on a full disk.
+const MAP_BYTES: u64 = 1 << 20;
 
 /// Why a directory is not served, or not formatted. One line each.
 #[derive(Debug, thiserror::Error)]
@@ -579,7 +581,7 @@ impl Held {
     /// # Errors
     /// What the disk says.
     pub fn note_map(&self, map: &ClusterMap) -> io::Result<()> {
-        seen::write(&self.dir, map)
+        Reserve::in_dir(&self.dir).lend(MAP_BYTES, || seen::write(&self.dir, map))?
     }
 
     /// Opens the store in it.
@@ -594,9 +596,6 @@ impl Held {
             _ => limits.io,
         };
         let means = Means::choose(wish);
-        if Reserve::in_dir(&dir).give_up_if_full().map_err(at(&dir.join(RESERVE_FILE)))? {
-            tracing::warn!(dir = %dir.display(), "the disk is full: opened in the room set aside for that; make room");
-        }
         let index = RocksIndex::open(&dir.join(INDEX_DIR), means.silence().clone())
             .map_err(|why| DirError::Index { dir: dir.clone(), why })?;
         let medium = Medium {

@@ -1,7 +1,20 @@
 //! The index in RocksDB, without a write-ahead log: the store's journal is that. A batch goes into
 //! one memtable whole, and memtables are flushed in order, so that what a crash leaves is always
-//! a prefix of the batches; the mark in it says which. On a full disk it is not asked to write (see
-//! `room`).
+//! a prefix of the batches; the mark in it says which.
+//!
+//! RocksDB does not get over a write that found no room. So it writes only when it is told to or closed, and on a disk that somebody else has filled,
+//! in room that is lent for that ([`super::reserve`]):
+//!
+//! | room | |
+//! |---|---|
+//! | ample | flushes run beside the store, and tables are merged |
+//! | little or none | each flush is one loan; no merging, which takes room before it gives some back |
+//! | and nothing left to lend | flushes are refused, and changes stay in memory |
+//!
+//! 1. A full disk stops nothing while there is something to lend, and with room everything goes on at once
+//!    (`an_index_goes_on_when_there_is_room_again`).
+//! 2. Where flushes are refused it can still be opened (the same).
+//! 3. If somebody takes the room from under a flush the index has failed, and is to be opened anew (`room_taken_away_is_a_failure`).
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -9,8 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, LogLevel,
-    Options, ReadOptions, WriteBatch, WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Direction, FlushOptions,
+    IteratorMode, LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use wire::chunk::ChunkKey;
 
@@ -18,20 +31,31 @@ use super::index::{Index, IndexChange, IndexError};
 use super::record::{
     Group, Header, MARK_KEY, RecordError, group_key, header_key, parse_group_key, parse_header_key,
 };
-use super::room::{Leave, Room};
+use super::reserve::{Reserve, Space};
 use super::silence::Silence;
 
 /// Cache of index blocks shared by all bricks of a process, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
-/// One memtable, in bytes; there are at most two a brick. The store flushes it whenever it trims its
-/// journal.
-const WRITE_BUFFER_BYTES: usize = 8 << 20;
+/// A memtable is flushed at so many bytes, and whenever the store trims its journal; there are at most two a brick.
+const FLUSH_BYTES: u64 = 8 << 20;
+/// While that is refused it grows to so many; then changes are refused, too.
+const MOST_BYTES: u64 = 64 << 20;
+/// Bytes a flush may take beyond what is flushed: a new table's index, and the files that name it.
+const SLACK_BYTES: u64 = 2 << 20;
+/// Bytes an opening may take: the lists of tables and of options are written anew.
+const OPENING_BYTES: u64 = 1 << 20;
+/// Merging takes at most about so many bytes at a time.
+const MERGING_BYTES: u64 = 128 << 20;
+/// More tables than are ever flushed without a merge.
+const MOST_TABLES: i32 = 1 << 20;
 /// Open table files a brick.
 const OPEN_FILES: i32 = 128;
 /// Its option that says whether tables are merged.
 const NO_COMPACTIONS: &str = "disable_auto_compactions";
 /// Bytes in memory that a flush would write.
 const MEMORY_PROPERTY: &str = "rocksdb.cur-size-all-mem-tables";
+/// Those of them that no flush has begun with.
+const ACTIVE_PROPERTY: &str = "rocksdb.cur-size-active-mem-table";
 /// Bytes of its tables.
 const TABLES_PROPERTY: &str = "rocksdb.live-sst-files-size";
 
@@ -40,10 +64,13 @@ pub struct RocksIndex {
     db: DB,
     options: Options,
     no_log: WriteOptions,
-    /// None where nothing is written.
-    room: Option<Room>,
+    reserve: Reserve,
     /// Whether tables are merged now.
-    tidies: AtomicBool,
+    merges: AtomicBool,
+    /// Whether the last flush was made in room that was lent.
+    borrows: AtomicBool,
+    /// Whether the reserve may be less than whole.
+    owes: AtomicBool,
     silence: Silence,
 }
 
@@ -54,6 +81,10 @@ impl std::fmt::Debug for RocksIndex {
 }
 
 fn failed(error: &rocksdb::Error) -> IndexError {
+    IndexError::Failed(error.to_string())
+}
+
+fn not_opened(error: &rocksdb::Error) -> IndexError {
     let text = error.to_string();
     // The binding hands on neither subcode nor errno, only the message.
     if text.contains("No space left") || text.contains("NoSpace") {
@@ -61,6 +92,11 @@ fn failed(error: &rocksdb::Error) -> IndexError {
     } else {
         IndexError::Failed(text)
     }
+}
+
+/// That of the brick whose index this is.
+fn reserve_beside(index: &Path) -> Reserve {
+    Reserve::in_dir(index.parent().unwrap_or(index))
 }
 
 fn no_room(error: &std::io::Error) -> IndexError {
@@ -88,7 +124,13 @@ fn options() -> Options {
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    // Never reached: it does not flush by itself.
+    options.set_write_buffer_size(4 * MOST_BYTES as usize);
+    // Tables pile up while there is no room to merge them, and nobody is to wait for that when there is again.
+    options.set_level_zero_slowdown_writes_trigger(MOST_TABLES);
+    options.set_level_zero_stop_writes_trigger(MOST_TABLES);
+    // It would take a whole loan.
+    options.set_manifest_preallocation_size(0);
     options.set_max_write_buffer_number(2);
     options.enable_statistics();
     options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
@@ -128,23 +170,23 @@ impl RocksIndex {
         let mut options = options();
         options.set_db_log_dir(log_dir);
         let db = DB::open_for_read_only(&options, path, false).map_err(|e| failed(&e))?;
-        let (no_log, tidies) = (WriteOptions::default(), AtomicBool::new(false));
-        Ok(RocksIndex { db, options, no_log, room: None, tidies, silence: Silence::default() })
+        Ok(RocksIndex::around(db, options, reserve_beside(path), false))
     }
 
-    fn with(options: Options, path: &Path) -> Result<RocksIndex, IndexError> {
-        let room = Room::beside(path.parent().unwrap_or(path));
-        let db = DB::open(&options, path).map_err(|e| failed(&e))?;
+    fn with(mut options: Options, path: &Path) -> Result<RocksIndex, IndexError> {
+        let reserve = reserve_beside(path);
+        let merges = reserve.space().map_err(|e| no_room(&e))?.is_ample_for(MERGING_BYTES);
+        options.set_disable_auto_compactions(!merges);
+        let opened = reserve.lend_to_start(OPENING_BYTES, || DB::open(&options, path));
+        let db = opened.map_err(|e| no_room(&e))?.map_err(|e| not_opened(&e))?;
+        Ok(RocksIndex::around(db, options, reserve, merges))
+    }
+
+    fn around(db: DB, options: Options, reserve: Reserve, merges: bool) -> RocksIndex {
         let mut no_log = WriteOptions::default();
         no_log.disable_wal(true);
-        Ok(RocksIndex {
-            db,
-            options,
-            no_log,
-            room: Some(room),
-            tidies: AtomicBool::new(true),
-            silence: Silence::default(),
-        })
+        let (borrows, owes, silence) = Default::default();
+        RocksIndex { db, options, no_log, reserve, merges: merges.into(), borrows, owes, silence }
     }
 
     /// Sets room aside for the time when the disk is full, if there is plenty now.
@@ -152,32 +194,43 @@ impl RocksIndex {
     /// # Errors
     /// See [`IndexError`].
     pub fn set_room_aside(&self) -> Result<(), IndexError> {
-        self.room.as_ref().map_or(Ok(false), Room::set_aside).map(drop).map_err(|e| no_room(&e))
+        let is_whole = self.reserve.set_aside().map_err(|e| no_room(&e))?;
+        self.owes.store(!is_whole, Ordering::Relaxed);
+        Ok(())
     }
 
-    /// Refuses where there would be no room for `more` bytes and what is in memory.
-    fn find_room(&self, more: usize) -> Result<(), IndexError> {
-        let Some(room) = &self.room else { return Ok(()) };
-        let tell = |property| self.db.property_int_value(property).map_err(|e| failed(&e));
-        let in_memory = tell(MEMORY_PROPERTY)?.unwrap_or(2 * WRITE_BUFFER_BYTES as u64) + more as u64;
-        let in_tables = tell(TABLES_PROPERTY)?.unwrap_or(0);
-        let leave = room.ask(in_memory, in_tables).map_err(|e| no_room(&e))?;
-        self.tidy(leave == Leave::All)?;
-        match leave {
-            Leave::All | Leave::Flushes => Ok(()),
-            Leave::Nothing => Err(IndexError::NoSpace(format!("{in_memory} bytes are to be written"))),
+    fn bytes(&self, property: &str) -> Result<u64, IndexError> {
+        let told = self.db.property_int_value(property).map_err(|e| failed(&e))?;
+        told.ok_or_else(|| IndexError::Failed(format!("it does not tell {property}")))
+    }
+
+    /// Writes what is in memory to a table; unless it is to `wait` or has to borrow, it only begins that.
+    fn flush_memory(&self, wait: bool) -> Result<(), IndexError> {
+        let needed = self.bytes(MEMORY_PROPERTY)? + SLACK_BYTES;
+        let space = self.reserve.space().map_err(|e| no_room(&e))?;
+        let borrows = space.free < needed;
+        if !self.borrows.swap(borrows, Ordering::Relaxed) && borrows {
+            tracing::warn!(dir = %self.db.path().display(), "the disk is full: the index is written in the room set aside for that; make room");
         }
+        let mut how = FlushOptions::default();
+        how.set_wait(wait || !space.is_ample_for(needed));
+        let flush = || {
+            self.merge_if_room(space, needed)?;
+            self.db.flush_opt(&how).map_err(|e| failed(&e))
+        };
+        self.owes.store(true, Ordering::Relaxed);
+        self.reserve.lend(needed, flush).map_err(|e| no_room(&e))?
     }
 
-    /// Merges tables from now on, or not.
-    fn tidy(&self, wanted: bool) -> Result<(), IndexError> {
-        if self.tidies.swap(wanted, Ordering::Relaxed) == wanted {
+    /// Merges tables from now on, or not: by what is left when a flush has taken `needed` bytes.
+    fn merge_if_room(&self, space: Space, needed: u64) -> Result<(), IndexError> {
+        let wanted = space.free >= needed + self.bytes(TABLES_PROPERTY)?.min(MERGING_BYTES);
+        if self.merges.swap(wanted, Ordering::Relaxed) == wanted {
             return Ok(());
         }
         tracing::info!(wanted, "merging tables of the index, by the room there is");
         let value = if wanted { "false" } else { "true" };
-        self.db.set_options(&[(NO_COMPACTIONS, value)]).map_err(|e| failed(&e))?;
-        if wanted { self.set_room_aside() } else { Ok(()) }
+        self.db.set_options(&[(NO_COMPACTIONS, value)]).map_err(|e| failed(&e))
     }
 
     fn groups_from(
@@ -279,7 +332,20 @@ impl Index for RocksIndex {
         }
         batch.put(MARK_KEY, applied.to_le_bytes());
         let _asked = self.silence.write();
-        self.find_room(batch.size_in_bytes())?;
+        let in_memory = self.bytes(ACTIVE_PROPERTY)?;
+        if in_memory >= FLUSH_BYTES {
+            match self.flush_memory(false) {
+                Err(IndexError::NoSpace(_)) if in_memory < MOST_BYTES => {}
+                flushed => flushed?,
+            }
+        }
+        if self.owes.load(Ordering::Relaxed)
+            && let Err(error) = self.set_room_aside()
+        {
+            // Tried again after the next flush.
+            self.owes.store(false, Ordering::Relaxed);
+            tracing::warn!(dir = %self.db.path().display(), %error, "no room is set aside for a full disk");
+        }
         self.db.write_opt(batch, &self.no_log).map_err(|e| failed(&e))
     }
 
@@ -292,8 +358,7 @@ impl Index for RocksIndex {
 
     fn flush(&self) -> Result<(), IndexError> {
         let _asked = self.silence.write();
-        self.find_room(0)?;
-        self.db.flush().map_err(|e| failed(&e))
+        self.flush_memory(true)
     }
 
     fn written_bytes(&self) -> u64 {
@@ -305,46 +370,11 @@ impl Index for RocksIndex {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::fs::{self, File};
-
-    use rustix::fs::{FallocateFlags, fallocate};
-    use rustix::io::Errno;
-    use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
     use wire::id::{ChainId, ChunkVersion, Ino};
 
+    use super::super::reserve::RESERVE_FILE;
+    use super::super::tests::small::Small;
     use super::*;
-
-    /// A small filesystem, gone when dropped.
-    struct Small(tempfile::TempDir);
-
-    impl Small {
-        /// None where mounting is not allowed.
-        fn new() -> Option<Small> {
-            let dir = tempfile::tempdir().unwrap();
-            match mount("none", dir.path(), "tmpfs", MountFlags::empty(), Some(c"size=64m")) {
-                Ok(()) => Some(Small(dir)),
-                Err(Errno::PERM | Errno::ACCESS) => None,
-                Err(error) => panic!("{error}"),
-            }
-        }
-    }
-
-    impl Drop for Small {
-        fn drop(&mut self) {
-            let _ = unmount(self.0.path(), UnmountFlags::DETACH);
-        }
-    }
-
-    fn fill(path: &Path) {
-        let file = File::create(path).unwrap();
-        let (mut at, mut step) = (0, 32 << 20);
-        while step >= 4096 {
-            match fallocate(&file, FallocateFlags::empty(), at, step) {
-                Ok(()) => at += step,
-                Err(_) => step /= 2,
-            }
-        }
-    }
 
     fn header() -> Header {
         Header {
@@ -358,35 +388,72 @@ mod tests {
         }
     }
 
-    /// On a full disk the index goes on in the room set aside for it; when that is used up it refuses, and
-    /// with room again it goes on at once.
+    /// Writes a batch of so many headers that do not compress well.
+    fn write(index: &RocksIndex, count: u64) -> Result<(), IndexError> {
+        let number = index.applied().unwrap() + 1;
+        let change = |index: u64| {
+            let digest = (number << 32 | index).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            IndexChange::Header(ChunkKey { ino: Ino(number), index }, Some(Header { digest, ..header() }))
+        };
+        index.write(&mut (0..count).map(change), number)
+    }
+
+    /// Rules 1 and 2, beside somebody who takes whatever is free between two calls.
     #[test]
     fn an_index_goes_on_when_there_is_room_again() {
-        let Some(small) = Small::new() else { return };
-        let index = RocksIndex::create(&small.0.path().join("index")).unwrap();
-        let mut number = 0;
-        let mut write = || {
-            number += 1;
-            let key = ChunkKey { ino: Ino(number), index: 0 };
-            index.write(&mut std::iter::once(IndexChange::Header(key, Some(header()))), number)
-        };
-        for round in 0..3 {
-            index.set_room_aside().unwrap();
-            let fillers = [0, 1].map(|n| small.0.path().join(format!("filler{n}")));
-            write().unwrap();
+        let Some(disk) = Small::new(400) else { return };
+        let path = disk.path().join("index");
+        let mut index = RocksIndex::create(&path).unwrap();
+        index.set_room_aside().unwrap();
+        for round in 0..2 {
+            let mut flushes = 0;
+            let refused = loop {
+                disk.fill();
+                write(&index, 5_000).unwrap();
+                match index.flush() {
+                    Ok(()) => flushes += 1,
+                    Err(error) => break error,
+                }
+            };
+            assert!(
+                matches!(refused, IndexError::NoSpace(_)) && flushes >= 50,
+                "round {round}: {refused} after {flushes}"
+            );
+            let flushed = index.applied().unwrap() - 1;
+            drop(index);
+            disk.fill();
+            index = RocksIndex::open(&path, Silence::default()).unwrap();
+            assert_eq!(index.applied().unwrap(), flushed);
+            while write(&index, 20_000).is_ok() {}
+            assert!(matches!(write(&index, 1), Err(IndexError::NoSpace(_))));
+            assert!((MOST_BYTES..MOST_BYTES + FLUSH_BYTES).contains(&index.bytes(MEMORY_PROPERTY).unwrap()));
+            disk.empty();
+            write(&index, 1).unwrap();
+            assert_eq!(disk.path().join(RESERVE_FILE).metadata().unwrap().len(), 16 << 20);
             index.flush().unwrap();
-            fill(&fillers[0]);
-            for _ in 0..20 {
-                write().unwrap();
-                index.flush().unwrap_or_else(|error| panic!("round {round}, in the room set aside: {error}"));
-            }
-            fill(&fillers[1]);
-            assert!(matches!(write(), Err(IndexError::NoSpace(_))), "round {round}");
-            assert!(matches!(index.flush(), Err(IndexError::NoSpace(_))), "round {round}");
-            fillers.iter().for_each(|filler| fs::remove_file(filler).unwrap());
-            write().unwrap();
-            index.flush().unwrap();
-            assert!(index.tidies.load(Ordering::Relaxed), "round {round}");
+            assert!(index.merges.load(Ordering::Relaxed), "round {round}");
+            // No merging is under way when the disk is filled again.
+            index.db.compact_range(None::<&[u8]>, None::<&[u8]>);
         }
+    }
+
+    /// Rule 3.
+    #[test]
+    fn room_taken_away_is_a_failure() {
+        let Some(disk) = Small::new(64) else { return };
+        let path = disk.path().join("index");
+        let index = RocksIndex::create(&path).unwrap();
+        write(&index, 100).unwrap();
+        index.flush().unwrap();
+        write(&index, 100).unwrap();
+        disk.fill();
+        assert!(index.db.flush().is_err());
+        disk.empty();
+        assert!(matches!(index.flush(), Err(IndexError::Failed(_))));
+        drop(index);
+        let index = RocksIndex::open(&path, Silence::default()).unwrap();
+        assert!(index.applied().unwrap() >= 1);
+        write(&index, 100).unwrap();
+        index.flush().unwrap();
     }
 }

@@ -358,27 +358,76 @@ fn a_killed_brick_stalls_no_longer_than_a_second() -> Result<()> {
     })
 }
 
-/// Somebody takes every byte of one brick's disk, as fast as the brick finds any: others take over before
-/// anybody waits for longer than 4 s, and the brick is back when there is room.
-#[test]
-fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
-    let mut cluster = HostCluster::prepare(Shape { bricks: 4, replicas: 2 })?;
-    for number in 0..4 {
+/// Writes over a file in pieces that go through the journals of its bricks, and syncs: 256 KiB of another pattern each `time`.
+fn churn(file: &File, time: u64) -> Result<()> {
+    const PIECE: usize = 32 << 10;
+    for piece in 0..8 {
+        file.write_all_at(&seed::bytes(time, 0, PIECE), (time * 8 + piece) % 64 * 2 * PIECE as u64)?;
+    }
+    Ok(file.sync_data()?)
+}
+
+/// Two bricks, each on a disk of its own, and a file to be churned.
+fn two_on_disks() -> Result<(HostCluster, File)> {
+    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
+    for number in 0..2 {
         disks::give(&cluster, number, 1024)?;
         cluster.add_brick(number)?;
     }
     cluster.start_mount()?;
+    let path = cluster.mountpoint().join("churned");
+    std::fs::write(&path, seed::bytes(1, 0, 4 << 20))?;
+    let file = File::options().write(true).open(path)?;
+    file.sync_all()?;
+    Ok((cluster, file))
+}
+
+/// Somebody takes every byte of one brick's disk, again and again: the brick stays in its chains through several laps of its journal, and
+/// starts on that disk. Nothing is warned of but the disk.
+#[test]
+fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
+    let (mut cluster, file) = two_on_disks()?;
+    let mut filler = Filler::fill(&cluster.brick_dir(1))?;
+    for life in 1..=2 {
+        for time in 0..200 {
+            filler.take_the_rest()?;
+            churn(&file, time)?;
+        }
+        let log = cluster.bricks[1].log();
+        let told = log
+            .lines()
+            .iter()
+            .filter(|line| line.contains("the index is written in the room set aside"))
+            .count();
+        ensure!(told == life, "{}", log.tail(20));
+        ensure!(!log.warned("no room to commit") && !log.warned("serves no more"), "{}", log.tail(20));
+        filler.take_the_rest()?;
+        cluster.bricks[1].kill9()?;
+        cluster.bricks[1].start()?;
+        cluster.wait_whole(LIMIT)?;
+    }
+    drop(file);
+    cluster.check(true)?;
+    for words in ["the index is written in the room set aside", "process has ended"] {
+        cluster.allow_log(words);
+    }
+    cluster.finish()
+}
+
+/// The same disk when what the brick had set aside is used up: the other one takes over before anybody waits for longer than 4 s, and the
+/// brick is back when there is room.
+#[test]
+fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
+    let (mut cluster, file) = two_on_disks()?;
     let steady = Steady::start(cluster.mountpoint())?;
     // From its second time through the file on, the writer needs no new space.
     steady.advance(Steady::STEPS + 10, LIMIT)?;
-    let mut filler = Filler::fill(&cluster.brick_dir(1))?;
-    // On a full disk it starts in the room it has set aside.
-    cluster.bricks[1].kill9()?;
-    cluster.bricks[1].start()?;
-    cluster.wait_whole(LIMIT)?;
-    wait::until_true("the full brick leaves its chains to others", LIMIT, || {
+    std::fs::remove_file(cluster.brick_dir(1).join("reserve"))?;
+    let (mut filler, mut time) = (Filler::fill(&cluster.brick_dir(1))?, 0);
+    wait::until_true("the full brick leaves its chains to the other", LIMIT, || {
         filler.take_the_rest()?;
-        steady.advance(5, LIMIT)?;
+        time += 1;
+        churn(&file, time)?;
         Ok(cluster.bricks[1].log().warned("the disk is full: there is no room to commit"))
     })?;
     steady.advance(300, LIMIT)?;
@@ -386,10 +435,9 @@ fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
     cluster.wait_whole(LIMIT)?;
     steady.advance(100, LIMIT)?;
     ended_within(steady, Duration::from_secs(4))?;
+    drop(file);
     cluster.check(true)?;
-    for words in ["full", "process has ended"] {
-        cluster.allow_log(words);
-    }
+    cluster.allow_log("full");
     cluster.finish()
 }
 

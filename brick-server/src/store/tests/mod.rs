@@ -8,6 +8,7 @@ mod crash;
 mod damage;
 mod journal;
 mod model;
+pub mod small;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
