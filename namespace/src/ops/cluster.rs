@@ -299,7 +299,7 @@ impl Namespace {
             {
                 self.watchers.informed.notify_one();
             }
-            return Ok(self.beaten(brick, map.epoch));
+            return Ok(self.beaten(brick, boot, map.epoch));
         }
         Ok(ClusterReply::Heartbeat { map: map.epoch, register: true })
     }

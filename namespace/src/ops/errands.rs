@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
-use wire::id::{BrickId, MapEpoch};
+use wire::id::{BootId, BrickId, MapEpoch};
 use wire::map::BrickInfo;
 use wire::meta::ClusterReply;
 use wire::net::CallError;
@@ -95,8 +95,16 @@ impl Namespace {
     }
 
     /// The answer to a heartbeat of a brick that lives, with what it is to do.
-    pub(super) fn beaten(&self, brick: BrickId, map: MapEpoch) -> ClusterReply {
-        match lock(&self.watchers.errands).take(brick) {
+    pub(super) fn beaten(&self, brick: BrickId, boot: BootId, map: MapEpoch) -> ClusterReply {
+        let mut errands = lock(&self.watchers.errands);
+        if errands.heard(brick, boot) {
+            tracing::warn!(
+                %brick,
+                "a brick is heard and can't be reached from here: it is asked by its heartbeats, and would not be let in again; look at \
+                 the firewalls between the two machines"
+            );
+        }
+        match errands.take(brick) {
             calls if calls.is_empty() => ClusterReply::Heartbeat { map, register: false },
             calls => ClusterReply::Errands { map, calls },
         }
@@ -108,15 +116,12 @@ impl Namespace {
         let Some(brick) = lock(&self.watchers.errands).carried(number, answer) else {
             return Ok(ClusterReply::Done);
         };
-        let Some(endpoint) = self.map().bricks.get(&brick).map(|info| info.endpoint) else {
+        let Some((endpoint, boot)) = self.map().bricks.get(&brick).map(|info| (info.endpoint, info.boot))
+        else {
             return Ok(ClusterReply::Done);
         };
-        if !self.reaches(brick, &endpoint).await && lock(&self.watchers.errands).not_reached(brick) {
-            tracing::warn!(
-                %brick,
-                "a brick is heard and can't be reached from here: it is asked by its heartbeats, and would not be let in again; look at \
-                 the firewalls between the two machines"
-            );
+        if !self.reaches(brick, &endpoint).await {
+            lock(&self.watchers.errands).not_reached(brick, boot);
         }
         Ok(ClusterReply::Done)
     }

@@ -8,16 +8,19 @@
 //!
 //! 1. Each is given to its brick once, and answered once (`errands_are_run_once`).
 //! 2. A brick that has run one, and was not reached since, is sent the next ones at once (`errands_are_run_once`).
+//! 3. One that was not reached since it was stopping is not told of (`only_who_lives_on_unreached_is_told_of`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 use wire::brick::{BrickReply, BrickRequest};
-use wire::id::BrickId;
+use wire::id::{BootId, BrickId};
 use wire::status::Status;
 
 /// Most that one heartbeat brings.
 const AT_ONCE: usize = 64;
+/// A life of a brick that is heard so often after it was not reached is not about to end.
+const LIVES_ON_BEATS: u64 = 3;
 
 /// What a brick said.
 pub type Answer = Result<BrickReply, Status>;
@@ -34,8 +37,8 @@ struct Errand {
 pub struct Errands {
     last: u64,
     waiting: BTreeMap<u64, Errand>,
-    /// Bricks that are known to be asked like this only.
-    only_so: BTreeSet<BrickId>,
+    /// Bricks that are known to be asked like this only: in which life, and how often that was heard since.
+    only_so: BTreeMap<BrickId, (BootId, u64)>,
 }
 
 impl Errands {
@@ -65,22 +68,37 @@ impl Errands {
     /// that took its time.
     pub fn carried(&mut self, number: u64, answer: Answer) -> Option<BrickId> {
         let Errand { brick, tell, .. } = self.waiting.remove(&number)?;
-        (tell.send(answer).is_ok() && !self.only_so.contains(&brick)).then_some(brick)
+        (tell.send(answer).is_ok() && !self.is_only_so(brick)).then_some(brick)
     }
 
-    /// A brick that tells what came of errands did not answer at its address. Whether that is news.
-    pub fn not_reached(&mut self, brick: BrickId) -> bool {
-        self.only_so.insert(brick)
+    /// A brick that tells what came of errands did not answer at its address.
+    pub fn not_reached(&mut self, brick: BrickId, boot: BootId) {
+        self.only_so.entry(brick).or_insert((boot, 0));
+    }
+
+    /// A life of a brick is heard. Whether it has just become certain that it goes on and is not reached.
+    pub fn heard(&mut self, brick: BrickId, boot: BootId) -> bool {
+        match self.only_so.get_mut(&brick) {
+            Some((unreached, beats)) if *unreached == boot => {
+                *beats += 1;
+                *beats == LIVES_ON_BEATS
+            }
+            // A new life was reached when it was let in.
+            _ => {
+                self.only_so.remove(&brick);
+                false
+            }
+        }
     }
 
     /// A brick has answered at its address. Whether it did not before.
     pub fn reached(&mut self, brick: BrickId) -> bool {
-        self.only_so.remove(&brick)
+        self.only_so.remove(&brick).is_some()
     }
 
     /// Whether a brick is known to answer like this, and not at its address.
     pub fn is_only_so(&self, brick: BrickId) -> bool {
-        self.only_so.contains(&brick)
+        self.only_so.contains_key(&brick)
     }
 }
 
@@ -91,6 +109,29 @@ mod tests {
 
     const A: BrickId = BrickId(1);
     const B: BrickId = BrickId(2);
+
+    /// Rule 3.
+    #[test]
+    fn only_who_lives_on_unreached_is_told_of() {
+        let mut errands = Errands::default();
+        errands.not_reached(A, BootId(1));
+        errands.not_reached(B, BootId(1));
+        assert_eq!([1; 5].map(|boot| errands.heard(A, BootId(boot))), [false, false, true, false, false]);
+        assert_eq!([1, 2, 2, 2, 2].map(|boot| errands.heard(B, BootId(boot))), [false; 5]);
+        assert!(errands.is_only_so(A) && !errands.is_only_so(B));
+    }
+
+    /// What a brick was asked by an earlier leader is no answer to this one.
+    #[test]
+    fn an_answer_to_an_earlier_leader_counts_for_nothing() {
+        let mut earlier = Errands::default();
+        let _asked = earlier.leave(A, BrickRequest::Ping);
+        let number = earlier.take(A)[0].0;
+        let mut errands = Errands::after(number);
+        let mut answer = errands.leave(A, BrickRequest::Commit);
+        assert_eq!(errands.carried(number, Ok(BrickReply::Done)), None);
+        assert!(answer.try_recv().is_err());
+    }
 
     /// Rules 1 and 2.
     #[test]
@@ -105,7 +146,7 @@ mod tests {
         assert_eq!(errands.carried(1, Ok(BrickReply::Done)), Some(A));
         assert_eq!(errands.carried(1, Err(Status::Busy)), None);
         assert!(!errands.is_only_so(A), "it may have taken its time");
-        assert!(errands.not_reached(A) && !errands.not_reached(A));
+        errands.not_reached(A, BootId(1));
         assert_eq!(first.try_recv().unwrap(), Ok(BrickReply::Done));
         assert!(errands.is_only_so(A) && !errands.is_only_so(B));
         assert!(errands.reached(A) && !errands.reached(A) && !errands.is_only_so(A));
