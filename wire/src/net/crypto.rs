@@ -234,6 +234,28 @@ pub(crate) enum Objection {
     Other,
 }
 
+impl Objection {
+    fn to(end_entity: &CertificateDer<'_>, error: &Error) -> Objection {
+        match error {
+            Error::InvalidCertificate(
+                CertificateError::UnknownIssuer
+                | CertificateError::BadSignature
+                | CertificateError::NotValidForName
+                | CertificateError::NotValidForNameContext { .. },
+            ) => Objection::OtherAuthority {
+                theirs: identity_of(end_entity).ok().map(|identity| identity.cluster),
+            },
+            Error::InvalidCertificate(
+                CertificateError::Expired
+                | CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYet
+                | CertificateError::NotValidYetContext { .. },
+            ) => Objection::Expired,
+            _ => Objection::Other,
+        }
+    }
+}
+
 /// Carries the verifier's objection past the transports, which keep only its text.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Verdict(Arc<Mutex<Option<Objection>>>);
@@ -267,23 +289,7 @@ impl ServerCertVerifier for Witness {
         let verified =
             self.verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         if let Err(error) = &verified {
-            self.verdict.set(match error {
-                Error::InvalidCertificate(
-                    CertificateError::UnknownIssuer
-                    | CertificateError::BadSignature
-                    | CertificateError::NotValidForName
-                    | CertificateError::NotValidForNameContext { .. },
-                ) => Objection::OtherAuthority {
-                    theirs: identity_of(end_entity).ok().map(|identity| identity.cluster),
-                },
-                Error::InvalidCertificate(
-                    CertificateError::Expired
-                    | CertificateError::ExpiredContext { .. }
-                    | CertificateError::NotValidYet
-                    | CertificateError::NotValidYetContext { .. },
-                ) => Objection::Expired,
-                _ => Objection::Other,
-            });
+            self.verdict.set(Objection::to(end_entity, error));
         }
         verified
     }
@@ -337,12 +343,9 @@ impl JoinTrust {
         Ok(Arc::new(config))
     }
 
-    /// The server was of another authority; what cluster its certificate says it is of.
-    pub(crate) fn other_authority(&self) -> Option<Option<ClusterId>> {
-        match self.verdict.get() {
-            Some(Objection::OtherAuthority { theirs }) => Some(theirs),
-            _ => None,
-        }
+    /// What was wrong with the server's certificate, if anything.
+    pub(crate) fn objection(&self) -> Option<Objection> {
+        self.verdict.get()
     }
 }
 
@@ -367,6 +370,7 @@ impl ServerCertVerifier for JoinTrust {
             .build()
             .map_err(|error| Error::General(error.to_string()))?
             .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
+            .inspect_err(|error| self.verdict.set(Objection::to(end_entity, error)))
     }
 
     fn verify_tls12_signature(

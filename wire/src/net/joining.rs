@@ -23,7 +23,7 @@ use crate::join::{
     decode, encode,
 };
 use crate::net::BoxFuture;
-use crate::net::crypto::{Failure, JoinTrust, peer_identity};
+use crate::net::crypto::{Failure, JoinTrust, Objection, peer_identity};
 use crate::net::endpoint::Endpoint;
 use crate::net::pki::{Credential, CredentialError, JoinKey, cluster_name};
 use crate::net::stream::{read_message_up_to, write_message};
@@ -57,6 +57,14 @@ pub enum JoinError {
         token: ClusterId,
         /// What the server's certificate says, unproven, if it says anything.
         theirs: Option<ClusterId>,
+    },
+    /// The server's certificate is not valid at the time that this machine has.
+    #[error(
+        "by this machine's clock the certificate of {to} has expired or is not valid yet: set the clock, and do the same again"
+    )]
+    OtherTime {
+        /// The server.
+        to: Endpoint,
     },
     /// The server is no member of the namespace.
     #[error(
@@ -150,8 +158,12 @@ async fn ask(
         .map_err(|error| CredentialError::Crypto(error.to_string()))?;
     let connector = TlsConnector::from(trust.config()?);
     let mut stream = connector.connect(name, tcp).await.map_err(|error| {
-        if let Some(theirs) = trust.other_authority() {
-            return JoinError::OtherCluster { to, token: token.cluster, theirs };
+        match trust.objection() {
+            Some(Objection::OtherAuthority { theirs }) => {
+                return JoinError::OtherCluster { to, token: token.cluster, theirs };
+            }
+            Some(Objection::Expired) => return JoinError::OtherTime { to },
+            Some(Objection::Other) | None => {}
         }
         match tls_failure(&error) {
             // 120: it does not speak of joining. 116: it wants a certificate.

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use wire::id::ClusterId;
@@ -12,6 +13,8 @@ use wire::net::{
 };
 
 use crate::support::*;
+
+const DAY: Duration = Duration::from_secs(86_400);
 
 /// Takes in whoever has the secret, as often as it may be used.
 struct Keeper {
@@ -50,8 +53,14 @@ struct House {
 
 impl House {
     async fn new(number: u8, role: Role) -> House {
+        House::since(number, role, SystemTime::now() - DAY).await
+    }
+
+    /// One whose certificate is valid from that time on.
+    async fn since(number: u8, role: Role, from: SystemTime) -> House {
         let authority = Authority::create(ClusterId([number; 16])).unwrap();
-        let credential = authority.issue(Role::Namespace, wire::id::NodeId([1; 16])).unwrap();
+        let node = wire::id::NodeId([1; 16]);
+        let credential = authority.issue_between(Role::Namespace, node, from, from + 3 * DAY).unwrap();
         let secret = Secret([number; 16]);
         let token = Token { cluster: authority.cluster(), authority: credential.fingerprint(), secret };
         let net = Net::new(&credential, MemoryHub::new(), NetConfig::default()).unwrap();
@@ -95,6 +104,15 @@ async fn a_token_becomes_a_credential() {
     let reply = net.call(&house.serving.endpoint(), Service::Namespace, frame.clone(), deadline()).await;
     assert_eq!(reply.unwrap(), frame);
     assert_eq!(house.keeper.heard.lock().unwrap()[0].host, "somewhere");
+}
+
+/// Who lives in another year is told so, and not to try again; the token's secret is not said.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_clock_is_named() {
+    let house = House::since(1, Role::Brick, SystemTime::now() + 400 * DAY).await;
+    let error = house.join(&house.token, Role::Brick, &JoinKey::create().unwrap()).await.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().contains("set the clock"), "{error}");
+    assert!(house.keeper.heard.lock().unwrap().is_empty());
 }
 
 /// What the cluster says is what the joiner is told.
