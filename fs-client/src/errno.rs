@@ -32,6 +32,7 @@ impl Error {
             | Error::Protocol { .. }
             | Error::LockLost
             | Error::SessionOver
+            | Error::InDoubt
             | Error::Stopping => Errno::IO,
         }
     }

@@ -73,10 +73,12 @@ pub enum Error {
     /// any more.
     #[error("a lock was lost while the namespace could not be reached; open the file and take it again")]
     LockLost,
-    /// The session in which something was to be told is over: it is looked at anew in the next one. Or in which names were to be changed,
-    /// which may be done or not.
+    /// The session in which something was to be told is over: it is looked at anew in the next one.
     #[error("the session with the namespace is over")]
     SessionOver,
+    /// A change was not answered, and may be done or not. It is not tried again: that could undo what others have done since.
+    #[error("the namespace did not say whether a change was made; look at what is there")]
+    InDoubt,
     /// Too many symbolic links on the way.
     #[error("too many levels of symbolic links")]
     Loop,

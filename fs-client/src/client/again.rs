@@ -143,7 +143,13 @@ impl Shared {
             let end = offset + held.content.len();
             // A newer change of the same bytes is under way: when it is acknowledged it cuts
             // this one, and the next round sees to the rest.
-            if state.in_flight(*offset, end) || held.stamp > stamp {
+            let is_outrun = state.in_flight(*offset, end) || held.stamp > stamp;
+            // Whether it stays where it is has to be known first.
+            let is_adrift = state.end.is_adrift() && state.end.appended_from().is_some_and(|from| end > from);
+            if is_adrift {
+                self.seek_places(inode, &mut state);
+            }
+            if is_outrun || is_adrift {
                 state.held.insert(*offset, held);
                 left = true;
                 continue;

@@ -7,7 +7,11 @@
 //!    (`random_operations_equal_a_plain_buffer`).
 //! 2. Who has begun to put it there stays the one until that is done: another one could write to it before an earlier attempt arrives.
 //! 3. It is the one for as long as its session lasts: in the next one it asks anew (`who_lost_its_session_puts_no_old_content_on_bricks`).
+//! 4. What was offered without an answer goes to bricks only if the file has those bytes, or the ones from before. Others have written there else,
+//!    perhaps after it: it is given up, and its writers are told (`content_that_may_have_been_kept_undoes_nothing`). What was written
+//!    since is not (`what_was_never_offered_is_not_given_up`).
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,12 +24,16 @@ use wire::meta::{Attr, FsReply, FsRequest, MAX_KEPT_BYTES, Timestamp};
 use wire::status::Status;
 
 use super::Shared;
+use super::end::Telling;
+use super::gather::PIECE_BYTES;
 use super::held;
 use super::inode::{OpenInode, State, Told};
 use super::open::{Occasion, Untold};
 use super::retry::Retry;
+use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
+use crate::metrics::add;
 
 /// Pause before an attempt after one that came to nothing until its deadline.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -41,6 +49,34 @@ pub(crate) struct Kept {
     pub(crate) offered: bool,
     /// The content is being put on bricks.
     pub(crate) moves: bool,
+    /// What it was offered last, until it is known what came of that.
+    pub(crate) unanswered: Option<Offered>,
+}
+
+/// Content that the namespace was asked to keep.
+#[derive(Debug, Clone)]
+pub(crate) struct Offered {
+    /// The `ctime` of what the file had before.
+    of: Timestamp,
+    before: Bytes,
+    whole: Bytes,
+    /// What of that was written here.
+    written: Vec<Range<usize>>,
+    /// [`State::writes`] then.
+    writes: u64,
+}
+
+impl Offered {
+    /// Whether two contents are the same where it was written. What is missing at the end is zeros.
+    fn is_alike(&self, one: &[u8], other: &[u8]) -> bool {
+        let byte = |content: &[u8], at: usize| content.get(at).copied().unwrap_or(0);
+        self.written.iter().cloned().flatten().all(|at| byte(one, at) == byte(other, at))
+    }
+
+    /// Whether it was written here with this byte at this place.
+    fn has(&self, at: usize, byte: u8) -> bool {
+        self.whole.get(at) == Some(&byte) && self.written.iter().any(|range| range.contains(&at))
+    }
 }
 
 impl State {
@@ -72,6 +108,18 @@ impl State {
         let is_all = self.may_be_kept(most) && self.late.is_none() && self.end.appended_from().is_none();
         let mtime = self.pending_mtime.filter(|mtime| is_all && *mtime > self.attr.ctime)?;
         Some((self.whole()?, mtime))
+    }
+
+    /// What is to be remembered of an offer of this. Nothing of what was appended: that gets another place if others were at the file.
+    fn offer_of(&self, whole: &Bytes) -> Option<Offered> {
+        let parts = self.gather.overlapping(0, whole.len() as u64);
+        self.end.appended_from().is_none().then(|| Offered {
+            of: self.attr.ctime,
+            before: self.content().filter(|_| self.attr.kept).cloned().unwrap_or_default(),
+            whole: whole.clone(),
+            written: parts.iter().map(|(at, part)| *at as usize..*at as usize + part.len()).collect(),
+            writes: self.writes,
+        })
     }
 
     /// All that a small file is to have; `None` if what it had is not known.
@@ -151,7 +199,9 @@ impl Shared {
                 return Ok(None);
             }
             let Some(whole) = state.whole() else { return Ok(None) };
-            state.end.tells(whole.len() as u64);
+            state.end.tells(whole.len() as u64, Telling::Content);
+            let is_shared = self.outside.config.sharing == Sharing::Shared;
+            state.kept.unanswered = is_shared.then(|| state.offer_of(&whole)).flatten();
             state.telling = true;
             state.kept.offered = true;
             state.unreported_since = None;
@@ -175,11 +225,18 @@ impl Shared {
         };
         let end = whole.len() as u64;
         let mut offer = Offer { shared: self, inode, is_answered: false };
-        let answer = self.fs_while(request, deadline, may).await;
+        let mut in_doubt = false;
+        let answer = self.fs_while(request, deadline, may, &mut in_doubt).await;
         offer.is_answered = true;
         self.table.note_report();
         let mut state = locked(&inode.state);
         state.kept.offered = false;
+        if !(in_doubt && matches!(answer, Err(Error::InDoubt | Error::Deadline { .. }))) {
+            state.kept.unanswered = None;
+        }
+        if !in_doubt && matches!(answer, Err(Error::SessionOver | Error::Deadline { .. } | Error::Fs(_))) {
+            state.end.not_told(end);
+        }
         let (result, is_done) = match answer {
             Ok(FsReply::NotKept(attr)) => {
                 state.absorb(&attr);
@@ -209,8 +266,11 @@ impl Shared {
                 if !matches!(error, Error::LockLost) {
                     self.begin_to_move(inode, &mut state);
                 }
-                let over = matches!(error, Error::SessionOver);
-                (if over { Ok(None) } else { Err(error) }, false)
+                // Attributes that may have been set are not set again.
+                let sets = matches!(occasion, Occasion::Set(_));
+                let goes_on =
+                    matches!(error, Error::SessionOver) || (matches!(error, Error::InDoubt) && !sets);
+                (if goes_on { Ok(None) } else { Err(error) }, false)
             }
         };
         state.kept.is_new = false;
@@ -319,7 +379,9 @@ impl Shared {
     /// Rule 2: until it is done, or there is nothing to be done.
     async fn move_content(self: &Arc<Self>, inode: &Arc<OpenInode>) {
         loop {
-            let work = self.put_on_bricks(inode);
+            let work = async {
+                if self.settle_offer(inode).await? { Ok(()) } else { self.put_on_bricks(inode).await }
+            };
             let Err(error) = self.operations.run("write-behind", inode.ino, work).await else { break };
             let is_gone = error.is_gone();
             if !is_gone {
@@ -328,6 +390,7 @@ impl Shared {
             {
                 let mut state = locked(&inode.state);
                 self.forget_gathered(&mut state);
+                state.kept.unanswered = None;
                 state.fail(error);
             }
             inode.changed.notify_waiters();
@@ -340,6 +403,57 @@ impl Shared {
         self.pump(inode, &mut state);
         drop(state);
         inode.changed.notify_waiters();
+    }
+
+    /// Rule 4; whether nothing is left to be written.
+    async fn settle_offer(&self, inode: &OpenInode) -> Result<bool, Error> {
+        let Some(offered) = locked(&inode.state).kept.unanswered.clone() else { return Ok(false) };
+        let (attr, now) = self.first_bytes(inode.ino, offered.whole.len() as u64).await?;
+        let mut state = locked(&inode.state);
+        // It was given up with a lock meanwhile, or nothing has happened to the file.
+        if state.kept.unanswered.take().is_none() || attr.ctime <= offered.of {
+            return Ok(false);
+        }
+        if attr.size >= offered.whole.len() as u64 && offered.is_alike(&now, &offered.whole) {
+            // On bricks the same bytes may not be durable.
+            if !attr.kept || state.writes != offered.writes {
+                return Ok(false);
+            }
+            self.forget_gathered(&mut state);
+        } else if offered.is_alike(&now, &offered.before) {
+            return Ok(false);
+        } else {
+            let before = state.gather.total();
+            state.gather.give_up(offered.whole.len() as u64, |at, byte| offered.has(at as usize, byte));
+            self.account_gathered(before, state.gather.total());
+            let bytes = before - state.gather.total();
+            tracing::error!(inode = %inode.ino, bytes,
+                "written data may be lost, and others have written there since; its writers will be told");
+            add(&self.outside.metrics.lost_pieces, 1);
+            add(&self.outside.metrics.lost_bytes, bytes);
+            state.fail(Error::InDoubt);
+        }
+        let writes = state.writes;
+        state.settle_pending(writes);
+        state.absorb(&attr);
+        state.version += 1;
+        Ok(state.gather.total() == 0)
+    }
+
+    /// The attributes of a file and what it begins with, wherever that is: `len` bytes at least, unless zeros or the end come before.
+    async fn first_bytes(&self, ino: Ino, len: u64) -> Result<(Attr, Bytes), Error> {
+        match self.fs(FsRequest::GetContent { ino }).await? {
+            FsReply::Content { attr, content, .. } => Ok((attr, content)),
+            FsReply::Attr(attr) if attr.layout.is_valid() => {
+                let mut bytes = Vec::new();
+                for piece in attr.layout.pieces(0, len.min(attr.size), PIECE_BYTES as u32) {
+                    bytes.resize(piece.at as usize, 0);
+                    bytes.extend_from_slice(&self.read_piece(ino, &attr.layout, piece).await?);
+                }
+                Ok((attr, bytes.into()))
+            }
+            _ => Err(Error::unexpected("the namespace", "content")),
+        }
     }
 
     async fn put_on_bricks(self: &Arc<Self>, inode: &Arc<OpenInode>) -> Result<(), Error> {

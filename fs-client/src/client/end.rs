@@ -12,7 +12,10 @@
 //! 3. What is appended is acknowledged in the order in which it was sent: nobody is told of a length that bricks do not have yet
 //!    (`nobody_sees_a_length_before_the_bytes`).
 //! 4. What was appended in a session that is over, and not told, is appended once and no more
-//!    (`what_was_appended_before_a_session_ended_is_there_once`).
+//!    (`what_was_appended_before_a_session_ended_is_there_once`). If the session left the file as long as a call without an answer said, it
+//!    is not appended again, whatever has become of the bytes (`what_was_told_and_changed_since_is_not_appended_again`). But others may have made
+//!    the file so long: unless the bytes are there its writers are told (`a_size_does_not_vouch_for_a_report`).
+//! 5. What bricks have lost of it is sent as what it was, also in the next session (`what_is_sent_again_stays_beneath_in_the_next_session`).
 //!
 //! The only mount of a cluster has the end of every file, and needs none of this.
 
@@ -82,6 +85,15 @@ struct Sent {
     is_known: bool,
 }
 
+/// How the namespace is told how far a file reaches; in the order of how much of what bricks have it hears of by that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Telling {
+    /// By all that a small file has.
+    Content,
+    /// By a report of all that was acknowledged up to this stamp.
+    Report { upto: u64 },
+}
+
 /// What came back from the bricks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Landed {
@@ -104,7 +116,7 @@ pub(crate) struct End {
     under_way: BTreeMap<u64, Sent>,
     sent: u64,
     /// The namespace was told that the file reaches so far, time and again, and has not answered: it knows of any of these, or of none.
-    doubtful: BTreeSet<u64>,
+    doubtful: Vec<(u64, Telling)>,
     /// A task looks for places for what is adrift.
     is_sought: bool,
 }
@@ -184,17 +196,29 @@ impl End {
     }
 
     /// The namespace is about to be told that the file reaches so far.
-    pub(crate) fn tells(&mut self, end: u64) {
+    pub(crate) fn tells(&mut self, end: u64, how: Telling) {
         if self.appended.is_some_and(|appended| end > appended.from) {
-            self.doubtful.insert(end);
+            self.doubtful.push((end, how));
         }
+    }
+
+    /// It has certainly not taken what it was told last.
+    pub(crate) fn not_told(&mut self, end: u64) {
+        self.doubtful.pop_if(|(last, _)| *last == end);
+    }
+
+    /// What seems to be taken and not answered, by the size at which the session left the file: while the end was ours nobody else appended.
+    /// Of several that say the same it is the least.
+    fn taken(&self, left_at: Option<u64>) -> Option<Telling> {
+        self.doubtful.iter().filter(|(end, _)| Some(*end) == left_at).map(|(_, how)| *how).min()
     }
 
     /// What the namespace may know of that was appended, of a file of this size: one part for each time that it was told.
     fn doubtful_parts(&self, size: u64) -> Vec<Range<u64>> {
         let Some(mut from) = self.appended_from() else { return Vec::new() };
         let mut parts = Vec::new();
-        for end in self.doubtful.iter().copied().filter(|end| *end <= size) {
+        let ends: BTreeSet<u64> = self.doubtful.iter().map(|(end, _)| *end).collect();
+        for end in ends.into_iter().filter(|end| *end <= size) {
             if from < end {
                 parts.push(from..end);
                 from = end;
@@ -370,6 +394,7 @@ impl Shared {
             }
             state.end.own = Some(Own { session, since: Instant::now(), rest_until: None, wanted: false });
             if is_adrift {
+                let known = self.note_taken(inode, &mut state, known, left_at);
                 self.move_appended(&mut state, known, session);
                 self.pump(inode, &mut state);
             }
@@ -446,6 +471,46 @@ impl Shared {
             }
         }
         Ok(true)
+    }
+
+    /// What seems to be taken without an answer is not written again, over what others may have done to it since. Behind `known` its bytes
+    /// were not found, and may never have arrived. Returns from where on what was appended needs other places.
+    fn note_taken(
+        &self,
+        inode: &OpenInode,
+        state: &mut State,
+        known: Option<u64>,
+        left_at: Option<u64>,
+    ) -> Option<u64> {
+        let (Some(how), Some(from), Some(end)) =
+            (state.end.taken(left_at), state.end.appended_from(), left_at)
+        else {
+            return known;
+        };
+        let from = known.map_or(from, |known| known.max(from));
+        let (kept, gathered) = (state.held.cost(), state.gather.total());
+        match how {
+            Telling::Report { upto } => {
+                state.reported = state.reported.max(upto);
+                state.held.reported(upto);
+            }
+            Telling::Content => {
+                state.gather.give_up(end, |at, _| at >= from);
+                state.held.cut(from, end);
+            }
+        }
+        self.account_held(kept, state.held.cost());
+        self.account_gathered(gathered, state.gather.total());
+        let writes = state.writes;
+        state.settle_pending(writes);
+        if from < end {
+            tracing::error!(inode = %inode.ino, from, bytes = end - from,
+                "what was appended may be lost, or others have changed it since; its writers will be told");
+            add(&self.outside.metrics.lost_pieces, 1);
+            add(&self.outside.metrics.lost_bytes, end - from);
+            state.fail(Error::InDoubt);
+        }
+        left_at
     }
 
     /// What was appended and is adrift lies behind the end from now on; but not what the namespace knows of, as far as `known`. What was written
@@ -667,7 +732,7 @@ mod tests {
     fn each_report_without_an_answer_counts() {
         let mut end = appended();
         for told in [110, 130, 120] {
-            end.tells(told);
+            end.tells(told, Telling::Report { upto: 0 });
         }
         let parts = |end: &End, size| -> Vec<(u64, u64)> {
             end.doubtful_parts(size).into_iter().map(|part| (part.start, part.end)).collect()

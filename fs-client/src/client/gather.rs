@@ -93,6 +93,20 @@ impl Gather {
         parts.collect()
     }
 
+    /// Drops bytes before `until`, by where and what they are: one by one, so this is for small files. All is to be sent then.
+    pub(crate) fn give_up(&mut self, until: u64, is_given_up: impl Fn(u64, u8) -> bool) {
+        let behind = self.split_off(until);
+        for part in self.split_off(0) {
+            for (at, byte) in (part.offset..).zip(part.bytes).filter(|(at, byte)| !is_given_up(*at, *byte)) {
+                self.insert(at, &[byte], part.generation, part.since);
+            }
+        }
+        for part in behind {
+            self.insert(part.offset, &part.bytes, part.generation, part.since);
+        }
+        self.all_due();
+    }
+
     /// Takes in data that is older than all that is here. All is to be sent then.
     pub(crate) fn insert_beneath(&mut self, offset: u64, data: &[u8], generation: u64, since: Instant) {
         let newer = self.split_off(offset);

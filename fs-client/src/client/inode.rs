@@ -39,6 +39,8 @@ pub(crate) struct Again {
     pub(crate) said: Option<wire::brick::Again>,
     /// The namespace was told of it.
     pub(crate) told: bool,
+    /// As it was held: so it is again if it can't be sent in this session.
+    pub(crate) held: Held,
 }
 
 impl Again {
@@ -48,7 +50,7 @@ impl Again {
         let recent = held.since.elapsed() < AGAIN_WITHIN;
         let said =
             recent.then(|| wire::brick::Again { version: held.version, first: held.first, took: took() });
-        Again { said, told: held.is_told(reported) }
+        Again { said, told: held.is_told(reported), held: held.clone() }
     }
 }
 
@@ -461,6 +463,7 @@ impl State {
         self.overruled_mtime = None;
         self.unreported = None;
         self.late = None;
+        self.kept.unanswered = None;
         self.end.forget();
         self.version += 1;
         gathered

@@ -7,20 +7,24 @@
 //!    (`an_old_answer_does_not_hide_a_report`).
 //! 3. Attributes changed behind the namespace's back are seen here at once, and told with the writes before
 //!    them, in one call, at the last close or fsync (`attributes_of_a_written_file_are_told_with_its_writes`).
+//! 4. Beside other mounts what was written is told before a file is cut, in a call of its own: were the answer to both lost, it would be written
+//!    again, and come after the cut (`a_file_is_not_cut_again_in_another_session`).
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use wire::id::{DirCookie, Ino};
+use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
     ACL_ACCESS, Attr, AttrChanges, DirEntry, FileKind, FsReply, FsRequest, Name, NewInode, RenameMode,
     SetTime, StatFs, XattrMode,
 };
 
+use super::again::Order;
 use super::inode::OpenInode;
 use super::open::{File, Occasion};
 use super::table::User;
 use super::{Client, SeenLosses, Shared};
+use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
 use crate::stuck::part_of_operation;
@@ -48,7 +52,11 @@ fn wrong(wanted: &str) -> Error {
 impl Shared {
     /// A call that is answered with attributes.
     async fn attr_of(&self, request: FsRequest) -> Result<Attr, Error> {
-        match self.fs(request).await? {
+        self.attr_in(self.fs(request).await?)
+    }
+
+    fn attr_in(&self, reply: FsReply) -> Result<Attr, Error> {
+        match reply {
             FsReply::Attr(attr) => Ok(self.merged(attr)),
             _ => Err(wrong("attributes")),
         }
@@ -103,14 +111,16 @@ impl Shared {
     }
 
     pub(crate) async fn set_attr(self: &Arc<Self>, ino: Ino, changes: AttrChanges) -> Result<Attr, Error> {
-        self.set_attr_through(None, ino, changes).await
+        self.set_attr_through(None, ino, changes, None).await
     }
 
-    async fn set_attr_through(
+    /// `known_in`: the changes rest on what others may change, as it was in this session; [`Error::SessionOver`] in another one.
+    pub(super) async fn set_attr_through(
         self: &Arc<Self>,
         file: Option<Arc<File>>,
         ino: Ino,
         changes: AttrChanges,
+        known_in: Option<SessionId>,
     ) -> Result<Attr, Error> {
         self.may_change()?;
         if let Some(file) = &file {
@@ -129,7 +139,13 @@ impl Shared {
         }
         let orders = changes.size.is_some() || changes.mtime.is_some();
         let inode = inode.filter(|inode| orders || locked(&inode.state).late.is_some());
-        let Some(inode) = inode else { return self.attr_of(FsRequest::SetAttr { ino, changes }).await };
+        let Some(inode) = inode else {
+            let request = FsRequest::SetAttr { ino, changes };
+            return match known_in {
+                Some(session) => self.attr_in(self.fs_in(session, request).await?),
+                None => self.attr_of(request).await,
+            };
+        };
         // Goes on when the caller does not wait: what it cuts here and there belongs together.
         let shared = self.clone();
         let work = async move { shared.set_attr_in_order(file.as_deref(), &inode, &changes).await };
@@ -151,6 +167,10 @@ impl Shared {
             return Ok(attr);
         }
         self.flush_inode(inode).await;
+        if changes.size.is_some() && self.outside.config.sharing == Sharing::Shared {
+            // Rule 4.
+            self.report_in(inode, Order::Alone).await?;
+        }
         file.map_or(Ok(()), File::not_lost)?;
         let done = self.report_and_set(inode, changes).await;
         let mut state = locked(&inode.state);
@@ -448,7 +468,7 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`]; [`Error::LockLost`].
     pub async fn setattr_through(&self, file: &Arc<File>, changes: AttrChanges) -> Result<Attr, Error> {
-        let work = self.shared.set_attr_through(Some(file.clone()), file.ino(), changes);
+        let work = self.shared.set_attr_through(Some(file.clone()), file.ino(), changes, None);
         self.shared.operations.run("setattr", file.ino(), work).await
     }
 

@@ -22,6 +22,7 @@ use wire::meta::{
 use wire::status::FsError;
 
 use super::again::Order;
+use super::end::Telling;
 use super::estates::SeenLosses;
 use super::inode::{BeenCut, Late, OpenInode, State, Told, joined};
 use super::readahead::Readahead;
@@ -637,7 +638,7 @@ impl Shared {
             // What is acknowledged is in the report, or was in an earlier one.
             let upto = self.stamps.load(Ordering::SeqCst);
             let end = report.map_or(0, |report| report.end);
-            state.end.tells(end);
+            state.end.tells(end, Telling::Report { upto });
             (Untold { inode, report }, state.late, state.writes, (session, begun), upto, end)
         };
         let then = occasion.then(late);
@@ -657,14 +658,18 @@ impl Shared {
         };
         // Only they are answered by whether a quota is used up.
         let reports = matches!(request, FsRequest::ReportWrite { .. });
+        let mut in_doubt = false;
         let answer = match request {
             FsRequest::Close { ino, access } => {
                 self.tell_close(ino, access).await.and_then(|()| may()).map(|()| FsReply::Done)
             }
-            request => self.fs_while(request, deadline, may).await,
+            request => self.fs_while(request, deadline, may, &mut in_doubt).await,
         };
         self.table.note_report();
         let mut state = locked(&inode.state);
+        if !in_doubt && matches!(answer, Err(Error::SessionOver | Error::Deadline { .. })) {
+            state.end.not_told(end);
+        }
         // What was changed meanwhile is told the next time.
         let tells_all = |state: &State| state.late.map(|late| late.number) == late.map(|late| late.number);
         let reported = |state: &mut State| {
@@ -727,6 +732,8 @@ impl Shared {
                 Err(error)
             }
             Err(Error::SessionOver) => Ok(Answer::BeenCut),
+            // Attributes that are told late have no caller who could hear of it.
+            Err(Error::InDoubt) if !matches!(occasion, Occasion::Set(_)) => Ok(Answer::BeenCut),
             // What was written under a lost lock has no say in the file any more.
             Err(Error::LockLost) => {
                 untold.report = None;

@@ -5,6 +5,8 @@
 //! 1. The content changes when they are gone, never before.
 //! 2. Those given elsewhere go with the next change by somebody who is not root (`privileges_from_another_machine_go_too`). Who is in the middle of
 //!    writing hears of them with its next report, within a second.
+//! 3. The namespace only takes whole modes. So bits are taken from the mode as it is a moment before, and in the same session
+//!    (`privileges_are_taken_from_the_mode_as_it_is`).
 
 use std::sync::Arc;
 
@@ -67,9 +69,36 @@ impl Client {
     /// # Errors
     /// As [`Client::setattr_through`].
     pub async fn drop_privileges(&self, file: &Arc<File>) -> Result<(), Error> {
-        let mode = without_privileges(locked(&file.inode.state).view().mode);
-        self.setattr_through(file, AttrChanges { mode: Some(mode), ..AttrChanges::default() }).await?;
-        Ok(())
+        self.drop_bits(Some(file), file.ino(), without_privileges).await
+    }
+
+    /// Rule 3.
+    async fn drop_bits(
+        &self,
+        file: Option<&Arc<File>>,
+        ino: Ino,
+        without: fn(u16) -> u16,
+    ) -> Result<(), Error> {
+        let shared = &self.shared;
+        let work = async {
+            loop {
+                if let Some(file) = file {
+                    // That may take long.
+                    shared.until_trusted(file).await?;
+                }
+                let session = shared.session.id();
+                let mode = shared.get_attr(ino).await?.mode;
+                if without(mode) == mode {
+                    return Ok(());
+                }
+                let changes = AttrChanges { mode: Some(without(mode)), ..AttrChanges::default() };
+                match shared.set_attr_through(file.cloned(), ino, changes, Some(session)).await {
+                    Err(Error::SessionOver | Error::InDoubt) if shared.session.id() != session => {}
+                    set => return set.map(drop),
+                }
+            }
+        };
+        shared.operations.run("setattr", ino, work).await
     }
 
     /// Whether a file may have capabilities, as far as is known here.
@@ -87,9 +116,15 @@ impl Client {
         let ino = file.ino();
         let attributes = self.getattr(ino).await?.xattrs;
         let name = Bytes::from_static(CAPABILITIES);
-        let dropped = match self.getxattr(ino, name.clone()).await {
-            Ok(_) => self.removexattr(ino, name).await,
-            Err(error) => Err(error),
+        let dropped = loop {
+            let dropped = match self.getxattr(ino, name.clone()).await {
+                Ok(_) => self.removexattr(ino, name.clone()).await,
+                Err(error) => Err(error),
+            };
+            // Whoever has given them: the content is yet to change.
+            if !matches!(dropped, Err(Error::InDoubt)) {
+                break dropped;
+            }
         };
         match dropped {
             // Not asked for with the next write again: disks of virtual machines have other attributes.
@@ -106,12 +141,7 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`].
     pub async fn drop_group_id(&self, ino: Ino) -> Result<(), Error> {
-        let mode = self.getattr(ino).await?.mode;
-        if mode & SET_GROUP_ID != 0 {
-            let changes = AttrChanges { mode: Some(mode & !SET_GROUP_ID), ..AttrChanges::default() };
-            self.setattr(ino, changes).await?;
-        }
-        Ok(())
+        self.drop_bits(None, ino, |mode| mode & !SET_GROUP_ID).await
     }
 }
 

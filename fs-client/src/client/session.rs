@@ -2,8 +2,10 @@
 //!
 //! 1. A changing call keeps its number through every retry, so that it is done once
 //!    (`lost_replies_do_not_repeat_changes`).
-//! 2. What gives or takes names is not done again in another session, where nobody knows its number: others may have changed the same names
-//!    since (`names_are_not_changed_again_in_another_session`).
+//! 2. What gives or takes names, or sets attributes, a size or content, is not done again in another session, where nobody knows its number: others
+//!    may have changed the same since (`names_are_not_changed_again_in_another_session`, `attributes_are_not_changed_again_in_another_session`).
+//!    What is certainly not done is done there (the same). So is all but names by the only mount, which has nobody's work to undo
+//!    (`the_only_mount_cuts_and_sets_again_in_another_session`).
 //! 3. `answered_below` never passes a call whose answer is still awaited: numbers are handed
 //!    out and looked at under one lock.
 //! 4. A new session is told what is open until the namespace knows it, with the inode's gate held: nothing that is closed meanwhile is opened
@@ -34,6 +36,7 @@ use super::Shared;
 use super::inode::{OpenInode, Told};
 use super::leases::{Asking, slept};
 use super::retry::Retry;
+use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
@@ -274,7 +277,7 @@ fn is_numbered(request: &FsRequest) -> bool {
 }
 
 /// Whether a request must not be done twice: it would undo what others did in between, or end in an error though it was done.
-fn is_for_once(request: &FsRequest) -> bool {
+fn is_for_once(request: &FsRequest, sharing: Sharing) -> bool {
     use FsRequest as F;
     match request {
         F::Create { exclusive, .. } => *exclusive,
@@ -285,6 +288,9 @@ fn is_for_once(request: &FsRequest) -> bool {
         | F::Unlink { .. }
         | F::Rmdir { .. }
         | F::Rename { .. } => true,
+        _ if sharing == Sharing::Sole => false,
+        F::ReportWrite { then, .. } => then.is_some(),
+        F::SetAttr { .. } | F::SetXattr { .. } | F::RemoveXattr { .. } | F::KeepContent { .. } => true,
         _ => false,
     }
 }
@@ -298,11 +304,19 @@ fn may_be_done(error: &CallError) -> bool {
 
 /// What comes of a request that may have been done in a session that is over.
 fn not_again(request: &MetaRequest) -> Error {
+    // What is in files and their extended attributes is not for the log.
+    let request = match request {
+        MetaRequest::Fs(FsRequest::KeepContent { ino, .. }) => format!("content of inode {ino}"),
+        MetaRequest::Fs(FsRequest::SetXattr { ino, name, .. }) => {
+            format!("attribute {name:?} of inode {ino}")
+        }
+        request => format!("{request:?}"),
+    };
     tracing::warn!(
-        ?request,
+        %request,
         "the session ended before this was answered: it may have been done, and is not done again; look at what is there"
     );
-    Error::SessionOver
+    Error::InDoubt
 }
 
 impl Shared {
@@ -323,22 +337,30 @@ impl Shared {
 
     /// The same with a deadline.
     pub(crate) async fn fs_until(&self, request: FsRequest, deadline: Instant) -> Result<FsReply, Error> {
-        self.fs_while(request, deadline, || Ok(())).await
+        self.fs_while(request, deadline, || Ok(()), &mut false).await
     }
 
-    /// The same as long as it `may` be asked; looked at in every session that it is tried in.
+    /// The same in one session, and in no other: [`Error::SessionOver`] then.
+    pub(super) async fn fs_in(&self, session: SessionId, request: FsRequest) -> Result<FsReply, Error> {
+        let may = || if self.session.id() == session { Ok(()) } else { Err(Error::SessionOver) };
+        self.fs_while(request, Instant::now() + self.outside.config.deadline, may, &mut false).await
+    }
+
+    /// The same as long as it `may` be asked; looked at in every session that it is tried in. `in_doubt` is set by an attempt that may have been
+    /// carried out and was not answered.
     ///
     /// # Errors
-    /// Among others [`Error::SessionOver`]: see rule 2.
+    /// Among others [`Error::InDoubt`]: see rule 2.
     pub(crate) async fn fs_while(
         &self,
         request: FsRequest,
         deadline: Instant,
         may: impl Fn() -> Result<(), Error>,
+        in_doubt: &mut bool,
     ) -> Result<FsReply, Error> {
         self.may_ask(&request)?;
         let calling = self.before_call(&request, deadline).await?;
-        let answer = self.ask_fs(request, deadline, may).await;
+        let answer = self.ask_fs_while(request, deadline, may, in_doubt).await;
         match (&answer, calling) {
             (Ok(reply), Some(calling)) => calling.answered(Some(reply)),
             (Err(Error::Fs(_)), Some(calling)) => calling.answered(None),
@@ -349,14 +371,19 @@ impl Shared {
     }
 
     /// The same of what has nothing to do with steps in estates, or was preceded by them.
-    pub(super) async fn ask_fs(
+    pub(super) async fn ask_fs(&self, request: FsRequest, deadline: Instant) -> Result<FsReply, Error> {
+        self.ask_fs_while(request, deadline, || Ok(()), &mut false).await
+    }
+
+    async fn ask_fs_while(
         &self,
         request: FsRequest,
         deadline: Instant,
         may: impl Fn() -> Result<(), Error>,
+        in_doubt: &mut bool,
     ) -> Result<FsReply, Error> {
         self.may_ask(&request)?;
-        let (is_for_once, mut in_doubt) = (is_for_once(&request), false);
+        let is_for_once = is_for_once(&request, self.outside.config.sharing);
         let number = is_numbered(&request).then(|| self.session.take_number());
         // Answers are kept of changes only.
         let _awaited = number.map(|number| Awaited(&self.session, number)).filter(|_| request.is_change());
@@ -380,7 +407,13 @@ impl Shared {
             let session = self.session.id();
             // After its number was read: what is lost with a session is so before another one takes its place.
             let is_another = call.session.is_some_and(|asked| asked != session);
-            let allowed = if is_another && in_doubt { Err(not_again(&call.request)) } else { may() };
+            let was_once = is_for_once && *in_doubt;
+            let allowed = match may() {
+                Ok(()) if is_another && was_once => Err(not_again(&call.request)),
+                // A lost lock says more: what belongs to it is given up.
+                Err(Error::SessionOver) if was_once => Err(not_again(&call.request)),
+                allowed => allowed,
+            };
             if let Err(error) = allowed {
                 // What was asked in a session that is over is not done any more.
                 if let (Some(asking), MetaRequest::Fs(request)) = (asking, &call.request)
@@ -418,7 +451,7 @@ impl Shared {
                 }
                 Advice::NewSession => self.reopen_session(session, deadline).await?,
                 Advice::Retry | Advice::RefreshMap | Advice::TryOtherCopy => {
-                    in_doubt |= is_for_once && may_be_done(&error);
+                    *in_doubt |= may_be_done(&error);
                     retry.pause("the namespace", &error).await?;
                 }
             }

@@ -29,7 +29,7 @@ use wire::status::FsError;
 use super::end::Landed;
 use super::gather::{PIECE_BYTES, Taken};
 use super::held::{Content, Held};
-use super::inode::{BeenCut, Flight, OpenInode, State};
+use super::inode::{Again, BeenCut, Flight, OpenInode, State};
 use super::open::{File, Occasion, SyncMode};
 use super::quotas::may_be_refused;
 use super::{Client, Shared};
@@ -524,7 +524,11 @@ impl Shared {
                 }
             }
             Err(Error::SessionOver) if landed != Landed::Other => {
-                state.put_back(offset, content, generation);
+                match again {
+                    // It is no new write: the next commit finds that it is still lost.
+                    Some(Again { held, .. }) => state.held.insert(offset, held),
+                    None => state.put_back(offset, content, generation),
+                }
                 if landed == Landed::Appended {
                     // It has lost its place with the session, and gets another one.
                     state.end.lose();

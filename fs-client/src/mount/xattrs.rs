@@ -69,8 +69,12 @@ impl Adapter {
         let attribute = Bytes::copy_from_slice(attribute);
         let value = Bytes::copy_from_slice(value);
         self.spawn_nothing(reply, move |client| async move {
-            client.setxattr(ino, attribute, value, mode).await?;
-            if drops_group_id { client.drop_group_id(ino).await } else { Ok(()) }
+            let set = client.setxattr(ino, attribute, value, mode).await;
+            // Also where it may have been set.
+            if drops_group_id && matches!(set, Ok(()) | Err(Error::InDoubt)) {
+                return set.and(client.drop_group_id(ino).await);
+            }
+            set
         });
     }
 

@@ -5,14 +5,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, OpenOptions};
+use rustix::io::Errno;
 use tokio::sync::Barrier;
 use wire::brick::BrickRequest;
 use wire::chunk::ChunkKey;
-use wire::id::{Ino, SessionId};
-use wire::meta::Access;
+use wire::id::{BrickId, Ino, SessionId};
+use wire::meta::{Access, AttrChanges, FsRequest, MAX_KEPT_BYTES};
 use wire::status::Status;
 
 use crate::cluster::{Cluster, Fault, pattern, read_write, until};
+use crate::namespace::Fate;
 
 const LINES: usize = 300;
 
@@ -159,6 +161,195 @@ async fn what_was_appended_before_a_session_ended_is_there_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_told_before_a_session_ended_is_there_once() {
     lose_a_session(true).await;
+}
+
+/// Nothing is told or committed for being old.
+async fn patient_client(cluster: &Cluster, kept_bytes: usize) -> Client {
+    let long = Duration::from_secs(30);
+    cluster
+        .client_with(ClientConfig { flush_age: long, commit_age: long, kept_bytes, ..cluster.config() })
+        .await
+}
+
+async fn write_over(client: &Client, ino: Ino, bytes: &[u8]) {
+    let file = client.open(ino, read_write()).await.unwrap();
+    client.write_at(&file, 0, bytes).await.unwrap();
+    client.fsync(&file).await.unwrap();
+    client.release(file).await.unwrap();
+}
+
+async fn text_of(client: &Client, ino: Ino) -> String {
+    let file = client.open(ino, OpenOptions::read_only()).await.unwrap();
+    let text = client.read_at(&file, 0, 100).await.unwrap();
+    client.release(file).await.unwrap();
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+fn restart_bricks(cluster: &Cluster) {
+    (0..3).for_each(|brick| cluster.world.restart(BrickId(brick)));
+}
+
+/// Rule 5. Bricks lose a line while it is being told of, and the session ends before they have it again.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_sent_again_stays_beneath_in_the_next_session() {
+    let cluster = Cluster::start().await;
+    let (one, other) = (patient_client(&cluster, 0).await, cluster.client().await);
+    let (namespace, first) = (&cluster.namespace, SessionId(1));
+    let file = one.create_path(b"journal", 0o600, to_append()).await.unwrap();
+    one.write_at(&file, 0, b"a 1\n").await.unwrap();
+    let held = namespace.held_cuts.write().await;
+    let (flushed, ()) = tokio::join!(one.flush(&file), async {
+        until("the report", || namespace.reports_under_way.load(Ordering::SeqCst) > 0).await;
+        cluster.world.fault(move |_, request| {
+            let is_cut_off =
+                matches!(request, BrickRequest::Change { writer, .. } if writer.session == first);
+            is_cut_off.then_some(Fault::Refuse(Status::Busy))
+        });
+        restart_bricks(&cluster);
+        until("it to be sent again", || one.metrics().resends > 0).await;
+        drop(held);
+    });
+    flushed.unwrap();
+    namespace.no_sessions.store(true, Ordering::SeqCst);
+    namespace.expire_session(first);
+    namespace.between_sessions(write_over(&other, file.ino(), b"B")).await;
+    one.fsync(&file).await.unwrap();
+    assert_eq!(text_of(&other, file.ino()).await, "B 1\n");
+    one.release(file).await.unwrap();
+    one.shutdown().await.unwrap();
+    other.shutdown().await.unwrap();
+}
+
+/// What happens to a line between two sessions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Since {
+    WrittenOver,
+    LostAndWrittenOver,
+    Cut,
+}
+
+/// Rule 4: it is neither appended once more, nor written where it was. Nobody knows that it ever was there, so its writer is told.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_told_and_changed_since_is_not_appended_again() {
+    for (kept_bytes, fate, since, expected) in [
+        (0, Fate::Done, Since::WrittenOver, "B 1\na 2\n"),
+        (0, Fate::Done, Since::LostAndWrittenOver, "B 1\na 2\n"),
+        (0, Fate::Done, Since::Cut, "a 2\n"),
+        (0, Fate::Lost, Since::Cut, "a 1\na 2\n"),
+        (MAX_KEPT_BYTES, Fate::Done, Since::WrittenOver, "B 1\na 2\n"),
+        (MAX_KEPT_BYTES, Fate::Done, Since::Cut, "a 2\n"),
+        (MAX_KEPT_BYTES, Fate::Lost, Since::Cut, "a 1\na 2\n"),
+    ] {
+        let cluster = Cluster::start().await;
+        if kept_bytes > 0 {
+            // As many as the namespace has members.
+            cluster.world.map.send_modify(|map| map.replicas = 1);
+        }
+        let (one, other) = (patient_client(&cluster, kept_bytes).await, cluster.client().await);
+        let file = one.create_path(b"journal", 0o600, to_append()).await.unwrap();
+        let ino = file.ino();
+        one.write_at(&file, 0, b"a 1\n").await.unwrap();
+        let tells =
+            |call: &FsRequest| matches!(call, FsRequest::ReportWrite { .. } | FsRequest::KeepContent { .. });
+        cluster.namespace.end_session_at(tells, fate);
+        let meanwhile = cluster.namespace.between_sessions(async {
+            if since == Since::LostAndWrittenOver {
+                restart_bricks(&cluster);
+            }
+            if since == Since::Cut {
+                other.setattr(ino, AttrChanges { size: Some(0), ..AttrChanges::default() }).await.unwrap();
+            } else {
+                write_over(&other, ino, b"B").await;
+            }
+        });
+        let flushed = tokio::join!(one.flush(&file), meanwhile).0;
+        let heard = [flushed, one.fsync(&file).await].map(|told| told.err().map(|error| error.errno()));
+        assert_eq!(
+            heard,
+            [(fate == Fate::Done).then_some(Errno::IO); 2],
+            "{kept_bytes}, {fate:?}, {since:?}"
+        );
+        one.write_at(&file, 0, b"a 2\n").await.unwrap();
+        one.fsync(&file).await.unwrap();
+        assert_eq!(text_of(&other, ino).await, expected, "{kept_bytes}, {fate:?}, {since:?}");
+        one.release(file).await.unwrap();
+        one.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
+}
+
+/// Rule 4. Another machine has made the file just as long as a call says that is never carried out.
+async fn reach_the_same_size(kept_bytes: usize, fate: Fate) {
+    let cluster = Cluster::start().await;
+    cluster.world.map.send_modify(|map| map.replicas = if kept_bytes > 0 { 1 } else { 2 });
+    let (one, other) = (patient_client(&cluster, kept_bytes).await, cluster.client().await);
+    // Bricks have at once what the namespace is not to keep.
+    let options = OpenOptions { direct: kept_bytes == 0, ..to_append() };
+    let file = one.create_path(b"journal", 0o600, options).await.unwrap();
+    let ino = file.ino();
+    one.write_at(&file, 0, b"a 1\n").await.unwrap();
+    one.fsync(&file).await.unwrap();
+    let plain = one.open(ino, read_write()).await.unwrap();
+    one.write_at(&plain, 0, b"A").await.unwrap();
+    one.write_at(&file, 0, b"a 2\n").await.unwrap();
+    for size in [4, 8] {
+        other.setattr(ino, AttrChanges { size: Some(size), ..AttrChanges::default() }).await.unwrap();
+    }
+    let tells =
+        |call: &FsRequest| matches!(call, FsRequest::ReportWrite { .. } | FsRequest::KeepContent { .. });
+    cluster.namespace.end_session_at(tells, fate);
+    let (synced, ()) = tokio::join!(one.fsync(&file), cluster.namespace.between_sessions(async {}));
+    let found = (text_of(&other, ino).await, synced.err().map(|error| error.errno()));
+    let (text, heard) =
+        if fate == Fate::Refused { ("A 1\n\0\0\0\0a 2\n", None) } else { ("A 1\n\0\0\0\0", Some(Errno::IO)) };
+    assert_eq!(found, (text.to_owned(), heard));
+    one.release(file).await.unwrap();
+    assert_eq!(one.release(plain).await.is_ok(), heard.is_none());
+    one.shutdown().await.unwrap();
+    other.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_content_is_appended_whatever_the_size() {
+    reach_the_same_size(MAX_KEPT_BYTES, Fate::Refused).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_report_is_appended_whatever_the_size() {
+    reach_the_same_size(0, Fate::Refused).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_size_does_not_vouch_for_content() {
+    reach_the_same_size(MAX_KEPT_BYTES, Fate::Lost).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_size_does_not_vouch_for_a_report() {
+    reach_the_same_size(0, Fate::Lost).await;
+}
+
+/// Rule 4. Content is not answered, goes to bricks and is reported with the same size: either may be what was taken.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_told_in_two_ways_undoes_nothing() {
+    let cluster = Cluster::start().await;
+    cluster.world.map.send_modify(|map| map.replicas = 1);
+    let (long, deadline) = (Duration::from_secs(30), Duration::from_secs(4));
+    let config = ClientConfig { flush_age: long, commit_age: long, deadline, ..cluster.config() };
+    let one = cluster.client_with(ClientConfig { kept_bytes: MAX_KEPT_BYTES, ..config }).await;
+    let other = cluster.client().await;
+    let file = one.create_path(b"journal", 0o600, to_append()).await.unwrap();
+    one.write_at(&file, 0, b"a 1\n").await.unwrap();
+    *cluster.namespace.no_keeping.lock().unwrap() = Some(Status::Busy);
+    cluster.namespace.end_session_at(|call| matches!(call, FsRequest::ReportWrite { .. }), Fate::Done);
+    let meanwhile = cluster.namespace.between_sessions(write_over(&other, file.ino(), b"B"));
+    let (flushed, ()) = tokio::join!(one.flush(&file), meanwhile);
+    assert_eq!(text_of(&other, file.ino()).await, "B 1\n");
+    assert_eq!(flushed.unwrap_err().errno(), Errno::IO);
+    one.fsync(&file).await.unwrap_err();
+    one.release(file).await.unwrap();
+    one.shutdown().await.unwrap();
+    other.shutdown().await.unwrap();
 }
 
 /// What was appended and gets another place lies on nothing that was written in another way before. `direct`: the bricks have both by then.

@@ -11,6 +11,7 @@ use wire::meta::{Access, AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMod
 use wire::status::Status;
 
 use crate::cluster::{Cluster, Fault, pattern, read_write, until};
+use crate::namespace::Fate;
 
 async fn keeper(cluster: &Cluster, sharing: Sharing) -> Client {
     keeper_with(cluster, sharing, cluster.config().flush_age).await
@@ -247,6 +248,105 @@ async fn what_is_written_lies_above_content_kept_meanwhile() {
         one.shutdown().await.unwrap();
         other.shutdown().await.unwrap();
     }
+}
+
+/// Rule 4. Another machine writes between two sessions: nothing, beside what was offered, over it, or so much that it goes to bricks.
+#[tokio::test(flavor = "multi_thread")]
+async fn content_that_may_have_been_kept_undoes_nothing() {
+    let long = "B".repeat(5000);
+    for (fate, at, theirs, expected, is_synced) in [
+        (Fate::Done, 0, "BB", "BBaa....", false),
+        (Fate::Done, 0, &long[..], &long[..], false),
+        (Fate::Done, 0, "", "aaaa....", true),
+        (Fate::Done, 6, "BB", "aaaa..BB", true),
+        (Fate::Lost, 0, "", "aaaa....", true),
+        (Fate::Lost, 6, "BB", "aaaa..BB", true),
+        (Fate::Lost, 0, "BB", "BB......", false),
+        (Fate::Refused, 0, "BB", "aaaa....", true),
+    ] {
+        let cluster = Cluster::start().await;
+        let one = keeper_with(&cluster, Sharing::Shared, Duration::from_secs(30)).await;
+        let other = keeper(&cluster, Sharing::Shared).await;
+        let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
+        let ino = file.ino();
+        one.write_at(&file, 0, b"........").await.unwrap();
+        one.fsync(&file).await.unwrap();
+        one.write_at(&file, 0, b"aaaa").await.unwrap();
+        cluster.namespace.end_session_at(|call| matches!(call, FsRequest::KeepContent { .. }), fate);
+        let meanwhile = cluster.namespace.between_sessions(async {
+            let file = other.open(ino, read_write()).await.unwrap();
+            other.write_at(&file, at, theirs.as_bytes()).await.unwrap();
+            other.fsync(&file).await.unwrap();
+            other.release(file).await.unwrap();
+        });
+        let (synced, ()) = tokio::join!(one.fsync(&file), meanwhile);
+        let case = format!("{fate:?}, {} bytes at {at}", theirs.len());
+        assert_eq!(String::from_utf8_lossy(&content(&other, ino).await), expected, "{case}");
+        assert_eq!(synced.is_ok(), is_synced, "{case}: {synced:?}");
+        // It can be written on.
+        one.write_at(&file, 0, b"c").await.unwrap();
+        one.release(file).await.unwrap();
+        assert_eq!(
+            String::from_utf8_lossy(&content(&other, ino).await),
+            format!("c{}", &expected[1..]),
+            "{case}"
+        );
+        one.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
+}
+
+async fn write_synced(client: &Client, ino: Ino, bytes: &[u8]) {
+    let file = client.open(ino, read_write()).await.unwrap();
+    client.write_at(&file, 0, bytes).await.unwrap();
+    client.fsync(&file).await.unwrap();
+    client.release(file).await.unwrap();
+}
+
+/// Rule 4: only what was offered is given up, not what was written beside it or over it since.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_never_offered_is_not_given_up() {
+    for (at, expected) in [(6, "BBaa..cc"), (3, "BBacc..."), (8, "BBaa....cc")] {
+        let cluster = Cluster::start().await;
+        let one = keeper_with(&cluster, Sharing::Shared, Duration::from_secs(30)).await;
+        let other = keeper(&cluster, Sharing::Shared).await;
+        let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
+        one.write_at(&file, 0, b"........").await.unwrap();
+        one.fsync(&file).await.unwrap();
+        one.write_at(&file, 0, b"aaaa").await.unwrap();
+        cluster.namespace.end_session_at(|call| matches!(call, FsRequest::KeepContent { .. }), Fate::Done);
+        let meanwhile = cluster.namespace.between_sessions(async {
+            write_synced(&other, file.ino(), b"BB").await;
+            one.write_at(&file, at, b"cc").await.unwrap();
+        });
+        tokio::join!(one.fsync(&file), meanwhile).0.unwrap_err();
+        one.fsync(&file).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&content(&other, file.ino()).await), expected);
+        one.release(file).await.unwrap();
+        one.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
+}
+
+/// Rule 4 is not for content that the namespace has not begun with until the deadline.
+#[tokio::test(flavor = "multi_thread")]
+async fn content_that_was_certainly_not_kept_is_written() {
+    let cluster = Cluster::start().await;
+    let other = keeper(&cluster, Sharing::Shared).await;
+    let (flush_age, deadline) = (Duration::from_secs(30), Duration::from_secs(3));
+    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, flush_age, deadline, ..cluster.config() };
+    let one = cluster.client_with(config).await;
+    let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
+    one.write_at(&file, 0, b"........").await.unwrap();
+    one.fsync(&file).await.unwrap();
+    one.write_at(&file, 0, b"aaaa").await.unwrap();
+    write_synced(&other, file.ino(), b"BB").await;
+    *cluster.namespace.no_keeping.lock().unwrap() = Some(Status::NamespaceBehind);
+    one.fsync(&file).await.unwrap();
+    assert_eq!(content(&other, file.ino()).await, b"aaaa....");
+    one.release(file).await.unwrap();
+    one.shutdown().await.unwrap();
+    other.shutdown().await.unwrap();
 }
 
 /// It was asked for again and again, without a pause and without an end.

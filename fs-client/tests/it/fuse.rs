@@ -8,15 +8,17 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use brickyard_fs_client::{Client, ClientConfig, Error, Mount, MountConfig, MountProblem, Sharing};
-use rustix::fs::{FallocateFlags, RenameFlags};
+use rustix::fs::{FallocateFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
-use rustix::process::Signal;
+use rustix::process::{Gid, Signal, Uid};
 
 use wire::brick::BrickRequest;
+use wire::meta::{ACL_ACCESS, FsRequest};
 use wire::status::Status;
 
 use crate::cluster::{Cluster, Fault, pattern, until};
+use crate::namespace::Fate;
 
 /// A mount in a directory of its own that goes away whatever happens.
 pub struct Mounted {
@@ -382,6 +384,37 @@ async fn truncating_at_open_clears_set_user_id() {
         }
     })
     .await;
+    m.end().await;
+}
+
+/// Who is not in the group of a file takes its set-group-id bit away with an ACL, also with one of which nobody knows whether it was set.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_acl_in_doubt_clears_set_group_id() {
+    const NOBODY: u32 = 65534;
+    let Some(m) = mounted().await else { return };
+    let namespace = &m.cluster.namespace;
+    namespace.end_session_at(|call| matches!(call, FsRequest::SetXattr { .. }), Fate::Done);
+    let sets = m.run(|dir| {
+        let file = fs::File::create(dir.join("f")).unwrap();
+        std::os::unix::fs::fchown(&file, Some(NOBODY), Some(1)).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o2750)).unwrap();
+        // Its version, then owner, group and others, who may all read and execute.
+        let mut acl = 2u32.to_le_bytes().to_vec();
+        for tag in [0x01, 0x04, 0x20] {
+            acl.extend([tag, 0, 5, 0, 0xff, 0xff, 0xff, 0xff]);
+        }
+        // The rights go for this thread alone.
+        let as_nobody = || {
+            let (uid, gid) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+            rustix::thread::set_thread_groups(&[]).unwrap();
+            rustix::thread::set_thread_res_gid(gid, gid, gid).unwrap();
+            rustix::thread::set_thread_res_uid(uid, uid, uid).unwrap();
+            rustix::fs::fsetxattr(&file, ACL_ACCESS, &acl, XattrFlags::empty())
+        };
+        let set = std::thread::scope(|scope| scope.spawn(as_nobody).join().unwrap());
+        (set, file.metadata().unwrap().mode() & 0o7000)
+    });
+    assert_eq!(tokio::join!(sets, namespace.between_sessions(async {})).0, (Err(Errno::IO), 0));
     m.end().await;
 }
 

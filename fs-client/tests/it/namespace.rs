@@ -19,7 +19,7 @@ use wire::net::typed::TypedHandler;
 use wire::net::{BoxFuture, Peer};
 use wire::status::{FsError, Status};
 
-use crate::cluster::{CHUNK_BYTES, World};
+use crate::cluster::{CHUNK_BYTES, World, until};
 
 /// The layout of every file here.
 pub fn layout_of(ino: Ino) -> FileLayout {
@@ -52,6 +52,19 @@ impl Cut {
     }
 }
 
+/// What becomes of the call with which a session ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    /// It is carried out, and the answer does not say so.
+    Done,
+    /// It is not, and the answer does not say that either.
+    Lost,
+    /// The session is over when it comes.
+    Refused,
+}
+
+type IsCall = fn(&FsRequest) -> bool;
+
 #[derive(Default)]
 pub struct Inner {
     nodes: HashMap<Ino, Node>,
@@ -73,6 +86,8 @@ pub struct Inner {
     turns: u64,
     /// Ends that others want, and who has them.
     wanted_ends: BTreeMap<(SessionId, Ino), u64>,
+    /// Sizes of files when sessions ended that had them open for writing.
+    left_at: HashMap<(SessionId, Ino), u64>,
     /// The map that grants of locks name.
     pub lock_map: Option<MapEpoch>,
     /// Files without a name are not freed yet.
@@ -98,6 +113,12 @@ pub struct FakeNamespace {
     pub no_steps: AtomicBool,
     /// Nobody is given the end of a file.
     pub no_ends: AtomicBool,
+    /// Nobody is given a session.
+    pub no_sessions: AtomicBool,
+    /// What all content that is to be kept is answered.
+    pub no_keeping: Mutex<Option<Status>>,
+    /// See [`FakeNamespace::end_session_at`].
+    last_call: Mutex<Option<(IsCall, Fate)>>,
     /// All directories that are to be made.
     pub no_dirs: AtomicBool,
     /// So many ends of sessions are answered as by a member that does not lead.
@@ -274,7 +295,12 @@ impl Inner {
     }
 
     /// Gives the end of a file, if nobody else has it; who has it is asked for it.
-    fn take_end(&mut self, session: Option<SessionId>, ino: Ino) -> Result<Option<FsReply>, Status> {
+    fn take_end(
+        &mut self,
+        session: Option<SessionId>,
+        ino: Ino,
+        appended_in: Option<SessionId>,
+    ) -> Result<Option<FsReply>, Status> {
         let session = session.filter(|s| self.sessions.contains(s)).ok_or(Status::SessionGone)?;
         let writes = |session: SessionId| self.open.contains(&(session, ino, Access::Write));
         if !writes(session) {
@@ -288,7 +314,8 @@ impl Inner {
         self.turns += 1;
         self.ends.insert(ino, (session, self.turns));
         let attr = self.node(ino)?.attr.clone();
-        Ok(Some(FsReply::End { attr, map: MapEpoch(0), left_at: None }))
+        let left_at = appended_in.and_then(|ended| self.left_at.get(&(ended, ino)).copied());
+        Ok(Some(FsReply::End { attr, map: MapEpoch(0), left_at }))
     }
 
     fn is_open(&self, ino: Ino) -> bool {
@@ -695,6 +722,9 @@ impl FakeNamespace {
             no_names: AtomicBool::new(false),
             no_steps: AtomicBool::new(false),
             no_ends: AtomicBool::new(false),
+            no_sessions: AtomicBool::new(false),
+            no_keeping: Mutex::default(),
+            last_call: Mutex::default(),
             no_dirs: AtomicBool::new(false),
             refused_ends: AtomicU64::new(0),
             most_bytes: AtomicU64::new(u64::MAX),
@@ -726,7 +756,34 @@ impl FakeNamespace {
     pub fn expire_session(&self, session: SessionId) {
         let mut inner = self.inner.lock().unwrap();
         inner.sessions.retain(|other| *other != session);
-        inner.open.retain(|(by, ..)| *by != session);
+        let Inner { open, nodes, left_at, .. } = &mut *inner;
+        for (_, ino, _) in open.iter().filter(|(by, _, access)| (*by, *access) == (session, Access::Write)) {
+            left_at.insert((session, *ino), nodes[ino].attr.size);
+        }
+        open.retain(|(by, ..)| *by != session);
+    }
+
+    /// The next such call is the last of its session, and there is no other one before [`FakeNamespace::between_sessions`] is through.
+    pub fn end_session_at(&self, is_call: IsCall, fate: Fate) {
+        *self.last_call.lock().unwrap() = Some((is_call, fate));
+    }
+
+    /// Does something when that session has ended, and before the next one begins.
+    pub async fn between_sessions(&self, meanwhile: impl Future<Output = ()>) {
+        until("the session to end", || self.no_sessions.load(Ordering::SeqCst)).await;
+        meanwhile.await;
+        self.no_sessions.store(false, Ordering::SeqCst);
+    }
+
+    /// What a call is answered if its session ends with it.
+    fn end_session(&self, call: &MetaCall, request: &FsRequest) -> Option<Status> {
+        let (_, fate) = self.last_call.lock().unwrap().take_if(|(is_call, _)| is_call(request))?;
+        if fate == Fate::Done {
+            self.fs(call, request).unwrap();
+        }
+        self.no_sessions.store(true, Ordering::SeqCst);
+        self.expire_session(call.session.unwrap());
+        Some(if fate == Fate::Refused { Status::SessionGone } else { Status::Busy })
     }
 
     /// How many sessions live.
@@ -805,9 +862,9 @@ impl FakeNamespace {
     }
 
     /// The end of a file, once nobody else has it.
-    async fn end(&self, call: &MetaCall, ino: Ino) -> Answer {
+    async fn end(&self, call: &MetaCall, ino: Ino, appended_in: Option<SessionId>) -> Answer {
         for _ in 0..100 {
-            if let Some(end) = self.inner.lock().unwrap().take_end(call.session, ino)? {
+            if let Some(end) = self.inner.lock().unwrap().take_end(call.session, ino, appended_in)? {
                 return Ok(end);
             }
             self.recalled.notify_waiters();
@@ -818,6 +875,9 @@ impl FakeNamespace {
 
     async fn cluster(&self, call: &MetaCall, request: &ClusterRequest) -> Result<ClusterReply, Status> {
         match request {
+            ClusterRequest::OpenSession { .. } if self.no_sessions.load(Ordering::SeqCst) => {
+                Err(Status::Busy)
+            }
             ClusterRequest::OpenSession { .. } => {
                 let mut inner = self.inner.lock().unwrap();
                 inner.next_session += 1;
@@ -903,6 +963,11 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
                     if take_one(&self.busy) || is_refused {
                         return (Err(Status::Busy), Bytes::new());
                     }
+                    let keeps = matches!(request, FsRequest::KeepContent { .. });
+                    let refusal = self.no_keeping.lock().unwrap().filter(|_| keeps);
+                    if let Some(status) = refusal.or_else(|| self.end_session(&call, request)) {
+                        return (Err(status), Bytes::new());
+                    }
                     if matches!(request, FsRequest::SetAttr { changes, .. } if changes.size.is_some()) {
                         self.cuts_under_way.fetch_add(1, Ordering::SeqCst);
                         drop(self.held_cuts.read().await);
@@ -917,7 +982,7 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
                     }
                     let answer = match request {
                         FsRequest::TakeEnd { .. } if self.no_ends.load(Ordering::SeqCst) => Err(Status::Busy),
-                        FsRequest::TakeEnd { ino, .. } => self.end(&call, *ino).await,
+                        FsRequest::TakeEnd { ino, appended_in } => self.end(&call, *ino, *appended_in).await,
                         _ => self.fs(&call, request),
                     };
                     if matches!(request, FsRequest::GetAttr { .. } | FsRequest::Lookup { .. }) {

@@ -3,12 +3,14 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use brickyard_fs_client::{ClientConfig, OpenOptions};
+use brickyard_fs_client::{ClientConfig, OpenOptions, Sharing};
+use bytes::Bytes;
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{Access, FsRequest, Name, NewInode, RenameMode};
+use wire::meta::{Access, AttrChanges, FsRequest, Name, NewInode, RenameMode, XattrMode};
 
 use crate::cluster::{Cluster, read_write, until};
+use crate::namespace::Fate;
 
 /// A call waits for long, and rightly. Others are asked who leads meanwhile, nobody does instead, and it is answered where it was asked, once.
 #[tokio::test(flavor = "multi_thread")]
@@ -76,6 +78,155 @@ async fn names_are_not_changed_again_in_another_session() {
     assert_eq!(log.iter().filter(|request| matches!(request, FsRequest::Rename { .. })).count(), 1);
     client.shutdown().await.unwrap();
     other.shutdown().await.unwrap();
+}
+
+fn to_mode(mode: u16) -> AttrChanges {
+    AttrChanges { mode: Some(mode), ..AttrChanges::default() }
+}
+
+/// What may have been done is an error, and what another machine has set since stays. What was refused is done in the next session.
+#[tokio::test(flavor = "multi_thread")]
+async fn attributes_are_not_changed_again_in_another_session() {
+    for fate in [Fate::Done, Fate::Refused] {
+        let cluster = Cluster::start().await;
+        let (client, other) = (cluster.client().await, cluster.client().await);
+        let (namespace, is_refused) = (&cluster.namespace, fate == Fate::Refused);
+        let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
+        let ino = client.mkdir(Ino::ROOT, Name::new(&b"d"[..]).unwrap(), new).await.unwrap().ino;
+        let heard = if is_refused { None } else { Some(Errno::IO) };
+
+        namespace.end_session_at(|call| matches!(call, FsRequest::SetAttr { .. }), fate);
+        let theirs = async {
+            other.setattr(ino, to_mode(0o700)).await.unwrap();
+        };
+        let (set, ()) = tokio::join!(client.setattr(ino, to_mode(0o777)), namespace.between_sessions(theirs));
+        assert_eq!(namespace.attr_of(ino).mode, if is_refused { 0o777 } else { 0o700 });
+        assert_eq!(set.err().map(|error| error.errno()), heard);
+
+        let name = || Bytes::from_static(b"user.owner");
+        let theirs = async || other.setxattr(ino, name(), "theirs".into(), XattrMode::Any).await.unwrap();
+        namespace.end_session_at(|call| matches!(call, FsRequest::SetXattr { .. }), fate);
+        let set = client.setxattr(ino, name(), "ours".into(), XattrMode::Any);
+        let (set, ()) = tokio::join!(set, namespace.between_sessions(theirs()));
+        assert_eq!(other.getxattr(ino, name()).await.unwrap(), if is_refused { "ours" } else { "theirs" });
+        assert_eq!(set.err().map(|error| error.errno()), heard);
+
+        namespace.end_session_at(|call| matches!(call, FsRequest::RemoveXattr { .. }), fate);
+        let (removed, ()) =
+            tokio::join!(client.removexattr(ino, name()), namespace.between_sessions(theirs()));
+        assert_eq!(other.getxattr(ino, name()).await.is_err(), is_refused);
+        assert_eq!(removed.err().map(|error| error.errno()), heard);
+        client.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
+}
+
+/// Neither the cut nor what was written before it comes over what another machine has written since.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_not_cut_again_in_another_session() {
+    for fate in [Fate::Done, Fate::Refused] {
+        let cluster = Cluster::start().await;
+        let (client, other) = (cluster.client().await, cluster.client().await);
+        let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+        let theirs = other.open(file.ino(), read_write()).await.unwrap();
+        client.write_at(&file, 0, b"what was before").await.unwrap();
+        let cuts = |call: &FsRequest| {
+            matches!(call, FsRequest::SetAttr { .. } | FsRequest::ReportWrite { then: Some(_), .. })
+        };
+        cluster.namespace.end_session_at(cuts, fate);
+        let cut = client.setattr_through(&file, AttrChanges { size: Some(0), ..AttrChanges::default() });
+        let meanwhile = cluster.namespace.between_sessions(async {
+            other.write_at(&theirs, 0, b"theirs").await.unwrap();
+            other.fsync(&theirs).await.unwrap();
+        });
+        let (cut, ()) = tokio::join!(cut, meanwhile);
+        client.fsync(&file).await.unwrap();
+        other.getattr(file.ino()).await.unwrap();
+        let found = (other.read_at(&theirs, 0, 100).await.unwrap(), cut.err().map(|error| error.errno()));
+        let expected =
+            if fate == Fate::Done { ("theirs".into(), Some(Errno::IO)) } else { (Bytes::new(), None) };
+        assert_eq!(found, expected);
+        // It can be written on.
+        client.write_at(&file, 6, b" and ours").await.unwrap();
+        client.fsync(&file).await.unwrap();
+        assert_eq!(cluster.namespace.size_of(file.ino()), 15);
+        for (client, file) in [(client, file), (other, theirs)] {
+            client.release(file).await.unwrap();
+            client.shutdown().await.unwrap();
+        }
+    }
+}
+
+/// Nobody else has done anything that could be undone.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_mount_cuts_and_sets_again_in_another_session() {
+    let cluster = Cluster::start().await;
+    let namespace = &cluster.namespace;
+    let flush_age = Duration::from_secs(30);
+    let client =
+        cluster.client_with(ClientConfig { sharing: Sharing::Sole, flush_age, ..cluster.config() }).await;
+    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let ino = file.ino();
+    client.write_at(&file, 1 << 20, &[1; 4096]).await.unwrap();
+    namespace.end_session_at(|call| matches!(call, FsRequest::ReportWrite { then: Some(_), .. }), Fate::Done);
+    let cut = client.setattr(ino, AttrChanges { size: Some(0), ..AttrChanges::default() });
+    let (cut, ()) = tokio::join!(cut, namespace.between_sessions(async {}));
+    client.fsync(&file).await.unwrap();
+    assert_eq!(namespace.size_of(ino), 0);
+    cut.unwrap();
+    client.release(file).await.unwrap();
+
+    namespace.end_session_at(|call| matches!(call, FsRequest::SetAttr { .. }), Fate::Lost);
+    tokio::join!(client.setattr(ino, to_mode(0o640)), namespace.between_sessions(async {})).0.unwrap();
+    assert_eq!(namespace.attr_of(ino).mode, 0o640);
+    namespace.end_session_at(|call| matches!(call, FsRequest::SetXattr { .. }), Fate::Lost);
+    let set = client.setxattr(ino, "user.owner".into(), "ours".into(), XattrMode::Any);
+    tokio::join!(set, namespace.between_sessions(async {})).0.unwrap();
+    client.shutdown().await.unwrap();
+}
+
+/// The call that has changed them has returned: nobody could be told of a doubt.
+#[tokio::test(flavor = "multi_thread")]
+async fn attributes_that_are_told_late_outlive_a_session() {
+    let cluster = Cluster::start().await;
+    let config = ClientConfig { flush_age: Duration::from_secs(30), ..cluster.config() };
+    let client = cluster.client_with(config).await;
+    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    client.write_at(&file, 0, b"data").await.unwrap();
+    client.setattr_behind(file.ino(), to_mode(0o640)).await.unwrap();
+    let is_late = |call: &FsRequest| matches!(call, FsRequest::ReportWrite { then: Some(_), .. });
+    cluster.namespace.end_session_at(is_late, Fate::Lost);
+    tokio::join!(client.fsync(&file), cluster.namespace.between_sessions(async {})).0.unwrap();
+    let attr = cluster.namespace.attr_of(file.ino());
+    assert_eq!((attr.size, attr.mode), (4, 0o640));
+    client.release(file).await.unwrap();
+    client.shutdown().await.unwrap();
+}
+
+/// Another machine takes rights away: between two sessions, or before, unknown to this one.
+#[tokio::test(flavor = "multi_thread")]
+async fn privileges_are_taken_from_the_mode_as_it_is() {
+    for fate in [Some(Fate::Done), Some(Fate::Lost), Some(Fate::Refused), None] {
+        let cluster = Cluster::start().await;
+        let (client, other) = (cluster.client().await, cluster.client().await);
+        let file = client.create_path(b"f", 0o4777, read_write()).await.unwrap();
+        let theirs = async {
+            other.setattr(file.ino(), to_mode(0o4700)).await.unwrap();
+        };
+        if let Some(fate) = fate {
+            cluster.namespace.end_session_at(|call| matches!(call, FsRequest::SetAttr { .. }), fate);
+            tokio::join!(client.drop_privileges(&file), cluster.namespace.between_sessions(theirs))
+                .0
+                .unwrap();
+        } else {
+            theirs.await;
+            client.drop_privileges(&file).await.unwrap();
+        }
+        assert_eq!(cluster.namespace.attr_of(file.ino()).mode, 0o700, "{fate:?}");
+        client.release(file).await.unwrap();
+        client.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
 }
 
 /// A session that is gone is replaced, and what was open is open in the new one.

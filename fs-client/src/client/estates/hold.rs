@@ -456,9 +456,7 @@ impl Shared {
         };
         let until = || Instant::now() + self.outside.config.deadline;
         let request = FsRequest::TakeEstate { dir, uid, numbers };
-        let Ok(FsReply::Estate { attr, at, numbers, only_for }) =
-            self.ask_fs(request, until(), || Ok(())).await
-        else {
+        let Ok(FsReply::Estate { attr, at, numbers, only_for }) = self.ask_fs(request, until()).await else {
             return None;
         };
         {
@@ -469,7 +467,7 @@ impl Shared {
         let (mut names, mut after) = (HashMap::new(), DirCookie(0));
         while names.len() < attr.size as usize {
             let request = FsRequest::ReadDir { ino: dir, after, max: MAX_DIR_ENTRIES, with_attrs: false };
-            let Ok(FsReply::Entries { entries, end }) = self.ask_fs(request, until(), || Ok(())).await else {
+            let Ok(FsReply::Entries { entries, end }) = self.ask_fs(request, until()).await else {
                 return None;
             };
             after = entries.last().map_or(after, |entry| entry.cookie);
@@ -496,7 +494,7 @@ impl Shared {
         self.until_told(taken).await;
         while self.session.id() == session && !self.is_stopping() {
             let until = Instant::now() + self.outside.config.deadline;
-            match self.ask_fs(FsRequest::GiveEstate { dir }, until, || Ok(())).await {
+            match self.ask_fs(FsRequest::GiveEstate { dir }, until).await {
                 Ok(_) => break,
                 Err(error) => tracing::debug!(%dir, %error, "a directory is not given up yet"),
             }

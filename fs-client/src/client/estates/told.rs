@@ -105,7 +105,7 @@ impl Shared {
         let answer = loop {
             let request = FsRequest::FollowOnce { life, first, steps: steps.clone(), numbers };
             let (asked, until) = (Asked::now(), Instant::now() + self.outside.config.deadline);
-            match self.ask_fs(request, until, || Ok(())).await {
+            match self.ask_fs(request, until).await {
                 Ok(reply) => {
                     self.session.note_told(asked);
                     break Ok(reply);
