@@ -1,5 +1,5 @@
-//! The one place with `unsafe`: shared mappings, byte-range locks, closes whose answer is heard, handles, and threads with files of
-//! their own, by the C library.
+//! The one place with `unsafe`: shared mappings, byte-range locks, closes whose answer is heard, handles, threads with files of
+//! their own, and netlink, by the C library.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -224,4 +224,16 @@ pub fn write_and_close(path: &std::path::Path, bytes: &[u8]) -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// A connection to the kernel's settings of the network that the calling thread is in.
+pub fn route_socket() -> io::Result<File> {
+    // SAFETY: the call takes no pointers.
+    let made =
+        unsafe { libc::socket(libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_CLOEXEC, libc::NETLINK_ROUTE) };
+    if made < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: it has just been opened, and nobody else knows of it.
+    Ok(unsafe { File::from_raw_fd(made) })
 }

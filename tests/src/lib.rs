@@ -26,6 +26,7 @@ pub mod kernel;
 pub mod links;
 pub mod logs;
 pub mod machine;
+mod netlink;
 pub mod netns;
 pub mod place;
 pub mod promise;

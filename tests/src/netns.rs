@@ -22,9 +22,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::netlink;
 use crate::run::{Run, need};
 
 const LIMIT: Duration = Duration::from_secs(20);
+/// Largest packet that TCP hands to a device unless it is told otherwise, in KiB.
+pub const USUAL_PACKET_KIB: u32 = 64;
 const PREFIXES: [&str; 2] = ["byw-", "byh-"];
 
 /// A bridge in a namespace of its own.
@@ -284,25 +287,36 @@ impl Host {
         Ok(errand)
     }
 
+    /// Both ends of its link: in which namespace, and which device.
+    fn ends(&self) -> [(&str, String); 2] {
+        [(&self.world, format!("v{}", self.number)), (&self.name, "eth0".to_owned())]
+    }
+
     /// Limits what it can send and receive, in Mbit/s each.
     pub fn limit(&self, mbit: u32) -> Result<()> {
-        for (namespace, device) in
-            [(&self.world, format!("v{}", self.number)), (&self.name, "eth0".to_owned())]
-        {
-            tc(&format!(
-                "-n {namespace} qdisc replace dev {device} root tbf rate {mbit}mbit burst 128kb latency 50ms"
-            ))?;
-        }
-        Ok(())
+        self.limit_packets(mbit, USUAL_PACKET_KIB)
+    }
+
+    /// The same for a link that [carries](Host::carry_packets) packets of so many KiB.
+    pub fn limit_packets(&self, mbit: u32, kib: u32) -> Result<()> {
+        let how = format!("tbf rate {mbit}mbit burst {}kb latency 50ms", 2 * kib);
+        self.ends().iter().try_for_each(|(namespace, device)| {
+            tc(&format!("-n {namespace} qdisc replace dev {device} root {how}"))
+        })
+    }
+
+    /// Has new connections pass its link in packets of up to so many KiB. A limit counts each as the frames of 1,500 bytes that a card would
+    /// make of it, so the link carries the same; but the processors, which play card and switch, have work and a timer for each packet.
+    pub fn carry_packets(&self, kib: u32) -> Result<()> {
+        self.ends()
+            .iter()
+            .try_for_each(|(namespace, device)| netlink::set_packet_bytes(namespace, device, kib << 10))
     }
 
     /// Takes the limit away.
     pub fn unlimit(&self) -> Result<()> {
-        for (namespace, device) in
-            [(&self.world, format!("v{}", self.number)), (&self.name, "eth0".to_owned())]
-        {
-            tc(&format!("-n {namespace} qdisc delete dev {device} root"))?;
-        }
-        Ok(())
+        self.ends()
+            .iter()
+            .try_for_each(|(namespace, device)| tc(&format!("-n {namespace} qdisc delete dev {device} root")))
     }
 }

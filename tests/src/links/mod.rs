@@ -34,6 +34,8 @@ const PAIRS_A_ROUND: usize = 4;
 pub struct Plan {
     /// Of each link, each way.
     pub mbit: u32,
+    /// Largest packet on them, in KiB: see [`Host::carry_packets`].
+    pub packet_kib: u32,
     /// Written or read by each client in a round, in MiB.
     pub mib: usize,
     /// Rounds of each side.
@@ -42,7 +44,11 @@ pub struct Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} Mbit/s links, {} MiB, medians of {}", self.mbit, self.mib, self.rounds)
+        let Plan { mbit, packet_kib, mib, rounds } = self;
+        write!(
+            f,
+            "{mbit} Mbit/s links with packets of up to {packet_kib} KiB, {mib} MiB, medians of {rounds}"
+        )
     }
 }
 
@@ -106,7 +112,7 @@ pub fn one_writer(plan: Plan, replicas: u32, waits: Waits) -> Result<Figures> {
         Waits::EachTime => "oflag=dsync",
     };
     let mut cluster = HostCluster::start(Shape { bricks: 4, replicas })?;
-    limit(&hosts_of(&mut cluster), plan.mbit)?;
+    lay_links(&hosts_of(&mut cluster), plan)?;
     let source = source(&cluster, plan)?;
     let mut figures = Figures::default();
     for round in 0..plan.rounds {
@@ -136,7 +142,7 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     let bricks: Vec<Host> = cluster.bricks.iter().map(|brick| brick.host().clone()).collect();
     let pairs: Vec<(&Host, &Host)> = hosts.iter().zip(bricks.iter().cycle()).collect();
     let all = [hosts_of(&mut cluster), hosts.clone()].concat();
-    limit(&all, plan.mbit)?;
+    lay_links(&all, plan)?;
     let mut figures = Figures::default();
     for _ in 0..plan.rounds {
         let before = Ticks::now()?;
@@ -149,7 +155,9 @@ pub fn readers(plan: Plan, count: usize) -> Result<Figures> {
     }
     for way in [steady::Way::Cached, steady::Way::Streamed, steady::Way::Direct] {
         figures.steady.push(mounted(&mut readers, way.mount_options(), |readers| {
-            steady::measure(readers, way, plan.mbit, plan.rounds * PAIRS_A_ROUND, |mbit| limit(&all, mbit))
+            steady::measure(readers, way, plan.mbit, plan.rounds * PAIRS_A_ROUND, |mbit| {
+                limit(&all, Plan { mbit, ..plan })
+            })
         })?);
     }
     cluster.allow_log("");
@@ -214,9 +222,15 @@ fn hosts_of(cluster: &mut HostCluster) -> Vec<Host> {
     cluster.all().iter().map(|process| process.host().clone()).collect()
 }
 
+fn lay_links(hosts: &[Host], plan: Plan) -> Result<()> {
+    hosts.iter().try_for_each(|host| host.carry_packets(plan.packet_kib))?;
+    limit(hosts, plan)
+}
+
 /// All at a time: one after the other it takes seconds beside readers.
-fn limit(hosts: &[Host], mbit: u32) -> Result<()> {
-    together(hosts.iter().map(|host| move || host.limit(mbit)).collect()).map(drop)
+fn limit(hosts: &[Host], plan: Plan) -> Result<()> {
+    together(hosts.iter().map(|host| move || host.limit_packets(plan.mbit, plan.packet_kib)).collect())
+        .map(drop)
 }
 
 /// A file of bytes that nothing can compress, in memory.

@@ -1,8 +1,9 @@
 //! Which limit readers meet, that of the links or that of the processors, and how much of it they reach. The processors' limit is what they get
 //! over links that are never full.
 //!
-//! The speed of a processor that is shared with other machines changes by a third within a minute. So the readers read on and on, while the links
-//! are made slow and fast in turns of a few seconds, and each turn is held against its neighbour.
+//! The readers read on and on. At first nobody touches the links: that tells how much of those they reach. Then the links are made slow and fast in
+//! turns of a few seconds, and each turn is held against its neighbour, since the speed of a processor that is shared with other machines changes by a third
+//! within a minute. That tells which limit is the lower one; but TCP has to find its speed anew in each turn.
 
 use std::fmt;
 use std::fs::File;
@@ -65,6 +66,8 @@ pub struct Pairs {
     way: Way,
     /// What the links of all readers carry together, in MB/s.
     links: f64,
+    /// Before the turns, over links that stay as they are.
+    untouched: Turn,
     turns: Vec<(Turn, Turn)>,
 }
 
@@ -111,9 +114,17 @@ impl fmt::Display for Pairs {
             Way::Streamed => "past that cache, mounted with streams=1".to_owned(),
             Way::Direct => format!("with O_DIRECT, {} reads at a time", self.way.reads_at_a_time()),
         };
-        writeln!(f, "  on and on {way}, medians of {}: {}", self.turns.len(), told(turns))?;
-        writeln!(f, "    in between, over links of {UNBOUND_MBIT} Mbit/s: {}", told(unbound))?;
-        write!(f, "    the links carry {:.1} MB/s; {}", self.links, self.verdict())
+        let share = 100.0 * self.untouched.rate / self.links;
+        writeln!(f, "  on and on {way}: {}", told(vec![self.untouched]))?;
+        writeln!(f, "    the links carry {:.1} MB/s: {share:.1} % of that", self.links)?;
+        writeln!(
+            f,
+            "    in turns with links of {UNBOUND_MBIT} Mbit/s, medians of {}: {}",
+            self.turns.len(),
+            told(turns)
+        )?;
+        writeln!(f, "    over those: {}", told(unbound))?;
+        write!(f, "    by the turns {}", self.verdict())
     }
 }
 
@@ -127,25 +138,35 @@ pub(super) fn measure(
 ) -> Result<Pairs> {
     let streams = readers.iter().map(|reader| Stream::open(&reader.file, way)).collect::<Result<Vec<_>>>()?;
     let (read, done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let count = |time| {
+        let before = Counts::now(readers, &read)?;
+        std::thread::sleep(time);
+        anyhow::Ok(Counts::now(readers, &read)?.since(&before))
+    };
     let turn = |mbit| {
         limit(mbit)?;
         std::thread::sleep(SETTLING);
-        let before = Counts::now(readers, &read)?;
-        std::thread::sleep(COUNTED);
-        anyhow::Ok(Counts::now(readers, &read)?.since(&before))
+        count(COUNTED)
     };
+    let all_turns = || {
+        // The first one does not count: memory is got, and connections are made.
+        count(SETTLING + COUNTED)?;
+        let untouched = count(COUNTED * pairs as u32)?;
+        turn(UNBOUND_MBIT)?;
+        let turns = (0..pairs).map(|_| Ok((turn(mbit)?, turn(UNBOUND_MBIT)?))).collect::<Result<_>>()?;
+        let links = readers.len() as f64 * f64::from(mbit) / 8.0 * PAYLOAD;
+        Ok(Pairs { way, links, untouched, turns })
+    };
+    limit(mbit)?;
     std::thread::scope(|scope| {
         let each = streams.iter().flat_map(|stream| std::iter::repeat_n(stream, way.reads_at_a_time()));
         let threads: Vec<_> = each.map(|stream| scope.spawn(|| stream.read_on(&read, &done))).collect();
-        // The first one does not count: memory is got, and connections are made.
-        let turns = turn(UNBOUND_MBIT)
-            .and_then(|_| (0..pairs).map(|_| Ok((turn(mbit)?, turn(UNBOUND_MBIT)?))).collect::<Result<_>>());
+        let measured = all_turns();
         done.store(true, Ordering::Relaxed);
         for thread in threads {
             thread.join().map_err(|_| anyhow!("a reader panicked"))??;
         }
-        let links = readers.len() as f64 * f64::from(mbit) / 8.0 * PAYLOAD;
-        Ok(Pairs { way, links, turns: turns? })
+        measured
     })
 }
 
@@ -214,7 +235,13 @@ mod tests {
     /// Of readers that get 450 MB/s of links that carry 600.
     fn verdict(unbound_rate: f64, busy: f64) -> String {
         let turn = |rate| Turn { rate, load: Load { busy, interrupts: 0.0 } };
-        Pairs { way: Way::Cached, links: 600.0, turns: vec![(turn(450.0), turn(unbound_rate)); 3] }.verdict()
+        Pairs {
+            way: Way::Cached,
+            links: 600.0,
+            untouched: turn(450.0),
+            turns: vec![(turn(450.0), turn(unbound_rate)); 3],
+        }
+        .verdict()
     }
 
     #[test]
