@@ -370,7 +370,7 @@ impl Shared {
             };
             self.reach_map(map).await?;
             let is_adrift = locked(&inode.state).end.is_adrift();
-            // Where that can't be read it is appended, perhaps once more.
+            // What can't be read counts as not found: see `note_taken`.
             let known = if is_adrift {
                 self.known_of_appended(inode, &attr, left_at).await.ok().flatten()
             } else {

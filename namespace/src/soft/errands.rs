@@ -119,6 +119,8 @@ mod tests {
         assert_eq!([1; 5].map(|boot| errands.heard(A, BootId(boot))), [false, false, true, false, false]);
         assert_eq!([1, 2, 2, 2, 2].map(|boot| errands.heard(B, BootId(boot))), [false; 5]);
         assert!(errands.is_only_so(A) && !errands.is_only_so(B));
+        errands.not_reached(A, BootId(1));
+        assert_eq!([1; 5].map(|boot| errands.heard(A, BootId(boot))), [false; 5], "it is told once");
     }
 
     /// What a brick was asked by an earlier leader is no answer to this one.

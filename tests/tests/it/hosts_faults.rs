@@ -358,27 +358,60 @@ fn a_killed_brick_stalls_no_longer_than_a_second() -> Result<()> {
     })
 }
 
-/// Writes over a file in pieces that go through the journals of its bricks, and syncs: 256 KiB of another pattern each `time`.
-fn churn(file: &File, time: u64) -> Result<()> {
+/// A file that is written over in pieces that go through the journals of its bricks, and what was synced to it.
+struct Churned {
+    file: File,
+    synced: Vec<u8>,
+    pieces: usize,
+}
+
+impl Churned {
+    const NAME: &str = "churned";
     const PIECE: usize = 32 << 10;
-    for piece in 0..8 {
-        file.write_all_at(&seed::bytes(time, 0, PIECE), (time * 8 + piece) % 64 * 2 * PIECE as u64)?;
+
+    fn make(cluster: &HostCluster) -> Result<Churned> {
+        let (file, synced) =
+            (File::create(cluster.mountpoint().join(Self::NAME))?, seed::bytes(0, 0, 4 << 20));
+        file.write_all_at(&synced, 0)?;
+        file.sync_all()?;
+        Ok(Churned { file, synced, pieces: 0 })
     }
-    Ok(file.sync_data()?)
+
+    /// Writes 256 KiB that it never had, and syncs.
+    fn churn(&mut self) -> Result<()> {
+        for _ in 0..8 {
+            self.pieces += 1;
+            let at = self.pieces * 2 * Self::PIECE % self.synced.len();
+            let piece = &mut self.synced[at..][..Self::PIECE];
+            seed::fill(self.pieces as u64, 0, piece);
+            self.file.write_all_at(piece, at as u64)?;
+        }
+        Ok(self.file.sync_data()?)
+    }
+
+    /// Both copies are equal, and a mount that remembers nothing reads what was synced.
+    fn verify(self, cluster: &mut HostCluster) -> Result<()> {
+        drop(self.file);
+        cluster.check(true)?;
+        cluster.mount.stop()?;
+        cluster.mount.start()?;
+        ensure!(
+            std::fs::read(cluster.mountpoint().join(Self::NAME))? == self.synced,
+            "what was synced reads wrong"
+        );
+        Ok(())
+    }
 }
 
 /// Two bricks, each on a disk of its own, and a file to be churned.
-fn two_on_disks() -> Result<(HostCluster, File)> {
+fn two_on_disks() -> Result<(HostCluster, Churned)> {
     let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
     for number in 0..2 {
         disks::give(&cluster, number, 1024)?;
         cluster.add_brick(number)?;
     }
     cluster.start_mount()?;
-    let path = cluster.mountpoint().join("churned");
-    std::fs::write(&path, seed::bytes(1, 0, 4 << 20))?;
-    let file = File::options().write(true).open(path)?;
-    file.sync_all()?;
+    let file = Churned::make(&cluster)?;
     Ok((cluster, file))
 }
 
@@ -386,12 +419,12 @@ fn two_on_disks() -> Result<(HostCluster, File)> {
 /// starts on that disk. Nothing is warned of but the disk.
 #[test]
 fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
-    let (mut cluster, file) = two_on_disks()?;
+    let (mut cluster, mut file) = two_on_disks()?;
     let mut filler = Filler::fill(&cluster.brick_dir(1))?;
     for life in 1..=2 {
-        for time in 0..200 {
+        for _ in 0..200 {
             filler.take_the_rest()?;
-            churn(&file, time)?;
+            file.churn()?;
         }
         let log = cluster.bricks[1].log();
         let told = log
@@ -406,8 +439,7 @@ fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
         cluster.bricks[1].start()?;
         cluster.wait_whole(LIMIT)?;
     }
-    drop(file);
-    cluster.check(true)?;
+    file.verify(&mut cluster)?;
     for words in ["the index is written in the room set aside", "process has ended"] {
         cluster.allow_log(words);
     }
@@ -418,16 +450,15 @@ fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
 /// brick is back when there is room.
 #[test]
 fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
-    let (mut cluster, file) = two_on_disks()?;
+    let (mut cluster, mut file) = two_on_disks()?;
     let steady = Steady::start(cluster.mountpoint())?;
     // From its second time through the file on, the writer needs no new space.
     steady.advance(Steady::STEPS + 10, LIMIT)?;
     std::fs::remove_file(cluster.brick_dir(1).join("reserve"))?;
-    let (mut filler, mut time) = (Filler::fill(&cluster.brick_dir(1))?, 0);
+    let mut filler = Filler::fill(&cluster.brick_dir(1))?;
     wait::until_true("the full brick leaves its chains to the other", LIMIT, || {
         filler.take_the_rest()?;
-        time += 1;
-        churn(&file, time)?;
+        file.churn()?;
         Ok(cluster.bricks[1].log().warned("the disk is full: there is no room to commit"))
     })?;
     steady.advance(300, LIMIT)?;
@@ -435,8 +466,7 @@ fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
     cluster.wait_whole(LIMIT)?;
     steady.advance(100, LIMIT)?;
     ended_within(steady, Duration::from_secs(4))?;
-    drop(file);
-    cluster.check(true)?;
+    file.verify(&mut cluster)?;
     cluster.allow_log("full");
     cluster.finish()
 }
