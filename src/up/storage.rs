@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use brick_server::store::dir::{self, DirError};
 use fs_client::{Client, ClientConfig, Mount, MountConfig, Sharing};
+use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ChainId, ClusterId, Ino, NodeId};
@@ -89,6 +90,7 @@ impl Storage {
                 State::Creating => None,
             };
             let irreplaceable = known.as_ref().map_or(Ok(BTreeMap::new()), |known| irreplaceable(&home, &known.map))?;
+            let mut configs = Vec::new();
             for number in 0..home.identity.bricks {
                 let dir = home.brick(number);
                 if known.as_ref().is_some_and(|known| crate::status::is_removed(known, BrickId(number))) {
@@ -121,19 +123,9 @@ impl Storage {
                 );
                 // They stop together, and the namespace right after them.
                 config.farewell = false;
-                match brick_server::start(config, brick_net.clone()).await {
-                    Ok(running) => starting.bricks.push(running),
-                    Err(error) if is_loss(&error) => {
-                        tracing::error!(
-                            brick = number, %error,
-                            "a brick is damaged: going on with the copies of its data. Keep its directory while \
-                             `brickyard status` shows a chain that has it as last-serving: `brickyard salvage` gets \
-                             files off it. If there is none, move it away and start again: it is made anew and refilled"
-                        );
-                    }
-                    Err(error) => return Err(error).with_context(|| format!("cannot start brick {number}")),
-                }
+                configs.push(config);
             }
+            starting.start_bricks(configs, &brick_net).await?;
             add_bricks(&admin, &namespaces[0], &starting.bricks, &home).await?;
             home.set_ready()?;
             wait_for_chains(&admin, &namespaces[0], &home).await?;
@@ -215,6 +207,31 @@ struct Starting {
 }
 
 impl Starting {
+    /// All at once: after a crash, one that is not heard soon counts as dead, and has to be brought up to date.
+    async fn start_bricks(&mut self, configs: Vec<brick_server::Config>, net: &Net) -> Result<()> {
+        let start = |config: brick_server::Config| async {
+            (config.brick, brick_server::start(config, net.clone()).await)
+        };
+        let mut outcome = Ok(());
+        for (brick, started) in join_all(configs.into_iter().map(start)).await {
+            match started {
+                Ok(running) => self.bricks.push(running),
+                Err(error) if is_loss(&error) => {
+                    tracing::error!(
+                        %brick, %error,
+                        "a brick is damaged: going on with the copies of its data. Keep its directory while \
+                         `brickyard status` shows a chain that has it as last-serving: `brickyard salvage` gets \
+                         files off it. If there is none, move it away and start again: it is made anew and refilled"
+                    );
+                }
+                Err(error) => {
+                    outcome = outcome.and(Err(error).with_context(|| format!("cannot start brick {brick}")))
+                }
+            }
+        }
+        outcome
+    }
+
     async fn undo(self) {
         if let Some(client) = self.client
             && let Err(error) = client.shutdown().await
