@@ -241,7 +241,7 @@ fn empty(
     let used = report.map_or(0, |(_, r)| r.total_bytes.saturating_sub(r.free_bytes));
     let copied = status.bricks.iter().map(|(id, report)| (id.0, report.sync_done_bytes));
     let done = emptying.see(used, copied);
-    let full = full_targets(status, brick);
+    let full = status::full_targets(status, status.map.chains_of(brick));
     if emptying.stands_for((chains, done.1), Instant::now()) >= STANDS_FOR && !full.is_empty() {
         bail!("{}", full_text(brick, chains, &full));
     }
@@ -269,12 +269,6 @@ fn leftovers_text(brick: BrickId, chunks: u64) -> String {
          check --data-too` finds nothing",
         counted(chunks, "chunk", "chunks")
     )
-}
-
-/// Bricks that are to get copies of chains of this one, and are full.
-fn full_targets(status: &ClusterStatus, brick: BrickId) -> BTreeSet<BrickId> {
-    let full = |id: &BrickId| status.bricks.iter().any(|(of, report)| of == id && report.is_full());
-    status.map.chains_of(brick).flat_map(|chain| chain.syncing()).filter(full).collect()
 }
 
 /// Why a brick is not emptied though copies are being made, and what to do.
@@ -729,6 +723,8 @@ mod tests {
         let report = |free_bytes| BrickReport { total_bytes: 1 << 40, free_bytes, ..BrickReport::default() };
         let bricks = vec![(BrickId(0), report(0)), (BrickId(2), report(1 << 39))];
         let mut status = ClusterStatus { bricks, ..crate::status::tests::of(map) };
+        let full_targets =
+            |status: &ClusterStatus, brick| status::full_targets(status, status.map.chains_of(brick));
         assert!(full_targets(&status, BrickId(0)).is_empty());
         status.bricks[1].1 = report(4096);
         let full = full_targets(&status, BrickId(0));

@@ -2,6 +2,7 @@
 
 mod note;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -68,11 +69,22 @@ fn left_of(status: &ClusterStatus, brick: BrickId) -> usize {
 fn sync_of(status: &ClusterStatus, brick: &BrickInfo) -> Option<Progress> {
     let report = report_of(status, brick.id);
     let total = report.sync_total_bytes;
+    let heads = status.map.chains_of(brick.id).filter(|chain| chain.head() == Some(brick.id));
+    // How fast it has been says nothing of how long a full brick waits for room.
+    let elapsed_ms = if full_targets(status, heads).is_empty() { report.sync_ms } else { 0 };
     (brick.alive && total > 0).then(|| Progress {
         total,
         done: report.sync_done_bytes.min(total),
-        elapsed: Duration::from_millis(report.sync_ms),
+        elapsed: Duration::from_millis(elapsed_ms),
     })
+}
+
+/// Bricks that are to get copies of these chains, and are full.
+pub fn full_targets<'a>(
+    status: &ClusterStatus,
+    chains: impl Iterator<Item = &'a Chain>,
+) -> BTreeSet<BrickId> {
+    chains.flat_map(Chain::syncing).filter(|id| report_of(status, *id).is_full()).collect()
 }
 
 /// Chains of a brick that find nobody to take its place, and why.
@@ -194,11 +206,19 @@ pub fn under_way(status: &ClusterStatus) -> String {
         done: a.done + b.done,
         elapsed: a.elapsed.max(b.elapsed),
     });
-    match (copies, sum) {
-        (0, _) => "no copy under way".to_owned(),
-        (n, None) => format!("{} under way", counted(n, "copy", "copies")),
-        (n, Some(sum)) => format!("{} under way, {sum}", counted(n, "copy", "copies")),
+    if copies == 0 {
+        return "no copy under way".to_owned();
     }
+    let mut text = format!("{} under way", counted(copies, "copy", "copies"));
+    let full = full_targets(status, status.map.chains.values());
+    if let Some(sum) = sum {
+        let elapsed = if full.is_empty() { sum.elapsed } else { Duration::ZERO };
+        text.push_str(&format!(", {}", Progress { elapsed, ..sum }));
+    }
+    for brick in full {
+        text.push_str(&format!("; brick {brick} is full, and what is new to it waits for room there"));
+    }
+    text
 }
 
 /// How many members stand where they are too many: a measure of what rebalancing has to do.

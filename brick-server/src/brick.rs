@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Lineage};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, ChunkSummary, Lineage};
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, ChainId, ChunkVersion, MapEpoch, SessionId, StoreId};
 use wire::map::{Chain, ClusterMap, MemberState};
@@ -299,6 +299,18 @@ impl Brick {
             }
             Pressure::Some | Pressure::Clean => Ok(()),
         }
+    }
+
+    /// On a full brick a copy of a chunk needs the blocks which the one before gives back with a commit.
+    ///
+    /// # Errors
+    /// As a status.
+    pub async fn free_blocks_for(&self, copy: &ChunkSummary) -> Result<(), Status> {
+        if self.disk(|store| Ok(store.usage())).await?.free_bytes >= copy.allocated_bytes.into() {
+            return Ok(());
+        }
+        self.staging.drop_abandoned();
+        self.commit().await
     }
 
     /// The gate of a chunk, to change it.

@@ -135,10 +135,10 @@ pub const MARKED_CHUNKS: usize = 65_536;
 pub const MARKS_A_CALL: usize = 1024;
 /// Chunks that are known to have been copied whole in this life.
 pub const COPIED_CHUNKS: usize = 65_536;
-/// Copies that others send whole at the same time, and for how long an unfinished one is kept.
+/// Copies that others send whole at the same time, and for how long one is kept after its last part: on a full brick overwrites may wait for its blocks.
 pub const STAGED_CHUNKS: usize = 64;
 /// See [`STAGED_CHUNKS`].
-pub const STAGED_FOR: Duration = Duration::from_secs(60);
+pub const STAGED_FOR: Duration = Duration::from_secs(20);
 /// Most chunks of one listing.
 pub const LIST_MAX: u32 = 4096;
 /// Chunks a trim takes at a time.

@@ -26,10 +26,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use brick_server::store::reserve::Reserve;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use super::reserve::Reserve;
 use crate::roles::place::{self, Kind};
 use crate::show::counted;
 

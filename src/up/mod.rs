@@ -13,6 +13,7 @@ mod children;
 mod credentials;
 pub mod home;
 mod places;
+mod reserve;
 mod storage;
 
 use std::path::{Path, PathBuf};

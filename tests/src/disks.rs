@@ -2,6 +2,8 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -81,6 +83,18 @@ pub fn mend(cluster: &HostCluster, brick: usize) -> Result<()> {
     mount(&image, &dir)
 }
 
+/// Makes a file as long as there is room for, up to `step` bytes at a time.
+fn grow(file: &File, mut step: u64) -> Result<()> {
+    while step >= 4096 {
+        match fallocate(file, FallocateFlags::empty(), file.metadata()?.len(), step) {
+            Ok(()) => {}
+            Err(Errno::NOSPC) => step /= 2,
+            Err(error) => return Err(error).context("cannot fill the disk"),
+        }
+    }
+    Ok(())
+}
+
 /// Somebody else's files on a disk.
 #[derive(Debug)]
 pub struct Filler {
@@ -104,15 +118,26 @@ impl Filler {
             return Ok(());
         }
         self.files.push(path);
-        let (file, mut at, mut step) = (file?, 0, 256 << 20);
-        while step >= 4096 {
-            match fallocate(&file, FallocateFlags::empty(), at, step) {
-                Ok(()) => at += step,
-                Err(Errno::NOSPC) => step /= 2,
-                Err(error) => return Err(error).context("cannot fill the disk"),
-            }
-        }
-        Ok(())
+        grow(&file?, 256 << 20)
+    }
+
+    /// Does some work beside a program that writes on and on in spite of its errors, and so takes whatever becomes free.
+    pub fn relentlessly<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let file = File::options().write(true).open(self.files.first().context("nothing was filled")?)?;
+        let (working, ended) = std::sync::mpsc::channel::<()>();
+        std::thread::scope(|scope| {
+            let filling = scope.spawn(move || {
+                while ended.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
+                    grow(&file, 1 << 20)?;
+                }
+                anyhow::Ok(())
+            });
+            let done = {
+                let _working = working;
+                work()
+            };
+            filling.join().map_err(|_| anyhow::anyhow!("the filler panicked"))?.and(done)
+        })
     }
 
     /// Gives it all back.

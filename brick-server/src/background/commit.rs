@@ -142,7 +142,7 @@ impl Committer {
             // Should it have panicked, the commit below says what is wrong.
             let _ = thread.join();
         }
-        self.shared.store.commit()
+        self.shared.store.close()
     }
 }
 

@@ -2,12 +2,15 @@
 //!
 //! Both list their chunks in order with version, length and digest; only what differs is
 //! looked at one by one, under its gate. Equal copies cost a listing: thousands a second.
+//!
+//! A member that is brought up to date and has no room for a chunk gets all the same what takes no more room; after a second refusal, only
+//! word of what is gone. That may be enough for the next pass (`tests`: `a_full_brick_catches_up`).
 
 use bytes::Bytes;
 use wire::brick::{BrickReply, BrickRequest, ChunkSummary};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
-use wire::status::Status;
+use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, Place, lock};
 use crate::config::LIST_MAX;
@@ -76,7 +79,7 @@ pub async fn compare(
 ) -> Result<Compared, Status> {
     let chain = place.chain.id;
     let (mut ours, mut theirs) = (Pages::new(), Pages::new());
-    let mut done = Compared::default();
+    let (mut done, mut refusals) = (Compared::default(), 0);
     loop {
         if ours.is_dry() {
             let after = ours.after;
@@ -95,6 +98,7 @@ pub async fn compare(
             continue;
         }
         let key = match (ours.peek(), theirs.peek()) {
+            (None, None) if refusals > 0 => return Err(Status::Fs(FsError::NoSpace)),
             (None, None) => return Ok(done),
             (Some(a), Some(b)) => a.key.min(b.key),
             (Some(a), None) | (None, Some(a)) => a.key,
@@ -110,10 +114,20 @@ pub async fn compare(
         done.chunks += 1;
         let same =
             |a: &ChunkSummary, b: &ChunkSummary| (a.version, a.len, a.digest) == (b.version, b.len, b.digest);
-        if !a.zip(b).is_some_and(|(a, b)| same(&a, &b)) && level(brick, place, other, key, rule).await? {
-            done.different += 1;
+        let bytes = |copy: Option<ChunkSummary>| copy.map_or(0, |copy| copy.allocated_bytes);
+        if (refusals > 0 && bytes(a) > bytes(b)) || (refusals > 1 && a.is_some()) {
+            continue;
         }
-        passed(a.map_or(0, |chunk| chunk.allocated_bytes.into()));
+        if !a.zip(b).is_some_and(|(a, b)| same(&a, &b)) {
+            match level(brick, place, other, key, rule).await {
+                Err(Status::Fs(FsError::NoSpace)) if rule == Rule::Ours => {
+                    refusals += 1;
+                    continue;
+                }
+                levelled => done.different += u64::from(levelled?),
+            }
+        }
+        passed(bytes(a).into());
     }
 }
 
@@ -131,9 +145,9 @@ async fn level(
         return Ok(true);
     }
     let before = brick.metrics.resync_bytes.get();
-    let done = level_gated(brick, place, other, key, rule).await?;
+    let done = level_gated(brick, place, other, key, rule).await;
     brick.copying.passed(brick.metrics.resync_bytes.get() - before).await;
-    Ok(done)
+    done
 }
 
 async fn level_gated(

@@ -1,10 +1,11 @@
 //! The head brings syncing members up to date: its copies count. New changes reach them
 //! meanwhile, so when the comparison is through they are equal and stay so.
 //!
-//! Period: at every change of the map, and every second while a member is syncing.
+//! Period: at every change of the map, and every [`RETRY_PAUSE`] while a member is syncing; less often for one that has no room.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -12,7 +13,7 @@ use wire::brick::ChainRef;
 use wire::id::BrickId;
 use wire::map::{ClusterMap, MemberState};
 use wire::meta::{ClusterReply, ClusterRequest};
-use wire::status::Status;
+use wire::status::{FsError, Status};
 
 use crate::background::compare::{Rule, compare};
 use crate::background::holdings;
@@ -22,9 +23,16 @@ use crate::chain::rules::Wish;
 use crate::config::RETRY_PAUSE;
 use crate::ops::copy::{commit_there, status_of_call};
 
+/// A pass that found no room is not repeated for so many times as long as it took,
+const REST_TIMES: u32 = 10;
+/// at most.
+const LONGEST_REST: Duration = Duration::from_secs(600);
+
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
+    let mut resting: BTreeMap<Target, Instant> = BTreeMap::new();
     loop {
+        resting.retain(|_, until| *until > Instant::now());
         let stirred = brick.maps.stir.notified();
         let map = brick.map();
         let mut waiting = false;
@@ -35,11 +43,18 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
             let here = ChainRef { id: chain.id, epoch: chain.epoch };
             for member in chain.members.iter().filter(|m| m.state == MemberState::Syncing) {
                 waiting = true;
+                let (copy, begun) = ((chain.id, member.brick), Instant::now());
+                if resting.contains_key(&copy) {
+                    continue;
+                }
                 let done = tokio::select! {
                     biased;
                     done = one(&brick, here, member.brick) => done,
                     _ = stop.wait_for(|stop| *stop) => return,
                 };
+                if done == Err(Status::Fs(FsError::NoSpace)) {
+                    resting.insert(copy, Instant::now() + (begun.elapsed() * REST_TIMES).min(LONGEST_REST));
+                }
                 if let Err(status) = done {
                     tracing::debug!(brick = %brick.id, chain = %chain.id, member = %member.brick, %status,
                         "not in sync yet");

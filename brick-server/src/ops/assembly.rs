@@ -20,7 +20,7 @@ pub struct Assembly {
 impl Assembly {
     /// Nothing yet of what the chunk is to be.
     pub fn new(to: ChunkSummary) -> Assembly {
-        Assembly { to, next: 0, staged: Staged::new() }
+        Assembly { to, next: 0, staged: Staged::of(to.key) }
     }
 
     /// What it is to be.

@@ -97,7 +97,10 @@ pub async fn prepare_with_repair(
         Err(StoreError::Corrupt { version, blocks, .. }) => {
             repair::blocks(brick, place, key, version, &blocks).await?;
         }
-        Err(StoreError::NoSpace | StoreError::Crowded) => brick.commit().await?,
+        Err(StoreError::NoSpace | StoreError::Crowded) => {
+            brick.staging.drop_abandoned();
+            brick.commit().await?;
+        }
         other => return other.map_err(|e| status_of(&e)),
     }
     for _ in 0..CROWDED_ROUNDS {

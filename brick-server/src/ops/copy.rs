@@ -248,6 +248,7 @@ async fn pull_version(
     let key = summary.key;
     lock(&brick.copied).mark(key);
     brick.make_room().await?;
+    brick.free_blocks_for(summary).await?;
     let parts = match digests {
         Some(digests) => {
             // Of a copy here with blocks beyond repair nothing is kept.

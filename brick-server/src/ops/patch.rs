@@ -31,6 +31,7 @@ pub struct Staging {
 #[derive(Debug)]
 struct Copy {
     base: (ChunkVersion, u64),
+    /// When its last part came.
     since: Instant,
     assembly: Assembly,
 }
@@ -42,10 +43,15 @@ impl Staging {
         (*copy.assembly.to() == part.to && copy.base == part.base).then_some(copy)
     }
 
+    /// Gives back the blocks of those whose next part has not come in time.
+    pub fn drop_abandoned(&self) {
+        lock(&self.copies).retain(|_, copy| copy.since.elapsed() < STAGED_FOR);
+    }
+
     /// Keeps it until the next part; the oldest give way.
     fn put(&self, copy: Copy) {
+        self.drop_abandoned();
         let mut copies = lock(&self.copies);
-        copies.retain(|_, copy| copy.since.elapsed() < STAGED_FOR);
         if copies.len() >= STAGED_CHUNKS {
             let oldest = copies.iter().min_by_key(|(_, copy)| copy.since).map(|(key, _)| *key);
             oldest.and_then(|key| copies.remove(&key));
@@ -136,9 +142,12 @@ pub async fn patch(
         lock(&brick.writers).forget(key);
         return Ok(BrickReply::Done);
     }
-    let begun = Copy { base: part.base, since: Instant::now(), assembly: Assembly::new(part.to) };
     let copy = match before {
-        _ if part.first => begun,
+        _ if part.first => {
+            drop(before);
+            brick.free_blocks_for(&part.to).await?;
+            Copy { base: part.base, since: Instant::now(), assembly: Assembly::new(part.to) }
+        }
         Some(copy) if copy.assembly.is_before(&part.ranges) => copy,
         _ => return Err(Status::Busy),
     };
@@ -155,7 +164,7 @@ pub async fn patch(
         })
         .await?;
     if !last {
-        brick.staging.put(copy);
+        brick.staging.put(Copy { since: Instant::now(), ..copy });
         return Ok(BrickReply::Done);
     }
     if !copy.assembly.is_right() {

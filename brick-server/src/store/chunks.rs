@@ -14,6 +14,7 @@ use super::disk::Disk;
 use super::edit::{Edit, Parts};
 use super::engine::Engine;
 use super::index::Index;
+use super::lease::lock;
 use super::pieces::PieceDigest;
 use super::record::{BLOCK, GROUP_BLOCKS, Group, Header, digest_of};
 use super::{
@@ -139,11 +140,13 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     }
 
     fn stage(&self, staged: &mut Staged, offset: u32, data: &Bytes) -> Result<(), StoreError> {
-        self.stage_more(staged, |parts| self.stage_part(parts, offset, data))
+        let key = staged.key;
+        self.stage_more(staged, |parts| self.stage_part(key, parts, offset, data))
     }
 
     fn stage_lost(&self, staged: &mut Staged, lost: LostBlock) -> Result<(), StoreError> {
-        self.stage_more(staged, |parts| self.stage_lost_block(parts, lost))
+        let key = staged.key;
+        self.stage_more(staged, |parts| self.stage_lost_block(key, parts, lost))
     }
 
     fn switch(
@@ -332,6 +335,13 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
 
     fn commit(&self) -> Result<(), StoreError> {
         self.turns.take(|| self.commit_all())
+    }
+
+    fn close(&self) -> Result<(), StoreError> {
+        self.commit()?;
+        // A failure is logged, and loses nothing: the journal has it all.
+        let _ = self.hand_over(&mut lock(&self.journal));
+        Ok(())
     }
 
     fn pressure(&self) -> Pressure {

@@ -3,7 +3,7 @@
 //! ```text
 //! frozen generation ── much data, or some is in the data files ──> data files, flushed ──┐
 //!        └─────────── little data ───────────────────────────────────────────────────────┴─> journal
-//! journal, flushed ──> index (in memory) ──> blocks nobody needs any more are free
+//! journal, flushed ──> backlog of the index ──> blocks nobody needs any more are free
 //! ```
 //!
 //! So a commit costs one flush for little data, which is in the journal then and comes to its place
@@ -47,7 +47,6 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let mut journal = lock(&self.journal);
         self.check()?;
         self.hints.sync().map_err(|e| self.disk_failed("flushing the hints", &e))?;
-        self.pay(&mut journal)?;
         // A generation that could not be made durable last time goes first.
         let rounds = if lock(&self.overlay).frozen.is_some() { 2 } else { 1 };
         for _ in 0..rounds {
@@ -63,17 +62,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
         if lock(&self.held).journalled_bytes() > self.limits.deferred_bytes {
             self.write_deferred()?;
         }
-        self.enter_owners(MOST_DESCRIBED)
-    }
-
-    /// Brings the index up to the journal's last record, should it have refused it.
-    fn pay(&self, journal: &mut Journal<D>) -> Result<(), StoreError> {
-        if let Some((seq, changes)) = &journal.owed {
-            let written = self.index.write(&mut changes.iter().cloned(), *seq);
-            written.map_err(|e| self.index_failed(e))?;
-            journal.owed = None;
+        if self.index.has_grown(self.limits.backlog_bytes) {
+            self.hand_over(&mut journal)?;
         }
-        Ok(())
+        self.enter_owners(MOST_DESCRIBED)
     }
 
     fn log_generation(
@@ -137,12 +129,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 Appended::Full if part.body.len() > journal.log.most_bytes() => {
                     return Err(self.fail("a change is larger than the journal".to_owned()));
                 }
-                Appended::Full => self.checkpoint(&mut journal.log)?,
+                Appended::Full => self.checkpoint(journal)?,
             }
         };
         lock(&self.held).mark_journalled(part.data.iter().copied());
-        journal.owed = Some((seq, part.changes));
-        self.pay(journal)
+        self.index.note(&part.changes, seq);
+        Ok(())
     }
 
     /// Writes blocks to the data files, neighbours in one go. `blocks` is sorted.

@@ -20,14 +20,13 @@ use wire::id::{BootId, BrickId, ClusterId, StoreId};
 use wire::map::ClusterMap;
 
 use super::engine::{Engine, Io, Limits};
-use super::file_disk::{FileDisk, Means, file_name};
+use super::file_disk::{FileDisk, Means, file_name, space_at};
 use super::hints::{HINTS_FILE, Hints};
 use super::index::IndexError;
 use super::lease::lock;
 use super::lives::{self, LIVES_FILE, Lives};
 use super::log;
 use super::open::Medium;
-use super::reserve::{Reserve, Space};
 use super::rocks::RocksIndex;
 use super::seen::{self, MAP_FILE};
 use super::{ChunkStore, StoreError};
@@ -50,6 +49,8 @@ const LOCK_FILE: &str = "lock";
 pub const INDEX_DIR: &str = "index";
 /// The two segments of the journal.
 pub const JOURNAL_FILES: [&str; 2] = ["journal.0", "journal.1"];
+/// The two files for summaries of the journal.
+pub const SUMMARY_FILES: [&str; 2] = ["summary.0", "summary.1"];
 /// First part of the names of the data files.
 pub const DATA_NAME: &str = "data";
 /// First part of the names of the files of the table of owners.
@@ -62,8 +63,6 @@ const IO_VARIABLE: &str = "BRICKYARD_DISK_IO";
 const MAGIC: &str = "brickyard brick";
 /// Bytes that a new brick takes at once: its journal, and an empty index with some room to breathe.
 const NEW_BYTES: u64 = 2 * SEGMENT_BYTES + (8 << 20);
-/// Bytes that are borrowed to note a map on a full disk.
-const MAP_BYTES: u64 = 1 << 20;
 
 /// Why a directory is not served, or not formatted. One line each.
 #[derive(Debug, thiserror::Error)]
@@ -299,7 +298,7 @@ pub fn stranger(dir: &Path) -> Result<Option<String>, DirError> {
 pub fn ensure_room(dir: &Path) -> Result<(), DirError> {
     let there = std::path::absolute(dir).map_err(at(dir))?;
     let there = there.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    let free = Space::of(there).map_err(at(there))?.free;
+    let free = space_at(there).map_err(at(there))?.available_bytes;
     let taken = |name| fs::metadata(dir.join(name)).map_or(0, |found| found.blocks() * 512);
     let taken: u64 = JOURNAL_FILES.into_iter().map(taken).sum();
     if free + taken < NEW_BYTES { Err(DirError::NoRoom { dir: dir.to_owned(), free }) } else { Ok(()) }
@@ -336,7 +335,7 @@ pub fn format_as(dir: &Path, cluster: ClusterId, brick: BrickId, store: StoreId)
         let path = dir.join(name);
         File::create(&path).and_then(|file| file.sync_all()).map_err(at(&path))?;
     }
-    let segments = open_journal(dir, &Means::buffered())?;
+    let segments = open_both(dir, JOURNAL_FILES, &Means::buffered())?;
     log::format(&segments, store_number(store), SEGMENT_BYTES).map_err(at(&dir.join(JOURNAL_FILES[0])))?;
     Lives::create(dir).map_err(at(&dir.join(LIVES_FILE)))?;
     let identity = IdentityFile {
@@ -395,9 +394,17 @@ fn is_ours_or_blank(path: &Path, is_ours: fn(&[u8]) -> bool) -> Result<bool, Dir
     Ok(read == 0 || head == [0; 4] || is_ours(&head))
 }
 
-fn open_journal(dir: &Path, means: &Means) -> Result<[FileDisk; 2], DirError> {
+fn open_both(dir: &Path, names: [&str; 2], means: &Means) -> Result<[FileDisk; 2], DirError> {
     let open = |name| FileDisk::open_single(dir, name, means).map_err(at(&dir.join(name)));
-    Ok([open(JOURNAL_FILES[0])?, open(JOURNAL_FILES[1])?])
+    Ok([open(names[0])?, open(names[1])?])
+}
+
+/// Makes the files for summaries, empty, where they are not there. If one that was needed is lost, the journal does not fit the index.
+fn make_summaries(dir: &Path) -> Result<(), DirError> {
+    for path in SUMMARY_FILES.map(|name| dir.join(name)).iter().filter(|path| !path.exists()) {
+        File::create(path).and_then(|_| File::open(dir)?.sync_all()).map_err(at(path))?;
+    }
+    Ok(())
 }
 
 /// The number by which journal records know their brick.
@@ -581,7 +588,7 @@ impl Held {
     /// # Errors
     /// What the disk says.
     pub fn note_map(&self, map: &ClusterMap) -> io::Result<()> {
-        Reserve::in_dir(&self.dir).lend(MAP_BYTES, || seen::write(&self.dir, map))?
+        seen::write(&self.dir, map)
     }
 
     /// Opens the store in it.
@@ -598,9 +605,11 @@ impl Held {
         let means = Means::choose(wish);
         let index = RocksIndex::open(&dir.join(INDEX_DIR), means.silence().clone())
             .map_err(|why| DirError::Index { dir: dir.clone(), why })?;
+        make_summaries(&dir)?;
         let medium = Medium {
             data: FileDisk::open(&dir, DATA_NAME, &means).map_err(at(&dir.join(file_name(0))))?,
-            journal: open_journal(&dir, &means)?,
+            journal: open_both(&dir, JOURNAL_FILES, &means)?,
+            summaries: open_both(&dir, SUMMARY_FILES, &means)?,
             // Changed a few bytes at a time, all over the place: what the page cache is for.
             owners: FileDisk::open(&dir, OWNERS_NAME, &means.through_cache())
                 .map_err(at(&dir.join(OWNERS_FILE)))?,
@@ -608,7 +617,6 @@ impl Held {
             hints: Hints::open(&dir, means.silence().clone()).map_err(at(&dir.join(HINTS_FILE)))?,
             store: store_number(self.identity.store),
         };
-        medium.index.set_room_aside().map_err(|why| DirError::Index { dir: dir.clone(), why })?;
         Engine::open(medium, limits, self.sharing.count.clone()).map_err(|why| DirError::Store { dir, why })
     }
 

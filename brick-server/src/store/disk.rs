@@ -19,6 +19,11 @@ pub struct Space {
     pub available_bytes: u64,
 }
 
+/// Whether an error says that there is no room.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// Bytes to be read, and where from.
 pub type ReadPart<'a> = (u64, &'a mut [u8]);
 /// Bytes to be written, and where to.

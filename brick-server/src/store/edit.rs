@@ -121,6 +121,14 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(slots.iter().all(|slot| slot.is_some_and(|slot| !blocks.is_shared(slot.position))))
     }
 
+    /// How many blocks are free once all of a chunk is replaced.
+    fn own_blocks(&self, key: ChunkKey) -> Result<u64, StoreError> {
+        let _shared = self.read_lock(key);
+        let slots = self.all_slots(key)?;
+        let blocks = lock(&self.blocks);
+        Ok(slots.iter().filter(|(_, slot)| !blocks.is_shared(slot.position)).count() as u64)
+    }
+
     /// Gives blocks from `first` on their places in `runs`: written there, or, if small, held until
     /// they are.
     fn settle(
@@ -207,7 +215,13 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     /// See [`super::ChunkStore::stage`].
-    pub(super) fn stage_part(&self, staged: &mut Parts, offset: u32, data: &Bytes) -> Result<(), StoreError> {
+    pub(super) fn stage_part(
+        &self,
+        key: ChunkKey,
+        staged: &mut Parts,
+        offset: u32,
+        data: &Bytes,
+    ) -> Result<(), StoreError> {
         if data.is_empty() {
             return Ok(());
         }
@@ -219,7 +233,13 @@ impl<D: Disk, I: Index> Engine<D, I> {
         bytes[..data.len()].copy_from_slice(data);
         bytes[data.len()..].fill(0);
         let count = (bytes.len() / BLOCK) as u32;
-        let lease = self.reserve(u64::from(count), Need::Data, Fit::Best)?;
+        let in_all = staged.blocks.len() as u64 + u64::from(count);
+        let lease = match self.reserve(count.into(), Need::Data, Fit::Best) {
+            Err(StoreError::NoSpace) if in_all <= self.own_blocks(key)?.min(self.spare_blocks()) => {
+                self.reserve(count.into(), Need::Overwrite, Fit::Best)?
+            }
+            lease => lease?,
+        };
         let first = offset / BLOCK_U32;
         let mut blocks = Blocks::default();
         self.settle(first, bytes, lease.runs(), false, &mut blocks)?;
@@ -235,9 +255,14 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     /// See [`super::ChunkStore::stage_lost`]. Zeros take its place, under a checksum that they fail.
-    pub(super) fn stage_lost_block(&self, staged: &mut Parts, lost: LostBlock) -> Result<(), StoreError> {
+    pub(super) fn stage_lost_block(
+        &self,
+        key: ChunkKey,
+        staged: &mut Parts,
+        lost: LostBlock,
+    ) -> Result<(), StoreError> {
         let offset = lost.block.checked_mul(BLOCK_U32).ok_or(StoreError::Range)?;
-        self.stage_part(staged, offset, &Bytes::from_static(&[0; BLOCK]))?;
+        self.stage_part(key, staged, offset, &Bytes::from_static(&[0; BLOCK]))?;
         if let Some(slot) = staged.blocks.get_mut(&lost.block) {
             slot.crc = lost.crc;
         }

@@ -9,16 +9,18 @@ use wire::reached::Reached;
 
 use super::StoreError;
 use super::aligned::Aligned;
+use super::backlog::Backlog;
 use super::checkpoint::Described;
 use super::counters::{Tally, add};
-use super::disk::{Disk, ReadPart, WritePart};
+use super::disk::{Disk, ReadPart, WritePart, is_full};
 use super::held::Held;
 use super::hints::Hints;
-use super::index::{Index, IndexChange, IndexError};
+use super::index::{Index, IndexError};
 use super::lease::{SharedBlocks, lock};
 use super::log::Log;
 use super::overlay::Overlay;
 use super::record::{BLOCK, GROUP_BLOCKS, Group, Header, Slot};
+use super::summary::Summaries;
 use super::turns::Turns;
 
 /// Locks for chunks: a chunk takes the one its key falls on.
@@ -58,6 +60,8 @@ pub struct Limits {
     pub journal_data_bytes: u64,
     /// Data that is in the journal only is written to the data files beyond this. Default 8 MiB.
     pub deferred_bytes: u64,
+    /// The index is given the changes that it lacks when they take so many bytes, and at most twice that at a time. Default 4 MiB.
+    pub backlog_bytes: u64,
     /// How input and output are done. The variable `BRICKYARD_DISK_IO` (`threads`, `buffered`) goes
     /// before it.
     pub io: Io,
@@ -74,6 +78,7 @@ impl Default for Limits {
             held_bytes: 32 << 20,
             journal_data_bytes: 512 << 10,
             deferred_bytes: 8 << 20,
+            backlog_bytes: 4 << 20,
             io: Io::Auto,
         }
     }
@@ -83,7 +88,7 @@ impl Default for Limits {
 pub struct Engine<D, I> {
     pub(super) disk: D,
     pub(super) owners: D,
-    pub(super) index: I,
+    pub(super) index: Backlog<I>,
     pub(super) hints: Hints,
     pub(super) limits: Limits,
     pub(super) blocks: SharedBlocks,
@@ -106,20 +111,22 @@ pub struct Engine<D, I> {
     pub(super) sharers: Arc<AtomicU64>,
 }
 
-/// The journal, and how far the index is behind it.
+/// The journal, and what stands in for its earlier laps while the index lacks them.
 pub(super) struct Journal<D> {
     pub(super) log: Log<D>,
-    /// The last record, should the index not have it yet.
-    pub(super) owed: Option<(u64, Vec<IndexChange>)>,
+    pub(super) summaries: Summaries<D>,
+    /// Whether the index had no room when it was last asked.
+    pub(super) is_cramped: bool,
 }
 
 /// What an engine is made from once everything was read.
 pub(super) struct Opened<D, I> {
     pub(super) disk: D,
     pub(super) owners: D,
-    pub(super) index: I,
+    pub(super) index: Backlog<I>,
     pub(super) hints: Hints,
     pub(super) log: Log<D>,
+    pub(super) summaries: Summaries<D>,
     pub(super) blocks: SharedBlocks,
     pub(super) described: Described,
     pub(super) chunks: u64,
@@ -149,7 +156,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             turns: Turns::default(),
             records: AtomicU64::new(parts.log.last()),
             reached: OnceLock::new(),
-            journal: Mutex::new(Journal { log: parts.log, owed: None }),
+            journal: Mutex::new(Journal { log: parts.log, summaries: parts.summaries, is_cramped: false }),
             failure: OnceLock::new(),
             tally: Tally::default(),
             chunks: AtomicU64::new(parts.chunks),
@@ -210,7 +217,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             return Ok(known);
         }
         // Nobody can have changed the chunk in between, and a generation leaves the overlay
-        // only after it is in the index.
+        // only after it is in the index or its backlog.
         self.index.header(key).map_err(|e| self.index_failed(e))
     }
 
@@ -330,10 +337,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     pub(super) fn disk_failed(&self, what: &str, error: &std::io::Error) -> StoreError {
-        match error.kind() {
-            // A filesystem that could not reserve the space.
-            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => StoreError::NoSpace,
-            _ => self.fail(format!("{what}: {error}")),
-        }
+        // No room: a filesystem that could not reserve the space.
+        if is_full(error) { StoreError::NoSpace } else { self.fail(format!("{what}: {error}")) }
     }
 }

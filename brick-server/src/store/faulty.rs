@@ -9,7 +9,7 @@ use super::disk::{Disk, ReadPart, Space, WritePart};
 use super::hints::Hints;
 use super::index::{Index, IndexChange, IndexError};
 use super::open::Medium;
-use super::record::{BLOCK, Group, Header, Slot};
+use super::record::{BLOCK, Group, Header};
 use wire::chunk::ChunkKey;
 
 const SECTOR: usize = 512;
@@ -266,21 +266,25 @@ struct Records {
     headers: BTreeMap<ChunkKey, Vec<u8>>,
     groups: BTreeMap<(ChunkKey, u32), Vec<u8>>,
     applied: u64,
+    batches: u64,
 }
 
 #[derive(Debug, Default)]
 struct Memory {
     now: Records,
-    flushed: Records,
-    /// Batches since the last flush.
-    batches: Vec<(Vec<IndexChange>, u64)>,
-    fail: Option<IndexError>,
-    fail_flush: Option<IndexError>,
-    crash_before_write: bool,
-    behind: bool,
+    refusal: Option<Refusal>,
 }
 
-/// An index in memory, as durable as RocksDB without a log is. Clones are the same one.
+#[derive(Debug)]
+struct Refusal {
+    /// Batches that are taken before.
+    after: u32,
+    error: IndexError,
+    /// The first that is refused is carried out all the same.
+    is_false: bool,
+}
+
+/// An index in memory. Clones are the same one.
 #[derive(Debug, Clone, Default)]
 pub struct MemIndex {
     memory: Arc<Mutex<Memory>>,
@@ -311,57 +315,19 @@ impl MemIndex {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn fail_writes(&self, fail: Option<IndexError>) {
-        self.memory().fail = fail;
+    /// It takes so many batches more and refuses the rest; the first of those it carries out if that `is_false`.
+    pub fn refuse_after(&self, after: u32, error: IndexError, is_false: bool) {
+        self.memory().refusal = Some(Refusal { after, error, is_false });
     }
 
-    pub fn fail_flushes(&self, fail: Option<IndexError>) {
-        self.memory().fail_flush = fail;
+    /// It takes all batches again.
+    pub fn refuse_nothing(&self) {
+        self.memory().refusal = None;
     }
 
-    /// What a crash leaves, in a new index: the batches up to some point after the last flush.
-    pub fn crash(&self, random: &mut Random) -> MemIndex {
-        let memory = self.memory();
-        let mut left = memory.flushed.clone();
-        let kept = random.below(memory.batches.len() as u64 + 1) as usize;
-        for (changes, applied) in memory.batches.iter().take(if random.one_in(2) { kept } else { 0 }) {
-            changes.iter().for_each(|change| left.apply(change.clone()));
-            left.applied = *applied;
-        }
-        let behind = left.applied < memory.now.applied;
-        let memory = Memory { now: left.clone(), flushed: left, behind, ..Memory::default() };
-        MemIndex { memory: Arc::new(Mutex::new(memory)) }
-    }
-
-    /// The next write does nothing and says it failed: the crash came after the journal.
-    pub fn crash_before_write(&self) {
-        self.memory().crash_before_write = true;
-    }
-
-    /// Position of every block that any chunk has; one that several have comes several times.
-    pub fn positions(&self) -> Vec<u64> {
-        let mut out = Vec::new();
-        let _ =
-            self.each_group(&mut |_, _, group| out.extend(group.slots.iter().flatten().map(|s| s.position)));
-        out
-    }
-}
-
-impl MemIndex {
-    /// Whether batches were lost: the journal has more than this index.
-    pub fn applied_is_behind(&self) -> bool {
-        self.memory().behind
-    }
-
-    /// Each block of each chunk.
-    pub fn where_everything_is(&self) -> BTreeMap<(ChunkKey, u32), Slot> {
-        let mut out = BTreeMap::new();
-        let _ = self.each_group(&mut |key, number, group| {
-            for (block, slot) in (number * 16..).zip(group.slots) {
-                out.extend(slot.map(|slot| ((key, block), slot)));
-            }
-        });
-        out
+    /// What a crash leaves, in a new index.
+    pub fn crash(&self) -> MemIndex {
+        MemIndex { memory: Arc::new(Mutex::new(Memory { now: self.memory().now.clone(), refusal: None })) }
     }
 }
 
@@ -398,33 +364,31 @@ impl Index for MemIndex {
         Ok(())
     }
 
-    fn write(&self, changes: &mut dyn Iterator<Item = IndexChange>, applied: u64) -> Result<(), IndexError> {
+    fn write(&self, changes: &[IndexChange], applied: u64) -> Result<(), IndexError> {
         let mut memory = self.memory();
-        if std::mem::take(&mut memory.crash_before_write) {
-            return Err(IndexError::Failed("crashed".to_owned()));
+        let mut answer = Ok(());
+        match &mut memory.refusal {
+            None => {}
+            Some(Refusal { after: after @ 1.., .. }) => *after -= 1,
+            Some(Refusal { error, is_false, .. }) => {
+                answer = Err(error.clone());
+                if !std::mem::take(is_false) {
+                    return answer;
+                }
+            }
         }
-        if let Some(error) = &memory.fail {
-            return Err(error.clone());
-        }
-        let batch: Vec<IndexChange> = changes.collect();
-        batch.iter().for_each(|change| memory.now.apply(change.clone()));
+        changes.iter().for_each(|change| memory.now.apply(change.clone()));
         memory.now.applied = applied;
-        memory.batches.push((batch, applied));
-        Ok(())
+        memory.now.batches += 1;
+        answer
     }
 
     fn applied(&self) -> Result<u64, IndexError> {
         Ok(self.memory().now.applied)
     }
 
-    fn flush(&self) -> Result<(), IndexError> {
-        let mut memory = self.memory();
-        if let Some(error) = &memory.fail_flush {
-            return Err(error.clone());
-        }
-        memory.flushed = memory.now.clone();
-        memory.batches.clear();
-        Ok(())
+    fn progress(&self) -> Result<u64, IndexError> {
+        Ok(self.memory().now.batches)
     }
 
     fn written_bytes(&self) -> u64 {
@@ -437,12 +401,15 @@ impl Index for MemIndex {
 pub struct Machine {
     pub data: FaultyDisk,
     pub journal: [FaultyDisk; 2],
+    pub summaries: [FaultyDisk; 2],
     pub owners: FaultyDisk,
     pub index: MemIndex,
 }
 
 /// The number of every store in tests.
 pub const STORE: u64 = 0x5707e;
+/// Room for a summary in tests.
+const SUMMARY_BYTES: u64 = 16 << 10;
 
 impl Machine {
     /// A new one with this much room for data, and segments of the journal of this size.
@@ -453,6 +420,8 @@ impl Machine {
         Machine {
             data: FaultyDisk::new(limit),
             journal,
+            // A thirty-second of its disk is set aside for each.
+            summaries: [FaultyDisk::new(32 * SUMMARY_BYTES), FaultyDisk::new(32 * SUMMARY_BYTES)],
             owners: FaultyDisk::new(u64::MAX >> 8),
             index: MemIndex::default(),
         }
@@ -462,15 +431,11 @@ impl Machine {
     pub fn crash(&self, random: &mut Random) -> Machine {
         Machine {
             data: self.data.crash(random),
-            journal: [self.journal[0].crash(random), self.journal[1].crash(random)],
+            journal: self.journal.each_ref().map(|disk| disk.crash(random)),
+            summaries: self.summaries.each_ref().map(|disk| disk.crash(random)),
             owners: self.owners.crash(random),
-            index: self.index.crash(random),
+            index: self.index.crash(),
         }
-    }
-
-    /// A kill, and an index that was never flushed.
-    pub fn with_empty_index(&self) -> Machine {
-        Machine { index: MemIndex::default(), ..self.clone() }
     }
 
     /// For the engine.
@@ -478,6 +443,7 @@ impl Machine {
         Medium {
             data: self.data.clone(),
             journal: self.journal.clone(),
+            summaries: self.summaries.clone(),
             owners: self.owners.clone(),
             index: self.index.clone(),
             hints: Hints::default(),

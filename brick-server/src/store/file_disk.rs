@@ -95,6 +95,18 @@ pub fn file_name(number: usize) -> String {
     format!("data.{number}")
 }
 
+/// Room on the disk that a file or directory lies on, for a process without privileges.
+///
+/// # Errors
+/// What the operating system says.
+pub fn space_at(path: &Path) -> io::Result<Space> {
+    let found = statvfs(path)?;
+    Ok(Space {
+        total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
+        available_bytes: found.f_bavail.saturating_mul(found.f_frsize),
+    })
+}
+
 /// What O_DIRECT wants offsets of a file to be multiples of; `None`: it can't be had.
 fn direct_align(file: &File) -> Option<usize> {
     match statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) {
@@ -358,11 +370,7 @@ impl Disk for FileDisk {
     }
 
     fn space(&self) -> io::Result<Space> {
-        let found = statvfs(&self.dir)?;
-        Ok(Space {
-            total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
-            available_bytes: found.f_bavail.saturating_mul(found.f_frsize),
-        })
+        space_at(&self.dir)
     }
 }
 

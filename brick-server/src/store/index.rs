@@ -1,8 +1,6 @@
-//! The index, as narrow as the store needs it. It is a cache of the journal: what is written to
-//! it is durable only when it was flushed.
+//! The index, as narrow as the store needs it. It is a cache of the journal, and behind it by the [backlog](super::backlog).
 //!
-//! 1. After a crash it holds a prefix of the batches written to it, which is at least what was
-//!    there at the last flush, and knows where that prefix ends.
+//! 1. After a crash it holds the batches that were written, and of one that failed or was under way all or nothing.
 
 use wire::chunk::ChunkKey;
 
@@ -11,7 +9,7 @@ use super::record::{Group, Header};
 /// What was wrong with the index. A store whose index failed serves no more.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum IndexError {
-    /// No room for it: nothing was written, and the same may succeed later.
+    /// No room for it: it can be read, and the same may succeed later.
     #[error("no room for the index: {0}")]
     NoSpace(String),
     /// Anything else.
@@ -20,7 +18,7 @@ pub enum IndexError {
 }
 
 /// One step of a batch.
-// There is one at a time, on the stack: a box would cost more than it saves.
+// Nearly all are groups: a box would cost more than it saves.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IndexChange {
@@ -65,12 +63,12 @@ pub trait Index: Send + Sync + 'static {
     /// See [`IndexError`].
     fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError>;
 
-    /// Carries out all changes or none, and marks the journal's record `applied` as the last one
+    /// Carries out all changes durably, or none, and marks the journal's record `applied` as the last one
     /// that is in the index.
     ///
     /// # Errors
-    /// See [`IndexError`].
-    fn write(&self, changes: &mut dyn Iterator<Item = IndexChange>, applied: u64) -> Result<(), IndexError>;
+    /// See [`IndexError`]; they may have been carried out all the same.
+    fn write(&self, changes: &[IndexChange], applied: u64) -> Result<(), IndexError>;
 
     /// The journal's last record that is in the index; 0: none.
     ///
@@ -78,11 +76,11 @@ pub trait Index: Send + Sync + 'static {
     /// See [`IndexError`].
     fn applied(&self) -> Result<u64, IndexError>;
 
-    /// Makes everything written durable.
+    /// A number that grows with every batch, and is as durable as that.
     ///
     /// # Errors
     /// See [`IndexError`].
-    fn flush(&self) -> Result<(), IndexError>;
+    fn progress(&self) -> Result<u64, IndexError>;
 
     /// Bytes it wrote to the disk since it was opened.
     fn written_bytes(&self) -> u64;

@@ -257,14 +257,19 @@ pub fn steps(seq: u64, body: &Bytes) -> Result<Vec<Step>, JournalError> {
 
 /// The step at `at`, and where the next one is.
 fn step(body: &Bytes, at: usize) -> Option<(Step, usize)> {
-    let tag = *body.get(at)?;
-    if tag == DATA {
+    if *body.get(at)? == DATA {
         let mut position = [0; 8];
         position[..6].copy_from_slice(body.get(at + 1..at + 7)?);
         let end = at + DATA_BYTES;
         body.get(..end)?;
         return Some((Step::Data(u64::from_le_bytes(position), body.slice(at + 7..end)), end));
     }
+    change_at(body, at).map(|(change, end)| (Step::Change(change), end))
+}
+
+/// The change of the index at `at`, if there is one, and where it ends.
+pub fn change_at(body: &[u8], at: usize) -> Option<(IndexChange, usize)> {
+    let tag = *body.get(at)?;
     let key = ChunkKey {
         ino: Ino(u64::from_le_bytes(number(body, at + 1)?)),
         index: u64::from_le_bytes(number(body, at + 9)?),
@@ -287,7 +292,7 @@ fn step(body: &Bytes, at: usize) -> Option<(Step, usize)> {
         }
         _ => return None,
     };
-    Some((Step::Change(change), end))
+    Some((change, end))
 }
 
 #[cfg(test)]

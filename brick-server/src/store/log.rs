@@ -105,7 +105,14 @@ fn read_head<D: Disk>(segment: &D) -> Result<Option<SegmentHead>, LogError> {
 }
 
 /// The record at `at`, if it is whole.
-fn read_record<D: Disk>(segment: &D, store: u64, at: u64) -> Result<Option<(RecordHead, Bytes)>, LogError> {
+///
+/// # Errors
+/// See [`LogError`].
+pub fn read_record<D: Disk>(
+    segment: &D,
+    store: u64,
+    at: u64,
+) -> Result<Option<(RecordHead, Bytes)>, LogError> {
     let align = segment.align().max(SECTOR);
     if at + align as u64 > segment.len() {
         return Ok(None);

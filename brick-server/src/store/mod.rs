@@ -5,10 +5,10 @@
 //! DIR/lock          locked by the process that serves it; holds its number
 //! DIR/data.N        4 KiB blocks, in no order (see `disk`, `alloc`)
 //! DIR/journal.0/.1  what was committed since the last checkpoint (see `journal`, `log`)
+//! DIR/summary.0/.1  what was committed before that, while the index has no room for it (see `summary`)
 //! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `record`)
 //! DIR/owners.N      block -> whose it was when it was written (see `owners`)
 //! DIR/hints         inode -> path (see `hints`)
-//! DIR/reserve       room for the index when somebody fills the disk (see `reserve`)
 //! ```
 //!
 //! Nothing is ever written in place: a change goes to fresh blocks, is then pointed to by an
@@ -18,10 +18,10 @@
 //!
 //! | to understand | read |
 //! |---|---|
-//! | a change's way | `edit` (prepare), `change` (publish), `overlay`, `held`, `commit`, `checkpoint` |
+//! | a change's way | `edit` (prepare), `change` (publish), `overlay`, `held`, `commit`, `backlog`, `checkpoint` |
 //! | what is on disk | `record`, `journal`, `owners`, `hints`, `dir` |
 //! | after a crash | `open`, `log`; without a cluster, `salvage` |
-//! | space | `alloc`, `blocks` (owners counted), `lease`, `space`, `clones`; on a full disk `reserve` |
+//! | space | `alloc`, `blocks` (owners counted), `lease`, `space`, `clones`; on a full disk `backlog`, `summary` |
 //! | the disk | `disk` (the trait), `file_disk`, `uring`; `faulty`, its twin for tests |
 //!
 //! 1. After a crash each chunk is at a version between the last committed and the last
@@ -39,6 +39,7 @@
 
 mod aligned;
 mod alloc;
+mod backlog;
 mod blocks;
 mod change;
 mod checkpoint;
@@ -66,12 +67,12 @@ mod overlay;
 mod owners;
 mod pieces;
 pub mod record;
-pub mod reserve;
 pub mod rocks;
 pub mod salvage;
 pub mod seen;
 mod silence;
 mod space;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -154,16 +155,17 @@ impl Prepared {
 
 /// The parts of a chunk's future content that are there already. Dropped otherwise, what they
 /// took is free again. What is in it is the matter of the store it was given to first.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Staged {
+    key: ChunkKey,
     parts: Option<Box<dyn Any + Send>>,
     digest: u64,
 }
 
 impl Staged {
-    /// Nothing yet.
-    pub fn new() -> Staged {
-        Staged::default()
+    /// Nothing yet of what this chunk is to be.
+    pub fn of(key: ChunkKey) -> Staged {
+        Staged { key, parts: None, digest: 0 }
     }
 
     /// Digest of the content so far.
@@ -275,10 +277,11 @@ pub trait ChunkStore: Send + Sync + 'static {
         to: ChunkVersion,
     ) -> Result<Header, StoreError>;
 
-    /// Writes a part of a chunk's future content, block-aligned, after what was staged before.
+    /// Writes a part of a chunk's future content, block-aligned, after what was staged before. As many blocks as the chunk has now
+    /// count as written over, which a full store has room for.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`], [`StoreError::Range`], [`StoreError::Failed`].
+    /// [`StoreError::NoSpace`], [`StoreError::Crowded`], [`StoreError::Range`], [`StoreError::Failed`].
     fn stage(&self, staged: &mut Staged, offset: u32, data: &Bytes) -> Result<(), StoreError>;
 
     /// Stages a block that nobody can read any more: reading it fails here, too, until it is written or put
@@ -396,9 +399,17 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Makes everything published durable.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`] if the index finds no room: nothing is lost, and a later commit
+    /// [`StoreError::NoSpace`] if neither the index nor a summary has room: nothing is lost, and a later commit
     /// may succeed. [`StoreError::Failed`].
     fn commit(&self) -> Result<(), StoreError>;
+
+    /// The last commit: the index is given what it lacks, unless that is much or there is no room.
+    ///
+    /// # Errors
+    /// As [`ChunkStore::commit`].
+    fn close(&self) -> Result<(), StoreError> {
+        self.commit()
+    }
 
     /// How much waits for a commit.
     fn pressure(&self) -> Pressure;

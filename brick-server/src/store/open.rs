@@ -1,4 +1,4 @@
-//! Opening: the journal is replayed into the index, and what is in memory is rebuilt from that.
+//! Opening: the journal is replayed into the backlog of the index, and what is in memory is rebuilt from that.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -9,6 +9,7 @@ use wire::chunk::ChunkKey;
 
 use super::StoreError;
 use super::aligned::Aligned;
+use super::backlog::Backlog;
 use super::blocks::Census;
 use super::checkpoint::{Described, MOST_DESCRIBED};
 use super::disk::{Disk, WritePart};
@@ -19,6 +20,7 @@ use super::journal::{self, Step};
 use super::log::{Log, LogError};
 use super::owners::{self, Owner};
 use super::record::{BLOCK, GROUP_BLOCKS, Header};
+use super::summary::Summaries;
 
 /// What a store lies on.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub struct Medium<D, I> {
     pub data: D,
     /// The two segments of the journal.
     pub journal: [D; 2],
+    /// The two files for summaries of it.
+    pub summaries: [D; 2],
     /// The table of owners.
     pub owners: D,
     /// The index.
@@ -82,10 +86,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
         limits: Limits,
         sharers: Arc<AtomicU64>,
     ) -> Result<Engine<D, I>, StoreError> {
-        let Medium { data: disk, journal, owners, index, hints, store } = medium;
-        let applied = index.applied().map_err(failed)?;
+        let Medium { data: disk, journal, summaries, owners, index, hints, store } = medium;
+        let (summaries, found) = Summaries::open(summaries, store).map_err(failed)?;
+        let index = Backlog::open(index, &found).map_err(failed)?;
+        drop(found);
+        let applied = index.applied();
         let mut told = Told::default();
-        let mut wrong = None;
         let log = Log::open(journal, store, applied, &mut |seq, body| {
             let mut changes = Vec::new();
             for step in journal::steps(seq, &body)? {
@@ -98,16 +104,14 @@ impl<D: Disk, I: Index> Engine<D, I> {
             if told.described.len() > MOST_DESCRIBED {
                 owners::enter(&owners, &std::mem::take(&mut told.described))?;
             }
-            if seq > applied && wrong.is_none() {
-                wrong = index.write(&mut changes.into_iter(), seq).err();
+            if seq > applied {
+                index.note(&changes, seq);
             }
             Ok::<(), LogError>(())
         })
         .map_err(failed)?;
-        if let Some(error) = wrong {
-            return Err(failed(error));
-        }
         let census = restore(&disk, &index, &told.data)?;
+        summaries.set_room_aside().map_err(failed)?;
         let (mut chunks, mut after) = (0, None);
         loop {
             let page = index.headers(after, 4096).map_err(failed)?;
@@ -122,6 +126,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             index,
             hints,
             log,
+            summaries,
             blocks: Arc::new(Mutex::new(census.finish())),
             described: told.described,
             chunks,
@@ -135,7 +140,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 /// may not have got there.
 fn restore<D: Disk, I: Index>(
     disk: &D,
-    index: &I,
+    index: &Backlog<I>,
     data: &BTreeMap<u64, Bytes>,
 ) -> Result<Census, StoreError> {
     let end = disk.len() / BLOCK as u64;

@@ -1,8 +1,8 @@
 //! Changes of the index that are not in the journal yet.
 //!
 //! There are at most two generations: the *active* one takes changes, the *frozen* one is
-//! being written to journal and index. A reader looks into the active one, then the frozen one, then
-//! the index.
+//! being written to the journal. A reader looks into the active one, then the frozen one, then
+//! the index with its backlog.
 //!
 //! 1. A generation is frozen whole, so that what is durable is a prefix of every chunk's
 //!    versions (`crashes_keep_what_was_committed`).
@@ -108,7 +108,7 @@ impl Generation {
 pub struct Overlay {
     /// Takes changes.
     pub active: Generation,
-    /// On its way to journal and index.
+    /// On its way to the journal.
     pub frozen: Option<Arc<Generation>>,
 }
 

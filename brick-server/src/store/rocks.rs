@@ -1,49 +1,41 @@
-//! The index in RocksDB, without a write-ahead log: the store's journal is that. A batch goes into
-//! one memtable whole, and memtables are flushed in order, so that what a crash leaves is always
-//! a prefix of the batches; the mark in it says which.
+//! The index in RocksDB, without a write-ahead log: the store's journal is that. Each batch becomes a table at once, with the mark in it.
 //!
-//! RocksDB does not get over a write that found no room. So it writes only when it is told to or closed, and on a disk that somebody else has filled,
-//! in room that is lent for that ([`super::reserve`]):
+//! RocksDB does not get over a write that found no room, and writes even to be opened, unless that is for reading only:
 //!
 //! | room | |
 //! |---|---|
-//! | ample | flushes run beside the store, and tables are merged |
-//! | little or none | each flush is one loan; no merging, which takes room before it gives some back |
-//! | and nothing left to lend | flushes are refused, and changes stay in memory |
+//! | ample | batches are written, and tables are merged |
+//! | little | no merging, which takes room before it gives some back |
+//! | none | batches are refused; at a start, or when RocksDB has met the end of the disk, it is opened for reading only |
 //!
-//! 1. A full disk stops nothing while there is something to lend, and with room everything goes on at once
-//!    (`an_index_goes_on_when_there_is_room_again`).
-//! 2. Where flushes are refused it can still be opened (the same).
-//! 3. If somebody takes the room from under a flush the index has failed, and is to be opened anew (`room_taken_away_is_a_failure`).
+//! 1. It is opened and read without a byte of room, and with room everything goes on at once (`an_index_goes_on_when_there_is_room_again`).
+//! 2. The same if somebody takes the room from under a write (`room_taken_away_is_no_failure`).
 
-use std::path::Path;
-use std::sync::OnceLock;
+use std::ops::{ControlFlow, Range};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{OnceLock, PoisonError, RwLock};
 
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Direction, FlushOptions,
-    IteratorMode, LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, LogLevel,
+    Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use wire::chunk::ChunkKey;
 
+use super::file_disk::space_at;
 use super::index::{Index, IndexChange, IndexError};
 use super::record::{
     Group, Header, MARK_KEY, RecordError, group_key, header_key, parse_group_key, parse_header_key,
 };
-use super::reserve::{Reserve, Space};
 use super::silence::Silence;
 
 /// Cache of index blocks shared by all bricks of a process, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
-/// A memtable is flushed at so many bytes, and whenever the store trims its journal; there are at most two a brick.
-const FLUSH_BYTES: u64 = 8 << 20;
-/// While that is refused it grows to so many; then changes are refused, too.
-const MOST_BYTES: u64 = 64 << 20;
-/// Bytes a flush may take beyond what is flushed: a new table's index, and the files that name it.
+/// More bytes than a batch takes in memory: it is never flushed by itself.
+const MEMTABLE_BYTES: usize = 256 << 20;
+/// Bytes that must be free beyond a batch: for a new table's index, and the lists of tables and of options.
 const SLACK_BYTES: u64 = 2 << 20;
-/// Bytes an opening may take: the lists of tables and of options are written anew.
-const OPENING_BYTES: u64 = 1 << 20;
 /// Merging takes at most about so many bytes at a time.
 const MERGING_BYTES: u64 = 128 << 20;
 /// More tables than are ever flushed without a merge.
@@ -52,31 +44,31 @@ const MOST_TABLES: i32 = 1 << 20;
 const OPEN_FILES: i32 = 128;
 /// Its option that says whether tables are merged.
 const NO_COMPACTIONS: &str = "disable_auto_compactions";
-/// Bytes in memory that a flush would write.
-const MEMORY_PROPERTY: &str = "rocksdb.cur-size-all-mem-tables";
-/// Those of them that no flush has begun with.
-const ACTIVE_PROPERTY: &str = "rocksdb.cur-size-active-mem-table";
 /// Bytes of its tables.
 const TABLES_PROPERTY: &str = "rocksdb.live-sst-files-size";
 
 /// See the module's head.
 pub struct RocksIndex {
-    db: DB,
+    path: PathBuf,
     options: Options,
-    no_log: WriteOptions,
-    reserve: Reserve,
-    /// Whether tables are merged now.
-    merges: AtomicBool,
-    /// Whether the last flush was made in room that was lent.
-    borrows: AtomicBool,
-    /// Whether the reserve may be less than whole.
-    owes: AtomicBool,
+    /// None only after it could not be opened anew.
+    open: RwLock<Option<Open>>,
     silence: Silence,
 }
 
+struct Open {
+    db: DB,
+    is_writable: bool,
+    /// Whether tables are merged now.
+    merges: AtomicBool,
+}
+
+/// One of the ways to an [`Open`].
+type Opening = fn(&Options, &Path) -> Result<Open, IndexError>;
+
 impl std::fmt::Debug for RocksIndex {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RocksIndex").field("path", &self.db.path()).finish_non_exhaustive()
+        f.debug_struct("RocksIndex").field("path", &self.path).finish_non_exhaustive()
     }
 }
 
@@ -84,28 +76,22 @@ fn failed(error: &rocksdb::Error) -> IndexError {
     IndexError::Failed(error.to_string())
 }
 
-fn not_opened(error: &rocksdb::Error) -> IndexError {
+fn not_written(error: &rocksdb::Error) -> IndexError {
     let text = error.to_string();
     // The binding hands on neither subcode nor errno, only the message.
-    if text.contains("No space left") || text.contains("NoSpace") {
+    if ["No space left", "NoSpace", "quota exceeded"].iter().any(|words| text.contains(words)) {
         IndexError::NoSpace(text)
     } else {
         IndexError::Failed(text)
     }
 }
 
-/// That of the brick whose index this is.
-fn reserve_beside(index: &Path) -> Reserve {
-    Reserve::in_dir(index.parent().unwrap_or(index))
-}
-
-fn no_room(error: &std::io::Error) -> IndexError {
-    match error.kind() {
-        std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-            IndexError::NoSpace(error.to_string())
-        }
-        _ => IndexError::Failed(format!("its room: {error}")),
-    }
+/// Bytes that are left on the disk of an index when so many are written to it; the refusal if they can't be.
+fn room_after(path: &Path, bytes: u64) -> Result<u64, IndexError> {
+    let disk = path.parent().unwrap_or(path);
+    let free = space_at(disk).map_err(|e| IndexError::Failed(format!("its room: {e}")))?.available_bytes;
+    free.checked_sub(bytes + SLACK_BYTES)
+        .ok_or_else(|| IndexError::NoSpace(format!("{} KiB are free in {}", free >> 10, disk.display())))
 }
 
 fn unreadable(error: RecordError) -> IndexError {
@@ -124,12 +110,11 @@ fn options() -> Options {
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
-    // Never reached: it does not flush by itself.
-    options.set_write_buffer_size(4 * MOST_BYTES as usize);
+    options.set_write_buffer_size(MEMTABLE_BYTES);
     // Tables pile up while there is no room to merge them, and nobody is to wait for that when there is again.
     options.set_level_zero_slowdown_writes_trigger(MOST_TABLES);
     options.set_level_zero_stop_writes_trigger(MOST_TABLES);
-    // It would take a whole loan.
+    // It would take more than the slack.
     options.set_manifest_preallocation_size(0);
     options.set_max_write_buffer_number(2);
     options.enable_statistics();
@@ -143,6 +128,39 @@ fn options() -> Options {
     options
 }
 
+impl Open {
+    fn for_reading(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        let db = DB::open_for_read_only(options, path, false).map_err(|e| failed(&e))?;
+        Ok(Open { db, is_writable: false, merges: false.into() })
+    }
+
+    /// For reading, by somebody who builds on what is found: who wrote the list of tables may have ended before it was durable.
+    fn without_room(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        let sync = || {
+            let list = std::fs::read_to_string(path.join("CURRENT"))?;
+            std::fs::File::open(path.join(list.trim_end()))?.sync_all()?;
+            std::fs::File::open(path)?.sync_all()
+        };
+        sync().map_err(|e| IndexError::Failed(format!("its list of tables: {e}")))?;
+        Open::for_reading(options, path)
+    }
+
+    fn for_writing(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        let merges = room_after(path, 0)? >= MERGING_BYTES;
+        let mut options = options.clone();
+        options.set_disable_auto_compactions(!merges);
+        let db = DB::open(&options, path).map_err(|e| not_written(&e))?;
+        Ok(Open { db, is_writable: true, merges: merges.into() })
+    }
+
+    fn as_room_allows(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        match Open::for_writing(options, path) {
+            Err(IndexError::NoSpace(_)) => Open::without_room(options, path),
+            opened => opened,
+        }
+    }
+}
+
 impl RocksIndex {
     /// Makes an empty index.
     ///
@@ -151,174 +169,93 @@ impl RocksIndex {
     pub fn create(path: &Path) -> Result<RocksIndex, IndexError> {
         let mut options = options();
         options.create_if_missing(true);
-        RocksIndex::with(options, path)
+        RocksIndex::with(options, path, Open::for_writing)
     }
 
     /// Opens one that exists.
     ///
     /// # Errors
-    /// See [`IndexError`].
+    /// [`IndexError::Failed`].
     pub fn open(path: &Path, silence: Silence) -> Result<RocksIndex, IndexError> {
-        Ok(RocksIndex { silence, ..RocksIndex::with(options(), path)? })
+        Ok(RocksIndex { silence, ..RocksIndex::with(options(), path, Open::as_room_allows)? })
     }
 
-    /// Opens one for reading, changing nothing in it; what RocksDB has to tell goes to `log_dir`.
+    /// Opens one for reading, which changes nothing in it; what RocksDB has to tell goes to `log_dir`.
     ///
     /// # Errors
-    /// See [`IndexError`].
+    /// [`IndexError::Failed`].
     pub fn open_read_only(path: &Path, log_dir: &Path) -> Result<RocksIndex, IndexError> {
         let mut options = options();
         options.set_db_log_dir(log_dir);
-        let db = DB::open_for_read_only(&options, path, false).map_err(|e| failed(&e))?;
-        Ok(RocksIndex::around(db, options, reserve_beside(path), false))
+        RocksIndex::with(options, path, Open::for_reading)
     }
 
-    fn with(mut options: Options, path: &Path) -> Result<RocksIndex, IndexError> {
-        let reserve = reserve_beside(path);
-        let merges = reserve.space().map_err(|e| no_room(&e))?.is_ample_for(MERGING_BYTES);
-        options.set_disable_auto_compactions(!merges);
-        let opened = reserve.lend_to_start(OPENING_BYTES, || DB::open(&options, path));
-        let db = opened.map_err(|e| no_room(&e))?.map_err(|e| not_opened(&e))?;
-        Ok(RocksIndex::around(db, options, reserve, merges))
+    fn with(options: Options, path: &Path, how: Opening) -> Result<RocksIndex, IndexError> {
+        let open = RwLock::new(Some(how(&options, path)?));
+        Ok(RocksIndex { path: path.to_owned(), options, open, silence: Silence::default() })
     }
 
-    fn around(db: DB, options: Options, reserve: Reserve, merges: bool) -> RocksIndex {
-        let mut no_log = WriteOptions::default();
-        no_log.disable_wal(true);
-        let (borrows, owes, silence) = Default::default();
-        RocksIndex { db, options, no_log, reserve, merges: merges.into(), borrows, owes, silence }
-    }
-
-    /// Sets room aside for the time when the disk is full, if there is plenty now.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub fn set_room_aside(&self) -> Result<(), IndexError> {
-        let is_whole = self.reserve.set_aside().map_err(|e| no_room(&e))?;
-        self.owes.store(!is_whole, Ordering::Relaxed);
+    /// Closes it and opens it anew; readers wait.
+    fn reopen(&self, how: Opening) -> Result<(), IndexError> {
+        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        *open = None;
+        *open = Some(how(&self.options, &self.path)?);
         Ok(())
     }
 
-    fn bytes(&self, property: &str) -> Result<u64, IndexError> {
-        let told = self.db.property_int_value(property).map_err(|e| failed(&e))?;
-        told.ok_or_else(|| IndexError::Failed(format!("it does not tell {property}")))
+    fn use_it<T>(&self, work: impl FnOnce(&Open) -> Result<T, IndexError>) -> Result<T, IndexError> {
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        work(open.as_ref().ok_or_else(|| IndexError::Failed("it could not be opened anew".to_owned()))?)
     }
 
-    /// Writes what is in memory to a table; unless it is to `wait` or has to borrow, it only begins that.
-    fn flush_memory(&self, wait: bool) -> Result<(), IndexError> {
-        let needed = self.bytes(MEMORY_PROPERTY)? + SLACK_BYTES;
-        let space = self.reserve.space().map_err(|e| no_room(&e))?;
-        let borrows = space.free < needed;
-        if !self.borrows.swap(borrows, Ordering::Relaxed) && borrows {
-            tracing::warn!(dir = %self.db.path().display(), "the disk is full: the index is written in the room set aside for that; make room");
-        }
-        let mut how = FlushOptions::default();
-        how.set_wait(wait || !space.is_ample_for(needed));
-        let flush = || {
-            self.merge_if_room(space, needed)?;
-            self.db.flush_opt(&how).map_err(|e| failed(&e))
-        };
-        self.owes.store(true, Ordering::Relaxed);
-        self.reserve.lend(needed, flush).map_err(|e| no_room(&e))?
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
+        let _asked = self.silence.read();
+        self.use_it(|open| open.db.get(key).map_err(|e| failed(&e)))
     }
 
-    /// Merges tables from now on, or not: by what is left when a flush has taken `needed` bytes.
-    fn merge_if_room(&self, space: Space, needed: u64) -> Result<(), IndexError> {
-        let wanted = space.free >= needed + self.bytes(TABLES_PROPERTY)?.min(MERGING_BYTES);
-        if self.merges.swap(wanted, Ordering::Relaxed) == wanted {
-            return Ok(());
-        }
-        tracing::info!(wanted, "merging tables of the index, by the room there is");
-        let value = if wanted { "false" } else { "true" };
-        self.db.set_options(&[(NO_COMPACTIONS, value)]).map_err(|e| failed(&e))
-    }
-
-    fn groups_from(
+    /// Shows the entries with keys in a range, in order, until `see` says that it has enough.
+    fn scan(
         &self,
-        from: &[u8],
-        beyond: &[u8],
+        keys: Range<&[u8]>,
         fill_cache: bool,
-        see: &mut dyn FnMut(ChunkKey, u32, &Group) -> Result<(), IndexError>,
+        see: &mut dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, RecordError>,
     ) -> Result<(), IndexError> {
         let mut read = ReadOptions::default();
-        read.set_iterate_upper_bound(beyond);
+        read.set_iterate_upper_bound(keys.end);
         read.fill_cache(fill_cache);
-        for entry in self.db.iterator_opt(IteratorMode::From(from, Direction::Forward), read) {
-            let (key, value) = entry.map_err(|e| failed(&e))?;
-            let malformed = || unreadable(RecordError::Malformed { what: "key of a group" });
-            let (key, group) = parse_group_key(&key).ok_or_else(malformed)?;
-            see(key, group, &Group::decode(&value).map_err(unreadable)?)?;
-        }
-        Ok(())
-    }
-}
-
-/// The first key after all groups of a chunk.
-fn beyond_groups(key: ChunkKey) -> Vec<u8> {
-    let mut beyond = group_key(key, u32::MAX).to_vec();
-    beyond.push(0);
-    beyond
-}
-
-impl Index for RocksIndex {
-    fn header(&self, key: ChunkKey) -> Result<Option<Header>, IndexError> {
-        let _asked = self.silence.read();
-        let found = self.db.get_pinned(header_key(key)).map_err(|e| failed(&e))?;
-        found.map(|bytes| Header::decode(&bytes).map_err(unreadable)).transpose()
-    }
-
-    fn group(&self, key: ChunkKey, group: u32) -> Result<Option<Group>, IndexError> {
-        let _asked = self.silence.read();
-        let found = self.db.get_pinned(group_key(key, group)).map_err(|e| failed(&e))?;
-        found.map(|bytes| Group::decode(&bytes).map_err(unreadable)).transpose()
-    }
-
-    fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {
-        let _asked = self.silence.read();
-        let mut out = Vec::new();
-        self.groups_from(&group_key(key, 0), &beyond_groups(key), true, &mut |_, number, group| {
-            out.push((number, *group));
-            Ok(())
-        })?;
-        Ok(out)
-    }
-
-    fn headers(&self, after: Option<ChunkKey>, max: usize) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
-        let _asked = self.silence.read();
-        let mut from = after.map_or_else(|| vec![b'h'], |key| header_key(key).to_vec());
-        if after.is_some() {
-            from.push(0);
-        }
-        let mut read = ReadOptions::default();
-        read.set_iterate_upper_bound(vec![b'h' + 1]);
-        let mut out = Vec::with_capacity(max.min(4096));
-        for entry in self.db.iterator_opt(IteratorMode::From(&from, Direction::Forward), read).take(max) {
-            let (key, value) = entry.map_err(|e| failed(&e))?;
-            let malformed = || unreadable(RecordError::Malformed { what: "key of a header" });
-            let key = parse_header_key(&key).ok_or_else(malformed)?;
-            out.push((key, Header::decode(&value).map_err(unreadable)?));
-        }
-        Ok(out)
-    }
-
-    fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError> {
-        self.groups_from(b"g", b"h", false, &mut |key, number, group| {
-            see(key, number, group);
+        self.use_it(|open| {
+            for entry in open.db.iterator_opt(IteratorMode::From(keys.start, Direction::Forward), read) {
+                let (key, value) = entry.map_err(|e| failed(&e))?;
+                if see(&key, &value).map_err(unreadable)?.is_break() {
+                    break;
+                }
+            }
             Ok(())
         })
     }
 
-    fn write(&self, changes: &mut dyn Iterator<Item = IndexChange>, applied: u64) -> Result<(), IndexError> {
+    fn scan_groups(
+        &self,
+        keys: Range<&[u8]>,
+        fill_cache: bool,
+        see: &mut dyn FnMut(ChunkKey, u32, &Group),
+    ) -> Result<(), IndexError> {
+        self.scan(keys, fill_cache, &mut |key, value| {
+            let (key, number) =
+                parse_group_key(key).ok_or(RecordError::Malformed { what: "key of a group" })?;
+            see(key, number, &Group::decode(value)?);
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    fn batch(&self, changes: &[IndexChange], applied: u64) -> Result<WriteBatch, IndexError> {
         let mut batch = WriteBatch::default();
         for change in changes {
-            match change {
+            match *change {
                 // One by one: tombstones of ranges slow down every later read near them.
                 IndexChange::Wipe(key) => {
-                    let (from, beyond) = (group_key(key, 0), beyond_groups(key));
-                    self.groups_from(&from, &beyond, false, &mut |key, number, _| {
-                        batch.delete(group_key(key, number));
-                        Ok(())
-                    })?;
+                    let forget = &mut |key, number, _: &Group| batch.delete(group_key(key, number));
+                    self.scan_groups(&group_key(key, 0)[..]..&beyond_groups(key), false, forget)?;
                 }
                 IndexChange::Header(key, Some(header)) => batch.put(header_key(key), header.encode()),
                 IndexChange::Header(key, None) => batch.delete(header_key(key)),
@@ -331,34 +268,95 @@ impl Index for RocksIndex {
             }
         }
         batch.put(MARK_KEY, applied.to_le_bytes());
+        Ok(batch)
+    }
+
+    /// Makes a table of a batch, and merges tables from now on if `left_bytes` are enough for that.
+    fn write_table(&self, batch: WriteBatch, left_bytes: u64) -> Result<(), IndexError> {
+        let mut no_log = WriteOptions::default();
+        no_log.disable_wal(true);
+        let written = self.use_it(|Open { db, merges, .. }| {
+            let write = || {
+                let tables = db.property_int_value(TABLES_PROPERTY)?.unwrap_or(MERGING_BYTES);
+                let wanted = left_bytes >= tables.min(MERGING_BYTES);
+                if merges.swap(wanted, Ordering::Relaxed) != wanted {
+                    db.set_options(&[(NO_COMPACTIONS, if wanted { "false" } else { "true" })])?;
+                }
+                db.write_opt(batch, &no_log)?;
+                db.flush()
+            };
+            write().map_err(|e| not_written(&e))
+        });
+        if matches!(written, Err(IndexError::NoSpace(_))) {
+            self.reopen(Open::without_room)?;
+        }
+        written
+    }
+}
+
+/// The first key after all groups of a chunk.
+fn beyond_groups(key: ChunkKey) -> Vec<u8> {
+    let mut beyond = group_key(key, u32::MAX).to_vec();
+    beyond.push(0);
+    beyond
+}
+
+impl Index for RocksIndex {
+    fn header(&self, key: ChunkKey) -> Result<Option<Header>, IndexError> {
+        self.get(&header_key(key))?.map(|bytes| Header::decode(&bytes).map_err(unreadable)).transpose()
+    }
+
+    fn group(&self, key: ChunkKey, group: u32) -> Result<Option<Group>, IndexError> {
+        self.get(&group_key(key, group))?.map(|bytes| Group::decode(&bytes).map_err(unreadable)).transpose()
+    }
+
+    fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {
+        let _asked = self.silence.read();
+        let mut out = Vec::new();
+        let keep = &mut |_, number, group: &Group| out.push((number, *group));
+        self.scan_groups(&group_key(key, 0)[..]..&beyond_groups(key), true, keep)?;
+        Ok(out)
+    }
+
+    fn headers(&self, after: Option<ChunkKey>, max: usize) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
+        let _asked = self.silence.read();
+        let from = after.map_or_else(|| b"h".to_vec(), |key| [&header_key(key)[..], &[0]].concat());
+        let mut out = Vec::with_capacity(max.min(4096));
+        self.scan(&from[..]..b"i", true, &mut |key, value| {
+            let key = parse_header_key(key).ok_or(RecordError::Malformed { what: "key of a header" })?;
+            out.push((key, Header::decode(value)?));
+            Ok(if out.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        out.truncate(max);
+        Ok(out)
+    }
+
+    fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError> {
+        self.scan_groups(&b"g"[..]..b"h", false, see)
+    }
+
+    fn write(&self, changes: &[IndexChange], applied: u64) -> Result<(), IndexError> {
+        room_after(&self.path, 0)?;
+        let batch = self.batch(changes, applied)?;
+        let left_bytes = room_after(&self.path, batch.size_in_bytes() as u64)?;
         let _asked = self.silence.write();
-        let in_memory = self.bytes(ACTIVE_PROPERTY)?;
-        if in_memory >= FLUSH_BYTES {
-            match self.flush_memory(false) {
-                Err(IndexError::NoSpace(_)) if in_memory < MOST_BYTES => {}
-                flushed => flushed?,
-            }
+        if !self.use_it(|open| Ok(open.is_writable))? {
+            self.reopen(Open::as_room_allows)?;
         }
-        if self.owes.load(Ordering::Relaxed)
-            && let Err(error) = self.set_room_aside()
-        {
-            // Tried again after the next flush.
-            self.owes.store(false, Ordering::Relaxed);
-            tracing::warn!(dir = %self.db.path().display(), %error, "no room is set aside for a full disk");
+        if !self.use_it(|open| Ok(open.is_writable))? {
+            return Err(IndexError::NoSpace("it could not be opened for writing".to_owned()));
         }
-        self.db.write_opt(batch, &self.no_log).map_err(|e| failed(&e))
+        self.write_table(batch, left_bytes)
     }
 
     fn applied(&self) -> Result<u64, IndexError> {
-        let Some(bytes) = self.db.get_pinned(MARK_KEY).map_err(|e| failed(&e))? else { return Ok(0) };
-        let bytes: [u8; 8] =
-            bytes.as_ref().try_into().map_err(|_| unreadable(RecordError::Malformed { what: "mark" }))?;
+        let Some(bytes) = self.get(MARK_KEY)? else { return Ok(0) };
+        let bytes = bytes.try_into().map_err(|_| unreadable(RecordError::Malformed { what: "mark" }))?;
         Ok(u64::from_le_bytes(bytes))
     }
 
-    fn flush(&self) -> Result<(), IndexError> {
-        let _asked = self.silence.write();
-        self.flush_memory(true)
+    fn progress(&self) -> Result<u64, IndexError> {
+        self.use_it(|open| Ok(open.db.latest_sequence_number()))
     }
 
     fn written_bytes(&self) -> u64 {
@@ -372,7 +370,6 @@ impl Index for RocksIndex {
 mod tests {
     use wire::id::{ChainId, ChunkVersion, Ino};
 
-    use super::super::reserve::RESERVE_FILE;
     use super::super::tests::small::Small;
     use super::*;
 
@@ -388,72 +385,64 @@ mod tests {
         }
     }
 
-    /// Writes a batch of so many headers that do not compress well.
-    fn write(index: &RocksIndex, count: u64) -> Result<(), IndexError> {
+    /// The next batch: so many headers that do not compress well.
+    fn next(index: &RocksIndex, count: u64) -> (Vec<IndexChange>, u64) {
         let number = index.applied().unwrap() + 1;
         let change = |index: u64| {
             let digest = (number << 32 | index).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             IndexChange::Header(ChunkKey { ino: Ino(number), index }, Some(Header { digest, ..header() }))
         };
-        index.write(&mut (0..count).map(change), number)
+        ((0..count).map(change).collect(), number)
     }
 
-    /// Rules 1 and 2, beside somebody who takes whatever is free between two calls.
+    fn write(index: &RocksIndex, count: u64) -> Result<(), IndexError> {
+        let (changes, number) = next(index, count);
+        index.write(&changes, number)
+    }
+
+    /// It has so many batches of a thousand.
+    fn has(index: &RocksIndex, batches: u64) {
+        assert_eq!((index.applied().unwrap(), index.progress().unwrap()), (batches, batches * 1001));
+        assert_eq!(index.headers(None, usize::MAX).unwrap().len() as u64, batches * 1000);
+    }
+
+    /// Rule 1.
     #[test]
     fn an_index_goes_on_when_there_is_room_again() {
-        let Some(disk) = Small::new(400) else { return };
-        let path = disk.path().join("index");
-        let mut index = RocksIndex::create(&path).unwrap();
-        index.set_room_aside().unwrap();
-        for round in 0..2 {
-            let mut flushes = 0;
-            let refused = loop {
-                disk.fill();
-                write(&index, 5_000).unwrap();
-                match index.flush() {
-                    Ok(()) => flushes += 1,
-                    Err(error) => break error,
-                }
-            };
-            assert!(
-                matches!(refused, IndexError::NoSpace(_)) && flushes >= 50,
-                "round {round}: {refused} after {flushes}"
-            );
-            let flushed = index.applied().unwrap() - 1;
-            drop(index);
-            disk.fill();
-            index = RocksIndex::open(&path, Silence::default()).unwrap();
-            assert_eq!(index.applied().unwrap(), flushed);
-            while write(&index, 20_000).is_ok() {}
-            assert!(matches!(write(&index, 1), Err(IndexError::NoSpace(_))));
-            assert!((MOST_BYTES..MOST_BYTES + FLUSH_BYTES).contains(&index.bytes(MEMORY_PROPERTY).unwrap()));
-            disk.empty();
-            write(&index, 1).unwrap();
-            assert_eq!(disk.path().join(RESERVE_FILE).metadata().unwrap().len(), 16 << 20);
-            index.flush().unwrap();
-            assert!(index.merges.load(Ordering::Relaxed), "round {round}");
-            // No merging is under way when the disk is filled again.
-            index.db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        }
-    }
-
-    /// Rule 3.
-    #[test]
-    fn room_taken_away_is_a_failure() {
         let Some(disk) = Small::new(64) else { return };
         let path = disk.path().join("index");
-        let index = RocksIndex::create(&path).unwrap();
-        write(&index, 100).unwrap();
-        index.flush().unwrap();
-        write(&index, 100).unwrap();
-        disk.fill();
-        assert!(index.db.flush().is_err());
-        disk.empty();
-        assert!(matches!(index.flush(), Err(IndexError::Failed(_))));
-        drop(index);
-        let index = RocksIndex::open(&path, Silence::default()).unwrap();
-        assert!(index.applied().unwrap() >= 1);
-        write(&index, 100).unwrap();
-        index.flush().unwrap();
+        let mut index = RocksIndex::create(&path).unwrap();
+        for round in 1..=3 {
+            write(&index, 1000).unwrap();
+            disk.fill();
+            for _life in 0..2 {
+                assert!(matches!(write(&index, 1000), Err(IndexError::NoSpace(_))));
+                has(&index, round);
+                drop(index);
+                disk.fill();
+                index = RocksIndex::open(&path, Silence::default()).unwrap();
+            }
+            disk.empty();
+        }
+        write(&index, 1000).unwrap();
+        assert!(index.use_it(|open| Ok(open.merges.load(Ordering::Relaxed))).unwrap());
+    }
+
+    /// Rule 2.
+    #[test]
+    fn room_taken_away_is_no_failure() {
+        let Some(disk) = Small::new(64) else { return };
+        let index = RocksIndex::create(&disk.path().join("index")).unwrap();
+        for round in 1..=3 {
+            write(&index, 1000).unwrap();
+            let (changes, number) = next(&index, 1000);
+            let batch = index.batch(&changes, number).unwrap();
+            disk.fill();
+            assert!(matches!(index.write_table(batch, u64::MAX), Err(IndexError::NoSpace(_))));
+            has(&index, round);
+            disk.empty();
+        }
+        write(&index, 1000).unwrap();
+        has(&index, 4);
     }
 }

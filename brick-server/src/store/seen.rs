@@ -2,7 +2,7 @@
 //! bricks do.
 //!
 //! ```text
-//! DIR/map   magic, 8 bytes | version, u32 | crc32c of the rest, u32 | the map, postcard
+//! DIR/map   magic, 8 bytes | version, u32 | crc32c of the rest, u32 | the map, postcard | zeros
 //! ```
 //! Numbers are little-endian.
 //!
@@ -10,35 +10,38 @@
 //! |---|---|---|
 //! | 1 | 0.2.0 | the first |
 //! | 2 | 0.1.0 | how far numbers of inodes go, and the last reign; version 1 ends before that |
+//! | 3 | 0.2.0 | zeros behind it: room to grow in on a full disk |
 //!
-//! 1. It is written whole beside the old one and takes its place when it is durable, so a crash leaves one of the two
+//! 1. It is written whole beside the old one and changes places with it when it is durable, so a crash leaves one of the two
 //!    (`the_newest_map_is_there_after_a_crash`).
 //! 2. One that is damaged says nothing, as one that is missing; one of a later version is refused, since it may say more than
 //!    this program knows (`what_cannot_be_read_is_told_apart`).
+//! 3. Both files keep their room, so it is noted on a full disk, too (`a_map_is_noted_without_room`).
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
+use rustix::io::Errno;
 use wire::map::ClusterMap;
 
 /// The file in a brick's directory.
 pub const MAP_FILE: &str = "map";
-/// What is to become it.
+/// The one before, and what is to become it.
 const NEW_FILE: &str = "map.new";
 const MAGIC: &[u8; 8] = b"BYSEENMP";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 const HEAD_BYTES: usize = 16;
+/// A file has room for a map that is a quarter longer, in steps of so many bytes.
+const ROOM_STEP: usize = 16 << 10;
 
-fn encode(map: &ClusterMap) -> io::Result<Vec<u8>> {
-    let body = postcard::to_allocvec(map).map_err(io::Error::other)?;
-    let mut bytes = Vec::with_capacity(HEAD_BYTES + body.len());
-    bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&VERSION.to_le_bytes());
-    bytes.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
-    bytes.extend_from_slice(&body);
-    Ok(bytes)
+/// The bytes of a file of at least `len` with this map in it.
+fn encode(map: &[u8], len: usize) -> Vec<u8> {
+    let mut body = map.to_vec();
+    body.resize(map.len().max(len.saturating_sub(HEAD_BYTES)), 0);
+    [&MAGIC[..], &VERSION.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
 }
 
 fn number(bytes: &[u8], at: usize) -> Option<u32> {
@@ -53,7 +56,7 @@ fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
     // What a map of that version lacks at its end: nobody knew how far numbers of inodes go, nor reigns.
     let lacks: &[u8] = match number(bytes, MAGIC.len()) {
         Some(1) => &[0, 0],
-        Some(VERSION) => &[],
+        Some(2..=VERSION) => &[],
         Some(later) if later > VERSION => return Err(later),
         _ => return Ok(None),
     };
@@ -62,7 +65,7 @@ fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
         return Ok(None);
     }
     match postcard::take_from_bytes::<ClusterMap>(&[body, lacks].concat()) {
-        Ok((map, [])) if map.verify().is_ok() => Ok(Some(map)),
+        Ok((map, rest)) if rest.iter().all(|byte| *byte == 0) && map.verify().is_ok() => Ok(Some(map)),
         _ => Ok(None),
     }
 }
@@ -98,22 +101,36 @@ pub fn read(dir: &Path) -> io::Result<Option<ClusterMap>> {
 /// # Errors
 /// What the disk says; the one before is as it was.
 pub fn write(dir: &Path, map: &ClusterMap) -> io::Result<()> {
-    let bytes = encode(map)?;
-    let new = dir.join(NEW_FILE);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    let written = file.write_all(&bytes).and_then(|()| file.sync_all());
-    if let Err(error) = written {
-        // What there is of it only takes room.
-        let _ = fs::remove_file(&new);
-        return Err(error);
+    let map = postcard::to_allocvec(map).map_err(io::Error::other)?;
+    let (new, file) = (dir.join(NEW_FILE), dir.join(MAP_FILE));
+    let written = with_room(&new, map.len())?;
+    written.write_all_at(&encode(&map, written.metadata()?.len() as usize), 0)?;
+    written.sync_all()?;
+    match renameat_with(CWD, &new, CWD, &file, RenameFlags::EXCHANGE) {
+        // It is the first, or the filesystem can't do that.
+        Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => fs::rename(&new, &file)?,
+        exchanged => exchanged?,
     }
-    fs::rename(&new, dir.join(MAP_FILE))?;
-    File::open(dir)?.sync_all()
+    File::open(dir)?.sync_all()?;
+    // It is noted; what keeps the next one from getting its room shows when that is written.
+    let _ = with_room(&new, map.len());
+    Ok(())
+}
+
+/// Opens a file for a map of so many bytes, and gives it room for a longer one if it can.
+fn with_room(path: &Path, bytes: usize) -> io::Result<File> {
+    let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    let room = (HEAD_BYTES + bytes + bytes / 4).next_multiple_of(ROOM_STEP);
+    match fallocate(&file, FallocateFlags::empty(), 0, room as u64) {
+        Ok(()) | Err(Errno::NOSPC | Errno::DQUOT | Errno::OPNOTSUPP) => Ok(file),
+        Err(error) => Err(error.into()),
+    }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use super::super::tests::small::Small;
     use super::*;
     use wire::id::{ClusterId, MapEpoch};
 
@@ -134,14 +151,22 @@ mod tests {
         assert_eq!(read(dir.path()).unwrap(), Some(map(300)));
         write(dir.path(), &map(301)).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(map(301)));
-        assert!(!dir.path().join(NEW_FILE).exists());
+    }
+
+    #[test]
+    fn a_map_is_noted_without_room() {
+        let Some(disk) = Small::new(1) else { return };
+        for epoch in [3, 300, 30_000, 5] {
+            write(disk.path(), &map(epoch)).unwrap();
+            assert_eq!(read(disk.path()).unwrap(), Some(map(epoch)));
+            disk.fill();
+        }
     }
 
     #[test]
     fn what_cannot_be_read_is_told_apart() {
         let dir = tempfile::tempdir().unwrap();
-        write(dir.path(), &map(7)).unwrap();
-        let good = fs::read(dir.path().join(MAP_FILE)).unwrap();
+        let good = encode(&postcard::to_allocvec(&map(7)).unwrap(), 64);
         let read_as = |bytes: &[u8]| {
             fs::write(dir.path().join(MAP_FILE), bytes).unwrap();
             read(dir.path())
@@ -168,7 +193,8 @@ mod tests {
             [head, body].concat()
         };
         let map = ClusterMap { inodes_below: 300, reign: 7, ..map(300) };
-        assert_eq!(encode(&map).unwrap(), golden(2, &[0xac, 2, 7]));
+        assert_eq!(encode(&postcard::to_allocvec(&map).unwrap(), 45), golden(3, &[0xac, 2, 7, 0, 0]));
+        assert_eq!(decode(&golden(3, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(2, &[0xac, 2, 7])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(1, &[])), Ok(Some(ClusterMap { inodes_below: 0, reign: 0, ..map })));
     }

@@ -3,11 +3,12 @@
 //! Nothing is written over in place, so an overwrite needs fresh blocks, and gives the old ones back with the next commit.
 //!
 //! 1. New data leaves room for that: a full store is written over for ever (`a_full_store_is_written_over`).
+//! 2. That room serves a copy, too, that takes the place of one no smaller (`a_full_store_takes_copies_of_what_it_has`).
 
 use std::sync::atomic::Ordering;
 
 use super::alloc::Allocator;
-use super::disk::Disk;
+use super::disk::{Disk, is_full};
 use super::engine::Engine;
 use super::index::Index;
 use super::lease::{Lease, lock};
@@ -38,13 +39,9 @@ pub enum Fit {
     Next,
 }
 
-fn is_full(error: &std::io::Error) -> bool {
-    matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
-}
-
 impl<D: Disk, I: Index> Engine<D, I> {
     /// Blocks that are left to overwrites.
-    fn spare_blocks(&self) -> u64 {
+    pub(super) fn spare_blocks(&self) -> u64 {
         self.limits.grow_bytes / 4 / BLOCK as u64
     }
 

@@ -2,10 +2,12 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::cluster::binary;
 use brickyard_tests::disks::{self, Filler, Frozen};
 use brickyard_tests::hosts::BRICK_PORT;
 use brickyard_tests::netns::Host;
@@ -415,38 +417,46 @@ fn two_on_disks() -> Result<(HostCluster, Churned)> {
     Ok((cluster, file))
 }
 
-/// Somebody takes every byte of one brick's disk, again and again: the brick stays in its chains through several laps of its journal, and
-/// starts on that disk. Nothing is warned of but the disk.
+/// Somebody takes every byte of one brick's disk, on and on: the brick stays in its chains through several laps of its journal, starts on that
+/// disk and catches up, and `salvage` finds the last write there. Nothing is warned of but the disk.
 #[test]
 fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
+    const FULL: &str = "changes of the index wait in the room set aside";
     let (mut cluster, mut file) = two_on_disks()?;
-    let mut filler = Filler::fill(&cluster.brick_dir(1))?;
-    for life in 1..=2 {
-        for _ in 0..200 {
-            filler.take_the_rest()?;
+    let out = cluster.workshop().path().join("salvaged");
+    Filler::fill(&cluster.brick_dir(1))?.relentlessly(|| {
+        for life in 1..=3 {
+            (0..140).try_for_each(|_| file.churn())?;
+            let log = cluster.bricks[1].log();
+            let told = log.lines().iter().filter(|line| line.contains(FULL)).count();
+            ensure!(told == life, "{}", log.tail(20));
+            ensure!(!log.warned("no room to commit") && !log.warned("serves no more"), "{}", log.tail(20));
+            if life == 2 {
+                cluster.bricks[1].stop()?;
+            } else {
+                cluster.bricks[1].kill9()?;
+            }
+            if life == 3 {
+                let salvage = Run::new(binary()?).arg("salvage").arg(cluster.brick_dir(1));
+                salvage.arg("--out").arg(&out).ok()?;
+                let is_it = |path: PathBuf| std::fs::read(path).is_ok_and(|found| found == file.synced);
+                let mut found = std::fs::read_dir(&out)?.flatten();
+                ensure!(found.any(|entry| is_it(entry.path())), "salvage does not give what was synced");
+            }
             file.churn()?;
+            cluster.bricks[1].start()?;
+            cluster.wait_whole(LIMIT)?;
         }
-        let log = cluster.bricks[1].log();
-        let told = log
-            .lines()
-            .iter()
-            .filter(|line| line.contains("the index is written in the room set aside"))
-            .count();
-        ensure!(told == life, "{}", log.tail(20));
-        ensure!(!log.warned("no room to commit") && !log.warned("serves no more"), "{}", log.tail(20));
-        filler.take_the_rest()?;
-        cluster.bricks[1].kill9()?;
-        cluster.bricks[1].start()?;
-        cluster.wait_whole(LIMIT)?;
-    }
+        Ok(())
+    })?;
     file.verify(&mut cluster)?;
-    for words in ["the index is written in the room set aside", "process has ended"] {
+    for words in [FULL, "process has ended"] {
         cluster.allow_log(words);
     }
     cluster.finish()
 }
 
-/// The same disk when what the brick had set aside is used up: the other one takes over before anybody waits for longer than 4 s, and the
+/// The same disk when what the brick had set aside is of no use, as on a filesystem that writes nothing in place: the other one takes over before anybody waits for longer than 4 s, and the
 /// brick is back when there is room.
 #[test]
 fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
@@ -454,7 +464,9 @@ fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
     let steady = Steady::start(cluster.mountpoint())?;
     // From its second time through the file on, the writer needs no new space.
     steady.advance(Steady::STEPS + 10, LIMIT)?;
-    std::fs::remove_file(cluster.brick_dir(1).join("reserve"))?;
+    for name in ["summary.0", "summary.1"] {
+        File::create(cluster.brick_dir(1).join(name))?;
+    }
     let mut filler = Filler::fill(&cluster.brick_dir(1))?;
     wait::until_true("the full brick leaves its chains to the other", LIMIT, || {
         filler.take_the_rest()?;

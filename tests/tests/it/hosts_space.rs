@@ -234,6 +234,14 @@ fn bricks_beside_full_ones_make_room() -> Result<()> {
     cluster.finish()
 }
 
+fn write_until_full(path: &Path) -> Result<()> {
+    let (mut file, piece) = (File::create(path)?, vec![7; 1 << 20]);
+    let refused = std::iter::repeat_with(|| file.write_all(&piece).and_then(|()| file.sync_all()))
+        .find_map(Result::err);
+    ensure!(refused.as_ref().is_some_and(|error| error.kind() == ErrorKind::StorageFull), "{refused:?}");
+    Ok(())
+}
+
 /// Files have taken all room of all bricks. Several programs write over theirs at the same time, many times what a brick keeps for that.
 #[test]
 fn files_on_full_bricks_are_written_over() -> Result<()> {
@@ -257,16 +265,55 @@ fn files_on_full_bricks_are_written_over() -> Result<()> {
         wait::together((0..6).map(write).collect())
     };
     write_all(0)?;
-    let (mut rest, piece) = (File::create(roots[0].join("rest"))?, vec![7; 1 << 20]);
-    let refused = std::iter::repeat_with(|| rest.write_all(&piece).and_then(|()| rest.sync_all()))
-        .find_map(Result::err);
-    ensure!(refused.as_ref().is_some_and(|error| error.kind() == ErrorKind::StorageFull), "{refused:?}");
-    drop(rest);
+    write_until_full(&roots[0].join("rest"))?;
     write_all(10)?;
     for number in 0..6 {
         let read = std::fs::read(roots[1 - number as usize % 2].join(number.to_string()))?;
         ensure!(read == seed::bytes(10 + number, 0, BYTES), "file {number} reads wrong");
     }
+    cluster.check(true)?;
+    for words in ["full", "written data is lost"] {
+        cluster.allow_log(words);
+    }
+    cluster.finish()
+}
+
+/// A brick that files have filled gets what was written over while it was away, more than it keeps for that. For new data it waits, and `status`
+/// says so; removing a file is enough, also one whose chunks are compared after the new ones.
+#[test]
+fn a_full_brick_catches_up() -> Result<()> {
+    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
+    for (number, mib) in [(0, 1024), (1, 400)] {
+        disks::give(&cluster, number, mib)?;
+        cluster.add_brick(number)?;
+    }
+    cluster.start_mount()?;
+    let dir = cluster.mountpoint().to_owned();
+    let write = |name: &str, seed: u64, mib: usize| -> Result<()> {
+        let file = File::options().write(true).create(true).truncate(false).open(dir.join(name))?;
+        file.write_all_at(&seed::bytes(seed, 0, mib << 20), 0)?;
+        Ok(file.sync_all()?)
+    };
+    write("growing", 1, 1)?;
+    write("changing", 2, 48)?;
+    write_until_full(&dir.join("rest"))?;
+
+    cluster.bricks[1].stop()?;
+    write("changing", 3, 48)?;
+    cluster.bricks[1].start()?;
+    cluster.wait_whole(LIMIT)?;
+    cluster.check(true)?;
+
+    cluster.bricks[1].stop()?;
+    write("growing", 4, 100)?;
+    cluster.bricks[1].start()?;
+    let said = wait::until("status tells what is waited for", LIMIT, || {
+        let said = cluster.admin(&["status"])?.run()?.text();
+        Ok((said.contains("brick 1 is full") && said.contains("brings others up to date")).then_some(said))
+    })?;
+    ensure!(!said.contains("/s, "), "a time is promised: {said}");
+    std::fs::remove_file(dir.join("rest"))?;
+    cluster.wait_whole(LIMIT)?;
     cluster.check(true)?;
     for words in ["full", "written data is lost"] {
         cluster.allow_log(words);

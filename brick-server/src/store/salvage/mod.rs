@@ -27,12 +27,15 @@ use std::path::{Path, PathBuf};
 use wire::chunk::ChunkKey;
 use wire::id::Ino;
 
-use super::dir::{self, DATA_NAME, DirError, IDENTITY_FILE, INDEX_DIR, JOURNAL_FILES, OWNERS_NAME};
+use super::backlog::Backlog;
+use super::dir::{
+    self, DATA_NAME, DirError, IDENTITY_FILE, INDEX_DIR, JOURNAL_FILES, OWNERS_NAME, SUMMARY_FILES,
+};
 use super::file_disk::{FileDisk, file_name};
 use super::hints::{self, HINTS_FILE};
-use super::index::Index;
 use super::owners::{self, Owner};
 use super::rocks::RocksIndex;
+use super::summary::{self, Summary};
 use found::{Chunk, Journal, Owned};
 use kept::{KEPT_DIR, Kept};
 use write::Files;
@@ -218,7 +221,8 @@ pub fn salvage(
     let mut files = Files::new(out.to_owned(), kept, source, data);
     let log_dir = out.join(KEPT_DIR).join(LOG_DIR);
     std::fs::create_dir_all(&log_dir).map_err(at(&log_dir))?;
-    let index = RocksIndex::open_read_only(&dir.join(INDEX_DIR), &log_dir);
+    let index = RocksIndex::open_read_only(&dir.join(INDEX_DIR), &log_dir)
+        .and_then(|index| Backlog::open(index, &read_summaries(dir)));
     report.by_index = match index {
         Ok(index) => write_by_index(&index, &journal, &mut files, &mut report, progress)?,
         Err(error) => {
@@ -292,6 +296,14 @@ fn read_journal(dir: &Path) -> Journal {
     }
 }
 
+/// One that can't be read is none: if it was needed, the records that it sums up are told to be lost.
+fn read_summaries(dir: &Path) -> [Option<Summary>; 2] {
+    SUMMARY_FILES.map(|name| {
+        let store = dir::store_number(dir::identify(dir).ok()?.store);
+        summary::read(&FileDisk::open_read_only(dir, name, true).ok()?, store).ok()?
+    })
+}
+
 /// Which chunks may be older than what was acknowledged.
 struct Ages {
     upto: u64,
@@ -320,19 +332,13 @@ impl Ages {
 
 /// Writes everything the index knows of. `false`: it is damaged somewhere.
 fn write_by_index(
-    index: &RocksIndex,
+    index: &Backlog<RocksIndex>,
     journal: &Journal,
     files: &mut Files,
     report: &mut Report,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<bool, SalvageError> {
-    let applied = match index.applied() {
-        Ok(applied) => applied,
-        Err(error) => {
-            report.notes.push(format!("the index is damaged: {error}"));
-            return Ok(false);
-        }
-    };
+    let applied = index.applied();
     let newer = journal.after(applied);
     let ages = Ages::of(journal, applied, report);
     let mut after = None;

@@ -1,7 +1,5 @@
 //! What a store does, call by call.
 
-use super::super::Pressure;
-use super::super::index::IndexError;
 use super::*;
 
 /// A bit that rots is found by reads, by changes that build on it and by verification; the
@@ -12,12 +10,12 @@ fn flipped_bits_are_found() {
         let told = Told(seed);
         let mut random = Random(seed);
         let machine = machine();
-        let (disk, index) = (&machine.data, &machine.index);
+        let disk = &machine.data;
         let store = open(&machine);
         let bytes = random.bytes(100_000);
         let version = write(&store, key(0), 0, &bytes).unwrap().version;
         store.commit().unwrap();
-        let positions = index.positions();
+        let positions = positions(&store);
         let block = random.below(positions.len() as u64) as u32;
         disk.flip(positions[block as usize], random.next());
         let start = block * BLOCK_BYTES;
@@ -33,7 +31,7 @@ fn flipped_bits_are_found() {
         assert!(store.repair(key(0), version, block, right).unwrap());
         assert_eq!(content(&store, key(0)).unwrap().unwrap(), (version.0, bytes));
         store.commit().unwrap();
-        nothing_leaks(&store, index);
+        nothing_leaks(&store);
         drop(told);
     }
 }
@@ -48,7 +46,7 @@ fn a_lost_block_is_copied_as_lost() {
     let header = write(&from, key(0), 0, &bytes).unwrap();
     from.commit().unwrap();
     let bad = 3;
-    machine.data.flip(machine.index.positions()[bad as usize], 5);
+    machine.data.flip(positions(&from)[bad as usize], 5);
     let (found, lost) = from.read_what_is_left(key(0), 0, 100_000).unwrap();
     assert_eq!(found.version, header.version);
     assert_eq!(lost.iter().map(|lost| lost.block).collect::<Vec<_>>(), [bad]);
@@ -57,7 +55,7 @@ fn a_lost_block_is_copied_as_lost() {
     left[hole.clone()].fill(0);
     assert_eq!(found.data, left);
 
-    let mut staged = Staged::new();
+    let mut staged = Staged::of(key(0));
     to.stage(&mut staged, 0, &found.data.slice(..hole.start)).unwrap();
     to.stage_lost(&mut staged, lost[0]).unwrap();
     to.stage(&mut staged, hole.end as u32, &found.data.slice(hole.end..)).unwrap();
@@ -75,89 +73,7 @@ fn a_lost_block_is_copied_as_lost() {
     assert!(to.repair(key(0), header.version, bad, &bytes[hole]).unwrap());
     assert_eq!(content(&to, key(0)).unwrap().unwrap(), (header.version.0, bytes));
     to.commit().unwrap();
-    nothing_leaks(&to, &other.index);
-}
-
-/// A full disk takes no new data, and everything else: reads, deletes, holes, commits. What
-/// was freed can be used again.
-#[test]
-fn a_full_disk_refuses_new_data_only() {
-    let machine = Machine::new(4 << 20, SEGMENT);
-    let index = &machine.index;
-    let store = open(&machine);
-    let mut written = 0u64;
-    let piece = vec![7; 100_000];
-    let full = loop {
-        match write(&store, ChunkKey { ino: Ino(1), index: written }, 0, &piece) {
-            Ok(_) => written += 1,
-            Err(error) => break error,
-        }
-    };
-    assert_eq!(full, StoreError::NoSpace);
-    assert!(written > 20, "{written}");
-    store.commit().unwrap();
-    assert_eq!(store.failure(), None);
-    for index in 0..written {
-        assert_eq!(content(&store, ChunkKey { ino: Ino(1), index }).unwrap().unwrap().1, piece);
-    }
-    let first = ChunkKey { ino: Ino(1), index: 0 };
-    apply(&store, first, Change::Punch { offset: 100, len: 5000 }, &[]).unwrap();
-    assert!(store.cut(first, 50_001).unwrap().is_some());
-    store.remove(ChunkKey { ino: Ino(1), index: 1 }, ChunkVersion(9)).unwrap().unwrap();
-    // Not before it is durable that nobody needs the old blocks.
-    assert_eq!(write(&store, key(0), 0, &piece), Err(StoreError::NoSpace));
-    store.commit().unwrap();
-    write(&store, key(0), 0, &piece).unwrap();
-    store.commit().unwrap();
-    nothing_leaks(&store, index);
-}
-
-/// Room for overwrites comes back with each commit, and neither new data nor the filling of a hole takes it.
-#[test]
-fn a_full_store_is_written_over() {
-    let machine = Machine::new(4 << 20, SEGMENT);
-    let store = open(&machine);
-    let chunk = |index| ChunkKey { ino: Ino(1), index };
-    let mut chunks = 0;
-    while write(&store, chunk(chunks), 0, &[1; 100_000]).is_ok() {
-        chunks += 1;
-    }
-    let mut last = 0;
-    while write(&store, chunk(chunks), 2 * last * 4096, &[1; 4096]).is_ok() {
-        last += 1;
-    }
-    store.commit().unwrap();
-    let mut waits = 0;
-    for (round, index) in (2..5).flat_map(|round| (0..chunks).map(move |index| (round, index))) {
-        if let Err(error) = write(&store, chunk(index), 0, &[round; 100_000]) {
-            assert_eq!(error, StoreError::Crowded);
-            waits += 1;
-            store.commit().unwrap();
-            assert_eq!(write(&store, chunk(chunks), 4096, &[1; 4096]), Err(StoreError::NoSpace));
-            write(&store, chunk(index), 0, &[round; 100_000]).unwrap();
-        }
-    }
-    assert!(waits > 0);
-    assert_eq!(content(&store, chunk(0)).unwrap().unwrap().1, [4; 100_000]);
-    store.commit().unwrap();
-    nothing_leaks(&store, &machine.index);
-}
-
-/// A full store says that it is full, though its disk has room left: less than what it grows by.
-#[test]
-fn room_that_cannot_be_taken_is_not_told() {
-    let machine = Machine::new((4 << 20) + LIMITS.grow_bytes / 2, SEGMENT);
-    let store = open(&machine);
-    let piece = vec![7; 100_000];
-    let told = store.usage().free_bytes;
-    let mut written = 0u64;
-    while write(&store, ChunkKey { ino: Ino(1), index: written }, 0, &piece).is_ok() {
-        written += 1;
-    }
-    let left = store.usage().free_bytes;
-    assert!(left < 102_400, "{left} bytes are told to be free, and 100,000 are refused");
-    let taken = told - left;
-    assert!(taken <= written * 102_400 + (256 << 10), "{told} were told, {written} times 100,000 taken");
+    nothing_leaks(&to);
 }
 
 /// A disk that fails to write, flush or read is not used any more, and what was committed before
@@ -214,34 +130,11 @@ fn a_failed_disk_is_not_used_any_more() {
     }
 }
 
-/// An index without room refuses the commit and loses nothing: the next one carries it out,
-/// together with what came after.
-#[test]
-fn a_commit_without_room_is_made_up_for() {
-    let machine = machine();
-    let index = &machine.index;
-    let store = open(&machine);
-    write(&store, key(0), 0, b"first").unwrap();
-    index.fail_writes(Some(IndexError::NoSpace("full".to_owned())));
-    assert_eq!(store.commit(), Err(StoreError::NoSpace));
-    write(&store, key(0), 3, b"second").unwrap();
-    assert_eq!(store.commit(), Err(StoreError::NoSpace));
-    assert_eq!(content(&store, key(0)).unwrap().unwrap(), (2, b"firsecond".to_vec()));
-    assert!(store.pressure() > Pressure::Clean);
-    index.fail_writes(None);
-    store.commit().unwrap();
-    assert_eq!(store.pressure(), Pressure::Clean);
-    nothing_leaks(&store, index);
-    let store = open(&machine.crash(&mut Random(1)));
-    assert_eq!(content(&store, key(0)).unwrap().unwrap(), (2, b"firsecond".to_vec()));
-}
-
 /// A change that was prepared on another version is refused; what was prepared and dropped
 /// leaves no block behind.
 #[test]
 fn prepared_changes_leave_nothing_behind() {
     let machine = machine();
-    let index = &machine.index;
     let store = open(&machine);
     write(&store, key(0), 0, &[1; 5000]).unwrap();
     let change = Change::Write { offset: 10 };
@@ -255,12 +148,12 @@ fn prepared_changes_leave_nothing_behind() {
     drop(store.prepare(key(0), ChunkVersion(2), change, &data).unwrap());
     let stale = store.prepare(key(0), ChunkVersion(1), change, &data);
     assert_eq!(stale.unwrap_err(), StoreError::Version(ChunkVersion(2)));
-    let mut staged = Staged::new();
+    let mut staged = Staged::of(key(0));
     store.stage(&mut staged, 0, &data).unwrap();
     assert_eq!(store.stage(&mut staged, 4096, &data), Err(StoreError::Range));
     drop(staged);
     store.commit().unwrap();
-    nothing_leaks(&store, index);
+    nothing_leaks(&store);
     let header = store.chunk(key(0)).unwrap().unwrap();
     assert_eq!((header.writer, header.len, header.blocks), (None, 9010, 3));
 }
@@ -308,7 +201,6 @@ fn listings_join_up() {
 #[test]
 fn readers_see_whole_versions() {
     let machine = machine();
-    let index = &machine.index;
     let store = open(&machine);
     write(&store, key(0), 0, &[0; 50_000]).unwrap();
     let done = std::sync::atomic::AtomicBool::new(false);
@@ -336,5 +228,5 @@ fn readers_see_whole_versions() {
         }
     });
     store.commit().unwrap();
-    nothing_leaks(&store, index);
+    nothing_leaks(&store);
 }

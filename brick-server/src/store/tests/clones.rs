@@ -28,7 +28,7 @@ fn clones_share_and_part() {
     drop(store);
     let machine = machine.crash(&mut random);
     let store = open(&machine);
-    nothing_leaks(&store, &machine.index);
+    nothing_leaks(&store);
     for n in [0, 2, 3] {
         assert!(content(&store, key(n)).unwrap().unwrap().1 == bytes, "chunk {n}");
     }
@@ -36,7 +36,7 @@ fn clones_share_and_part() {
     for n in [0, 3, 2, 1] {
         assert!(store.remove(key(n), ChunkVersion(9)).unwrap().is_some());
         store.commit().unwrap();
-        nothing_leaks(&store, &machine.index);
+        nothing_leaks(&store);
     }
     assert_eq!(store.taken_blocks(), 0);
 }

@@ -1,6 +1,8 @@
 //! Power is lost at any moment.
 
-use super::super::index::IndexError;
+use super::super::faulty::STORE;
+use super::super::index::Index;
+use super::super::summary;
 use super::*;
 
 /// Every state a chunk was acknowledged in, from the last committed one on.
@@ -15,6 +17,7 @@ struct Met {
     crashes_in_commits: u32,
     checkpoints: u32,
     replayed: u32,
+    summed_up: u32,
     clones: u32,
 }
 
@@ -36,6 +39,7 @@ fn limits(random: &mut Random) -> Limits {
         small_bytes: [0, 4096, 64 << 10][random.below(3) as usize],
         journal_data_bytes: [0, 16 << 10, 64 << 10][random.below(3) as usize],
         deferred_bytes: [0, 16 << 10, 1 << 20][random.below(3) as usize],
+        backlog_bytes: [1, 2 << 10, 1 << 20][random.below(3) as usize],
         ..LIMITS
     }
 }
@@ -68,14 +72,19 @@ fn run(seed: u64, met: &mut Met) {
     let limits = limits(&mut random);
     // Many changes of a few blocks, or a few of many.
     let size = if small { 400_000 } else { [9_000, 30_000, 150_000][random.below(3) as usize] };
+    // Somebody else takes the room of the index, most of the time.
+    let is_filled = random.one_in(3);
     let mut model = Model::new();
     let mut histories = Histories::new();
     for _life in 0..2 + random.below(2) {
         let store = try_open(&machine, limits).unwrap();
-        nothing_leaks(&store, &machine.index);
+        nothing_leaks(&store);
         judge(&store, &mut model, &mut histories);
         if random.one_in(4) {
             compare(&store, &model);
+        }
+        if is_filled && !random.one_in(4) {
+            machine.index.refuse_after(random.below(3) as u32, no_room(), random.one_in(2));
         }
         for _ in 0..random.below(24) {
             match step(&store, &mut model, &mut random, size) {
@@ -88,24 +97,13 @@ fn run(seed: u64, met: &mut Met) {
                 Err(other) => panic!("{other}"),
             }
             if random.one_in(5) {
-                if random.one_in(30) {
-                    machine.index.fail_flushes(Some(IndexError::NoSpace("full".to_owned())));
+                if store.commit().is_err() {
+                    assert!(store.failure().is_some(), "a commit was refused by disks that work");
+                    met.failed_disk += 1;
+                    break;
                 }
-                match store.commit() {
-                    Ok(()) => {}
-                    // Nothing is lost: a later commit makes up for it, or a crash leaves less.
-                    Err(StoreError::NoSpace) => {
-                        machine.index.fail_flushes(None);
-                        continue;
-                    }
-                    Err(_) => {
-                        met.failed_disk += 1;
-                        break;
-                    }
-                }
-                machine.index.fail_flushes(None);
                 met.commits += 1;
-                nothing_leaks(&store, &machine.index);
+                nothing_leaks(&store);
                 for history in histories.values_mut() {
                     history.drain(..history.len() - 1);
                 }
@@ -117,28 +115,36 @@ fn run(seed: u64, met: &mut Met) {
                 3 => machine.journal[random.below(2) as usize].fail_writes(true),
                 4 => machine.journal[random.below(2) as usize].fail_sync(true),
                 5 => machine.owners.fail_sync(true),
+                6..10 => machine.index.refuse_nothing(),
                 _ => {}
             }
         }
         if random.one_in(3) {
             // The crash comes within a commit: some disk does not get to it.
-            match random.below(5) {
-                0 => machine.index.crash_before_write(),
+            match random.below(7) {
+                0 => {
+                    let crashed = IndexError::Failed("crashed".to_owned());
+                    machine.index.refuse_after(random.below(3) as u32, crashed, random.one_in(2));
+                }
                 1 => machine.data.fail_sync(true),
                 2 => machine.data.fail_writes(true),
+                3 | 4 => machine.summaries.iter().for_each(|disk| disk.fail_sync(true)),
                 _ => machine.journal.iter().for_each(|disk| disk.fail_sync(true)),
             }
             let _ = store.commit();
             met.crashes_in_commits += 1;
         }
         met.checkpoints += store.counters().checkpoints as u32;
-        met.clones += u32::from(machine.index.positions().len() as u64 > store.taken_blocks());
+        met.clones += u32::from(positions(&store).len() as u64 > store.taken_blocks());
+        let applied = machine.index.applied().unwrap();
+        met.replayed += u32::from(applied < store.records());
         drop(store);
         machine = machine.crash(&mut random);
-        met.replayed += u32::from(machine.index.applied_is_behind());
+        let summaries = machine.summaries.iter().filter_map(|file| summary::read(file, STORE).unwrap());
+        met.summed_up += summaries.filter(|summary| summary.upto > applied).count() as u32;
     }
     let store = try_open(&machine, limits).unwrap();
-    nothing_leaks(&store, &machine.index);
+    nothing_leaks(&store);
     judge(&store, &mut model, &mut histories);
     compare(&store, &model);
 }
@@ -153,8 +159,18 @@ fn run_all(first: u64) {
     }
     eprintln!("{met:?} in {:?}", begun.elapsed());
     if !is_chosen() {
-        let Met { full_disk, failed_disk, commits, crashes_in_commits, checkpoints, replayed, clones } = met;
-        let all = [full_disk, failed_disk, commits, crashes_in_commits, checkpoints, replayed, clones];
+        let Met {
+            full_disk,
+            failed_disk,
+            commits,
+            crashes_in_commits,
+            checkpoints,
+            replayed,
+            summed_up,
+            clones,
+        } = met;
+        let all =
+            [full_disk, failed_disk, commits, crashes_in_commits, checkpoints, replayed, summed_up, clones];
         assert!(all.iter().all(|n| *n > 20), "the seeds no longer meet every case: {met:?}");
     }
 }
@@ -173,7 +189,7 @@ macro_rules! eighth {
 eighth!(
     /// Power is lost at any moment, also within a commit or a checkpoint, on a disk that tears and
     /// loses what was not flushed, that is sometimes small and sometimes fails, with an index that
-    /// comes back older than the journal: each chunk is at an acknowledged state not older than the
+    /// comes back older than the journal or has no room: each chunk is at an acknowledged state not older than the
     /// committed one, bytes and all, and no block is lost or has two owners that do not know of each
     /// other.
     crashes_keep_what_was_committed, 0

@@ -22,7 +22,7 @@ fn rotten_and_stray_blocks_are_detected() {
                 met[0] += 1;
             }
             if random.one_in(6) {
-                let positions = machine.index.positions();
+                let positions = positions(&store);
                 if !positions.is_empty() {
                     machine
                         .data

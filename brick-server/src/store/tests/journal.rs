@@ -48,7 +48,6 @@ fn a_torn_tail_is_no_record() {
     let bytes = machine.journal[0].peek(8192, 20_000);
     let second = (1..).find(|i| &bytes[i * 512..i * 512 + 4] == b"BYJR").unwrap() * 512;
     machine.journal[0].poke(8192 + second as u64 + 600, b"torn");
-    let machine = machine.with_empty_index();
     let store = open(&machine);
     assert_eq!(content(&store, key(0)).unwrap().unwrap(), (1, b"first".to_vec()));
     write(&store, key(0), 0, b"other").unwrap();
@@ -67,7 +66,7 @@ fn an_index_that_does_not_fit_is_refused() {
         write(&store, key(0), 0, b"x").unwrap();
         store.commit().unwrap();
     }
-    drop(store);
+    store.close().unwrap();
     let fresh = Machine::new(1 << 30, SEGMENT);
     let older = Machine { journal: fresh.journal.clone(), ..machine.clone() };
     let refused = try_open(&older, LIMITS).unwrap_err().to_string();
@@ -138,7 +137,7 @@ fn owners_are_there_after_a_trim() {
     let before = store.counters().checkpoints;
     let mut known = BTreeMap::new();
     while store.counters().checkpoints == before {
-        known = machine.index.where_everything_is();
+        known = slots(&store);
         write(&store, key(9), 0, &[1; 5000]).unwrap();
         store.commit().unwrap();
     }

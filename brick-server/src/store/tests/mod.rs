@@ -6,6 +6,7 @@ mod behaviour;
 mod clones;
 mod crash;
 mod damage;
+mod full;
 mod journal;
 mod model;
 pub mod small;
@@ -20,7 +21,8 @@ use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{CallSeq, ChainId, ChunkVersion, Ino, SessionId};
 
 use super::faulty::{FaultyDisk, Machine, MemIndex, Random};
-use super::record::BLOCK;
+use super::index::IndexError;
+use super::record::{BLOCK, GROUP_BLOCKS, Group, Slot};
 use super::{ChunkStore, Engine, Header, Io, Limits, PIECE_BYTES, PieceDigest, Staged, StoreError};
 
 type TestStore = Engine<FaultyDisk, MemIndex>;
@@ -36,6 +38,7 @@ const LIMITS: Limits = Limits {
     held_bytes: 1 << 40,
     journal_data_bytes: 64 << 10,
     deferred_bytes: 128 << 10,
+    backlog_bytes: 4 << 10,
     io: Io::Auto,
 };
 
@@ -144,7 +147,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
         _ => {
             let len = 1 + random.below(size);
             let data = Bytes::from(random.bytes(len as usize));
-            let mut staged = Staged::new();
+            let mut staged = Staged::of(key);
             let border = (len / 2 / BLOCK as u64) as usize * BLOCK;
             store.stage(&mut staged, 0, &data.slice(..border))?;
             store.stage(&mut staged, border as u32, &data.slice(border..))?;
@@ -196,15 +199,36 @@ fn compare(store: &TestStore, model: &Model) {
     }
 }
 
+/// Each block of each chunk, as committed.
+fn slots(store: &TestStore) -> BTreeMap<(ChunkKey, u32), Slot> {
+    let mut out = BTreeMap::new();
+    let see = &mut |key, number: u32, group: &Group| {
+        let blocks = (number * GROUP_BLOCKS..).zip(group.slots);
+        out.extend(blocks.filter_map(|(block, slot)| Some(((key, block), slot?))));
+    };
+    store.index.each_group(see).unwrap();
+    out
+}
+
+/// Where those are; a place that several have comes several times.
+fn positions(store: &TestStore) -> Vec<u64> {
+    slots(store).into_values().map(|slot| slot.position).collect()
+}
+
+/// What an index on a full disk says.
+fn no_room() -> IndexError {
+    IndexError::NoSpace("full".to_owned())
+}
+
 /// After a commit every block in use belongs to a chunk, and every chunk's blocks are in use.
-fn nothing_leaks(store: &TestStore, index: &MemIndex) {
-    let positions = index.positions();
+fn nothing_leaks(store: &TestStore) {
+    let positions = positions(store);
     assert_eq!(
         store.taken_blocks(),
         positions.iter().collect::<std::collections::BTreeSet<_>>().len() as u64,
         "blocks leaked"
     );
-    let blocks: u64 = store.list(None, None, 100).unwrap().0.iter().map(|(_, h)| u64::from(h.blocks)).sum();
+    let blocks: u64 = store.list(None, None, 1000).unwrap().0.iter().map(|(_, h)| u64::from(h.blocks)).sum();
     assert_eq!(blocks, positions.len() as u64);
 }
 

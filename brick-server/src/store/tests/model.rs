@@ -10,7 +10,6 @@ proptest! {
     #[test]
     fn random_changes_match_the_model(seed in any::<u64>()) {
         let machine = machine();
-        let index = &machine.index;
         let mut random = Random(seed);
         let mut store = open(&machine);
         let mut model = Model::new();
@@ -18,7 +17,7 @@ proptest! {
             step(&store, &mut model, &mut random, 200_000).unwrap();
             if random.one_in(10) {
                 store.commit().unwrap();
-                nothing_leaks(&store, index);
+                nothing_leaks(&store);
             }
             if random.one_in(20) {
                 store.commit().unwrap();

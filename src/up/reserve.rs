@@ -1,0 +1,159 @@
+//! Room set aside for a start on a disk that somebody else has filled: the namespace's database writes to be opened. Bricks need none.
+//!
+//! 1. A file holds it, and is given up only when the disk is full (`given_up_when_full_and_made_again_with_room`).
+
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use brick_server::store::disk::{Space, is_full};
+use brick_server::store::file_disk::space_at;
+use rustix::fs::{FallocateFlags, fallocate};
+
+/// Name of the file.
+const RESERVE_FILE: &str = "reserve";
+/// A hundredth of the disk is set aside, but at least so many bytes,
+const LEAST_BYTES: u64 = 16 << 20;
+/// at most so many,
+const MOST_BYTES: u64 = 64 << 20;
+/// and never more than this part of a tiny one.
+const TINY_PART: u64 = 16;
+/// The disk must have so many times what it lacks free before it is made whole.
+const ROOM_TIMES: u64 = 4;
+
+/// Bytes to set aside on a disk.
+fn bytes_on(space: Space) -> u64 {
+    (space.total_bytes / 100).clamp(LEAST_BYTES, MOST_BYTES).min(space.total_bytes / TINY_PART)
+}
+
+/// The room set aside in one directory.
+#[derive(Debug)]
+pub struct Reserve {
+    dir: PathBuf,
+}
+
+impl Reserve {
+    /// In this directory.
+    pub fn in_dir(dir: &Path) -> Reserve {
+        Reserve { dir: dir.to_owned() }
+    }
+
+    fn file(&self) -> PathBuf {
+        self.dir.join(RESERVE_FILE)
+    }
+
+    /// Gives it up if the disk is full; whether it did.
+    ///
+    /// # Errors
+    /// If it cannot be told how full the disk is, or the file not be removed.
+    pub fn give_up_if_full(&self) -> io::Result<bool> {
+        self.give_up_in(space_at(&self.dir)?)
+    }
+
+    fn give_up_in(&self, space: Space) -> io::Result<bool> {
+        if space.available_bytes >= bytes_on(space) {
+            return Ok(false);
+        }
+        match std::fs::remove_file(self.file()) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) if error.kind() == ErrorKind::IsADirectory => self.clear_place().map(|()| false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Takes away an empty directory that is where the file belongs.
+    fn clear_place(&self) -> io::Result<()> {
+        std::fs::remove_dir(self.file()).map_err(|error| {
+            let place = self.file();
+            io::Error::new(
+                error.kind(),
+                format!("a directory is where Brickyard sets room aside: move {} away", place.display()),
+            )
+        })
+    }
+
+    /// Makes it whole if there is plenty of room; whether it is whole now.
+    ///
+    /// # Errors
+    /// If the file cannot be made though there is room.
+    pub fn set_aside(&self) -> io::Result<bool> {
+        self.set_aside_in(space_at(&self.dir)?)
+    }
+
+    fn set_aside_in(&self, space: Space) -> io::Result<bool> {
+        let (path, bytes) = (self.file(), bytes_on(space));
+        let have = path.metadata().map_or(0, |meta| meta.len());
+        if have >= bytes {
+            return Ok(true);
+        }
+        if space.available_bytes < ROOM_TIMES * (bytes - have) {
+            return Ok(false);
+        }
+        if path.is_dir() {
+            self.clear_place()?;
+        }
+        let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+        let taken = match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+            // A filesystem that cannot reserve.
+            Err(rustix::io::Errno::OPNOTSUPP) => {
+                io::copy(&mut io::repeat(0).take(bytes - have), &mut file).map(drop)
+            }
+            taken => taken.map_err(io::Error::from),
+        };
+        match taken.and_then(|()| file.sync_all()) {
+            Err(error) if is_full(&error) => Ok(false),
+            taken => taken.map(|()| true),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn held(reserve: &Reserve) -> u64 {
+        reserve.file().metadata().map_or(0, |meta| meta.len())
+    }
+
+    #[test]
+    fn it_grows_with_the_disk() {
+        let of = |mib| bytes_on(Space { total_bytes: mib * MIB, available_bytes: 0 }) / MIB;
+        assert_eq!([64, 400, 3200, 100_000].map(of), [4, 16, 32, 64]);
+    }
+
+    #[test]
+    fn given_up_when_full_and_made_again_with_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = Reserve::in_dir(dir.path());
+        let space = |available_bytes| Space { total_bytes: 1000 * MIB, available_bytes };
+        assert!(!reserve.set_aside_in(space(63 * MIB)).unwrap() && held(&reserve) == 0);
+        assert!(reserve.set_aside_in(space(64 * MIB)).unwrap() && held(&reserve) == 16 * MIB);
+        assert!(reserve.file().metadata().unwrap().blocks() * 512 >= 16 * MIB, "nothing is set aside");
+        assert!(!reserve.give_up_in(space(16 * MIB)).unwrap() && held(&reserve) == 16 * MIB);
+        assert!(reserve.give_up_in(space(16 * MIB - 1)).unwrap() && held(&reserve) == 0);
+        assert!(!reserve.give_up_in(space(0)).unwrap());
+    }
+
+    /// An empty directory in its place goes; one with something in it is somebody's, and is named.
+    #[test]
+    fn a_directory_in_its_place_is_no_obstacle() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = Reserve::in_dir(dir.path());
+        let space = |available_bytes| Space { total_bytes: 1 << 30, available_bytes };
+        std::fs::create_dir(reserve.file()).unwrap();
+        assert!(!reserve.give_up_in(space(0)).unwrap() && !reserve.file().exists());
+        std::fs::create_dir(reserve.file()).unwrap();
+        assert!(reserve.set_aside_in(space(1 << 30)).unwrap() && reserve.file().is_file());
+        std::fs::remove_file(reserve.file()).unwrap();
+        std::fs::create_dir_all(reserve.file().join("somebody's")).unwrap();
+        let refused = reserve.set_aside_in(space(1 << 30)).unwrap_err().to_string();
+        assert!(refused.contains(&format!("move {} away", reserve.file().display())), "{refused}");
+    }
+}
