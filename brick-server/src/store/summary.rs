@@ -6,7 +6,7 @@
 //! ```
 //! The files get their room while there is plenty, and are written over in place: nobody can take it.
 //!
-//! 1. The newest one is not written over, so a crash leaves it or the next (`crashes_keep_what_was_committed`).
+//! 1. The newest one is not written over, so a crash leaves it or the next (`a_torn_summary_loses_nothing`).
 //! 2. One that can't be read is none. If it was needed, the journal does not fit the index, and is refused (`a_lost_summary_is_refused`).
 //!
 //! The bytes never change (`a_summary_is_golden`).

@@ -141,6 +141,33 @@ fn a_store_needs_no_room_on_its_disk() {
     compare(&open(&machine), &model);
 }
 
+/// Power is lost while a summary is written, the first of its life or a later one.
+#[test]
+fn a_torn_summary_loses_nothing() {
+    for seed in seeds(0, 40) {
+        let _told = Told(seed);
+        let (mut machine, mut random, mut committed) = (cramped(), Random(seed), None);
+        for _life in 0..4 {
+            let store = open(&machine);
+            assert!(content(&store, key(0)).unwrap() == committed);
+            let laps = random.below(3);
+            loop {
+                machine
+                    .summaries
+                    .iter()
+                    .for_each(|file| file.fail_sync(store.counters().checkpoints == laps));
+                write(&store, key(0), 0, &random.bytes(9000)).unwrap();
+                if store.commit().is_err() {
+                    break;
+                }
+                committed = content(&store, key(0)).unwrap();
+            }
+            machine = machine.crash(&mut random);
+            machine.index.refuse_after(0, no_room(), false);
+        }
+    }
+}
+
 /// Without the newest summary, what it sums up is lost: that is never taken for an older state.
 #[test]
 fn a_lost_summary_is_refused() {
