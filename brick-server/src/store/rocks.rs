@@ -218,7 +218,7 @@ impl RocksIndex {
         &self,
         keys: Range<&[u8]>,
         fill_cache: bool,
-        see: &mut dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, RecordError>,
+        mut see: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, RecordError>,
     ) -> Result<(), IndexError> {
         let mut read = ReadOptions::default();
         read.set_iterate_upper_bound(keys.end);
@@ -240,7 +240,7 @@ impl RocksIndex {
         fill_cache: bool,
         see: &mut dyn FnMut(ChunkKey, u32, &Group),
     ) -> Result<(), IndexError> {
-        self.scan(keys, fill_cache, &mut |key, value| {
+        self.scan(keys, fill_cache, |key, value| {
             let (key, number) =
                 parse_group_key(key).ok_or(RecordError::Malformed { what: "key of a group" })?;
             see(key, number, &Group::decode(value)?);
@@ -322,7 +322,7 @@ impl Index for RocksIndex {
         let _asked = self.silence.read();
         let from = after.map_or_else(|| b"h".to_vec(), |key| [&header_key(key)[..], &[0]].concat());
         let mut out = Vec::with_capacity(max.min(4096));
-        self.scan(&from[..]..b"i", true, &mut |key, value| {
+        self.scan(&from[..]..b"i", true, |key, value| {
             let key = parse_header_key(key).ok_or(RecordError::Malformed { what: "key of a header" })?;
             out.push((key, Header::decode(value)?));
             Ok(if out.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
