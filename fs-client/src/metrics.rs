@@ -79,6 +79,14 @@ metrics! {
     bad_copies,
 }
 
+impl Metrics {
+    /// Counts a piece of so many bytes that was written and is given up.
+    pub(crate) fn lost(&self, bytes: u64) {
+        add(&self.lost_pieces, 1);
+        add(&self.lost_bytes, bytes);
+    }
+}
+
 pub(crate) fn add(counter: &AtomicU64, amount: u64) {
     counter.fetch_add(amount, Ordering::Relaxed);
 }

@@ -33,7 +33,6 @@ use super::retry::Retry;
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
-use crate::metrics::add;
 
 /// Pause before an attempt after one that came to nothing until its deadline.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -429,8 +428,7 @@ impl Shared {
             let bytes = before - state.gather.total();
             tracing::error!(inode = %inode.ino, bytes,
                 "written data may be lost, and others have written there since; its writers will be told");
-            add(&self.outside.metrics.lost_pieces, 1);
-            add(&self.outside.metrics.lost_bytes, bytes);
+            self.outside.metrics.lost(bytes);
             state.fail(Error::InDoubt);
         }
         let writes = state.writes;

@@ -39,7 +39,6 @@ use super::inode::{OpenInode, State};
 use super::table::User;
 use crate::error::Error;
 use crate::locked;
-use crate::metrics::add;
 use crate::stuck::waiting_for;
 
 /// Whoever has got the end keeps it for so long at least: what is appended meanwhile costs no call.
@@ -506,8 +505,7 @@ impl Shared {
         if from < end {
             tracing::error!(inode = %inode.ino, from, bytes = end - from,
                 "what was appended may be lost, or others have changed it since; its writers will be told");
-            add(&self.outside.metrics.lost_pieces, 1);
-            add(&self.outside.metrics.lost_bytes, end - from);
+            self.outside.metrics.lost(end - from);
             state.fail(Error::InDoubt);
         }
         left_at
@@ -609,8 +607,7 @@ impl Shared {
         if !error.is_gone() {
             tracing::error!(inode = %inode.ino, from, bytes = gathered + acknowledged, %error,
                 "what was appended is lost; its writers will be told");
-            add(&self.outside.metrics.lost_pieces, 1);
-            add(&self.outside.metrics.lost_bytes, gathered + acknowledged);
+            self.outside.metrics.lost(gathered + acknowledged);
             state.fail(error);
         }
     }

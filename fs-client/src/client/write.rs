@@ -546,8 +546,7 @@ impl Shared {
             Err(error) => {
                 tracing::error!(inode = %inode.ino, offset, bytes = content.len(), %error,
                     "written data is lost; its writers will be told");
-                add(&self.outside.metrics.lost_pieces, 1);
-                add(&self.outside.metrics.lost_bytes, content.len());
+                self.outside.metrics.lost(content.len());
                 state.fail(error);
             }
         }

@@ -199,8 +199,7 @@ impl Shared {
             inode = %ino, bytes, %error,
             "written data is lost: it was written while this machine was not heard, and others have changed the file since"
         );
-        add(&self.outside.metrics.lost_pieces, 1);
-        add(&self.outside.metrics.lost_bytes, bytes as u64);
+        self.outside.metrics.lost(bytes as u64);
         self.lose_kept(ino);
     }
 }
