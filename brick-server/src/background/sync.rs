@@ -25,8 +25,8 @@ use crate::ops::copy::{commit_there, status_of_call};
 
 /// A pass that found no room is not repeated for so many times as long as it took,
 const REST_TIMES: u32 = 10;
-/// at most.
-const LONGEST_REST: Duration = Duration::from_secs(600);
+/// but no longer than this: it may have copied much before, and room may be made at once.
+const LONGEST_REST: Duration = Duration::from_secs(60);
 
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {

@@ -95,7 +95,7 @@ pub async fn prepare_with_repair(
     };
     match attempt().await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {
-            repair::blocks(brick, place, key, version, &blocks).await?;
+            repair::blocks_for_client(brick, place, key, version, &blocks).await?;
         }
         Err(StoreError::NoSpace | StoreError::Crowded) => {
             brick.staging.drop_abandoned();

@@ -37,7 +37,7 @@ pub async fn read(
     let (_gate, place) = clean(brick, chain, key).await?;
     let found = match brick.on_disk(move |store| store.read(key, offset, len)).await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {
-            repair::blocks(brick, &place, key, version, &blocks).await?;
+            repair::blocks_for_client(brick, &place, key, version, &blocks).await?;
             brick.disk(move |store| store.read(key, offset, len)).await?
         }
         other => other.map_err(|e| status_of(&e))?,

@@ -1,12 +1,16 @@
 //! Putting blocks right that fail their checksum: the same bytes are at another member, and
 //! the checksum tells whether they are. What nobody can put right is told once
 //! ([`crate::chain::lost`]).
+//!
+//! 1. A client is not told that a block is lost while a member that may have it does not answer: it waits
+//!    (`tests`: `a_damaged_block_waits_for_a_copy_out_of_reach`). Copying and scrubbing go on without it.
 
 use bytes::Bytes;
 use wire::brick::{BrickReply, BrickRequest};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BrickId, ChunkVersion};
 use wire::map::MemberState;
+use wire::net::CallError;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
@@ -14,10 +18,19 @@ use crate::brick::{Brick, Place, lock};
 /// Most blocks fetched in one call: 1 MiB.
 const BLOCKS_A_CALL: u32 = 256;
 
+/// What became of a bad block, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fate {
+    Repaired,
+    /// Those who answered do not have it, and somebody did not answer.
+    Open,
+    Lost,
+}
+
 /// Puts `blocks` right, which were found bad at `version`.
 ///
 /// # Errors
-/// [`Status::Corrupt`] if no other member has one of them; the others are right then.
+/// [`Status::Corrupt`] if no other member that answers has one of them; the others are right then.
 pub async fn blocks(
     brick: &Brick,
     place: &Place,
@@ -25,23 +38,54 @@ pub async fn blocks(
     version: ChunkVersion,
     blocks: &[u32],
 ) -> Result<(), Status> {
+    match worst_fate(brick, place, key, version, blocks).await? {
+        Fate::Repaired => Ok(()),
+        Fate::Open | Fate::Lost => Err(Status::Corrupt),
+    }
+}
+
+/// [`blocks`] for a client, which can ask again.
+///
+/// # Errors
+/// [`Status::Busy`] while a member does not answer that may have what the others lack; else as [`blocks`].
+pub async fn blocks_for_client(
+    brick: &Brick,
+    place: &Place,
+    key: ChunkKey,
+    version: ChunkVersion,
+    blocks: &[u32],
+) -> Result<(), Status> {
+    match worst_fate(brick, place, key, version, blocks).await? {
+        Fate::Repaired => Ok(()),
+        Fate::Open => Err(Status::Busy),
+        Fate::Lost => Err(Status::Corrupt),
+    }
+}
+
+async fn worst_fate(
+    brick: &Brick,
+    place: &Place,
+    key: ChunkKey,
+    version: ChunkVersion,
+    blocks: &[u32],
+) -> Result<Fate, Status> {
     brick.metrics.corrupt_blocks.add(lock(&brick.lost).unknown(key, version, blocks).len() as u64);
-    let (mut at, mut outcome) = (0, Ok(()));
+    let (mut at, mut worst) = (0, Fate::Repaired);
     while at < blocks.len() {
         let first = blocks[at];
         let n = (first..first + BLOCKS_A_CALL).zip(&blocks[at..]).take_while(|(a, b)| a == *b).count();
-        match run_of(brick, place, key, version, first, n as u32).await {
+        match run_of(brick, place, key, version, first, n as u32).await? {
             // One block may be lost where the next is not.
-            Err(Status::Corrupt) if n > 1 => {
+            Fate::Open | Fate::Lost if n > 1 => {
                 for block in first..first + n as u32 {
-                    outcome = outcome.and(run_of(brick, place, key, version, block, 1).await);
+                    worst = worst.max(run_of(brick, place, key, version, block, 1).await?);
                 }
             }
-            done => outcome = outcome.and(done),
+            fate => worst = worst.max(fate),
         }
         at += n;
     }
-    outcome
+    Ok(worst)
 }
 
 async fn run_of(
@@ -51,7 +95,8 @@ async fn run_of(
     version: ChunkVersion,
     first: u32,
     count: u32,
-) -> Result<(), Status> {
+) -> Result<Fate, Status> {
+    let mut fate = Fate::Lost;
     for (from, serves) in sources(place, brick.id)? {
         let request = BrickRequest::ReadCopy {
             chain: place.chain,
@@ -62,9 +107,10 @@ async fn run_of(
         let data = match brick.ask(place, from, request, Bytes::new()).await {
             // A member that is behind may not have changed this block since.
             Ok((BrickReply::Read { version: theirs }, data)) if theirs == version || !serves => data,
-            Ok(_) => continue,
+            Ok(_) | Err(CallError::Status(Status::Corrupt)) => continue,
             Err(error) => {
                 tracing::debug!(brick = %brick.id, chunk = %key, %from, %error, "no copy for a repair");
+                fate = Fate::Open;
                 continue;
             }
         };
@@ -81,16 +127,16 @@ async fn run_of(
             lock(&brick.lost).found(key, first..first + count);
             brick.metrics.repaired_blocks.add(u64::from(count));
             tracing::warn!(brick = %brick.id, chunk = %key, first, count, %from, "repaired blocks");
-            return Ok(());
+            return Ok(Fate::Repaired);
         }
     }
     if count == 1 && !lock(&brick.lost).unknown(key, version, &[first]).is_empty() {
         tracing::error!(brick = %brick.id, chunk = %key, block = first,
-            "a block is corrupt, and no member has a copy that could put it right: reading it fails until it is \
+            "a block is corrupt, and no member that answers has a good copy: it can't be read until one does, or it is \
              written again");
         lock(&brick.lost).note(key, version, [first]);
     }
-    Err(Status::Corrupt)
+    Ok(fate)
 }
 
 /// Whom to ask, and whether they serve: those who do first. The others are asked too, since the head that

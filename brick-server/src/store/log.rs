@@ -208,7 +208,8 @@ impl<D: Disk> Log<D> {
         let (_, head) = newest(&segments, store)?;
         if applied + 1 < head.first {
             return Err(LogError::Damaged(format!(
-                "it begins with record {}, and the index ends with record {applied}",
+                "it begins with record {}, and the index ends with record {applied}; those between were in the index or, if the disk \
+                 was full, in summary.0 or summary.1: put back what was removed",
                 head.first
             )));
         }

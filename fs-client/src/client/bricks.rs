@@ -348,7 +348,7 @@ impl Shared {
                         (Advice::GiveUp | Advice::Retry, _) => {}
                     }
                 }
-                // One that is being brought up to date was asked for it by those who serve.
+                // One that is being brought up to date was asked for it by those who serve, and has answered.
                 if damaged > 0 && damaged == asked && !may_come_back(chain) {
                     damaged_rounds += 1;
                     if damaged_rounds == DAMAGED_ROUNDS {

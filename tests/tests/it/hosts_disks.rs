@@ -2,14 +2,15 @@
 
 use std::ffi::OsString;
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::disks::{self, Frozen};
 use brickyard_tests::hosts::{BRICK_PORT, Process};
-use brickyard_tests::rot::flip_in;
+use brickyard_tests::rot::{find_all, flip_in};
 use brickyard_tests::{HostCluster, Run, Shape, seed, status, wait};
 
 use crate::bad_input::refused;
@@ -168,6 +169,55 @@ fn a_write_into_a_damaged_block_waits_for_the_good_copy() -> Result<()> {
     ensure!(std::fs::read(&path)? == model, "the file reads wrong");
     cluster.wait_whole(LIMIT)?;
     cluster.check_and_repair()?;
+    cluster.finish()
+}
+
+/// Two bricks can't reach each other, and blocks rot on the one that goes on serving: programs that read them, or write into them, wait for
+/// the other one.
+#[test]
+fn a_damaged_block_waits_for_a_copy_out_of_reach() -> Result<()> {
+    /// Longer than a mount asks for a block that is said to be lost.
+    const PARTED: Duration = Duration::from_secs(7);
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    cluster.allow_log("");
+    let path = cluster.mountpoint().join("file");
+    let mut model = seed::bytes(1, 0, 1 << 20);
+    std::fs::write(&path, &model)?;
+    File::open(&path)?.sync_all()?;
+    let [one, other] = [0, 1].map(|at: usize| cluster.bricks[at].host().clone());
+    one.part_from(&other)?;
+    let file = File::options().write(true).open(&path)?;
+    // It is done once one of them serves alone, and only that one has it.
+    seed::fill(2, 0, &mut model[..1 << 17]);
+    file.write_all_at(&model[..1 << 17], 0)?;
+    file.sync_all()?;
+    // Each program that is started would close it, and wait for what is written to it.
+    drop(file);
+    let alone = usize::from(find_all(&cluster.brick_dir(0).join("data.0"), &model[..64])?.is_empty());
+    let places = [300_000, 600_000];
+    for at in places {
+        ensure!(flip_in(&cluster.brick_dir(alone), &model[at..at + 64])? > 0, "byte {at} is not on the disk");
+    }
+    let scripts = [
+        "dd if=\"$FILE\" of=/dev/null bs=4096 skip=73 count=1 iflag=direct",
+        "printf 0123456789 | dd of=\"$FILE\" bs=10 seek=600020 oflag=seek_bytes conv=notrunc,fsync",
+    ];
+    let programs = scripts.map(|script| {
+        let run = Run::sh(script).env("FILE", &path).limit(LIMIT);
+        std::thread::spawn(move || run.ok())
+    });
+    let begun = Instant::now();
+    wait::until_true("the damage has been met for long", LIMIT, || {
+        Ok(status::brick_sum(&cluster.status()?, "corrupt_blocks")? == 2 && begun.elapsed() > PARTED)
+    })?;
+    one.meet(&other)?;
+    for program in programs {
+        program.join().map_err(|_| anyhow::anyhow!("a program's thread panicked"))??;
+    }
+    model[600_020..600_030].copy_from_slice(b"0123456789");
+    ensure!(std::fs::read(&path)? == model, "the file reads wrong");
+    cluster.wait_whole(LIMIT)?;
+    cluster.check(true)?;
     cluster.finish()
 }
 
