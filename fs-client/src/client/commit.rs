@@ -3,7 +3,8 @@
 //!
 //! 1. fsync returns success only when every brick in sync of every chain that has data of the
 //!    file has committed it (`data_lost_by_a_restarted_brick_is_sent_again`), and none of them can
-//!    have lost it again meanwhile (see [`wire::durability`]).
+//!    have lost it again meanwhile (see [`wire::durability`]); also while somebody else sends it again
+//!    (`fsync_waits_for_what_another_round_sends_again`).
 //! 2. Data is kept until then, and until the namespace was told of it and said that nobody has cut the file meanwhile
 //!    (`what_others_cut_meanwhile_is_written_again`), within twice
 //!    [`ClientConfig::uncommitted_bytes`](crate::ClientConfig).
@@ -288,15 +289,17 @@ impl Shared {
         deadline: Instant,
     ) -> Result<Round, Error> {
         let stamp = self.stamps.load(Ordering::SeqCst);
-        let mut bricks = BTreeSet::new();
+        let (mut bricks, mut is_under_way) = (BTreeSet::new(), false);
         for (inode, generation) in targets {
             let state = locked(&inode.state);
+            // What another round has just begun to send again is not held, and not durable either.
+            is_under_way |= state.unacknowledged(*generation);
             for (_, held) in state.held.undurable().filter(|(_, h)| h.generation <= *generation) {
                 bricks.extend(held.holders.members.iter().map(|holder| holder.brick));
             }
         }
         if bricks.is_empty() {
-            return Ok(Round::Nothing);
+            return Ok(if is_under_way { Round::Settled } else { Round::Nothing });
         }
         let outcomes = self.commit_bricks(bricks, deadline).await;
         let map = self.map();

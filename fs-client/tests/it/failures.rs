@@ -817,3 +817,29 @@ async fn map_changes_are_followed() {
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
 }
+
+/// A brick restarts, and the rounds of several `fsync` and of the background race to send again what it lost: none returns before that is durable.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn fsync_waits_for_what_another_round_sends_again() {
+    let cluster = Cluster::start().await;
+    let client = cluster.client_with(ClientConfig { kept_bytes: 0, ..cluster.config() }).await;
+    let file = std::sync::Arc::new(client.create_path(b"file", 0o644, read_write()).await.unwrap());
+    for round in 0..1500 {
+        let data = pattern(round, 100);
+        client.write_at(&file, 0, &data).await.unwrap();
+        client.flush(&file).await.unwrap();
+        cluster.world.restart(BrickId(round as u32 % 3));
+        let layout = cluster.namespace.attr_of(file.ino()).layout;
+        let mut syncs = tokio::task::JoinSet::new();
+        for _ in 0..4 {
+            let (client, file, world) = (client.clone(), file.clone(), cluster.world.clone());
+            syncs.spawn(async move {
+                client.fsync(&file).await.unwrap();
+                world.durable_alike(file.ino(), &layout, 100)
+            });
+        }
+        for durable in syncs.join_all().await {
+            assert_eq!(durable, Ok(data.clone()), "round {round}");
+        }
+    }
+}
