@@ -23,6 +23,7 @@
 //!    (`who_is_full_is_replaced_before_it_serves`).
 //! 8. Nobody joins a chain whose head can't reach it, and one that its head could not reach for long is replaced
 //!    (`who_is_cut_off_for_long_is_replaced`).
+//! 9. Room is not promised twice: two copies that fill a brick together would both stay unfinished (`room_is_not_promised_twice`).
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -198,6 +199,8 @@ struct Planner<'a> {
     stay: BTreeMap<ChainId, Vec<BrickId>>,
     /// Copies each brick takes part in making.
     syncs: BTreeMap<BrickId, u32>,
+    /// Bytes of those that are made on each brick, as if nothing of them had come yet.
+    promised: BTreeMap<BrickId, u64>,
     steps: BTreeMap<ChainId, Step>,
 }
 
@@ -246,6 +249,7 @@ impl<'a> Planner<'a> {
             load: BTreeMap::new(),
             stay: BTreeMap::new(),
             syncs: BTreeMap::new(),
+            promised: BTreeMap::new(),
             steps: BTreeMap::new(),
         };
         let share_of = |chain: ChainId| {
@@ -327,6 +331,12 @@ impl<'a> Planner<'a> {
         for one in chain.head().into_iter().chain([brick]) {
             *self.syncs.entry(one).or_default() += 1;
         }
+        let bytes = self.size_of(chain).saturating_add(self.promised_of(brick));
+        self.promised.insert(brick, bytes);
+    }
+
+    fn promised_of(&self, brick: BrickId) -> u64 {
+        self.promised.get(&brick).copied().unwrap_or(0)
     }
 
     fn host(&self, brick: BrickId) -> &str {
@@ -466,8 +476,10 @@ impl<'a> Planner<'a> {
     /// Whether it could become one now.
     fn can_join(&self, brick: BrickId, chain: &Chain) -> bool {
         let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.wishes.syncs_a_brick;
+        let needed = self.size_of(chain).saturating_add(self.promised_of(brick));
         self.is_up(brick)
             && self.could_join(brick, chain)
+            && self.facts.space.get(&brick).is_some_and(|space| Self::room_of(space) >= needed)
             && !self.facts.owing.contains(&brick)
             && !busy(brick)
             && !chain.head().is_none_or(busy)

@@ -313,6 +313,29 @@ fn a_chain_that_finds_nobody_says_why() {
     assert_eq!(plan(&map, &wishes, &facts).stuck, [], "those who stay may come back");
 }
 
+/// Invariant 9: not in one plan, nor in the next; the other chain waits, and joins if there is room after all.
+#[test]
+fn room_is_not_promised_twice() {
+    let mut map = bricks(&[0, 1, 2, 3], 2);
+    let chains = [add_chain(&mut map, &[0, 2]), add_chain(&mut map, &[1, 2])];
+    for id in [0, 1] {
+        map.bricks.get_mut(&BrickId(id)).unwrap().host = "one".to_owned();
+    }
+    let mut wishes = wishes();
+    wishes.draining.insert(BrickId(2));
+    wishes.syncs_a_brick = 2;
+    let mut facts = facts(&map);
+    facts.sizes = chains.map(|chain| (chain, 50 * GIB)).into();
+    let free = |gib| Space { total_bytes: 200 * GIB, free_bytes: gib * GIB, disk_bytes: 0 };
+    facts.space.insert(BrickId(3), free(80));
+    let planned = plan(&map, &wishes, &facts);
+    let [Step::Join { chain, brick: BrickId(3), .. }] = planned.steps[..] else { panic!("{planned:?}") };
+    assert!(super::joined(map.chains.get_mut(&chain).unwrap(), BrickId(3)));
+    assert_eq!(plan(&map, &wishes, &facts).steps, []);
+    facts.space.insert(BrickId(3), free(110));
+    assert_eq!(plan(&map, &wishes, &facts).steps.len(), 1);
+}
+
 /// A brick twice as large gets twice as many chains.
 #[test]
 fn shares_follow_sizes() {
