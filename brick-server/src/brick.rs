@@ -35,10 +35,11 @@ use crate::chain::reach::Reach;
 use crate::chain::rules::{self, Standings, Wish};
 use crate::chain::syncs::Syncs;
 use crate::chain::tombstones::Tombstones;
+use crate::chain::trails::Trails;
 use crate::chain::writers::Writers;
 use crate::config::{
     Config, GATE_DEADLINE, PEER_DEADLINE, PEER_PATIENCE, REFUSED_FOR, SILENT_FOR, SUSPECT_AGAIN,
-    SYNCING_DEADLINE,
+    SYNCING_DEADLINE, TRAIL_STEPS,
 };
 use crate::error::status_of;
 use crate::maps::Maps;
@@ -80,6 +81,7 @@ pub struct Brick {
     pub(crate) cleared: Mutex<BTreeMap<ChainId, MapEpoch>>,
     pub(crate) lost: Mutex<Lost>,
     pub(crate) lineages: Arc<Mutex<Lineages>>,
+    pub(crate) trails: Mutex<Trails>,
     pub(crate) syncs: Syncs,
     pub(crate) reach: Reach,
     /// Of copying in the background.
@@ -98,7 +100,7 @@ pub struct Brick {
     /// On its disk; none in a simulation.
     lives: Arc<Mutex<Option<Lives>>>,
     /// Its directory; none in a simulation.
-    held: Option<Held>,
+    pub(crate) held: Option<Held>,
     endpoint: Endpoint,
     pub(crate) maps: Arc<Maps>,
     fetching: tokio::sync::Mutex<()>,
@@ -182,6 +184,7 @@ impl Brick {
             cleared: Mutex::default(),
             lost: Mutex::default(),
             lineages: Arc::new(Mutex::new(lineages)),
+            trails: Mutex::new(Trails::new(TRAIL_STEPS)),
             syncs: Syncs::default(),
             reach: Reach::default(),
             copying: Pace::new(parts.config.copy_bytes_per_second),

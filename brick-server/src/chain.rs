@@ -15,5 +15,6 @@ pub mod runs;
 pub mod sectors;
 pub mod syncs;
 pub mod tombstones;
+pub mod trails;
 pub mod voids;
 pub mod writers;

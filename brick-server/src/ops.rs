@@ -10,6 +10,8 @@ pub mod inspect;
 pub mod look_back;
 pub mod mend;
 pub mod patch;
+pub mod pull;
+pub mod push;
 pub mod read;
 pub mod relay;
 pub mod repair;

@@ -348,10 +348,10 @@ pub enum BrickRequest {
         to: ChunkSummary,
         /// Version and digest that the member holds; version 0: no such chunk.
         base: (ChunkVersion, u64),
-        /// What the payload replaces: in order, each from a sector of 512 bytes on, all within a MiB. Parts come in order, and share no block.
+        /// What the payload replaces: in order, all within a MiB. Parts come in order, and share no block.
         ranges: Vec<Extent>,
-        /// First part: forget earlier parts.
-        first: bool,
+        /// With the first part, and earlier ones are forgotten: where the head's copy has blocks, be they of zeros. The rest is holes.
+        first: Option<Vec<Extent>>,
         /// Last part: switch over.
         last: bool,
         /// Blocks of this part, in order, that nobody can read any more. It is one range then, from a block on.
@@ -430,7 +430,7 @@ pub enum BrickRequest {
         /// Where the payload lies in it, in bytes; a multiple of a block.
         offset: u32,
     },
-    /// Between members, to find out what differs within [pieces](BrickRequest::Pieces). -> `Done`; the payload has, for each unit of each range,
+    /// Between members, to find out what differs within [pieces](BrickRequest::Pieces), or within what was written. -> `Done`; the payload has, for each unit of each range,
     /// the first 8 bytes of its keyed BLAKE3. Beyond the end of the chunk are zeros.
     Digests {
         /// The chain.
@@ -487,8 +487,8 @@ impl BrickRequest {
 pub struct LostBlock {
     /// Its number in the chunk.
     pub block: u32,
-    /// CRC32C of its 4 KiB.
-    pub crc: u32,
+    /// Of its 4 KiB: the low half of their XXH3.
+    pub checksum: u32,
 }
 
 /// How far a brick's scrubber is.
@@ -576,8 +576,10 @@ pub enum BrickReply {
     Pieces {
         /// The chunk, if it exists.
         chunk: Option<ChunkSummary>,
-        /// BLAKE3 of each 64 KiB up to its end, the last one as if followed by zeros.
-        digests: Vec<[u8; 32]>,
+        /// BLAKE3 of each 64 KiB up to its end, the last one as if followed by zeros; none if it has blocks that nobody can read.
+        digests: Option<Vec<[u8; 32]>>,
+        /// Where it has blocks.
+        extents: Vec<Extent>,
         /// What is known of the copy.
         lineage: Option<Lineage>,
     },

@@ -13,7 +13,9 @@ use wire::id::{BrickId, ChunkVersion};
 use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, Place, lock};
+use crate::chain::trails::Stamp;
 use crate::config::LIST_MAX;
+use crate::ops::pull::pull;
 use crate::ops::{copy, inspect, settle};
 
 /// Whose copy counts where they differ.
@@ -112,13 +114,11 @@ pub async fn compare(
             theirs.page.next();
         }
         done.chunks += 1;
-        let same =
-            |a: &ChunkSummary, b: &ChunkSummary| (a.version, a.len, a.digest) == (b.version, b.len, b.digest);
         let bytes = |copy: Option<ChunkSummary>| copy.map_or(0, |copy| copy.allocated_bytes);
         if (refusals > 0 && bytes(a) > bytes(b)) || (refusals > 1 && a.is_some()) {
             continue;
         }
-        if !a.zip(b).is_some_and(|(a, b)| same(&a, &b)) {
+        if Stamp::told(a.as_ref()) != Stamp::told(b.as_ref()) {
             match level(brick, place, other, key, rule).await {
                 Err(Status::Fs(FsError::NoSpace)) if rule == Rule::Ours => {
                     refusals += 1;
@@ -144,24 +144,26 @@ async fn level(
         settle::ask_to_level(brick, place, key).await?;
         return Ok(true);
     }
-    let before = brick.metrics.resync_bytes.get();
-    let done = level_gated(brick, place, other, key, rule).await;
-    brick.copying.passed(brick.metrics.resync_bytes.get() - before).await;
-    done
+    let turn = brick.syncs.turn(other).await;
+    let sent = level_gated(brick, place, other, key, rule).await?;
+    drop(turn);
+    brick.copying.passed(sent.unwrap_or(0)).await;
+    Ok(sent.is_some())
 }
 
+/// Returns the bytes of data that were sent, unless the copies were equal.
 async fn level_gated(
     brick: &Brick,
     place: &Place,
     other: BrickId,
     key: ChunkKey,
     rule: Rule,
-) -> Result<bool, Status> {
+) -> Result<Option<u64>, Status> {
     let _gate = brick.alone(key).await?;
     let mine = brick.chunk(key).await?;
-    let found = copy::theirs(brick, place, key, other).await?;
+    let mut found = copy::theirs(brick, place, key, other).await?;
     if copy::equal(mine.as_ref(), found.as_ref()) {
-        return Ok(false);
+        return Ok(None);
     }
     let take = rule == Rule::Higher && {
         let mine = mine.map(|header| inspect::summary(key, &header));
@@ -169,11 +171,11 @@ async fn level_gated(
     };
     if take {
         lock(&brick.writers).forget(key);
-        copy::pull(brick, place, key, other).await?;
+        pull(brick, place, key, other).await?;
+        found = copy::theirs(brick, place, key, other).await?;
     }
     // If the lower version was taken, its number is raised here.
-    copy::equalise(brick, place, key, other).await?;
-    Ok(true)
+    copy::equalise_from(brick, place, key, other, found).await.map(Some)
 }
 
 /// Whether the other's copy counts of two that both members hold in good faith. A version that

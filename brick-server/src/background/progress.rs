@@ -98,6 +98,13 @@ impl Progress {
         });
     }
 
+    /// Bytes of the pass over a copy that came furthest.
+    pub fn furthest(&self, copy: Target) -> u64 {
+        let mut most = 0;
+        self.with(copy, |bytes| most = bytes.most);
+        most
+    }
+
     /// A copy is up to date.
     pub fn finished(&self, copy: Target) {
         // It may have shrunk since it was measured.

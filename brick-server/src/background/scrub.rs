@@ -1,30 +1,41 @@
 //! The scrubber reads every block against its checksum and has bad ones put right from another
 //! member.
 //!
-//! Period: [`Config::scrub_period`](crate::Config) for the whole brick, spread evenly over it;
+//! Period: [`Config::scrub_period`] for the whole brick, spread evenly over it;
 //! a round that was asked for goes at full pace, and takes the place of one by the clock
 //! (`a_scrub_that_is_asked_for_waits_for_no_slow_one`). Budget: at most
-//! [`Config::scrub_bytes_per_second`](crate::Config), and it waits while others read and write,
-//! though never longer than [`PATIENCE`] for one piece.
+//! [`Config::scrub_bytes_per_second`], and it waits while others read and write,
+//! though never longer than [`PATIENCE`] for [`STRETCH_BYTES`].
+//!
+//! 1. A restart puts off no round, and one by the clock goes on where it was (`a_scrub_goes_on_after_a_restart`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, Extent, ScrubReport};
+use wire::brick::{BrickReply, ChainRef, ScrubReport};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::ChainId;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
 use crate::chain::pace::Pace;
+use crate::config::Config;
 use crate::error::status_of;
-use crate::ops::repair;
+use crate::ops::repair::{self, Unanswered};
 use crate::store::StoreError;
+use crate::store::bookmark::Bookmark;
+use crate::store::dir::Held;
 
-/// Longest wait for others before a piece is read all the same.
+/// It looks whether others are at work each time it has read so much;
+const STRETCH_BYTES: u32 = 4 << 20;
+/// a short read counts as this much for that.
+const LEAST_BYTES: u32 = 32 << 10;
+/// How far a round is, is noted so often in a period: every minute of a week.
+const NOTES_A_PERIOD: u32 = 10_000;
+/// Longest wait for others before it goes on all the same.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The brick is idle when nothing was asked of it for so long.
 const IDLE: Duration = Duration::from_millis(20);
@@ -63,7 +74,13 @@ pub fn asked(brick: &Brick, begin: bool) -> BrickReply {
 
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
-    let mut next = Instant::now() + brick.config.scrub_period;
+    let period = brick.config.scrub_period;
+    let found = on_directory(&brick, Held::bookmark).await.flatten();
+    // The clock may have been set back, or the period shortened.
+    let left = |found: Bookmark| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));
+    let pause = found.map_or(period, left).min(period);
+    let mut bookmark = due_in(&brick, pause, found.unwrap_or_default()).await;
+    let mut next = Instant::now() + pause;
     loop {
         let asked = tokio::select! {
             biased;
@@ -84,38 +101,81 @@ pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
                 brick.scrubber.wanted.notify_one();
                 continue;
             }
-            done = round(&brick, hurried) => done,
+            done = round(&brick, Some(&mut bookmark).filter(|_| !hurried)) => done,
         };
         let pause = match done {
-            // A round by the clock has taken most of the period already.
-            Ok(()) if hurried => brick.config.scrub_period,
-            Ok(()) => brick.config.scrub_period / 10,
+            Ok(()) => {
+                // A round by the clock has taken most of the period already.
+                let pause = if hurried { period } else { period / 10 };
+                bookmark = due_in(&brick, pause, Bookmark::default()).await;
+                pause
+            }
             Err(status) => {
-                tracing::warn!(brick = %brick.id, %status, "scrubbing was given up and will be begun again");
+                tracing::warn!(brick = %brick.id, %status, "scrubbing was broken off and will be taken up again");
                 lock(&brick.scrubber.report).running = false;
-                AGAIN.min(brick.config.scrub_period)
+                AGAIN.min(period)
             }
         };
         next = Instant::now() + pause;
     }
 }
 
-async fn round(brick: &Brick, hurried: bool) -> Result<(), Status> {
-    let total_bytes = brick.store.usage().used_bytes;
+/// What the clock says after so long, in milliseconds since 1970.
+fn ms_in(time: Duration) -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(now.saturating_add(time).as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Nothing in a simulation, or if the disk's threads have no time.
+async fn on_directory<T: Send + 'static>(
+    brick: &Arc<Brick>,
+    job: impl FnOnce(&Held) -> T + Send + 'static,
+) -> Option<T> {
+    brick.held.as_ref()?;
+    let owner = brick.clone();
+    brick.disk(move |_| Ok(owner.held.as_ref().map(job))).await.ok()?
+}
+
+async fn note(brick: &Arc<Brick>, bookmark: Bookmark) {
+    if let Some(Err(error)) = on_directory(brick, move |held| held.note_bookmark(&bookmark)).await {
+        tracing::debug!(brick = %brick.id, %error, "after a restart the scrubber will go on from an earlier place");
+    }
+}
+
+/// Notes when a round begins, or goes on.
+async fn due_in(brick: &Arc<Brick>, pause: Duration, from: Bookmark) -> Bookmark {
+    let bookmark = Bookmark { due_ms: ms_in(pause), ..from };
+    note(brick, bookmark).await;
+    bookmark
+}
+
+/// One by the clock from its bookmark on, which is kept up; without, one that was asked for.
+async fn round(brick: &Arc<Brick>, mut bookmark: Option<&mut Bookmark>) -> Result<(), Status> {
+    let (hurried, total_bytes) = (bookmark.is_none(), brick.store.usage().used_bytes);
+    let Bookmark { mut after, done_bytes, bad_chunks, lost_blocks, .. } =
+        bookmark.as_deref().copied().unwrap_or_default();
     {
         let mut report = lock(&brick.scrubber.report);
-        *report = ScrubReport { running: true, total_bytes, rounds: report.rounds, ..ScrubReport::default() };
+        let rounds = report.rounds;
+        *report = ScrubReport { running: true, total_bytes, done_bytes, bad_chunks, lost_blocks, rounds };
     }
-    let most = brick.config.scrub_bytes_per_second.max(1);
-    let evenly = total_bytes / brick.config.scrub_period.as_secs().max(1);
-    let pace = Pace::new(if hurried { most } else { evenly.clamp(most.min(1 << 20), most) });
-    let mut after = None;
+    let Config { scrub_period, scrub_bytes_per_second, .. } = brick.config;
+    let (most, evenly) = (scrub_bytes_per_second.max(1), total_bytes / scrub_period.as_secs().max(1));
+    let mut gait = Gait::new(if hurried { most } else { evenly.clamp(most.min(1 << 20), most) });
+    let mut noted = Instant::now();
     loop {
         let (page, end) = brick.disk(move |store| store.list(None, after, PAGE)).await?;
-        for (key, header) in &page {
-            chunk(brick, *key, header.chain, &pace).await?;
+        for (key, header) in page {
+            chunk(brick, key, header.chain, &mut gait).await?;
+            after = Some(key);
+            let Some(bookmark) = bookmark.as_deref_mut() else { continue };
+            let ScrubReport { done_bytes, bad_chunks, lost_blocks, .. } = brick.scrubber.report();
+            *bookmark = Bookmark { after, done_bytes, bad_chunks, lost_blocks, ..*bookmark };
+            if noted.elapsed() >= scrub_period / NOTES_A_PERIOD {
+                note(brick, *bookmark).await;
+                noted = Instant::now();
+            }
         }
-        after = page.last().map(|(key, _)| *key).or(after);
         if end {
             break;
         }
@@ -140,16 +200,16 @@ async fn round(brick: &Brick, hurried: bool) -> Result<(), Status> {
 /// # Errors
 /// As a status.
 pub async fn put_right(brick: &Brick, key: ChunkKey, chain: ChainId) -> Result<(), Status> {
-    chunk(brick, key, chain, &Pace::new(brick.config.scrub_bytes_per_second.max(1))).await
+    chunk(brick, key, chain, &mut Gait::new(brick.config.scrub_bytes_per_second)).await
 }
 
-async fn chunk(brick: &Brick, key: ChunkKey, chain: ChainId, pace: &Pace) -> Result<(), Status> {
+async fn chunk(brick: &Brick, key: ChunkKey, chain: ChainId, gait: &mut Gait) -> Result<(), Status> {
     let (_, extents) = brick.disk(move |store| store.extents(key)).await?;
     let (mut bad, mut lost) = (0, 0);
-    for Extent { offset, len } in extents {
-        for offset in (offset..offset + len).step_by(MAX_IO_BYTES as usize) {
-            let piece = MAX_IO_BYTES.min(len);
-            wait_for_others(brick).await;
+    for extent in extents {
+        for offset in (extent.offset..extent.end()).step_by(MAX_IO_BYTES as usize) {
+            let piece = MAX_IO_BYTES.min(extent.end() - offset);
+            gait.give_way(brick, piece).await;
             let gate = brick.shared(key).await?;
             let found = brick.on_disk(move |store| store.read(key, offset, piece)).await?;
             match found {
@@ -157,7 +217,9 @@ async fn chunk(brick: &Brick, key: ChunkKey, chain: ChainId, pace: &Pace) -> Res
                 Err(StoreError::Corrupt { version, blocks, .. }) => {
                     bad += blocks.len() as u64;
                     let repaired = match place(brick, chain) {
-                        Some(place) => repair::blocks(brick, &place, key, version, &blocks).await,
+                        Some(place) => {
+                            repair::blocks(brick, &place, (key, version), &blocks, Unanswered::Corrupt).await
+                        }
                         None => Err(Status::Corrupt),
                     };
                     match repaired {
@@ -175,7 +237,7 @@ async fn chunk(brick: &Brick, key: ChunkKey, chain: ChainId, pace: &Pace) -> Res
             drop(gate);
             brick.metrics.scrubbed_bytes.add(piece.into());
             lock(&brick.scrubber.report).done_bytes += u64::from(piece);
-            pace.passed(piece.into()).await;
+            gait.pace.passed(piece.into()).await;
         }
     }
     if bad > 0 {
@@ -197,6 +259,28 @@ fn place(brick: &Brick, chain: ChainId) -> Option<Place> {
     let map = brick.map();
     let epoch = map.chains.get(&chain)?.epoch;
     Some(Place { map, chain: ChainRef { id: chain, epoch } })
+}
+
+/// How fast it reads.
+struct Gait {
+    pace: Pace,
+    /// What may be read before others are waited for again, in bytes.
+    left_bytes: u32,
+}
+
+impl Gait {
+    fn new(bytes_per_second: u64) -> Gait {
+        Gait { pace: Pace::new(bytes_per_second), left_bytes: 0 }
+    }
+
+    /// Before a read of so many bytes.
+    async fn give_way(&mut self, brick: &Brick, bytes: u32) {
+        if self.left_bytes == 0 {
+            wait_for_others(brick).await;
+            self.left_bytes = STRETCH_BYTES;
+        }
+        self.left_bytes = self.left_bytes.saturating_sub(bytes.max(LEAST_BYTES));
+    }
 }
 
 /// Returns when nobody asked anything of the brick for a moment, or patience is at its end.

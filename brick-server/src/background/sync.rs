@@ -1,73 +1,118 @@
 //! The head brings syncing members up to date: its copies count. New changes reach them
 //! meanwhile, so when the comparison is through they are equal and stay so.
 //!
-//! Period: at every change of the map, and every [`RETRY_PAUSE`] while a member is syncing; less often for one that has no room.
+//! 1. Each copy is made by itself, and all share the pace of copying: a member that was away for a minute does not wait for hours behind
+//!    one that is new (`a_short_resync_does_not_wait_for_a_long_one`).
+//!
+//! Period: at every change of the map. A pass that fails is repeated after [`RETRY_PAUSE`]; later where the member has no room.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::brick::ChainRef;
-use wire::id::BrickId;
-use wire::map::{ClusterMap, MemberState};
+use wire::id::{BrickId, MapEpoch};
+use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest};
 use wire::status::{FsError, Status};
 
 use crate::background::compare::{Rule, compare};
 use crate::background::holdings;
 use crate::background::progress::Target;
-use crate::brick::Brick;
+use crate::brick::{Brick, lock};
 use crate::chain::rules::Wish;
-use crate::config::RETRY_PAUSE;
+use crate::config::{RETRY_PAUSE, TRAILS_KEPT};
 use crate::ops::copy::{commit_there, status_of_call};
 
 /// A pass that found no room is not repeated for so many times as long as it took,
 const REST_TIMES: u32 = 10;
 /// but no longer than this: it may have copied much before, and room may be made at once.
 const LONGEST_REST: Duration = Duration::from_secs(60);
+/// The log is told of passes that have failed, and come no further, for so long.
+const WARN_EVERY: Duration = Duration::from_secs(300);
 
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
-    let mut resting: BTreeMap<Target, Instant> = BTreeMap::new();
+    let (mut under_way, mut begun) = (FuturesUnordered::new(), BTreeSet::new());
+    // After it, what is wanted is begun. It takes long on a large brick, and those under way go on meanwhile.
+    let mut looking = Box::pin(look(&brick, None));
     loop {
-        resting.retain(|_, until| *until > Instant::now());
-        let stirred = brick.maps.stir.notified();
-        let map = brick.map();
-        let mut waiting = false;
-        if let Err(status) = measure(&brick, &wanted(&brick, &map)).await {
-            tracing::debug!(brick = %brick.id, %status, "how much is to be copied is not known yet");
-        }
-        for chain in map.chains_of(brick.id).filter(|c| c.head() == Some(brick.id)) {
-            let here = ChainRef { id: chain.id, epoch: chain.epoch };
-            for member in chain.members.iter().filter(|m| m.state == MemberState::Syncing) {
-                waiting = true;
-                let (copy, begun) = ((chain.id, member.brick), Instant::now());
-                if resting.contains_key(&copy) {
-                    continue;
-                }
-                let done = tokio::select! {
-                    biased;
-                    done = one(&brick, here, member.brick) => done,
-                    _ = stop.wait_for(|stop| *stop) => return,
-                };
-                if done == Err(Status::Fs(FsError::NoSpace)) {
-                    resting.insert(copy, Instant::now() + (begun.elapsed() * REST_TIMES).min(LONGEST_REST));
-                }
-                if let Err(status) = done {
-                    tracing::debug!(brick = %brick.id, chain = %chain.id, member = %member.brick, %status,
-                        "not in sync yet");
-                }
-            }
-        }
-        let pause = if waiting { RETRY_PAUSE } else { RETRY_PAUSE * 5 };
         tokio::select! {
             biased;
-            () = stirred, if !waiting => {}
-            () = tokio::time::sleep(pause) => {}
             _ = stop.wait_for(|stop| *stop) => return,
+            (map, copies) = &mut looking => {
+                under_way.extend(copies.into_iter().filter(|copy| begun.insert(*copy)).map(|copy| keep_at_it(&brick, copy)));
+                looking.set(look(&brick, Some(map)));
+            }
+            Some(copy) = under_way.next() => { begun.remove(&copy); }
         }
+    }
+}
+
+/// Which copies are wanted, and by which map: when that is another one than `seen`, or after a while.
+async fn look(brick: &Brick, seen: Option<MapEpoch>) -> (MapEpoch, BTreeSet<Target>) {
+    let stirred = brick.maps.stir.notified();
+    if seen == Some(brick.map().epoch) {
+        tokio::select! {
+            biased;
+            () = stirred => {}
+            () = tokio::time::sleep(RETRY_PAUSE * 5) => {}
+        }
+    }
+    let map = brick.map();
+    forget_trails(brick, &map);
+    let copies = wanted(brick, &map);
+    if let Err(status) = measure(brick, &copies).await {
+        tracing::debug!(brick = %brick.id, %status, "how much is to be copied is not known yet");
+    }
+    (map.epoch, copies)
+}
+
+/// Makes passes as long as the map asks this brick for the copy.
+async fn keep_at_it(brick: &Brick, copy: Target) -> Target {
+    let (id, member) = copy;
+    let asked_for = || {
+        let map = brick.map();
+        let chain = map.chains.get(&id).filter(|_| wanted(brick, &map).contains(&copy))?;
+        Some(ChainRef { id, epoch: chain.epoch })
+    };
+    let mut failing_since = None;
+    while let Some(chain) = asked_for() {
+        let (begun, mut pause) = (Instant::now(), RETRY_PAUSE);
+        let furthest = brick.progress.furthest(copy);
+        let done = one(brick, chain, member).await;
+        if brick.progress.furthest(copy) > furthest {
+            failing_since = None;
+        }
+        match done {
+            Ok(()) if asked_for() != Some(chain) => continue,
+            Ok(()) => {}
+            // The namespace knows that, and tells.
+            Err(Status::Fs(FsError::NoSpace)) => {
+                pause = (begun.elapsed() * REST_TIMES).clamp(pause, LONGEST_REST)
+            }
+            Err(status) if failing_since.get_or_insert_with(Instant::now).elapsed() >= WARN_EVERY => {
+                failing_since = None;
+                tracing::warn!(brick = %brick.id, chain = %id, %member, %status,
+                    "a member can't be brought up to date: look at `brickyard status`, its log, and the link to it");
+            }
+            Err(status) => {
+                tracing::debug!(brick = %brick.id, chain = %id, %member, %status, "not in sync yet")
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+    copy
+}
+
+/// While all who share a chain with this brick serve, nobody needs to be told what was written long ago.
+fn forget_trails(brick: &Brick, map: &ClusterMap) {
+    let are_whole = map.chains_of(brick.id).all(|chain| chain.serving().count() == chain.members.len());
+    if let Some(then) = Instant::now().checked_sub(TRAILS_KEPT).filter(|_| are_whole) {
+        lock(&brick.trails).forget_before(then);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Which sectors of some ranges two members hold different bytes in, and how those alone travel.
 //!
-//! [`super::pieces`] finds the 64 KiB that differ. Within them the blocks are compared, and within those the sectors, by digests that are
+//! [`super::trails`] knows what was written, or [`super::pieces`] finds the 64 KiB that differ. Within that the blocks are compared, and within those the sectors, by digests that are
 //! short so that they cost less than they spare: 192 bytes to find a sector of 512. That is rsync's idea (Tridgell and Mackerras, 1996),
 //! without its search for bytes that have moved.
 //!
@@ -13,35 +13,34 @@ use wire::chunk::{BLOCK_BYTES, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 
 use crate::chain::pieces::Digest;
 
-/// The least that is sent, in bytes: what disks of virtual machines write at least.
+/// The least that is compared, in bytes: what disks of virtual machines write at least.
 pub const SECTOR_BYTES: u32 = 512;
 /// Of a short digest, in bytes.
 const SHORT_BYTES: usize = 8;
 
-/// Rule 2: the key for a copy with these digests of its pieces.
-pub fn key_of(pieces: &[Digest]) -> Digest {
-    *blake3::hash(pieces.as_flattened()).as_bytes()
-}
-
-/// Whether ranges are fit for one call: none is empty, each begins at a sector behind the one before, and their [`hull`] is one read.
+/// Whether ranges are fit for one call: none is empty, each begins behind the one before, and their [`hull`] is one read.
 pub fn are_a_batch(ranges: &[Extent]) -> bool {
     let is_fit = |range: &Extent| {
-        range.len > 0
-            && range.offset.is_multiple_of(SECTOR_BYTES)
-            && range.offset.checked_add(range.len).is_some_and(|end| end <= MAX_CHUNK_BYTES)
+        range.len > 0 && range.offset.checked_add(range.len).is_some_and(|end| end <= MAX_CHUNK_BYTES)
     };
     ranges.iter().all(is_fit)
         && ranges.windows(2).all(|two| two[0].end() <= two[1].offset)
         && hull(ranges).len <= MAX_IO_BYTES
 }
 
-/// Ranges in order, each of which is one read, in as few batches as can be.
+/// Ranges in order, in a batch for each MiB of the chunk that has some: so no two batches share a block.
 pub fn batches(ranges: &[Extent]) -> Vec<Vec<Extent>> {
     let mut batches: Vec<Vec<Extent>> = Vec::new();
     for range in ranges {
-        match batches.last_mut() {
-            Some(batch) if range.end() - hull(batch).offset <= MAX_IO_BYTES => batch.push(*range),
-            _ => batches.push(vec![*range]),
+        let mut offset = range.offset;
+        while offset < range.end() {
+            let mib = offset / MAX_IO_BYTES;
+            let part = Extent { offset, len: range.end().min((mib + 1) * MAX_IO_BYTES) - offset };
+            match batches.last_mut() {
+                Some(batch) if hull(batch).offset / MAX_IO_BYTES == mib => batch.push(part),
+                _ => batches.push(vec![part]),
+            }
+            offset = part.end();
         }
     }
     batches
@@ -94,6 +93,11 @@ impl Window {
             false => read,
         };
         Window { offset: range.offset, bytes }
+    }
+
+    /// Rule 2: the key for digests that are held against these bytes.
+    pub fn key(&self) -> Digest {
+        *blake3::hash(&self.bytes).as_bytes()
     }
 
     fn place_of(&self, range: Extent) -> std::ops::Range<usize> {
@@ -205,18 +209,18 @@ mod tests {
     fn digests_are_of_one_key_and_one_question() {
         let all = [range(0, BLOCK_BYTES)];
         let copy = Window::new(all[0], Bytes::new());
-        let digests = |pieces: &[Digest]| copy.digests(&all, SECTOR_BYTES, &key_of(pieces));
-        assert_ne!(digests(&[[1; 32]]), digests(&[[2; 32]]));
-        assert_eq!(copy.differing(&all, BLOCK_BYTES, &KEY, &digests(&[])), None);
+        let digests =
+            |sent| copy.digests(&all, SECTOR_BYTES, &Window::new(all[0], Bytes::from_static(sent)).key());
+        assert_ne!(digests(b"this"), digests(b"that"));
+        assert_eq!(copy.differing(&all, BLOCK_BYTES, &KEY, &digests(b"")), None);
     }
 
     #[test]
     fn a_batch_is_in_order_and_one_read() {
         let far = MAX_IO_BYTES - SECTOR_BYTES;
-        assert!(are_a_batch(&[]) && are_a_batch(&[range(512, 3), range(far, 512)]));
+        assert!(are_a_batch(&[]) && are_a_batch(&[range(100, 3), range(far, 512)]));
         for ranges in [
             &[range(512, 0)][..],
-            &[range(100, 512)],
             &[range(1024, 512), range(0, 512)],
             &[range(0, 513), range(512, 512)],
             &[range(512, 3), range(far, 513)],
@@ -225,7 +229,12 @@ mod tests {
         ] {
             assert!(!are_a_batch(ranges), "{ranges:?}");
         }
-        let ranges = [range(0, 4096), range(far, 512), range(MAX_IO_BYTES, MAX_IO_BYTES)];
-        assert_eq!(batches(&ranges), [&ranges[..2], &ranges[2..]]);
+        let across = [range(7, 1), range(far + 9, 2 * MAX_IO_BYTES), range(3 * MAX_IO_BYTES - 1, 1)];
+        let cut = [
+            vec![across[0], range(far + 9, 503)],
+            vec![range(MAX_IO_BYTES, MAX_IO_BYTES)],
+            vec![range(2 * MAX_IO_BYTES, far + 9), across[2]],
+        ];
+        assert_eq!(batches(&across), cut);
     }
 }

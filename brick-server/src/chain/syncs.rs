@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use tokio::sync::OwnedMutexGuard;
 use wire::brick::ChainRef;
 use wire::id::{BrickId, ChainEpoch, ChainId};
 
@@ -30,6 +31,7 @@ type Passes = Arc<Mutex<BTreeMap<(ChainId, BrickId), Pass>>>;
 #[derive(Debug, Default)]
 pub struct Syncs {
     passes: Passes,
+    turns: Mutex<BTreeMap<BrickId, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 /// A change that a member misses, until it was published or dropped.
@@ -60,6 +62,12 @@ impl Syncs {
             *pass = fresh;
         }
         (pass.epoch == chain.epoch).then(|| work(pass))
+    }
+
+    /// All passes together give a member one chunk at a time, in turns: a full one has room to put only a few together.
+    pub async fn turn(&self, member: BrickId) -> OwnedMutexGuard<()> {
+        let turns = lock(&self.turns).entry(member).or_default().clone();
+        turns.lock_owned().await
     }
 
     /// A pass over all chunks begins.

@@ -1,4 +1,7 @@
 //! A chunk's new content put together from what this copy has and what another one sends.
+//!
+//! 1. It has blocks where the other one has, and holes where that has: zeros that were written to keep room for later keep it on every
+//!    member, without travelling (`zeros_that_were_written_are_no_holes_in_a_copy`).
 
 use std::ops::Range;
 
@@ -7,20 +10,31 @@ use wire::brick::{ChunkSummary, Extent, LostBlock};
 use wire::chunk::{BLOCK_BYTES, MAX_IO_BYTES};
 
 use crate::chain::sectors::{self, Window};
-use crate::store::{ChunkStore, Staged, StoreError};
+use crate::store::{ChunkStore, Staged, StoreError, checksum};
+
+/// Whether a chunk of `len` bytes can have its blocks there: in order, and whole but for the last of the chunk.
+pub fn are_extents_of(len: u32, extents: &[Extent]) -> bool {
+    let is_fit = |extent: &Extent| {
+        let ends_well = extent.end() == len || extent.end() < len && extent.len.is_multiple_of(BLOCK_BYTES);
+        extent.offset.is_multiple_of(BLOCK_BYTES) && ends_well
+    };
+    extents.iter().all(is_fit) && extents.windows(2).all(|two| two[0].end() <= two[1].offset)
+}
 
 /// Content on its way, complete up to some point.
 #[derive(Debug)]
 pub struct Assembly {
     to: ChunkSummary,
+    /// Where it has blocks.
+    extents: Vec<Extent>,
     next: u32,
     staged: Staged,
 }
 
 impl Assembly {
-    /// Nothing yet of what the chunk is to be.
-    pub fn new(to: ChunkSummary) -> Assembly {
-        Assembly { to, next: 0, staged: Staged::of(to.key) }
+    /// Nothing yet of what the chunk is to be; `extents`: where it is to have blocks, which [are fit](are_extents_of).
+    pub fn new(to: ChunkSummary, extents: Vec<Extent>) -> Assembly {
+        Assembly { to, extents, next: 0, staged: Staged::of(to.key) }
     }
 
     /// What it is to be.
@@ -33,6 +47,14 @@ impl Assembly {
         ranges.is_empty() || self.next <= sectors::hull(ranges).offset
     }
 
+    /// The parts of a range that are to be no holes.
+    fn blocks_in(&self, range: Range<u32>) -> Vec<Range<u32>> {
+        let from = self.extents.partition_point(|extent| extent.end() <= range.start);
+        let met = self.extents[from..].iter().take_while(|extent| extent.offset < range.end);
+        let parts = met.map(|extent| extent.offset.max(range.start)..extent.end().min(range.end));
+        parts.filter(|part| !part.is_empty()).collect()
+    }
+
     /// Takes over what this copy has up to `end`.
     ///
     /// # Errors
@@ -42,12 +64,11 @@ impl Assembly {
         if from >= end {
             return Ok(());
         }
-        let (_, extents) = store.extents(self.to.key)?;
-        for extent in extents {
-            let stop = (extent.offset + extent.len).min(end);
-            for offset in (extent.offset.max(from)..stop).step_by(MAX_IO_BYTES as usize) {
-                let bytes = store.read(self.to.key, offset, MAX_IO_BYTES.min(stop - offset))?;
-                store.stage(&mut self.staged, offset, &bytes.data)?;
+        for Range { start, end } in self.blocks_in(from..end) {
+            for offset in (start..end).step_by(MAX_IO_BYTES as usize) {
+                let part = Extent { offset, len: MAX_IO_BYTES.min(end - offset) };
+                let here = Window::new(part, store.read(self.to.key, offset, part.len)?.data);
+                store.stage(&mut self.staged, offset, &here.gather(&[part]))?;
             }
         }
         self.next = end;
@@ -55,7 +76,7 @@ impl Assembly {
     }
 
     /// Takes what was sent for a [batch](sectors::are_a_batch) of ranges, and what this copy has before and between them. With `lost`
-    /// blocks it is one range, which begins at a block. Blocks of zeros become holes; those that the sender can't read are lost here, too,
+    /// blocks it is one range, which begins at a block. Those that the sender can't read are lost here, too,
     /// unless this copy has them (`a_block_that_only_the_older_copy_has_is_kept`).
     ///
     /// # Errors
@@ -97,7 +118,7 @@ impl Assembly {
         let mut block = here.data.to_vec();
         block.truncate(len);
         block.resize(BLOCK_BYTES as usize, 0);
-        if crc32c::crc32c(&block) == lost.crc {
+        if checksum::of(&block) == lost.checksum {
             store.stage(&mut self.staged, offset, &Bytes::from(block).slice(..len))
         } else {
             store.stage_lost(&mut self.staged, lost)
@@ -112,20 +133,13 @@ impl Assembly {
         data: &Bytes,
         run: Range<usize>,
     ) -> Result<(), StoreError> {
-        let block = BLOCK_BYTES as usize;
-        let is_hole = |at: usize| data[at..run.end.min(at + block)].iter().all(|byte| *byte == 0);
-        let mut at = run.start;
-        while at < run.end {
-            let hole = is_hole(at);
-            let mut end = at + block;
-            while end < run.end && is_hole(end) == hole {
-                end += block;
-            }
-            let end = end.min(run.end);
-            if !hole {
-                store.stage(&mut self.staged, offset + at as u32, &data.slice(at..end))?;
-            }
-            at = end;
+        // Within a MiB.
+        for Range { start, end } in self.blocks_in(offset + run.start as u32..offset + run.end as u32) {
+            store.stage(
+                &mut self.staged,
+                start,
+                &data.slice((start - offset) as usize..(end - offset) as usize),
+            )?;
         }
         Ok(())
     }

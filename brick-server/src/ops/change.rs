@@ -19,7 +19,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use wire::brick::{Again, BrickReply, BrickRequest, ChainRef, Change, Extent, Feed, WriterId};
+use wire::brick::{Again, BrickReply, BrickRequest, ChainRef, Change, Extent, Feed, Floor, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, MapEpoch};
 use wire::map::MemberState;
@@ -30,9 +30,12 @@ use crate::brick::{Brick, Place, lock, version_of};
 use crate::chain::lineages::InDoubt;
 use crate::chain::rules::Wish;
 use crate::chain::runs::{Changed, Part};
+use crate::chain::trails::Stamp;
 use crate::chain::writers::Answer;
 use crate::error::status_of;
 use crate::ops::feed::Fed;
+use crate::ops::pull::pull;
+use crate::ops::repair::Unanswered;
 use crate::ops::{copy, repair};
 use crate::store::{ChunkStore, Header, Prepared, StoreError};
 
@@ -95,7 +98,7 @@ pub async fn prepare_with_repair(
     };
     match attempt().await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {
-            repair::blocks_for_client(brick, place, key, version, &blocks).await?;
+            repair::blocks(brick, place, (key, version), &blocks, Unanswered::Busy).await?;
         }
         Err(StoreError::NoSpace | StoreError::Crowded) => {
             brick.staging.drop_abandoned();
@@ -110,6 +113,41 @@ pub async fn prepare_with_repair(
         }
     }
     attempt().await?.map_err(|e| status_of(&e))
+}
+
+/// A change that is about to be shown, by the head or by a member.
+#[derive(Debug)]
+pub struct Shown {
+    /// The chain.
+    pub chain: ChainRef,
+    /// The chunk.
+    pub key: ChunkKey,
+    /// Who.
+    pub writer: WriterId,
+    /// What the copy is so far.
+    pub before: Option<Header>,
+    /// See [`changed_by`].
+    pub changed: Changed,
+    /// The head's floor.
+    pub floor: Option<Floor>,
+}
+
+/// Shows a prepared change, and notes it in the chunk's [lineage](crate::chain::lineages) and [trail](crate::chain::trails).
+///
+/// # Errors
+/// As [`Brick::disk_in`].
+pub async fn publish(brick: &Brick, prepared: Prepared, shown: Shown) -> Result<Header, Status> {
+    let Shown { chain, key, writer, before, changed, floor } = shown;
+    let (lineages, bytes) = (brick.lineages.clone(), changed.range.clone());
+    let publish = move |store: &dyn ChunkStore| {
+        let header = store.publish(prepared, chain.id, Some(writer), changed.made)?;
+        lock(&lineages).changed(key, &changed, floor, Instant::now());
+        Ok(header)
+    };
+    let after = brick.disk_in(chain, Some(writer.session), publish).await?;
+    let stamps = (Stamp::of(before.as_ref()), Stamp::of(Some(&after)));
+    lock(&brick.trails).note(key, stamps, bytes, Instant::now());
+    Ok(after)
 }
 
 /// What a client asks for.
@@ -383,14 +421,15 @@ async fn carry_out_at(
         Ok(prepared) => prepared,
         Err(status) => return take_over(brick, place, &call, to, &acks, status).await,
     };
-    let changed = changed_by(&change, &payload, to, again);
-    let lineages = brick.lineages.clone();
-    let publish = move |store: &dyn ChunkStore| {
-        let header = store.publish(prepared, chain.id, Some(writer), to)?;
-        lock(&lineages).changed(key, &changed, floor, Instant::now());
-        Ok(header)
+    let shown = Shown {
+        chain,
+        key,
+        writer,
+        before: header,
+        changed: changed_by(&change, &payload, to, again),
+        floor,
     };
-    let header = match brick.disk_in(chain, Some(writer.session), publish).await {
+    let header = match publish(brick, prepared, shown).await {
         Ok(header) => header,
         Err(status) => {
             brick.pending.add(brick, key, chain.id, writer.session);
@@ -539,12 +578,12 @@ async fn take_over(
         })
         .collect();
     let taken = match all.first() {
-        Some((from, _)) if all.len() == acks.len() => copy::pull(brick, place, call.key, *from).await.ok(),
+        Some((from, _)) if all.len() == acks.len() => pull(brick, place, call.key, *from).await.ok(),
         _ => None,
     };
     match taken.flatten().filter(|header| header.version == to) {
         Some(header) => {
-            // What it did to a copy that took it as it came: zeros may be holes here.
+            // What it did to a copy that took it as it came.
             let delta = acks.iter().find_map(|(_, ack)| match ack {
                 Ack::Done(_, delta) => Some(*delta),
                 _ => None,

@@ -11,8 +11,7 @@ use wire::status::Status;
 use crate::brick::{Brick, lock, version_of};
 use crate::chain::rules::Wish;
 use crate::chain::writers::Answer;
-use crate::ops::change::{changed_by, check_range, prepare_with_repair};
-use crate::store::ChunkStore;
+use crate::ops::change::{Shown, changed_by, check_range, prepare_with_repair, publish};
 
 /// What the head passes on; see [`wire::brick::BrickRequest::Forward`].
 #[derive(Debug, Clone, Copy)]
@@ -88,14 +87,9 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
     if serving {
         brick.mark(key, chain, to);
     }
-    let bytes = changed_by(&change, &payload, to, again);
-    let lineages = brick.lineages.clone();
-    let publish = move |store: &dyn ChunkStore| {
-        let header = store.publish(prepared, chain.id, Some(writer), to)?;
-        lock(&lineages).changed(key, &bytes, floor, Instant::now());
-        Ok(header)
-    };
-    let header = brick.disk_in(chain, Some(writer.session), publish).await?;
+    let changed = changed_by(&change, &payload, to, again);
+    let header =
+        publish(brick, prepared, Shown { chain, key, writer, before: header, changed, floor }).await?;
     brick.metrics.forwards.add(1);
     // Of what is sent again this may be a part only.
     if again.is_none() {

@@ -62,14 +62,19 @@ pub async fn pieces(
 ) -> Result<BrickReply, Status> {
     let place = brick.admit(map, chain, Wish::Look).await?;
     lock(&brick.copied).mark(key);
-    let (header, digests) = copy::our_pieces(brick, &place, key).await?;
+    let (header, digests) = match copy::our_pieces(brick, &place, key).await {
+        Ok((header, digests)) => (header, Some(digests)),
+        Err(Status::Corrupt) => (brick.chunk(key).await?, None),
+        Err(status) => return Err(status),
+    };
     let version = version_of(header.as_ref());
     let lineage = lock(&brick.lineages).of(key, version, Instant::now());
     // What is published is noted in the same breath.
-    if version_of(brick.chunk(key).await?.as_ref()) != version {
+    let (now, extents) = brick.disk(move |store| store.extents(key)).await?;
+    if version_of(now.as_ref()) != version {
         return Err(Status::Busy);
     }
-    Ok(BrickReply::Pieces { chunk: header.map(|header| summary(key, &header)), digests, lineage })
+    Ok(BrickReply::Pieces { chunk: header.map(|header| summary(key, &header)), digests, extents, lineage })
 }
 
 /// Short digests of the blocks or sectors of some ranges, for the same.

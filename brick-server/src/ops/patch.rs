@@ -19,7 +19,8 @@ use crate::brick::{Brick, lock, version_of};
 use crate::chain::rules::Wish;
 use crate::chain::{runs, sectors};
 use crate::config::{STAGED_CHUNKS, STAGED_FOR};
-use crate::ops::assembly::Assembly;
+use crate::ops::assembly::{Assembly, are_extents_of};
+use crate::ops::inspect;
 use crate::store::ChunkStore;
 
 /// Copies of which not all parts have come.
@@ -69,8 +70,8 @@ pub struct Part {
     pub base: (ChunkVersion, u64),
     /// What it replaces.
     pub ranges: Vec<Extent>,
-    /// Forget earlier parts.
-    pub first: bool,
+    /// Forget earlier parts; it is to have blocks there.
+    pub first: Option<Vec<Extent>>,
     /// Switch over.
     pub last: bool,
     /// Blocks of it that nobody can read.
@@ -91,6 +92,7 @@ impl Part {
             && sectors::hull(&self.ranges).end() <= self.to.len
             && self.to.len <= MAX_CHUNK_BYTES
             && are_lost_fit
+            && self.first.as_ref().is_none_or(|extents| are_extents_of(self.to.len, extents))
             && self.lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written))
     }
 }
@@ -116,8 +118,9 @@ pub async fn patch(
     let key = part.to.key;
     let _gate = brick.alone(key).await?;
     let place = brick.admit_now(chain, Wish::Follow)?;
-    let (now, len) =
-        brick.chunk(key).await?.map_or(((ChunkVersion(0), 0), 0), |h| ((h.version, h.digest), h.len));
+    let (here, extents) = brick.disk(move |store| store.extents(key)).await?;
+    let here = here.map(|header| inspect::summary(key, &header));
+    let now = base_of(here.as_ref());
     let before = brick.staging.take(&part);
     if now != part.base {
         return Err(Status::Busy);
@@ -129,7 +132,8 @@ pub async fn patch(
     }
     let lineage = part.lineage.take();
     brick.given(lineage.as_ref()).await?;
-    if part.first && part.last && part.ranges.is_empty() && now.1 == part.to.digest && len == part.to.len {
+    let is_alike = here.is_some_and(|here| (here.digest, here.len) == (part.to.digest, part.to.len));
+    if is_alike && part.first == Some(extents) && part.last && part.ranges.is_empty() {
         // Only the number differs: that takes no space, which a full brick does not have.
         let version = part.to.version;
         let lineages = brick.lineages.clone();
@@ -142,13 +146,13 @@ pub async fn patch(
         lock(&brick.writers).forget(key);
         return Ok(BrickReply::Done);
     }
-    let copy = match before {
-        _ if part.first => {
+    let copy = match (part.first.take(), before) {
+        (Some(extents), before) => {
             drop(before);
             brick.free_blocks_for(&part.to).await?;
-            Copy { base: part.base, since: Instant::now(), assembly: Assembly::new(part.to) }
+            Copy { base: part.base, since: Instant::now(), assembly: Assembly::new(part.to, extents) }
         }
-        Some(copy) if copy.assembly.is_before(&part.ranges) => copy,
+        (None, Some(copy)) if copy.assembly.is_before(&part.ranges) => copy,
         _ => return Err(Status::Busy),
     };
     lock(&brick.copied).mark(key);

@@ -10,6 +10,7 @@ use crate::brick::{Brick, Place, lock};
 use crate::chain::gates::Passage;
 use crate::chain::rules::Wish;
 use crate::error::status_of;
+use crate::ops::repair::Unanswered;
 use crate::ops::{copy, repair, settle};
 use crate::store::StoreError;
 
@@ -37,7 +38,7 @@ pub async fn read(
     let (_gate, place) = clean(brick, chain, key).await?;
     let found = match brick.on_disk(move |store| store.read(key, offset, len)).await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {
-            repair::blocks_for_client(brick, &place, key, version, &blocks).await?;
+            repair::blocks(brick, &place, (key, version), &blocks, Unanswered::Busy).await?;
             brick.disk(move |store| store.read(key, offset, len)).await?
         }
         other => other.map_err(|e| status_of(&e))?,

@@ -18,6 +18,15 @@ use crate::brick::{Brick, Place, lock};
 /// Most blocks fetched in one call: 1 MiB.
 const BLOCKS_A_CALL: u32 = 256;
 
+/// What is said of a block that only a member may have which does not answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unanswered {
+    /// To who can ask again.
+    Busy,
+    /// To who goes on without it.
+    Corrupt,
+}
+
 /// What became of a bad block, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fate {
@@ -30,113 +39,95 @@ enum Fate {
 /// Puts `blocks` right, which were found bad at `version`.
 ///
 /// # Errors
-/// [`Status::Corrupt`] if no other member that answers has one of them; the others are right then.
+/// [`Status::Corrupt`] if no other member has one of them, or as `unanswered` says; the others are right then.
 pub async fn blocks(
     brick: &Brick,
     place: &Place,
-    key: ChunkKey,
-    version: ChunkVersion,
+    (key, version): (ChunkKey, ChunkVersion),
     blocks: &[u32],
+    unanswered: Unanswered,
 ) -> Result<(), Status> {
-    match worst_fate(brick, place, key, version, blocks).await? {
-        Fate::Repaired => Ok(()),
-        Fate::Open | Fate::Lost => Err(Status::Corrupt),
-    }
-}
-
-/// [`blocks`] for a client, which can ask again.
-///
-/// # Errors
-/// [`Status::Busy`] while a member does not answer that may have what the others lack; else as [`blocks`].
-pub async fn blocks_for_client(
-    brick: &Brick,
-    place: &Place,
-    key: ChunkKey,
-    version: ChunkVersion,
-    blocks: &[u32],
-) -> Result<(), Status> {
-    match worst_fate(brick, place, key, version, blocks).await? {
-        Fate::Repaired => Ok(()),
-        Fate::Open => Err(Status::Busy),
-        Fate::Lost => Err(Status::Corrupt),
-    }
-}
-
-async fn worst_fate(
-    brick: &Brick,
-    place: &Place,
-    key: ChunkKey,
-    version: ChunkVersion,
-    blocks: &[u32],
-) -> Result<Fate, Status> {
     brick.metrics.corrupt_blocks.add(lock(&brick.lost).unknown(key, version, blocks).len() as u64);
+    let mut repair = Repair { brick, place, key, version, silent: Vec::new() };
     let (mut at, mut worst) = (0, Fate::Repaired);
     while at < blocks.len() {
         let first = blocks[at];
         let n = (first..first + BLOCKS_A_CALL).zip(&blocks[at..]).take_while(|(a, b)| a == *b).count();
-        match run_of(brick, place, key, version, first, n as u32).await? {
+        match repair.run(first, n as u32).await? {
             // One block may be lost where the next is not.
             Fate::Open | Fate::Lost if n > 1 => {
                 for block in first..first + n as u32 {
-                    worst = worst.max(run_of(brick, place, key, version, block, 1).await?);
+                    worst = worst.max(repair.run(block, 1).await?);
                 }
             }
             fate => worst = worst.max(fate),
         }
         at += n;
     }
-    Ok(worst)
+    match (worst, unanswered) {
+        (Fate::Repaired, _) => Ok(()),
+        (Fate::Open, Unanswered::Busy) => Err(Status::Busy),
+        (Fate::Open, Unanswered::Corrupt) | (Fate::Lost, _) => Err(Status::Corrupt),
+    }
 }
 
-async fn run_of(
-    brick: &Brick,
-    place: &Place,
+/// Of one chunk.
+struct Repair<'a> {
+    brick: &'a Brick,
+    place: &'a Place,
     key: ChunkKey,
     version: ChunkVersion,
-    first: u32,
-    count: u32,
-) -> Result<Fate, Status> {
-    let mut fate = Fate::Lost;
-    for (from, serves) in sources(place, brick.id)? {
-        let request = BrickRequest::ReadCopy {
-            chain: place.chain,
-            key,
-            offset: first * BLOCK_BYTES,
-            len: count * BLOCK_BYTES,
-        };
-        let data = match brick.ask(place, from, request, Bytes::new()).await {
-            // A member that is behind may not have changed this block since.
-            Ok((BrickReply::Read { version: theirs }, data)) if theirs == version || !serves => data,
-            Ok(_) | Err(CallError::Status(Status::Corrupt)) => continue,
-            Err(error) => {
-                tracing::debug!(brick = %brick.id, chunk = %key, %from, %error, "no copy for a repair");
+    /// Who could not be reached, each time. After twice it is not waited for with each block.
+    silent: Vec<BrickId>,
+}
+
+impl Repair<'_> {
+    /// Of so many blocks in a row.
+    async fn run(&mut self, first: u32, count: u32) -> Result<Fate, Status> {
+        let Repair { brick, place, key, version, .. } = *self;
+        let mut fate = Fate::Lost;
+        for (from, serves) in sources(place, brick.id)? {
+            if self.silent.iter().filter(|silent| **silent == from).count() >= 2 {
                 fate = Fate::Open;
                 continue;
             }
-        };
-        let whole = brick
-            .disk(move |store| {
-                let mut whole = true;
-                for (block, bytes) in (first..first + count).zip(parts(&data)) {
-                    whole &= store.repair(key, version, block, bytes)?;
+            let (offset, len) = (first * BLOCK_BYTES, count * BLOCK_BYTES);
+            let request = BrickRequest::ReadCopy { chain: place.chain, key, offset, len };
+            let data = match brick.ask(place, from, request, Bytes::new()).await {
+                // A member that is behind may not have changed this block since.
+                Ok((BrickReply::Read { version: theirs }, data)) if theirs == version || !serves => data,
+                Ok(_) | Err(CallError::Status(Status::Corrupt)) => continue,
+                Err(error) => {
+                    tracing::debug!(brick = %brick.id, chunk = %key, %from, %error, "no copy for a repair");
+                    self.silent.extend(matches!(error, CallError::Net(_)).then_some(from));
+                    fate = Fate::Open;
+                    continue;
                 }
-                Ok(whole)
-            })
-            .await?;
-        if whole {
-            lock(&brick.lost).found(key, first..first + count);
-            brick.metrics.repaired_blocks.add(u64::from(count));
-            tracing::warn!(brick = %brick.id, chunk = %key, first, count, %from, "repaired blocks");
-            return Ok(Fate::Repaired);
+            };
+            let whole = brick
+                .disk(move |store| {
+                    let mut whole = true;
+                    for (block, bytes) in (first..first + count).zip(parts(&data)) {
+                        whole &= store.repair(key, version, block, bytes)?;
+                    }
+                    Ok(whole)
+                })
+                .await?;
+            if whole {
+                lock(&brick.lost).found(key, first..first + count);
+                brick.metrics.repaired_blocks.add(u64::from(count));
+                tracing::warn!(brick = %brick.id, chunk = %key, first, count, %from, "repaired blocks");
+                return Ok(Fate::Repaired);
+            }
         }
+        if count == 1 && !lock(&brick.lost).unknown(key, version, &[first]).is_empty() {
+            tracing::error!(brick = %brick.id, chunk = %key, block = first,
+                "a block is corrupt, and no member that answers has a good copy: it can't be read until one does, or it is \
+                 written again");
+            lock(&brick.lost).note(key, version, [first]);
+        }
+        Ok(fate)
     }
-    if count == 1 && !lock(&brick.lost).unknown(key, version, &[first]).is_empty() {
-        tracing::error!(brick = %brick.id, chunk = %key, block = first,
-            "a block is corrupt, and no member that answers has a good copy: it can't be read until one does, or it is \
-             written again");
-        lock(&brick.lost).note(key, version, [first]);
-    }
-    Ok(fate)
 }
 
 /// Whom to ask, and whether they serve: those who do first. The others are asked too, since the head that

@@ -24,6 +24,7 @@ use wire::status::Status;
 use crate::brick::{Brick, Place, lock};
 use crate::config::TRIM_PAGE;
 use crate::error::status_of;
+use crate::ops::repair::Unanswered;
 use crate::ops::{copy, repair};
 use crate::store::{Shrunk, StoreError};
 
@@ -225,7 +226,7 @@ async fn shorten(brick: &Brick, key: ChunkKey, len: u32) -> Result<Option<Shrunk
             let map = brick.map();
             let Some(chain) = map.chains.get(&header.chain) else { return Err(Status::Corrupt) };
             let place = Place { chain: ChainRef { id: chain.id, epoch: chain.epoch }, map: map.clone() };
-            repair::blocks(brick, &place, key, version, &blocks).await?;
+            repair::blocks(brick, &place, (key, version), &blocks, Unanswered::Busy).await?;
         }
         Err(StoreError::NoSpace) => brick.commit().await?,
         other => return other.map_err(|e| status_of(&e)),

@@ -12,7 +12,7 @@ use crate::brick::lock;
 use crate::sim::world::World;
 use crate::store::{
     ChunkStore, Header, PIECE_BYTES, PieceDigest, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged,
-    StoreCounters, StoreError, Usage,
+    StoreCounters, StoreError, Usage, checksum,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -58,8 +58,7 @@ fn digest_of(block: u32, bytes: &[u8; BLOCK]) -> u64 {
     if bytes.iter().all(|b| *b == 0) {
         return 0;
     }
-    let mut x =
-        (u64::from(block) << 32 | u64::from(crc32c::crc32c(bytes))).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mut x = (u64::from(block) << 32 | u64::from(checksum::of(bytes))).wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x ^ (x >> 31)
 }
@@ -370,12 +369,17 @@ impl ChunkStore for SimStore {
         let state = lock(&self.state);
         state.check()?;
         let Some(chunk) = state.live.get(&key) else { return Ok((None, Vec::new())) };
-        let extents = chunk.blocks.keys().filter_map(|block| {
-            let offset = block * BLOCK_BYTES;
-            let len = BLOCK_BYTES.min(chunk.header.len.saturating_sub(offset));
-            (len > 0).then_some(Extent { offset, len })
-        });
-        Ok((Some(chunk.header), extents.collect()))
+        let mut extents: Vec<Extent> = Vec::new();
+        for offset in
+            chunk.blocks.keys().map(|block| block * BLOCK_BYTES).filter(|offset| *offset < chunk.header.len)
+        {
+            let len = BLOCK_BYTES.min(chunk.header.len - offset);
+            match extents.last_mut() {
+                Some(last) if last.end() == offset => last.len += len,
+                _ => extents.push(Extent { offset, len }),
+            }
+        }
+        Ok((Some(chunk.header), extents))
     }
 
     fn pieces(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<PieceDigest>), StoreError> {

@@ -17,6 +17,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use wire::chunk::ChunkKey;
+use wire::id::ChainId;
 
 use super::index::{Index, IndexChange, IndexError};
 use super::journal::{change_at, push_change};
@@ -241,19 +242,20 @@ impl<I: Index> Backlog<I> {
     /// See [`Index::headers`].
     pub fn headers(
         &self,
+        chain: Option<ChainId>,
         mut after: Option<ChunkKey>,
         max: usize,
     ) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
         let (mut out, mut step) = (Vec::new(), max);
         while out.len() < max {
             let mut page = self.look().headers(after, step)?;
-            for (key, header) in self.index.headers(after, step)? {
+            for (key, header) in self.index.headers(chain, after, step)? {
                 page.entry(key).or_insert(Some(header));
             }
             let is_last = page.len() < step;
             // Neither has left out one of the first so many.
             for (key, header) in page.into_iter().take(step) {
-                out.extend(header.map(|header| (key, header)));
+                out.extend(header.filter(|header| header.is_of(chain)).map(|header| (key, header)));
                 after = Some(key);
             }
             if is_last {
@@ -346,7 +348,7 @@ impl<I: Index> Backlog<I> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
-    use wire::id::{ChainId, ChunkVersion, Ino};
+    use wire::id::{ChunkVersion, Ino};
 
     use super::super::faulty::MemIndex;
     use super::super::record::Slot;
@@ -370,19 +372,19 @@ mod tests {
 
     fn change() -> impl Strategy<Value = IndexChange> {
         let header = |digest| {
-            let (chain, version) = (ChainId(1), ChunkVersion(1));
+            let (chain, version) = (ChainId(digest as u32 % 2), ChunkVersion(1));
             Header { chain, version, len: 1, blocks: 1, digest, delta_blocks: 0, writer: None }
         };
-        let group = |crc: Option<u32>| {
+        let group = |checksum: Option<u32>| {
             let mut group = Group::default();
-            group.slots[0] = crc.map(|crc| Slot { position: 1, crc });
+            group.slots[0] = checksum.map(|checksum| Slot { position: 1, checksum });
             group
         };
         prop_oneof![
             1 => (0..CHUNKS).prop_map(|n| IndexChange::Wipe(key(n))),
             3 => (0..CHUNKS, any::<Option<u64>>()).prop_map(move |(n, of)| IndexChange::Header(key(n), of.map(header))),
             4 => (0..CHUNKS, 0..GROUPS, any::<Option<u32>>())
-                .prop_map(move |(n, number, crc)| IndexChange::Group(key(n), number, group(crc))),
+                .prop_map(move |(n, number, checksum)| IndexChange::Group(key(n), number, group(checksum))),
         ]
     }
 
@@ -403,7 +405,12 @@ mod tests {
                 assert_eq!(backlog.group(key, number).unwrap(), model.group(key, number).unwrap());
             }
             for (after, max) in [(None, key.index as usize), (Some(key), 1), (Some(key), 3)] {
-                assert_eq!(backlog.headers(after, max).unwrap(), model.headers(after, max).unwrap());
+                for chain in [None, Some(ChainId(1))] {
+                    assert_eq!(
+                        backlog.headers(chain, after, max).unwrap(),
+                        model.headers(chain, after, max).unwrap()
+                    );
+                }
             }
         }
         let (mut found, mut wanted) = (Vec::new(), Vec::new());

@@ -54,11 +54,11 @@ impl<D: Disk, I: Index> Engine<D, I> {
             if let Some(old) = std::mem::replace(slot, new) {
                 edited.left.push(old.position);
                 header.blocks -= 1;
-                header.digest = header.digest.wrapping_sub(digest_of(block, old.crc));
+                header.digest = header.digest.wrapping_sub(digest_of(block, old.checksum));
             }
             if let Some(new) = new {
                 header.blocks += 1;
-                header.digest = header.digest.wrapping_add(digest_of(block, new.crc));
+                header.digest = header.digest.wrapping_add(digest_of(block, new.checksum));
             }
         }
         header.delta_blocks = header.blocks as i32 - before as i32;

@@ -10,6 +10,7 @@ use wire::id::{ChainId, ChunkVersion, Ino};
 
 use super::aligned::Aligned;
 use super::change::Blocks;
+use super::checksum;
 use super::disk::Disk;
 use super::edit::{Edit, Parts};
 use super::engine::Engine;
@@ -48,7 +49,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let mut lost = Vec::new();
         for at in self.read_slots(&slots, &mut bytes)? {
             bytes[at * BLOCK..(at + 1) * BLOCK].fill(0);
-            lost.extend(slots[at].map(|slot| LostBlock { block: first + at as u32, crc: slot.crc }));
+            lost.extend(
+                slots[at].map(|slot| LostBlock { block: first + at as u32, checksum: slot.checksum }),
+            );
         }
         let start = first * BLOCK_U32;
         let data = Bytes::from_owner(bytes).slice((offset - start) as usize..(end - start) as usize);
@@ -176,7 +179,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         let mut groups: Vec<(u32, Group)> = Vec::new();
         let slots = blocks.iter().map(|(&block, &slot)| (block, Some(slot))).collect();
         for (block, slot) in blocks {
-            header.digest = header.digest.wrapping_add(digest_of(block, slot.crc));
+            header.digest = header.digest.wrapping_add(digest_of(block, slot.checksum));
             let number = block / GROUP_BLOCKS;
             if groups.last().is_none_or(|(last, _)| *last != number) {
                 groups.push((number, Group::default()));
@@ -252,7 +255,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         let mut bytes = Aligned::zeros(BLOCK);
         let Some(place) = bytes.get_mut(..data.len()) else { return Ok(false) };
         place.copy_from_slice(data);
-        if crc32c::crc32c(&bytes) != slot.crc {
+        if checksum::of(&bytes) != slot.checksum {
             return Ok(false);
         }
         let mut blocks = Blocks::default();

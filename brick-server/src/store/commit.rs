@@ -179,8 +179,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
             if let (Some(header), Some(Some(slot))) = (chunk.header, slot)
                 && slot.position == position
             {
-                let (version, len, crc) = (header.version.0, header.len, slot.crc);
-                described.insert(position, Owner { key, block: block as u16, version, len, crc });
+                let (version, len, checksum) = (header.version.0, header.len, slot.checksum);
+                described.insert(position, Owner { key, block: block as u16, version, len, checksum });
             }
         }
     }

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use wire::id::{BootId, BrickId, ClusterId, StoreId};
 use wire::map::ClusterMap;
 
+use super::bookmark::{self, Bookmark};
 use super::engine::{Engine, Io, Limits};
 use super::file_disk::{FileDisk, Means, file_name, space_at};
 use super::hints::{HINTS_FILE, Hints};
@@ -36,8 +37,9 @@ use super::{ChunkStore, StoreError};
 /// | version | since | why |
 /// |---|---|---|
 /// | 1 | 0.1.0 | the first: index with a log of its own; no directory of it is in use anywhere, so it is refused, not converted |
-/// | 2 | 0.2.0 | one journal, the index is its cache; a table of owners; names of files |
-pub const FORMAT_VERSION: u32 = 2;
+/// | 2 | 0.2.0 | one journal, the index is its cache; a table of owners; names of files; in no release, and refused |
+/// | 3 | 0.2.0 | data has [another checksum](super::checksum) than CRC32C; the index has headers by chain, too |
+pub const FORMAT_VERSION: u32 = 3;
 /// The file that says what the directory is.
 pub const IDENTITY_FILE: &str = "brick.json";
 /// The same again.
@@ -451,7 +453,9 @@ fn read_identity(dir: &Path, name: &str) -> Result<Identity, DirError> {
                 found: found.try_into().unwrap_or(u32::MAX),
             });
         }
-        Some(found @ 1) => return Err(DirError::OlderFormat { dir: dir.to_owned(), found: found as u32 }),
+        Some(found @ (1 | 2)) => {
+            return Err(DirError::OlderFormat { dir: dir.to_owned(), found: found as u32 });
+        }
         Some(found) if found == u64::from(FORMAT_VERSION) => {}
         _ => return Err(damaged("it has no format this program knows".to_owned())),
     }
@@ -589,6 +593,23 @@ impl Held {
     /// What the disk says.
     pub fn note_map(&self, map: &ClusterMap) -> io::Result<()> {
         seen::write(&self.dir, map)
+    }
+
+    /// How far the scrubber was.
+    pub fn bookmark(&self) -> Option<Bookmark> {
+        bookmark::read(&self.dir)
+    }
+
+    /// Notes that in it, unless something else is in its place.
+    ///
+    /// # Errors
+    /// What the disk says.
+    pub fn note_bookmark(&self, bookmark: &Bookmark) -> io::Result<()> {
+        if self.is_there() {
+            bookmark::write(&self.dir, bookmark)
+        } else {
+            Err(io::ErrorKind::NotFound.into())
+        }
     }
 
     /// Opens the store in it.

@@ -11,6 +11,7 @@ use super::StoreError;
 use super::aligned::Aligned;
 use super::alloc::Run;
 use super::change::Blocks;
+use super::checksum;
 use super::counters::add;
 use super::disk::{Disk, WritePart};
 use super::engine::Engine;
@@ -45,7 +46,9 @@ pub(super) struct Parts {
 
 impl Parts {
     pub(super) fn digest(&self) -> u64 {
-        self.blocks.iter().fold(0, |sum: u64, (&block, slot)| sum.wrapping_add(digest_of(block, slot.crc)))
+        self.blocks
+            .iter()
+            .fold(0, |sum: u64, (&block, slot)| sum.wrapping_add(digest_of(block, slot.checksum)))
     }
 }
 
@@ -141,7 +144,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     ) -> Result<(), StoreError> {
         let positions = runs.iter().flat_map(|run| run.start..run.start + run.blocks);
         for ((block, position), bytes) in (first..).zip(positions).zip(bytes.chunks_exact(BLOCK)) {
-            blocks.slots.push((block, Some(Slot { position, crc: crc32c::crc32c(bytes) })));
+            blocks.slots.push((block, Some(Slot { position, checksum: checksum::of(bytes) })));
         }
         blocks.written_bytes += bytes.len() as u64;
         if small {
@@ -264,7 +267,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let offset = lost.block.checked_mul(BLOCK_U32).ok_or(StoreError::Range)?;
         self.stage_part(key, staged, offset, &Bytes::from_static(&[0; BLOCK]))?;
         if let Some(slot) = staged.blocks.get_mut(&lost.block) {
-            slot.crc = lost.crc;
+            slot.checksum = lost.checksum;
         }
         Ok(())
     }

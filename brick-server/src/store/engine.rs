@@ -11,6 +11,7 @@ use super::StoreError;
 use super::aligned::Aligned;
 use super::backlog::Backlog;
 use super::checkpoint::Described;
+use super::checksum;
 use super::counters::{Tally, add};
 use super::disk::{Disk, ReadPart, WritePart, is_full};
 use super::held::Held;
@@ -311,7 +312,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             self.disk.read(&mut parts).map_err(|e| self.fail(format!("reading: {e}")))?;
         }
         let blocks = slots.iter().zip(into.chunks_exact(BLOCK)).enumerate();
-        let bad = blocks.filter(|(_, (slot, bytes))| slot.is_some_and(|s| s.crc != crc32c::crc32c(bytes)));
+        let bad = blocks.filter(|(_, (slot, bytes))| slot.is_some_and(|s| s.checksum != checksum::of(bytes)));
         Ok(bad.map(|(at, _)| at).collect())
     }
 

@@ -11,6 +11,7 @@ use super::index::{Index, IndexChange, IndexError};
 use super::open::Medium;
 use super::record::{BLOCK, Group, Header};
 use wire::chunk::ChunkKey;
+use wire::id::ChainId;
 
 const SECTOR: usize = 512;
 
@@ -40,6 +41,16 @@ impl Random {
         for piece in out.chunks_mut(8) {
             let bytes = self.next().to_le_bytes();
             piece.copy_from_slice(&bytes[..piece.len()]);
+        }
+        out
+    }
+
+    /// The same where each whole block ends in the CRC32C of the rest of it, as pages of some programs do: that gives them all one CRC32C.
+    pub fn sealed_blocks(&mut self, n: usize) -> Vec<u8> {
+        let mut out = self.bytes(n);
+        for block in out.chunks_exact_mut(BLOCK) {
+            let (page, seal) = block.split_at_mut(BLOCK - size_of::<u32>());
+            seal.copy_from_slice(&crc32c::crc32c(page).to_le_bytes());
         }
         out
     }
@@ -350,11 +361,20 @@ impl Index for MemIndex {
         range.map(|((_, n), b)| Ok((*n, readable(Group::decode(b))?))).collect()
     }
 
-    fn headers(&self, after: Option<ChunkKey>, max: usize) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
+    fn headers(
+        &self,
+        chain: Option<ChainId>,
+        after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
         use std::ops::Bound::{Excluded, Unbounded};
         let memory = self.memory();
         let range = memory.now.headers.range((after.map_or(Unbounded, Excluded), Unbounded));
-        range.take(max).map(|(k, b)| Ok((*k, readable(Header::decode(b))?))).collect()
+        let headers = range.map(|(k, b)| Ok((*k, readable(Header::decode(b))?)));
+        headers
+            .filter(|found| !matches!(found, Ok((_, header)) if !Header::is_of(header, chain)))
+            .take(max)
+            .collect()
     }
 
     fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError> {

@@ -3,6 +3,7 @@
 //! 1. After a crash it holds the batches that were written, and of one that failed or was under way all or nothing.
 
 use wire::chunk::ChunkKey;
+use wire::id::ChainId;
 
 use super::record::{Group, Header};
 
@@ -51,11 +52,16 @@ pub trait Index: Send + Sync + 'static {
     /// See [`IndexError`].
     fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError>;
 
-    /// Up to `max` headers in order of key, after `after`.
+    /// Up to `max` headers in order of key, after `after`; of one chain, in a time that does not grow with the others, or of all.
     ///
     /// # Errors
     /// See [`IndexError`].
-    fn headers(&self, after: Option<ChunkKey>, max: usize) -> Result<Vec<(ChunkKey, Header)>, IndexError>;
+    fn headers(
+        &self,
+        chain: Option<ChainId>,
+        after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<Vec<(ChunkKey, Header)>, IndexError>;
 
     /// Shows every group there is.
     ///
@@ -64,7 +70,7 @@ pub trait Index: Send + Sync + 'static {
     fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError>;
 
     /// Carries out all changes durably, or none, and marks the journal's record `applied` as the last one
-    /// that is in the index.
+    /// that is in the index. They have one header of a chunk at most.
     ///
     /// # Errors
     /// See [`IndexError`]; they may have been carried out all the same.

@@ -5,7 +5,7 @@
 //!                     | crc32c u32 of these; at offsets 0 and 4096
 //! head of a record    "BYJR" | version u16 | 0 u16 | store u64 | sequence number u64
 //!                     | bytes of the body u32 | bytes to the next record u32
-//!                     | crc32c u32 of the body | crc32c u32 of this head
+//!                     | checksum u32 of the body (see `checksum`) | crc32c u32 of this head
 //! body                any number of
 //!   1  header         | inode u64 | index u64 | header (see `record`)
 //!   2  no header      | inode u64 | index u64
@@ -20,19 +20,21 @@
 //!
 //! | version | since | why |
 //! |---|---|---|
-//! | 1 | 0.2.0 | the first |
+//! | 1 | 0.2.0 | the first; not read any more, and in no release |
+//! | 2 | 0.2.0 | the checksum of the body is no CRC32C, for the data in it |
 //!
-//! The bytes of version 1 never change (`the_records_are_golden`).
+//! The bytes of version 2 never change (`the_records_are_golden`).
 
 use bytes::Bytes;
 use wire::chunk::ChunkKey;
 use wire::id::Ino;
 
+use super::checksum;
 use super::index::IndexChange;
 use super::record::{BLOCK, Group, HEADER_BYTES, Header};
 
 /// Version of the journal.
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 /// What a segment begins with.
 pub const SEGMENT_MAGIC: &[u8; 4] = b"BYJS";
 const RECORD_MAGIC: &[u8; 4] = b"BYJR";
@@ -85,8 +87,8 @@ pub struct RecordHead {
     pub body_bytes: u32,
     /// From this record's beginning to where the next one begins.
     pub stride_bytes: u32,
-    /// CRC32C of the body.
-    pub body_crc: u32,
+    /// See [`checksum`].
+    pub body_checksum: u32,
 }
 
 /// One step of a record.
@@ -157,7 +159,7 @@ impl RecordHead {
             seq,
             body_bytes: body.len() as u32,
             stride_bytes: stride as u32,
-            body_crc: crc32c::crc32c(body),
+            body_checksum: checksum::of(body),
         }
     }
 
@@ -171,30 +173,34 @@ impl RecordHead {
         out.extend_from_slice(&self.seq.to_le_bytes());
         out.extend_from_slice(&self.body_bytes.to_le_bytes());
         out.extend_from_slice(&self.stride_bytes.to_le_bytes());
-        out.extend_from_slice(&self.body_crc.to_le_bytes());
+        out.extend_from_slice(&self.body_checksum.to_le_bytes());
         out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
         out
     }
 
-    /// Reads what [`RecordHead::encode`] made; `None` if it is none, or damaged.
+    /// Reads what [`RecordHead::encode`] made; `None` if it is none of this store, or damaged. Behind the journal's end lies data of
+    /// users, which may look like anything (`data_that_looks_like_a_record_is_none`).
     ///
     /// # Errors
     /// [`JournalError::Newer`].
-    pub fn decode(bytes: &[u8]) -> Result<Option<RecordHead>, JournalError> {
+    pub fn decode(bytes: &[u8], store: u64) -> Result<Option<RecordHead>, JournalError> {
         let parse = || {
             let crc = u32::from_le_bytes(number(bytes, 36)?);
-            if bytes.get(..4)? != RECORD_MAGIC || crc32c::crc32c(&bytes[..36]) != crc {
+            if bytes.get(..4)? != RECORD_MAGIC
+                || crc32c::crc32c(&bytes[..36]) != crc
+                || u64::from_le_bytes(number(bytes, 8)?) != store
+            {
                 return None;
             }
             if let Err(newer) = checked_version(bytes)? {
                 return Some(Err(newer));
             }
             let head = RecordHead {
-                store: u64::from_le_bytes(number(bytes, 8)?),
+                store,
                 seq: u64::from_le_bytes(number(bytes, 16)?),
                 body_bytes: u32::from_le_bytes(number(bytes, 24)?),
                 stride_bytes: u32::from_le_bytes(number(bytes, 28)?),
-                body_crc: u32::from_le_bytes(number(bytes, 32)?),
+                body_checksum: u32::from_le_bytes(number(bytes, 32)?),
             };
             let fits = head.stride_bytes as usize >= HEAD_BYTES + head.body_bytes as usize
                 && (head.stride_bytes as usize).is_multiple_of(SECTOR);
@@ -306,23 +312,23 @@ mod tests {
 
     const KEY: ChunkKey = ChunkKey { ino: Ino(0x0102), index: 3 };
 
-    /// The bytes of version 1, for good.
+    /// The bytes of version 2, for good.
     #[test]
     fn the_records_are_golden() {
         let head = SegmentHead { lap: 2, store: 0x0807_0605_0403_0201, first: 9 };
         let bytes = head.encode();
-        let golden = *b"BYJS\x01\x00\x02\x00\x01\x02\x03\x04\x05\x06\x07\x08\x09\0\0\0\0\0\0\0";
+        let golden = *b"BYJS\x02\x00\x02\x00\x01\x02\x03\x04\x05\x06\x07\x08\x09\0\0\0\0\0\0\0";
         assert_eq!(bytes[..24], golden);
         assert_eq!(bytes[24..28], crc32c::crc32c(&golden).to_le_bytes());
         assert_eq!(bytes.len(), BLOCK);
         assert_eq!(SegmentHead::decode(&bytes).unwrap(), Some(head));
         let head = RecordHead::of(0x0807_0605_0403_0201, 9, b"body", 512);
         let bytes = head.encode();
-        let golden = *b"BYJR\x01\0\0\0\x01\x02\x03\x04\x05\x06\x07\x08\x09\0\0\0\0\0\0\0\x04\0\0\0\0\x02\0\0";
+        let golden = *b"BYJR\x02\0\0\0\x01\x02\x03\x04\x05\x06\x07\x08\x09\0\0\0\0\0\0\0\x04\0\0\0\0\x02\0\0";
         assert_eq!(bytes[..32], golden);
-        assert_eq!(bytes[32..36], crc32c::crc32c(b"body").to_le_bytes());
+        assert_eq!(bytes[32..36], checksum::of(b"body").to_le_bytes());
         assert_eq!(bytes[36..], crc32c::crc32c(&bytes[..36]).to_le_bytes());
-        assert_eq!(RecordHead::decode(&bytes).unwrap(), Some(head));
+        assert_eq!(RecordHead::decode(&bytes, head.store).unwrap(), Some(head));
 
         let header = Header {
             chain: ChainId(1),
@@ -334,7 +340,7 @@ mod tests {
             writer: None,
         };
         let mut group = Group::default();
-        group.slots[0] = Some(Slot { position: 5, crc: 6 });
+        group.slots[0] = Some(Slot { position: 5, checksum: 6 });
         let steps_of = vec![
             Step::Data(0x0605_0403_0201, Bytes::from(vec![7; BLOCK])),
             Step::Change(IndexChange::Wipe(KEY)),
@@ -375,12 +381,12 @@ mod tests {
     #[test]
     fn newer_journals_are_told_apart() {
         let mut bytes = RecordHead::of(1, 9, b"body", 4096).encode();
-        bytes[4] = 2;
-        assert_eq!(RecordHead::decode(&bytes), Ok(None));
+        bytes[4] = 3;
+        assert_eq!(RecordHead::decode(&bytes, 1), Ok(None));
         let crc = crc32c::crc32c(&bytes[..36]);
         bytes[36..].copy_from_slice(&crc.to_le_bytes());
-        let newer = RecordHead::decode(&bytes).unwrap_err();
-        assert_eq!(newer.to_string(), "the journal has version 2, this program knows 1");
+        let newer = RecordHead::decode(&bytes, 1).unwrap_err();
+        assert_eq!(newer.to_string(), "the journal has version 3, this program knows 2");
         let mut bytes = SegmentHead { lap: 0, store: 1, first: 1 }.encode();
         bytes[4] = 9;
         let crc = crc32c::crc32c(&bytes[..24]);
@@ -394,7 +400,7 @@ mod tests {
         #[test]
         fn any_bytes_are_decoded_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..5000)) {
             let _ = SegmentHead::decode(&bytes);
-            let _ = RecordHead::decode(&bytes);
+            let _ = RecordHead::decode(&bytes, 1);
             let _ = steps(1, &Bytes::from(bytes));
         }
     }

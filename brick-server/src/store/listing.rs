@@ -24,7 +24,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         loop {
             // The overlay first: what leaves it in between is then found in the index.
             let (mut page, overlay_ends) = lock(&self.overlay).page(after, max);
-            let stored = self.index.headers(after, max).map_err(|e| self.index_failed(e))?;
+            let stored = self.index.headers(chain, after, max).map_err(|e| self.index_failed(e))?;
             let index_ends = (stored.len() == max).then(|| stored.last().map(|(key, _)| *key)).flatten();
             let horizon = overlay_ends.into_iter().chain(index_ends).min();
             for (key, header) in stored {
@@ -34,7 +34,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 if horizon.is_some_and(|horizon| key > horizon) {
                     break;
                 }
-                if let Some(header) = header.filter(|h| chain.is_none_or(|chain| h.chain == chain)) {
+                if let Some(header) = header.filter(|header| header.is_of(chain)) {
                     out.push((key, header));
                 }
             }

@@ -14,6 +14,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::aligned::Aligned;
+use super::checksum;
 use super::disk::Disk;
 use super::journal::{
     FIRST_RECORD, HEAD_BYTES, JournalError, RecordHead, SECTOR, SEGMENT_MAGIC, SegmentHead,
@@ -119,7 +120,7 @@ pub fn read_record<D: Disk>(
     }
     let mut bytes = Aligned::zeros(align);
     segment.read(&mut [(at, &mut bytes)])?;
-    let Some(head) = RecordHead::decode(&bytes)?.filter(|head| head.store == store) else { return Ok(None) };
+    let Some(head) = RecordHead::decode(&bytes, store)? else { return Ok(None) };
     let stride = (head.stride_bytes as usize).next_multiple_of(align);
     if at + stride as u64 > segment.len() {
         return Ok(None);
@@ -127,7 +128,7 @@ pub fn read_record<D: Disk>(
     let mut bytes = Aligned::zeros(stride);
     segment.read(&mut [(at, &mut bytes)])?;
     let body = Bytes::from_owner(bytes).slice(HEAD_BYTES..HEAD_BYTES + head.body_bytes as usize);
-    Ok((crc32c::crc32c(&body) == head.body_crc).then_some((head, body)))
+    Ok((checksum::of(&body) == head.body_checksum).then_some((head, body)))
 }
 
 /// The first record with a number of at least `from` that begins behind `after`.
@@ -139,7 +140,7 @@ fn search<D: Disk>(segment: &D, store: u64, after: u64, from: u64) -> Result<Opt
         segment.read(&mut [(at, &mut bytes)])?;
         for (i, sector) in bytes.chunks(SECTOR).enumerate() {
             let here = at + (i * SECTOR) as u64;
-            let head = RecordHead::decode(sector)?.filter(|h| h.store == store && h.seq >= from);
+            let head = RecordHead::decode(sector, store)?.filter(|head| head.seq >= from);
             if let Some(head) = head.filter(|_| here > after) {
                 return Ok(Some(head.seq));
             }

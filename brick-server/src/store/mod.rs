@@ -9,6 +9,7 @@
 //! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `record`)
 //! DIR/owners.N      block -> whose it was when it was written (see `owners`)
 //! DIR/hints         inode -> path (see `hints`)
+//! DIR/scrub         how far the scrubber is (see `bookmark`)
 //! ```
 //!
 //! Nothing is ever written in place: a change goes to fresh blocks, is then pointed to by an
@@ -19,7 +20,7 @@
 //! | to understand | read |
 //! |---|---|
 //! | a change's way | `edit` (prepare), `change` (publish), `overlay`, `held`, `commit`, `backlog`, `checkpoint` |
-//! | what is on disk | `record`, `journal`, `owners`, `hints`, `dir` |
+//! | what is on disk | `record`, `checksum`, `journal`, `owners`, `hints`, `dir` |
 //! | after a crash | `open`, `log`; without a cluster, `salvage` |
 //! | space | `alloc`, `blocks` (owners counted), `lease`, `space`, `clones`; on a full disk `backlog`, `summary` |
 //! | the disk | `disk` (the trait), `file_disk`, `uring`; `faulty`, its twin for tests |
@@ -41,8 +42,10 @@ mod aligned;
 mod alloc;
 mod backlog;
 mod blocks;
+pub mod bookmark;
 mod change;
 mod checkpoint;
+pub mod checksum;
 mod chunks;
 mod clones;
 mod commit;

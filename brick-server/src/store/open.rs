@@ -12,6 +12,7 @@ use super::aligned::Aligned;
 use super::backlog::Backlog;
 use super::blocks::Census;
 use super::checkpoint::{Described, MOST_DESCRIBED};
+use super::checksum;
 use super::disk::{Disk, WritePart};
 use super::engine::{Engine, Limits, Opened};
 use super::hints::Hints;
@@ -64,8 +65,8 @@ pub fn describe_changes(changes: &[IndexChange], described: &mut Described) {
                     // The owner of a block that is shared may be another chunk.
                     let shared = group.shared & 1 << (block % GROUP_BLOCKS) != 0;
                     if let Some(slot) = slot.filter(|_| !shared) {
-                        let (version, len, crc) = (header.version.0, header.len, slot.crc);
-                        let owner = Owner { key: *key, block: block as u16, version, len, crc };
+                        let (version, len, checksum) = (header.version.0, header.len, slot.checksum);
+                        let owner = Owner { key: *key, block: block as u16, version, len, checksum };
                         described.insert(slot.position, owner);
                     }
                 }
@@ -114,7 +115,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         summaries.set_room_aside().map_err(failed)?;
         let (mut chunks, mut after) = (0, None);
         loop {
-            let page = index.headers(after, 4096).map_err(failed)?;
+            let page = index.headers(None, after, 4096).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             chunks += page.len() as u64;
@@ -154,7 +155,7 @@ fn restore<D: Disk, I: Index>(
                 wrong = Some((key, slot.position));
             }
             // A later record may have given the place to other bytes, which were written to it.
-            let held = data.get(&slot.position).filter(|bytes| crc32c::crc32c(bytes) == slot.crc);
+            let held = data.get(&slot.position).filter(|bytes| checksum::of(bytes) == slot.checksum);
             needed.extend(held.map(|bytes| (slot.position, bytes)));
         }
     });

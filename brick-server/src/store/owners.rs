@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! owner   inode u64 | index u48 | block u16 | version u48 | length of the chunk u32
-//!         | crc32c of the block u32 | check u16: low half of the crc32c of the 30 bytes before
+//!         | checksum of the block u32 | check u16: low half of the crc32c of the 30 bytes before
 //! ```
 //! Numbers are little endian. The owner of block *n* is at 32 *n*. A block of a clone names the chunk
 //! it was written for; the clone is known to index and journal only.
@@ -42,8 +42,8 @@ pub struct Owner {
     pub version: u64,
     /// The chunk's length then, in bytes.
     pub len: u32,
-    /// CRC32C of the block.
-    pub crc: u32,
+    /// See [`super::checksum`].
+    pub checksum: u32,
 }
 
 impl Owner {
@@ -55,7 +55,7 @@ impl Owner {
         out[14..16].copy_from_slice(&self.block.to_le_bytes());
         out[16..22].copy_from_slice(&self.version.to_le_bytes()[..6]);
         out[22..26].copy_from_slice(&self.len.to_le_bytes());
-        out[26..30].copy_from_slice(&self.crc.to_le_bytes());
+        out[26..30].copy_from_slice(&self.checksum.to_le_bytes());
         let check = crc32c::crc32c(&out[..30]) as u16;
         out[30..].copy_from_slice(&check.to_le_bytes());
         out
@@ -79,7 +79,7 @@ impl Owner {
             block: number(14..16) as u16,
             version: number(16..22),
             len: number(22..26) as u32,
-            crc: number(26..30) as u32,
+            checksum: number(26..30) as u32,
         })
     }
 }
@@ -146,7 +146,7 @@ mod tests {
             block: 0x100f,
             version: 0x1615_1413_1211,
             len: 0x1a19_1817,
-            crc: 0x1e1d_1c1b,
+            checksum: 0x1e1d_1c1b,
         };
         let bytes = owner.encode();
         let golden: Vec<u8> = (1..=30).collect();

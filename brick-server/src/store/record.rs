@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! key of a header   'h' | inode u64 BE | index u64 BE
+//!   and once more   'c' | chain u32 BE | inode u64 BE | index u64 BE: a chain is listed without reading the others
 //! key of a group    'g' | inode u64 BE | index u64 BE | group u32 BE
 //! header            1 | flags u8 (1: a writer) | chain u32 | version u64 | length u32
 //!                     | blocks u32 | digest u64 | delta i32 | session u64 | call u64
 //! group             2 | flags u8 (1: a run, 2: a hash, 4: shared blocks) | present u16, a bit a block
 //!                     | shared u16, a bit a block, if any | BLAKE3 of the 64 KiB, if known
 //!                     | position u48: of the first block of a run, or of each block
-//!                     | crc32c u32 a present block
+//!                     | checksum u32 a present block (see `checksum`)
 //! key of the mark   'm'
 //! mark              sequence number u64 of the last journal record that is in the index
 //! ```
@@ -26,6 +27,8 @@
 use wire::brick::WriterId;
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{CallSeq, ChainId, ChunkVersion, Ino, SessionId};
+
+use super::checksum;
 
 /// Blocks of one group record: 64 KiB.
 pub const GROUP_BLOCKS: u32 = 16;
@@ -87,8 +90,8 @@ pub struct Header {
 pub struct Slot {
     /// Its number on the disk.
     pub position: u64,
-    /// CRC32C of its 4 KiB.
-    pub crc: u32,
+    /// Of its 4 KiB, see [`checksum`].
+    pub checksum: u32,
 }
 
 /// Up to 16 blocks that follow each other in a chunk.
@@ -116,17 +119,14 @@ impl Group {
     }
 }
 
-/// CRC32C of a block of zeros.
-const ZERO_BLOCK_CRC: u32 = 0x98f9_4189;
-
-/// What block `block` of a chunk with checksum `crc` adds to the chunk's digest. A block of
+/// What block `block` of a chunk with this checksum adds to the chunk's digest. A block of
 /// zeros adds as much as a hole does: nothing.
-pub fn digest_of(block: u32, crc: u32) -> u64 {
-    if crc == ZERO_BLOCK_CRC {
+pub fn digest_of(block: u32, checksum: u32) -> u64 {
+    if checksum == checksum::OF_ZEROS {
         return 0;
     }
     // The finaliser of SplitMix64: neighbouring inputs give unrelated outputs.
-    let mut x = (u64::from(block) << 32 | u64::from(crc)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mut x = (u64::from(block) << 32 | u64::from(checksum)).wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
@@ -143,6 +143,14 @@ pub fn header_key(key: ChunkKey) -> [u8; 17] {
     out
 }
 
+/// Key of the same among those of its chain.
+pub fn chain_key(chain: ChainId, key: ChunkKey) -> [u8; 21] {
+    let mut out = [b'c'; 21];
+    out[1..5].copy_from_slice(&chain.0.to_be_bytes());
+    out[5..].copy_from_slice(&header_key(key)[1..]);
+    out
+}
+
 /// Key of a group.
 pub fn group_key(key: ChunkKey, group: u32) -> [u8; 21] {
     let mut out = [b'g'; 21];
@@ -155,14 +163,16 @@ fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at + N)?.try_into().ok()
 }
 
-/// The chunk of a header's key.
+/// The chunk of either key of a header.
 pub fn parse_header_key(bytes: &[u8]) -> Option<ChunkKey> {
-    if bytes.len() != 17 || bytes[0] != b'h' {
-        return None;
-    }
+    let at = match (bytes.first()?, bytes.len()) {
+        (b'h', 17) => 1,
+        (b'c', 21) => 5,
+        _ => return None,
+    };
     Some(ChunkKey {
-        ino: Ino(u64::from_be_bytes(number(bytes, 1)?)),
-        index: u64::from_be_bytes(number(bytes, 9)?),
+        ino: Ino(u64::from_be_bytes(number(bytes, at)?)),
+        index: u64::from_be_bytes(number(bytes, at + 8)?),
     })
 }
 
@@ -187,6 +197,11 @@ fn check_version(what: &'static str, known: u8, bytes: &[u8]) -> Result<(), Reco
 }
 
 impl Header {
+    /// Whether it is of this chain; of none stands for any.
+    pub fn is_of(&self, chain: Option<ChainId>) -> bool {
+        chain.is_none_or(|chain| self.chain == chain)
+    }
+
     /// The bytes that are stored.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES);
@@ -257,7 +272,7 @@ impl Group {
             out.extend_from_slice(&slot.position.to_le_bytes()[..6]);
         }
         for slot in self.slots.iter().flatten() {
-            out.extend_from_slice(&slot.crc.to_le_bytes());
+            out.extend_from_slice(&slot.checksum.to_le_bytes());
         }
         out
     }
@@ -292,8 +307,8 @@ impl Group {
         }
         let count = present.count_ones() as usize;
         let positions = if flags & IS_RUN != 0 { 1 } else { count };
-        let crcs = at + 6 * positions;
-        if bytes.len() != crcs + 4 * count {
+        let checksums = at + 6 * positions;
+        if bytes.len() != checksums + 4 * count {
             return None;
         }
         let blocks = (0..GROUP_BLOCKS as usize).filter(|block| present & (1 << block) != 0);
@@ -306,8 +321,8 @@ impl Group {
             } else {
                 position += n as u64;
             }
-            let crc = u32::from_le_bytes(number(bytes, crcs + 4 * n)?);
-            group.slots[block] = Some(Slot { position, crc });
+            let checksum = u32::from_le_bytes(number(bytes, checksums + 4 * n)?);
+            group.slots[block] = Some(Slot { position, checksum });
         }
         // One group has one encoding.
         ((flags & IS_RUN != 0) == group.is_run()).then_some(group)
@@ -342,12 +357,12 @@ mod tests {
         assert_eq!(HEADER.encode(), golden);
         assert_eq!(Header::decode(&golden).unwrap(), HEADER);
         let mut group = Group::default();
-        group.slots[0] = Some(Slot { position: 0x0605_0403_0201, crc: 0x0d0c_0b0a });
-        group.slots[15] = Some(Slot { position: 7, crc: 8 });
+        group.slots[0] = Some(Slot { position: 0x0605_0403_0201, checksum: 0x0d0c_0b0a });
+        group.slots[15] = Some(Slot { position: 7, checksum: 8 });
         let golden = [2, 0, 1, 0x80, 1, 2, 3, 4, 5, 6, 7, 0, 0, 0, 0, 0, 0x0a, 0x0b, 0x0c, 0x0d, 8, 0, 0, 0];
         assert_eq!(group.encode(), golden);
         assert_eq!(Group::decode(&golden).unwrap(), group);
-        group.slots[15] = Some(Slot { position: 0x0605_0403_0202, crc: 8 });
+        group.slots[15] = Some(Slot { position: 0x0605_0403_0202, checksum: 8 });
         group.shared = 0x8000;
         group.hash = Some([0x77; 32]);
         let mut golden = vec![2, 7, 1, 0x80, 0, 0x80];
@@ -359,6 +374,8 @@ mod tests {
         assert_eq!(header_key(key), *b"h\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03");
         assert_eq!(group_key(key, 4), *b"g\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\x04");
         assert_eq!(parse_header_key(&header_key(key)), Some(key));
+        assert_eq!(chain_key(ChainId(4), key), *b"c\0\0\0\x04\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03");
+        assert_eq!(parse_header_key(&chain_key(ChainId(4), key)), Some(key));
         assert_eq!(parse_group_key(&group_key(key, 4)), Some((key, 4)));
     }
 
@@ -381,8 +398,7 @@ mod tests {
     /// A block of zeros and a hole are the same content.
     #[test]
     fn zeros_add_nothing_to_a_digest() {
-        assert_eq!(crc32c::crc32c(&[0; BLOCK]), ZERO_BLOCK_CRC);
-        assert_eq!(digest_of(7, ZERO_BLOCK_CRC), 0);
+        assert_eq!(digest_of(7, checksum::OF_ZEROS), 0);
         assert_ne!(digest_of(7, 1), digest_of(8, 1));
     }
 
@@ -412,8 +428,8 @@ mod tests {
             let mut group = Group { hash, ..Group::default() };
             let mut position = first;
             for (at, slot) in slots.into_iter().enumerate() {
-                if let Some((gap, crc)) = slot {
-                    group.slots[at] = Some(Slot { position, crc });
+                if let Some((gap, checksum)) = slot {
+                    group.slots[at] = Some(Slot { position, checksum });
                     group.shared |= shared & 1 << at;
                     // Mostly runs, as on a real disk.
                     position += 1 + gap / 2;

@@ -22,11 +22,12 @@ use rocksdb::{
     Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use wire::chunk::ChunkKey;
+use wire::id::{ChainId, Ino};
 
 use super::file_disk::space_at;
 use super::index::{Index, IndexChange, IndexError};
 use super::record::{
-    Group, Header, MARK_KEY, RecordError, group_key, header_key, parse_group_key, parse_header_key,
+    Group, Header, MARK_KEY, RecordError, chain_key, group_key, header_key, parse_group_key, parse_header_key,
 };
 use super::silence::Silence;
 
@@ -257,8 +258,20 @@ impl RocksIndex {
                     let forget = &mut |key, number, _: &Group| batch.delete(group_key(key, number));
                     self.scan_groups(&group_key(key, 0)[..]..&beyond_groups(key), false, forget)?;
                 }
-                IndexChange::Header(key, Some(header)) => batch.put(header_key(key), header.encode()),
-                IndexChange::Header(key, None) => batch.delete(header_key(key)),
+                IndexChange::Header(key, header) => {
+                    if let Some(before) =
+                        self.header(key)?.filter(|before| header.is_none_or(|h| h.chain != before.chain))
+                    {
+                        batch.delete(chain_key(before.chain, key));
+                    }
+                    match header {
+                        Some(header) => {
+                            batch.put(header_key(key), header.encode());
+                            batch.put(chain_key(header.chain, key), header.encode());
+                        }
+                        None => batch.delete(header_key(key)),
+                    }
+                }
                 IndexChange::Group(key, number, group) if group.is_empty() => {
                     batch.delete(group_key(key, number));
                 }
@@ -318,11 +331,20 @@ impl Index for RocksIndex {
         Ok(out)
     }
 
-    fn headers(&self, after: Option<ChunkKey>, max: usize) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
+    fn headers(
+        &self,
+        chain: Option<ChainId>,
+        after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
         let _asked = self.silence.read();
-        let from = after.map_or_else(|| b"h".to_vec(), |key| [&header_key(key)[..], &[0]].concat());
+        let key_of =
+            |key| chain.map_or_else(|| header_key(key).to_vec(), |chain| chain_key(chain, key).to_vec());
+        let behind = |key| [key_of(key), vec![0]].concat();
+        let from = after.map_or_else(|| key_of(ChunkKey { ino: Ino(0), index: 0 }), behind);
+        let to = behind(ChunkKey { ino: Ino(u64::MAX), index: u64::MAX });
         let mut out = Vec::with_capacity(max.min(4096));
-        self.scan(&from[..]..b"i", true, |key, value| {
+        self.scan(&from[..]..&to[..], true, |key, value| {
             let key = parse_header_key(key).ok_or(RecordError::Malformed { what: "key of a header" })?;
             out.push((key, Header::decode(value)?));
             Ok(if out.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
@@ -368,7 +390,7 @@ impl Index for RocksIndex {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use wire::id::{ChainId, ChunkVersion, Ino};
+    use wire::id::ChunkVersion;
 
     use super::super::tests::small::Small;
     use super::*;
@@ -402,8 +424,30 @@ mod tests {
 
     /// It has so many batches of a thousand.
     fn has(index: &RocksIndex, batches: u64) {
-        assert_eq!((index.applied().unwrap(), index.progress().unwrap()), (batches, batches * 1001));
-        assert_eq!(index.headers(None, usize::MAX).unwrap().len() as u64, batches * 1000);
+        assert_eq!((index.applied().unwrap(), index.progress().unwrap()), (batches, batches * 2001));
+        assert_eq!(index.headers(None, None, usize::MAX).unwrap().len() as u64, batches * 1000);
+    }
+
+    /// Also when a chunk is gone, or of another chain now.
+    #[test]
+    fn a_chain_is_listed_by_itself() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::create(&dir.path().join("index")).unwrap();
+        let key = |n| ChunkKey { ino: Ino(n), index: n };
+        let put = |n, chain: Option<u32>| {
+            IndexChange::Header(key(n), chain.map(|chain| Header { chain: ChainId(chain), ..header() }))
+        };
+        index.write(&[0, 1, 2, 3, 4, u64::MAX].map(|n| put(n, Some(1))), 1).unwrap();
+        index.write(&[put(1, Some(2)), put(2, None), put(3, Some(1)), put(5, Some(0))], 2).unwrap();
+        let listed = |chain: Option<u32>, after: Option<u64>, max| -> Vec<u64> {
+            let found = index.headers(chain.map(ChainId), after.map(key), max).unwrap();
+            found.into_iter().map(|(key, _)| key.index).collect()
+        };
+        assert_eq!(listed(Some(1), None, 9), [0, 3, 4, u64::MAX]);
+        assert_eq!(listed(Some(1), Some(0), 2), [3, 4]);
+        assert_eq!([0, 2, 3].map(|chain| listed(Some(chain), None, 9)), [vec![5], vec![1], vec![]]);
+        assert_eq!(listed(None, None, 9), [0, 1, 3, 4, 5, u64::MAX]);
+        assert!(listed(None, Some(u64::MAX), 9).is_empty());
     }
 
     /// Rule 1.

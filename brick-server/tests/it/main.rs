@@ -16,4 +16,5 @@ mod races;
 mod refusals;
 mod resync;
 mod salvage;
+mod scrubbing;
 mod support;

@@ -49,12 +49,12 @@ fn other_directories_are_refused() {
     assert!(other.contains("is brick 3, not brick 4; put"), "{other}");
     let identity = dir.join("brick.json");
     let good = std::fs::read_to_string(&identity).unwrap();
-    std::fs::write(&identity, good.replace("\"format\": 2", "\"format\": 3, \"new\": []")).unwrap();
-    assert_eq!(refusal(&dir), "DIR has format 3, this program knows 2; use a newer brickyard");
-    std::fs::write(&identity, good.replace("\"format\": 2", "\"format\": 1")).unwrap();
+    std::fs::write(&identity, good.replace("\"format\": 3", "\"format\": 4, \"new\": []")).unwrap();
+    assert_eq!(refusal(&dir), "DIR has format 4, this program knows 3; use a newer brickyard");
+    std::fs::write(&identity, good.replace("\"format\": 3", "\"format\": 2")).unwrap();
     assert_eq!(
         refusal(&dir),
-        "DIR has format 1, this program knows 2 and can't convert it; read it with the brickyard that \
+        "DIR has format 2, this program knows 3 and can't convert it; read it with the brickyard that \
          wrote it, or make the brick anew in an empty directory"
     );
     std::fs::write(&identity, &good).unwrap();
@@ -203,7 +203,7 @@ fn a_damaged_identity_is_mended_from_its_copy() {
         assert!(refused.contains(words), "{words}: {refused}");
     }
     // A newer program's word stands, whatever an older copy says.
-    let newer = String::from_utf8(good.clone()).unwrap().replace("\"format\": 2", "\"format\": 99");
+    let newer = String::from_utf8(good.clone()).unwrap().replace("\"format\": 3", "\"format\": 99");
     std::fs::write(&files[0], newer).unwrap();
     std::fs::write(&files[1], &good).unwrap();
     assert!(refusal(&dir).contains("has format 99"));

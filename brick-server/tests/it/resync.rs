@@ -1,9 +1,8 @@
 //! A member that was away gets what it missed, and not much more.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use wire::brick::{BrickReply, BrickRequest, Change, Extent, LostBlock};
+use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
 use wire::map::MemberState::{Offline, Serving, Syncing};
 use wire::net::Role;
@@ -20,6 +19,137 @@ async fn until_serving(cluster: &Cluster, brick: u32) {
     .await;
 }
 
+/// Brick 1 ends as by a kill, and is given up.
+async fn lose_the_member(cluster: &mut Cluster) {
+    cluster.crash(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+}
+
+/// Brick 1 comes back, and is made equal. Returns the bytes that travelled for that.
+async fn bring_it_back(cluster: &mut Cluster) -> u64 {
+    cluster.up(1).await;
+    sync_the_member(cluster).await
+}
+
+/// The same where it is up.
+async fn sync_the_member(cluster: &Cluster) -> u64 {
+    let before = cluster.metrics(0).resync_bytes;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+    until_serving(cluster, 1).await;
+    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+    cluster.metrics(0).resync_bytes - before
+}
+
+/// The head does not know any more what was written.
+async fn restart_the_head(cluster: &mut Cluster) {
+    cluster.down(0).await;
+    cluster.up(0).await;
+    cluster.until_readable(&[0]).await;
+}
+
+/// Brick 1 knows the hashes of a chunk's pieces from now on, and so does not notice rot when it is asked for them.
+async fn have_it_hashed(cluster: &Cluster, key: ChunkKey) {
+    let pieces = BrickRequest::Pieces { chain: cluster.chain(CHAIN), key };
+    let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
+    cluster.raw(&net, 1, epoch, pieces, Bytes::new()).await.unwrap();
+}
+
+/// Gives a chunk so many bytes, none of which is zero.
+async fn fill(cluster: &Cluster, key: ChunkKey, len: usize) -> Vec<u8> {
+    let content: Vec<u8> = (0..len).map(|at| (at % 251) as u8 + 1).collect();
+    for (part, data) in content.chunks(1 << 20).enumerate() {
+        cluster.write(key, (part as u32) << 20, data).await;
+    }
+    cluster.commit(1).await;
+    content
+}
+
+/// Records of any length at any place: across a MiB, beyond the end, in a new chunk, twice, and one that the member took and may have
+/// lost with its memory.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resync_ships_the_bytes_that_were_written() {
+    let mut cluster = Cluster::pair().await;
+    fill(&cluster, key(1, 0), 3 << 20).await;
+    cluster.write(key(1, 0), 77, &[255; 3]).await;
+    lose_the_member(&mut cluster).await;
+    let scattered = (0..30).map(|n| (1 + n * 100_003, 100));
+    let mut written = 0;
+    for (offset, len) in scattered.chain([((1 << 20) - 7, 20), ((1 << 20) + 30, 1), ((3 << 20) + 9000, 512)])
+    {
+        for chunk in [key(1, 0), key(2, 0)] {
+            for byte in [253, 254] {
+                cluster.write(chunk, offset, &vec![byte; len]).await;
+            }
+            written += len as u64;
+        }
+    }
+    cluster.change(key(1, 0), Change::Punch { offset: 5000, len: 50 }, &[]).await;
+    let moved = bring_it_back(&mut cluster).await - 50;
+    assert!([written, written + 3].contains(&moved), "moved {moved} bytes for {written} that were written");
+}
+
+/// The same from a member that took the changes from a head, and is the head now.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_head_knows_what_was_written() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.namespace.set_chain(CHAIN, &[(2, Serving), (0, Serving), (1, Serving)]);
+    fill(&cluster, key(1, 0), 200_000).await;
+    cluster.crash(1).await;
+    cluster.namespace.set_chain(CHAIN, &[(2, Serving), (0, Serving), (1, Offline)]);
+    cluster.write(key(1, 0), 70_001, &[255; 100]).await;
+    cluster.crash(2).await;
+    assert_eq!(bring_it_back(&mut cluster).await, 100);
+}
+
+/// As by a program that saves a whole file for one word.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_was_written_as_it_was_does_not_travel() {
+    let mut cluster = Cluster::pair().await;
+    let mut content = fill(&cluster, key(1, 0), 1 << 20).await;
+    lose_the_member(&mut cluster).await;
+    content[500_000] = 0;
+    cluster.write(key(1, 0), 7, &content[7..]).await;
+    // Digests of 256 blocks and 8 sectors, and one of those.
+    assert_eq!(bring_it_back(&mut cluster).await, (256 + 8) * 8 + 512);
+}
+
+/// In a block that was written to, in one before it, and in one between two.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_rotted_while_it_was_away_is_put_right() {
+    for forgets in [false, true] {
+        let mut cluster = Cluster::pair().await;
+        for ino in 1..=3 {
+            fill(&cluster, key(ino, 0), 200_000).await;
+            cluster.write(key(ino, 0), 20 * 4096, b"unlucky!").await;
+            have_it_hashed(&cluster, key(ino, 0)).await;
+        }
+        cluster.down(1).await;
+        cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+        for (ino, block) in [(1, 20), (2, 40), (3, 15), (3, 35)] {
+            cluster.write(key(ino, 0), block * 4096 + 100, b"meanwhile").await;
+        }
+        if forgets {
+            restart_the_head(&mut cluster).await;
+        }
+        // Not before: its journal would put them right.
+        cluster.up(1).await;
+        assert!(flip(&cluster.dir_of(1), b"unlucky!") >= 3);
+        assert!(sync_the_member(&cluster).await >= 3 * 200_000);
+        assert!(cluster.holds(1).await.iter().all(|(_, _, corrupt)| *corrupt == 0));
+    }
+}
+
+/// Nothing but its number travels.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chunk_that_is_as_it_was_is_not_sent() {
+    let mut cluster = Cluster::pair().await;
+    let content = fill(&cluster, key(1, 0), 9000).await;
+    lose_the_member(&mut cluster).await;
+    cluster.write(key(1, 0), 0, b"busy").await;
+    cluster.write(key(1, 0), 0, &content[..4]).await;
+    assert_eq!(bring_it_back(&mut cluster).await, 0);
+}
+
 /// Whether it is small writes here and there or a large one, at most twice the bytes that
 /// changed travel, also when writes go on meanwhile and meet chunks not yet synced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,8 +161,7 @@ async fn resync_ships_only_what_differs() {
     for brick in [0, 1] {
         cluster.commit(brick).await;
     }
-    cluster.crash(1).await;
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    lose_the_member(&mut cluster).await;
     let mut changed = 0;
     for n in 0..12u64 {
         for part in 0..3u32 {
@@ -60,18 +189,13 @@ async fn resync_ships_only_what_differs() {
 }
 
 /// Sectors here and there, alone in their piece, side by side, across blocks, zeros, and the last one, which is not whole: with all the
-/// digests less than twice their bytes travel.
+/// digests less than twice their bytes travel, though the head has forgotten where they are.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resync_ships_sectors() {
     const LEN: usize = (3 << 20) + 700;
     let mut cluster = Cluster::pair().await;
-    let mut content: Vec<u8> = (0..LEN).map(|at| (at % 251) as u8 + 1).collect();
-    for (part, data) in content.chunks(1 << 20).enumerate() {
-        cluster.write(key(1, 0), (part as u32) << 20, data).await;
-    }
-    cluster.commit(1).await;
-    cluster.crash(1).await;
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    let mut content = fill(&cluster, key(1, 0), LEN).await;
+    lose_the_member(&mut cluster).await;
     let lonely = (0..48).map(|piece| (piece * 128 + piece * 37 % 128, 512, 253));
     let others = [(1, 512, 0), (3, 512, 254), (7, 1024, 255), (2047, 1024, 252), (6145, 188, 0)];
     let mut changed = 0;
@@ -80,33 +204,51 @@ async fn resync_ships_sectors() {
         cluster.write(key(1, 0), sector as u32 * 512, &vec![byte; len]).await;
         changed += len as u64;
     }
-    let before = cluster.metrics(0).resync_bytes;
-    cluster.up(1).await;
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
-    until_serving(&cluster, 1).await;
-    let moved = cluster.metrics(0).resync_bytes - before;
-    assert!((changed..=2 * changed).contains(&moved), "moved {moved} bytes for {changed} that changed");
+    restart_the_head(&mut cluster).await;
+    let moved = bring_it_back(&mut cluster).await;
+    assert!((changed + 1..=2 * changed).contains(&moved), "moved {moved} bytes for {changed} that changed");
     for (part, data) in content.chunks(1 << 20).enumerate() {
         assert!(cluster.read(1, key(1, 0), (part as u32) << 20, 1 << 20).await == data, "MiB {part}");
     }
-    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
 }
 
 /// As of a thin disk of a virtual machine: the zeros between its blocks travelled too, fifteen times as many. Also one of nothing but zeros.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_a_new_sparse_chunk_only_its_data_travels() {
-    let mut cluster = Cluster::pair().await;
-    cluster.crash(1).await;
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
-    for piece in 0..40 {
-        cluster.write(key(1, 0), piece * 65_536 + piece % 15 * 4096 + 512, &[7; 4096]).await;
+    for forgets in [false, true] {
+        let mut cluster = Cluster::pair().await;
+        lose_the_member(&mut cluster).await;
+        for piece in 0..40 {
+            cluster.write(key(1, 0), piece * 65_536 + piece % 15 * 4096 + 512, &[7; 4096]).await;
+        }
+        cluster.write(key(2, 0), 0, &[0; 9000]).await;
+        if forgets {
+            restart_the_head(&mut cluster).await;
+        }
+        assert_eq!(bring_it_back(&mut cluster).await, 40 * 4096);
     }
-    cluster.write(key(2, 0), 0, &[0; 9000]).await;
-    cluster.up(1).await;
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
-    until_serving(&cluster, 1).await;
-    assert_eq!(cluster.metrics(0).resync_bytes, 40 * 4096);
-    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+}
+
+/// As by `dd if=/dev/zero`, so that an image has its room: in a new chunk, in a hole, and over bytes; and a hole where zeros were.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn zeros_that_were_written_are_no_holes_in_a_copy() {
+    for forgets in [false, true] {
+        let mut cluster = Cluster::pair().await;
+        for ino in 2..=4 {
+            cluster.write(key(ino, 0), 100_000, &[u8::from(ino != 4); 100_000]).await;
+        }
+        cluster.commit(1).await;
+        lose_the_member(&mut cluster).await;
+        for (ino, offset) in [(1, 70_000), (2, 20_000), (3, 120_000)] {
+            cluster.write(key(ino, 0), offset, &[0; 30_000]).await;
+        }
+        cluster.change(key(4, 0), Change::Punch { offset: 120_000, len: 30_000 }, &[]).await;
+        if forgets {
+            restart_the_head(&mut cluster).await;
+        }
+        // With the room that they take.
+        assert!(bring_it_back(&mut cluster).await < 35_000);
+    }
 }
 
 /// A hole where the file had been cut leaves a chunk without bytes. A member that missed both gets it.
@@ -115,16 +257,12 @@ async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
     let mut cluster = Cluster::pair().await;
     cluster.write(key(1, 0), 0, b"old").await;
     cluster.commit(1).await;
-    cluster.crash(1).await;
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    lose_the_member(&mut cluster).await;
     cluster.until_readable(&[0]).await;
     cluster.trim(0, 1, 0).await;
     cluster.change(key(1, 0), Change::Punch { offset: 0, len: 100 }, &[]).await;
     assert_eq!(cluster.holds(0).await[0].0.len, 0);
-    cluster.up(1).await;
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
-    until_serving(&cluster, 1).await;
-    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+    bring_it_back(&mut cluster).await;
 }
 
 /// Ranges that don't fit their payload, the chunk or each other change nothing, and nothing is told of them.
@@ -139,18 +277,31 @@ async fn ranges_that_make_no_sense_are_refused() {
         async |request, bytes| status(cluster.raw(&net, 1, epoch, request, vec![2; bytes].into()).await);
     let extents =
         |ranges: &[(u32, u32)]| ranges.iter().map(|&(offset, len)| Extent { offset, len }).collect();
-    let lost = vec![LostBlock { block: 0, crc: 0 }];
-    for (ranges, bytes, lost) in [
-        (&[(0, 512)][..], 511, vec![]),
-        (&[(0, 512)], 513, vec![]),
-        (&[(8704, 512)], 512, vec![]),
-        (&[(512, 512), (0, 512)], 1024, vec![]),
-        (&[(512, 512)], 512, lost.clone()),
-        (&[(0, 512), (1024, 512)], 1024, lost),
+    let lost = vec![LostBlock { block: 0, checksum: 0 }];
+    let all = &[(0, 9000)][..];
+    for (ranges, bytes, lost, blocks) in [
+        (&[(0, 512)][..], 511, vec![], all),
+        (&[(0, 512)], 513, vec![], all),
+        (&[(8704, 512)], 512, vec![], all),
+        (&[(512, 512), (0, 512)], 1024, vec![], all),
+        (&[(512, 512)], 512, lost.clone(), all),
+        (&[(0, 512), (1024, 512)], 1024, lost, all),
+        (&[(0, 512)], 512, vec![], &[(0, 9001)]),
+        (&[(0, 512)], 512, vec![], &[(0, 5000)]),
+        (&[(0, 512)], 512, vec![], &[(1, 8999)]),
+        (&[(0, 512)], 512, vec![], &[(4096, 4096), (0, 4096)]),
     ] {
         let (base, ranges) = ((to.version, to.digest), extents(ranges));
-        let patch =
-            BrickRequest::Patch { chain, to, base, ranges, first: true, last: true, lost, lineage: None };
+        let patch = BrickRequest::Patch {
+            chain,
+            to,
+            base,
+            ranges,
+            first: Some(extents(blocks)),
+            last: true,
+            lost,
+            lineage: None,
+        };
         assert_eq!(refusal(patch, bytes).await, Status::Malformed);
     }
     for (ranges, unit_bytes) in [(&[(0, 512)][..], 0), (&[(0, 512)], 1), (&[(0, 512), (1 << 20, 512)], 512)] {
@@ -202,10 +353,35 @@ async fn progress_is_told_in_bytes() {
     .await;
 }
 
+/// Brick 1 is new, and will take a minute; brick 2 has missed a word.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_resync_does_not_wait_for_a_long_one() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.down(0).await;
+    let mut slow = cluster.config(0);
+    slow.copy_bytes_per_second = 50_000;
+    cluster.up_with(0, slow).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (2, Serving)]);
+    for ino in 1..=300 {
+        cluster.write(key(ino, 0), 0, &[1; 10_000]).await;
+    }
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (2, Offline)]);
+    cluster.write(key(300, 0), 0, b"word").await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing), (2, Syncing)]);
+    until_serving(&cluster, 2).await;
+    assert_eq!(cluster.namespace.map().chains[&CHAIN].state_of(BrickId(1)), Some(Syncing));
+}
+
 /// A head that finds a newer copy at a member takes it, though one block of it can be read by nobody: the rest is served
 /// by both, that block fails on both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newer_copy_is_taken_though_a_block_of_it_is_lost() {
+    for knows_its_hashes in [false, true] {
+        a_newer_copy_is_taken(knows_its_hashes).await;
+    }
+}
+
+async fn a_newer_copy_is_taken(knows_its_hashes: bool) {
     let mut cluster = Cluster::pair().await;
     cluster.write(key(1, 0), 0, &[7; 200_000]).await;
     cluster.crash(0).await;
@@ -214,6 +390,9 @@ async fn a_newer_copy_is_taken_though_a_block_of_it_is_lost() {
     let mut newer = vec![9; 150_000];
     newer[bad as usize..][..8].copy_from_slice(b"unlucky!");
     cluster.write(key(1, 0), 0, &newer).await;
+    if knows_its_hashes {
+        have_it_hashed(&cluster, key(1, 0)).await;
+    }
     cluster.commit(1).await;
     assert_eq!(flip(&cluster.dir_of(1), b"unlucky!"), 1);
     let config = cluster.config(0);
@@ -264,7 +443,7 @@ async fn late_parts_change_nothing() {
         to,
         base,
         ranges: vec![Extent { offset: 0, len: 5 }],
-        first: true,
+        first: Some(vec![Extent { offset: 0, len: 5 }]),
         last: true,
         lost: Vec::new(),
         lineage: None,
@@ -296,7 +475,7 @@ async fn an_older_copy_is_made_equal_when_the_administrator_asks() {
         to: before,
         base: (now.version, now.digest),
         ranges: vec![Extent { offset: 0, len: 5 }],
-        first: true,
+        first: Some(vec![Extent { offset: 0, len: 5 }]),
         last: true,
         lost: Vec::new(),
         lineage: None,
@@ -325,66 +504,4 @@ async fn a_change_the_head_does_not_know_is_never_seen() {
         }
     }
     cluster.until_equal(0, 1).await;
-}
-
-/// Asked to, the scrubber finds a flipped byte nobody has read, has it put right, and says so.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scrubber_finds_what_nobody_reads() {
-    let cluster = Cluster::pair().await;
-    let mut data = vec![0xa5; 300_000];
-    data[..8].copy_from_slice(b"forgotte");
-    cluster.write(key(1, 0), 0, &data).await;
-    cluster.write(key(2, 0), 0, &[1; 100_000]).await;
-    for brick in [0, 1] {
-        cluster.commit(brick).await;
-    }
-    assert_eq!(flip(&cluster.dir_of(1), b"forgotte"), 1);
-    let net = cluster.net(Role::Admin);
-    let epoch = cluster.namespace.map().epoch;
-    let ask = async |begin| {
-        let request = BrickRequest::Scrub { begin };
-        match cluster.raw(&net, 1, epoch, request, Bytes::new()).await.unwrap().0 {
-            BrickReply::Scrub(report) => report,
-            other => panic!("{other:?}"),
-        }
-    };
-    assert!(ask(true).await.running);
-    until("the round is through", || async { !ask(false).await.running }).await;
-    let report = ask(false).await;
-    assert_eq!((report.rounds, report.bad_chunks, report.lost_blocks), (1, 1, 0), "{report:?}");
-    assert_eq!(report.done_bytes, 400_000);
-    assert_eq!(cluster.metrics(1).repaired_blocks, 1);
-    assert!(cluster.holds(1).await.iter().all(|(_, _, corrupt)| *corrupt == 0));
-}
-
-/// A round that is asked for while one by the clock is under way reads everything now: it takes the place of that one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scrub_that_is_asked_for_waits_for_no_slow_one() {
-    let mut cluster = Cluster::pair().await;
-    for ino in 1..=8 {
-        cluster.write(key(ino, 0), 0, &vec![0xa5; 1 << 20]).await;
-    }
-    cluster.down(1).await;
-    let mut config = cluster.config(1);
-    config.scrub_period = Duration::from_secs(2);
-    cluster.up_with(1, config).await;
-    let net = cluster.net(Role::Admin);
-    let epoch = cluster.namespace.map().epoch;
-    let ask = async |begin| {
-        let request = BrickRequest::Scrub { begin };
-        match cluster.raw(&net, 1, epoch, request, Bytes::new()).await.unwrap().0 {
-            BrickReply::Scrub(report) => report,
-            other => panic!("{other:?}"),
-        }
-    };
-    until("a round by the clock is under way", || async {
-        let report = ask(false).await;
-        report.running && report.done_bytes > 0
-    })
-    .await;
-    let begun = ask(true).await;
-    assert!(begun.running && begun.done_bytes == 0, "{begun:?}");
-    until("the round is through", || async { !ask(false).await.running }).await;
-    let report = ask(false).await;
-    assert_eq!((report.rounds, report.done_bytes), (begun.rounds + 1, 8 << 20), "{report:?}");
 }

@@ -520,3 +520,19 @@ fn a_strange_output_is_refused() {
     assert!(refused(CHUNK / 2).contains("more than the chunk size"));
     assert!(refused(CHUNK / 2).contains("that did not end"));
 }
+
+/// Its files would come out as zeros.
+#[test]
+fn a_brick_of_another_format_is_refused() {
+    let scratch = tempfile::tempdir().unwrap();
+    let (dir, out) = (scratch.path().join("brick"), scratch.path().join("out"));
+    brick(&dir, false);
+    let identity = dir.join("brick.json");
+    let good = std::fs::read_to_string(&identity).unwrap();
+    for format in [2, 4] {
+        std::fs::write(&identity, good.replace("\"format\": 3", &format!("\"format\": {format}"))).unwrap();
+        let refusal = salvage(&dir, &out, CHUNK, &mut |_| {}).unwrap_err().to_string();
+        assert!(refusal.contains(&format!("has format {format}, this program knows 3")), "{refusal}");
+        assert!(!out.exists());
+    }
+}

@@ -513,7 +513,7 @@ impl Cluster {
                 let request = BrickRequest::Verify { key: chunk.key };
                 let reply = self.raw(&net, brick, MapEpoch(0), request, Bytes::new()).await.unwrap().0;
                 let BrickReply::Verified { hash, corrupt_blocks } = reply else { panic!("{reply:?}") };
-                all.push((ChunkSummary { allocated_bytes: 0, writer: None, ..chunk }, hash, corrupt_blocks));
+                all.push((ChunkSummary { writer: None, ..chunk }, hash, corrupt_blocks));
             }
             if end {
                 return all;

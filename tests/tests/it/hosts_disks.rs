@@ -274,7 +274,7 @@ fn a_directory_that_cannot_be_served_keeps_no_other_from_it() -> Result<()> {
     std::fs::rename(&dirs[2], &away)?;
     std::fs::create_dir(&dirs[2])?;
     let newer = String::from_utf8(std::fs::read(identity(3, "brick.json"))?)?;
-    let newer = newer.replace("\"format\": 2", "\"format\": 4711");
+    let newer = newer.replace("\"format\": 3", "\"format\": 4711");
     std::fs::write(identity(3, "brick.json"), newer)?;
     let part = cluster.workshop().path().join("part");
     std::fs::rename(identity(5, "data.0"), &part)?;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::{HostCluster, Shape, seed, status, wait};
+use brickyard_tests::{HostCluster, Run, Shape, seed, status, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const FILE_BYTES: u64 = 128 << 20;
@@ -108,16 +108,27 @@ fn a_member_that_was_away_gets_what_changed() -> Result<()> {
     file.finish(cluster, changed, moved)
 }
 
-/// Single sectors, as virtual machines may write them. All is counted that passes the member's link either way, headers and heartbeats too.
+/// Single sectors, as virtual machines may write them.
 #[test]
 fn scattered_sectors_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
-    const SECTORS: usize = 4000;
+    scattered_over_the_link(512)
+}
+
+/// Records that know of no sectors.
+#[test]
+fn scattered_records_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
+    scattered_over_the_link(150)
+}
+
+/// All is counted that passes the member's link either way, headers and heartbeats too.
+fn scattered_over_the_link(step_bytes: u64) -> Result<()> {
+    const STEPS: usize = 4000;
     let cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    let mut file = Scattered::on(&cluster, 512)?;
+    let mut file = Scattered::on(&cluster, step_bytes)?;
     let away = &cluster.bricks[1];
     let on_its_link = || anyhow::Ok(away.received_bytes()? + away.sent_bytes()?);
     away.host().cut()?;
-    while file.changed.len() < SECTORS {
+    while file.changed.len() < STEPS {
         file.write()?;
     }
     let before = on_its_link()?;
@@ -126,4 +137,20 @@ fn scattered_sectors_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
     let (changed, moved) = (file.changed_bytes(), on_its_link()? - before);
     ensure!(moved >= changed, "{moved} bytes can't have brought it {changed}");
     file.finish(cluster, changed, moved)
+}
+
+/// The superblock of ext4 ends in its own CRC32C: whatever is changed in it, that of its block stays the same.
+#[test]
+fn a_change_of_the_superblock_in_an_image_reaches_who_was_away() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    cluster.allow_log("");
+    let image = cluster.mountpoint().join("disk.img");
+    let on_it = |script| Run::sh(script).env("IMAGE", &image).limit(LIMIT).ok();
+    on_it(r#"mkfs.ext4 -q -b 4096 -O metadata_csum "$IMAGE" 16M && sync "$IMAGE""#)?;
+    cluster.bricks[1].stop()?;
+    on_it(r#"e2label "$IMAGE" meanwhile && sync "$IMAGE""#)?;
+    cluster.bricks[1].start()?;
+    cluster.wait_whole(LIMIT)?;
+    cluster.check(true)?;
+    cluster.finish()
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use wire::chunk::ChunkKey;
 
 use super::super::checkpoint::Described;
+use super::super::checksum;
 use super::super::file_disk::FileDisk;
 use super::super::index::IndexChange;
 use super::super::journal::{self, Step};
@@ -30,7 +31,7 @@ impl Chunk {
     /// The digest of the blocks it has.
     pub fn digest(&self) -> u64 {
         let slots = self.blocks.iter().filter_map(|(block, slots)| Some((block, slots.first()?)));
-        slots.fold(0, |sum: u64, (block, slot)| sum.wrapping_add(digest_of(*block, slot.crc)))
+        slots.fold(0, |sum: u64, (block, slot)| sum.wrapping_add(digest_of(*block, slot.checksum)))
     }
 }
 
@@ -96,7 +97,7 @@ impl Journal {
 
     /// The bytes of a block, if they are in the journal.
     pub fn data(&self, slot: &Slot) -> Option<&Bytes> {
-        self.data.get(&slot.position).filter(|bytes| crc32c::crc32c(bytes) == slot.crc)
+        self.data.get(&slot.position).filter(|bytes| checksum::of(bytes) == slot.checksum)
     }
 
     /// What records after this one say.
@@ -183,7 +184,7 @@ impl Owned {
         for (position, owner) in self.all {
             let latest = versions.entry(owner.key).or_default();
             *latest = (*latest).max((owner.version, owner.len));
-            let slot = Slot { position, crc: owner.crc };
+            let slot = Slot { position, checksum: owner.checksum };
             let blocks = found.entry(owner.key).or_default();
             blocks.entry(u32::from(owner.block)).or_default().push((owner.version, slot));
         }

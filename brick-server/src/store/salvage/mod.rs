@@ -64,6 +64,9 @@ pub enum SalvageError {
         /// The directory.
         dir: PathBuf,
     },
+    /// It is of another format: its blocks would all be taken for damaged.
+    #[error(transparent)]
+    Format(DirError),
     /// A chunk is longer than chunks were said to be.
     #[error(
         "file {ino} has a chunk of {len} bytes, more than the chunk size of {chunk_bytes}: say the one it was made with"
@@ -199,15 +202,18 @@ pub fn salvage(
         return Err(SalvageError::Inside(out.to_owned()));
     }
     let data_file = dir.join(file_name(0));
-    // Who it is may be lost; without data there is nothing to salvage.
-    if matches!(dir::identify(dir), Err(DirError::NoBrick { .. })) && !data_file.exists() {
-        return Err(SalvageError::NoBrick { dir: dir.to_owned() });
-    }
-    let data = FileDisk::open_read_only(dir, DATA_NAME, false).map_err(at(&data_file))?;
     let (source, cluster) = match dir::identify(dir) {
         Ok(found) => ((found.brick.0, dir::store_number(found.store)), Some(found.cluster.to_string())),
+        Err(other @ (DirError::OlderFormat { .. } | DirError::NewerFormat { .. })) => {
+            return Err(SalvageError::Format(other));
+        }
+        // Who it is may be lost; without data there is nothing to salvage.
+        Err(DirError::NoBrick { .. }) if !data_file.exists() => {
+            return Err(SalvageError::NoBrick { dir: dir.to_owned() });
+        }
         Err(_) => ((u32::MAX, crc32c::crc32c(dir.as_os_str().as_encoded_bytes()).into()), None),
     };
+    let data = FileDisk::open_read_only(dir, DATA_NAME, false).map_err(at(&data_file))?;
     let mut kept = Kept::open(out, cluster, chunk_bytes)?;
     kept.busy = true;
     kept.sources.insert(source);
@@ -343,7 +349,7 @@ fn write_by_index(
     let ages = Ages::of(journal, applied, report);
     let mut after = None;
     loop {
-        let page = match index.headers(after, 1024) {
+        let page = match index.headers(None, after, 1024) {
             Ok(page) => page,
             Err(error) => {
                 report.notes.push(format!("the index is damaged: {error}"));

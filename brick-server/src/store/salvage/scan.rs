@@ -15,6 +15,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::super::aligned::Aligned;
+use super::super::checksum;
 use super::super::disk::Disk;
 use super::super::journal::{FIRST_RECORD, HEAD_BYTES, RecordHead, SECTOR, SegmentHead};
 use super::super::record::BLOCK;
@@ -103,7 +104,7 @@ impl Image {
         let wanted = RecordHead::of(store, 0, &[], SECTOR).encode();
         let right = MARKS.into_iter().flatten().filter(|byte| sector[*byte] == wanted[*byte]).count();
         // A whole head is one of an earlier lap.
-        right >= LIKE && !matches!(RecordHead::decode(sector), Ok(Some(_)))
+        right >= LIKE && !matches!(RecordHead::decode(sector, store), Ok(Some(_)))
     }
 }
 
@@ -158,8 +159,8 @@ impl Scan {
     fn find_records(&mut self, image: &mut Image, store: u64) {
         let mut at = FIRST_RECORD;
         while let Some(sector) = image.sector(at) {
-            let head = match RecordHead::decode(sector) {
-                Ok(head) => head.filter(|head| head.store == store),
+            let head = match RecordHead::decode(sector, store) {
+                Ok(head) => head,
                 Err(error) => {
                     self.open = Some(error.to_string());
                     None
@@ -172,7 +173,7 @@ impl Scan {
             };
             let from = at as usize + HEAD_BYTES;
             let body = image.bytes.slice(from..from + head.body_bytes as usize);
-            if crc32c::crc32c(&body) != head.body_crc {
+            if checksum::of(&body) != head.body_checksum {
                 self.broken.insert(head.seq);
             } else if self.records.insert(head.seq, body.clone()).is_some_and(|other| other != body) {
                 // Two of one number: nobody knows which.

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use wire::chunk::ChunkKey;
 
 use super::super::aligned::Aligned;
+use super::super::checksum;
 use super::super::disk::Disk;
 use super::super::file_disk::FileDisk;
 use super::super::record::{BLOCK, Slot, digest_of};
@@ -169,7 +170,8 @@ impl Files {
             let found = slots.iter().find_map(|slot| Some((slot, self.bytes(slot, journal)?)));
             let slot = found.as_ref().map(|(slot, _)| *slot).or(slots.first());
             content.older |= slot != slots.first();
-            content.digest = content.digest.wrapping_add(slot.map_or(0, |slot| digest_of(*block, slot.crc)));
+            content.digest =
+                content.digest.wrapping_add(slot.map_or(0, |slot| digest_of(*block, slot.checksum)));
             match found {
                 Some((_, mut bytes)) => {
                     bytes.truncate(len.min(BLOCK as u64) as usize);
@@ -189,7 +191,7 @@ impl Files {
         let mut bytes = Aligned::zeros(BLOCK);
         // A place that can't be read is a block that is lost.
         self.data.read(&mut [(slot.position * BLOCK as u64, &mut bytes)]).ok()?;
-        (crc32c::crc32c(&bytes) == slot.crc).then(|| bytes.to_vec())
+        (checksum::of(&bytes) == slot.checksum).then(|| bytes.to_vec())
     }
 
     /// The file of an inode; a new one has no name yet.

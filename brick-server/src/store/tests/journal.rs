@@ -1,5 +1,7 @@
 //! The journal and what it has to do with the rest.
 
+use super::super::faulty::STORE;
+use super::super::journal::RecordHead;
 use super::super::log::{self, Appended, Log};
 use super::super::owners;
 use super::*;
@@ -33,6 +35,20 @@ fn a_hole_is_refused() {
     journal.poke(4096, &[0; 512]);
     let refused = try_open(&machine, LIMITS).unwrap_err().to_string();
     assert!(refused.contains("neither of its files begins as it should"), "{refused}");
+}
+
+/// As a user may have written it, and the lap before has left it: at the journal's end, and behind it.
+#[test]
+fn data_that_looks_like_a_record_is_none() {
+    let machine = machine();
+    let mut head = RecordHead::of(STORE + 1, 7, b"", 512).encode();
+    head[4] = 99;
+    let crc = crc32c::crc32c(&head[..36]);
+    head[36..].copy_from_slice(&crc.to_le_bytes());
+    for at in [8192, 65_536] {
+        machine.journal[0].poke(at, &head);
+    }
+    assert_eq!(open(&machine).usage().chunks, 0);
 }
 
 /// A record that was cut off is no record; the next one takes its place.
@@ -149,6 +165,6 @@ fn owners_are_there_after_a_trim() {
     assert!(known.len() > 5);
     for ((key, block), slot) in known {
         let owner = table.get(&slot.position).unwrap_or_else(|| panic!("nobody owns block {block} of {key}"));
-        assert_eq!(owner.crc, slot.crc, "block {block} of {key}");
+        assert_eq!(owner.checksum, slot.checksum, "block {block} of {key}");
     }
 }

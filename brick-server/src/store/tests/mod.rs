@@ -100,7 +100,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
             if random.one_in(2) {
                 len = len.next_multiple_of(BLOCK as u64);
             }
-            let data = random.bytes(len as usize);
+            let data = random.sealed_blocks(len as usize);
             let end = (offset + len) as usize;
             write(store, key, offset as u32, &data)?;
             bytes.resize(bytes.len().max(end), 0);
@@ -146,7 +146,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
         }
         _ => {
             let len = 1 + random.below(size);
-            let data = Bytes::from(random.bytes(len as usize));
+            let data = Bytes::from(random.sealed_blocks(len as usize));
             let mut staged = Staged::of(key);
             let border = (len / 2 / BLOCK as u64) as usize * BLOCK;
             store.stage(&mut staged, 0, &data.slice(..border))?;
