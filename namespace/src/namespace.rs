@@ -379,12 +379,12 @@ impl Namespace {
         })
     }
 
-    /// What is wanted of the bricks.
+    /// The map, and what is wanted of its bricks at the same moment.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn wishes(&self) -> Result<Wishes, Error> {
-        wishes::read(&*self.db, &self.map())
+    pub fn map_and_wishes(&self) -> Result<(Arc<ClusterMap>, Wishes), Error> {
+        wishes::with_map(&*self.db, self.map())
     }
 
     /// What is known of the bricks now, for a plan.

@@ -44,7 +44,7 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
 
 /// Plans once and has the steps taken.
 async fn pass(namespace: &Namespace) -> Result<(), Error> {
-    let (map, wishes) = (namespace.map(), namespace.wishes()?);
+    let (map, wishes) = namespace.map_and_wishes()?;
     lock(&namespace.watchers.bricks).forget_removed(&map);
     let facts = namespace.facts(&wishes)?;
     // What is even is not known before the heads of all chains have said what they hold.

@@ -7,6 +7,7 @@
 //!    chains decides (`an_old_step_is_left_out`).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use wire::id::{BootId, BrickId, ChainId, StoreId};
 use wire::map::{BrickInfo, ClusterMap};
@@ -18,6 +19,7 @@ use crate::chain::plan::{self, Step};
 use crate::error::Error;
 use crate::machine::txn::{self, Do, Txn};
 use crate::machine::{bricks, trims};
+use crate::store::maps::{decode_epoch, decode_map};
 use crate::store::{Read, keys};
 
 /// Most copies one brick may be asked to take part in making at a time.
@@ -33,6 +35,23 @@ pub fn read(state: &dyn Read, map: &ClusterMap) -> Result<Wishes, Error> {
     }
     let next_brick = map.bricks.keys().next_back().map_or(0, |last| last.0.saturating_add(1));
     Ok(Wishes { next_brick, ..Wishes::new(0) })
+}
+
+/// What is wanted, and the map of the same moment: `known`, or a newer one. Commands are stored before their map is published, and a
+/// brick whose number is given and that an older map lacks would pass for removed.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn with_map(state: &dyn Read, mut known: Arc<ClusterMap>) -> Result<(Arc<ClusterMap>, Wishes), Error> {
+    loop {
+        let wishes = read(state, &known)?;
+        match state.get(keys::MAP)? {
+            Some(stored) if decode_epoch(keys::MAP, &stored)? > known.epoch => {
+                known = Arc::new(decode_map(keys::MAP, &stored)?);
+            }
+            _ => return Ok((known, wishes)),
+        }
+    }
 }
 
 /// [`read`], within a command.

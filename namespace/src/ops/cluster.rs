@@ -119,11 +119,10 @@ impl Namespace {
         records: u64,
     ) -> Result<ClusterReply, Status> {
         let (id, boot) = (brick.brick, brick.boot);
-        let map = self.map();
+        let (map, wishes) = self.map_and_wishes().map_err(|error| self.failed(&error))?;
         let Some(known) = map.bricks.get(&id) else {
-            let given = self.wishes().map_err(|error| self.failed(&error))?.next_brick;
             // It may be about to be added, or it was removed.
-            return Err(if id.0 < given { Status::Forbidden } else { Status::Busy });
+            return Err(if id.0 < wishes.next_brick { Status::Forbidden } else { Status::Busy });
         };
         if known.store != brick.store {
             self.told(may_take_the_place(&*self.db, &map, &brick))?;
@@ -446,8 +445,7 @@ impl Namespace {
             });
         }
         sessions.sort_by_key(|s| s.session);
-        let (map, now) = (self.map(), Instant::now());
-        let wishes = self.wishes()?;
+        let ((map, wishes), now) = (self.map_and_wishes()?, Instant::now());
         let facts = self.facts(&wishes)?;
         let stuck = plan(&map, &wishes, &facts).stuck;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

@@ -38,6 +38,16 @@ fn wishes(world: &World) -> Wishes {
     namespace::machine::wishes::read(&**world.machine.store(), &world.machine.map()).unwrap()
 }
 
+/// Who asks between the two steps, storing a command and publishing its map, has an old map and new wishes.
+#[test]
+fn a_brick_that_was_just_added_does_not_pass_for_removed() {
+    let mut world = World::new();
+    let published = world.machine.map();
+    let brick = add(&mut world, 100, "new");
+    let (map, wishes) = namespace::machine::wishes::with_map(&**world.machine.store(), published).unwrap();
+    assert!(brick.0 < wishes.next_brick && map.bricks.contains_key(&brick));
+}
+
 /// Six bricks in chains, on six machines.
 fn six() -> World {
     let mut world = World::new();
