@@ -354,6 +354,8 @@ impl Shared {
                     if damaged_rounds == DAMAGED_ROUNDS {
                         return Err(Error::Corrupt { key });
                     }
+                    // They may be repairing it.
+                    retry.take_time();
                 }
             }
             if self.is_leaderless()
@@ -365,7 +367,7 @@ impl Shared {
                     return Ok(answer);
                 }
             }
-            self.refresh_map_or_pause(&mut retry, &map, &last).await?;
+            self.pause_for_map(&mut retry, map.epoch, "the bricks", &last).await?;
         }
     }
 
@@ -384,18 +386,6 @@ impl Shared {
             }
         }
         None
-    }
-
-    /// Waits a little, and has a newer map afterwards if there is one.
-    async fn refresh_map_or_pause(
-        &self,
-        retry: &mut Retry<'_>,
-        map: &ClusterMap,
-        last: &str,
-    ) -> Result<(), Error> {
-        retry.pause("the bricks", last).await?;
-        self.refresh_map(map.epoch).await;
-        Ok(())
     }
 
     /// The bytes of a piece; what is missing at the end is zeros.
@@ -563,7 +553,7 @@ impl Shared {
                     _ => {}
                 }
             }
-            self.refresh_map_or_pause(&mut retry, &map, &last).await?;
+            self.pause_for_map(&mut retry, map.epoch, "the bricks", &last).await?;
         }
     }
 

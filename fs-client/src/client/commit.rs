@@ -159,8 +159,8 @@ impl Shared {
             else {
                 return Ok(());
             };
-            retry.pause("the bricks to commit", format!("brick {brick}: {error}")).await?;
-            self.refresh_map(map.epoch).await;
+            let last = format!("brick {brick}: {error}");
+            self.pause_for_map(&mut retry, map.epoch, "the bricks to commit", &last).await?;
         }
     }
 
@@ -272,10 +272,10 @@ impl Shared {
                     return Err(retry.give_up("the bricks to commit", "they restart again and again"));
                 }
                 Round::InDoubt(doubt) => {
-                    let paused = retry.pause("the bricks to commit", doubt.why).await;
+                    let paused =
+                        self.pause_for_map(&mut retry, map.epoch, "the bricks to commit", &doubt.why).await;
                     full |= doubt.full;
                     paused.map_err(|error| if full { FsError::NoSpace.into() } else { error })?;
-                    self.refresh_map(map.epoch).await;
                 }
             }
         }

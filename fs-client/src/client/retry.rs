@@ -32,6 +32,16 @@ impl<'a> Retry<'a> {
         self.deadline += time;
     }
 
+    /// Pauses begin with the shortest again.
+    pub(crate) fn hurry(&mut self) {
+        self.wait = FIRST_WAIT;
+    }
+
+    /// Pauses are the longest from now on.
+    pub(crate) fn take_time(&mut self) {
+        self.wait = LONGEST_WAIT;
+    }
+
     /// When the patience ends.
     pub(crate) fn deadline(&self) -> Instant {
         self.deadline

@@ -41,8 +41,8 @@ use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
 
-/// How long a fetch of the map waits for a newer one.
-const MAP_WAIT_MS: u32 = 500;
+/// Longest wait for the map by a call that has failed, and is to be tried again.
+const REFRESH_WAIT: Duration = Duration::from_secs(2);
 /// Longest wait for the namespace to take note of a brick that does not answer.
 const SUSPECT_WAIT: Duration = Duration::from_millis(300);
 /// How long the background fetch of the map waits for a newer one. A namespace that stops lets
@@ -495,7 +495,34 @@ impl Shared {
         }
     }
 
-    /// Sees to it that the map is newer than `seen`, as far as one short wait can.
+    /// Waits before the next attempt of what has failed by the map `seen`: for the pause, or until there is a newer map.
+    ///
+    /// # Errors
+    /// As [`Retry::pause`].
+    pub(crate) async fn pause_for_map(
+        &self,
+        retry: &mut Retry<'_>,
+        seen: MapEpoch,
+        what: &str,
+        last: &str,
+    ) -> Result<(), Error> {
+        let mut maps = self.session.map_changes();
+        tokio::select! {
+            biased;
+            paused = retry.pause(what, last) => paused?,
+            // The sender lives in `self`.
+            _ = maps.wait_for(|map| map.epoch > seen) => {}
+        }
+        self.refresh_map(seen).await;
+        if self.map().epoch > seen {
+            // Who has just taken over may need a moment, which has nothing to do with how long the other was waited for.
+            retry.hurry();
+        }
+        Ok(())
+    }
+
+    /// Has the map be newer than `seen` if there is such a one. None is waited for: a brick may be busy under the newest map
+    /// (`a_brick_that_is_busy_for_a_moment_is_asked_again_at_once`).
     pub(crate) async fn refresh_map(&self, seen: MapEpoch) {
         if self.map().epoch > seen {
             return;
@@ -507,9 +534,8 @@ impl Shared {
             return;
         }
         *last_asked = Some(Instant::now());
-        let deadline = Instant::now() + Duration::from_millis(u64::from(MAP_WAIT_MS) * 4);
         // Broken locks are told to the one who always asks, too.
-        self.fetch_map(seen, MAP_WAIT_MS, deadline).await;
+        self.fetch_map(seen, 0, Instant::now() + REFRESH_WAIT).await;
     }
 
     /// Asks for the map once; what broken locks are to be given up, if that worked.

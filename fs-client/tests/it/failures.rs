@@ -1,7 +1,7 @@
 //! What programs see when something breaks.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use brickyard_fs_client::{ClientConfig, Error, FallocateMode, OpenOptions};
@@ -159,6 +159,30 @@ async fn an_end_that_cannot_wait_writes_what_can_be_written() {
     let attr = cluster.namespace.attr_of(whole.ino());
     assert_eq!(attr.size, 50_000, "its size was not told");
     assert_eq!(cluster.world.durable_file(whole.ino(), &attr.layout, attr.size), b);
+}
+
+/// As a new head is, while it compares its copies. The map is the newest already: no other one is waited for.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_brick_that_is_busy_for_a_moment_is_asked_again_at_once() {
+    let cluster = Cluster::start().await;
+    let client = cluster.client().await;
+    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let mut took = Vec::new();
+    for _ in 0..5 {
+        let asked = AtomicUsize::new(0);
+        cluster.world.fault(move |_, request| {
+            let is_busy = is_change(request) && asked.fetch_add(1, Ordering::SeqCst) < 2;
+            is_busy.then_some(Fault::Refuse(Status::Busy))
+        });
+        let begun = Instant::now();
+        client.write_at(&file, 0, b"soon").await.unwrap();
+        client.fsync(&file).await.unwrap();
+        took.push(begun.elapsed());
+    }
+    took.sort();
+    assert!(took[2] < Duration::from_millis(400), "{took:?}");
+    client.release(file).await.unwrap();
+    client.shutdown().await.unwrap();
 }
 
 /// A piece takes longer than a small call may, and the line of them longer than one may be tried for: each is sent once, and none fails.
