@@ -119,7 +119,7 @@ pub async fn compare(
             continue;
         }
         if Stamp::told(a.as_ref()) != Stamp::told(b.as_ref()) {
-            match level(brick, place, other, key, rule).await {
+            match level(brick, place, other, key, rule, a.zip(b)).await {
                 Err(Status::Fs(FsError::NoSpace)) if rule == Rule::Ours => {
                     refusals += 1;
                     continue;
@@ -131,21 +131,23 @@ pub async fn compare(
     }
 }
 
-/// Levels one chunk. Says whether there was anything to do.
+/// Levels one chunk; `listed`: this copy and the other's as the lists had them, if both did. Says whether there was anything to do.
 async fn level(
     brick: &Brick,
     place: &Place,
     other: BrickId,
     key: ChunkKey,
     rule: Rule,
+    listed: Option<(ChunkSummary, ChunkSummary)>,
 ) -> Result<bool, Status> {
     if rule == Rule::Theirs {
         // Under its gate, since changes of the chunk may be on their way here.
         settle::ask_to_level(brick, place, key).await?;
         return Ok(true);
     }
-    let turn = brick.syncs.turn(other).await;
-    let sent = level_gated(brick, place, other, key, rule).await?;
+    // A new head waits for no turn: writers wait for it.
+    let turn = if rule == Rule::Ours { Some(brick.syncs.turn(other).await) } else { None };
+    let sent = level_gated(brick, place, other, key, rule, listed).await?;
     drop(turn);
     brick.copying.passed(sent.unwrap_or(0)).await;
     Ok(sent.is_some())
@@ -158,9 +160,21 @@ async fn level_gated(
     other: BrickId,
     key: ChunkKey,
     rule: Rule,
+    listed: Option<(ChunkSummary, ChunkSummary)>,
 ) -> Result<Option<u64>, Status> {
     let _gate = brick.alone(key).await?;
     let mine = brick.chunk(key).await?;
+    // For a small change, asking what the member holds costs as much as sending it. It refuses a patch for another copy than its own.
+    if let Some((ours, theirs)) = listed
+        && rule == Rule::Ours
+        && theirs.version < ours.version
+        && copy::equal(mine.as_ref(), Some(&ours))
+    {
+        match copy::equalise_from(brick, place, key, other, Some(theirs)).await {
+            Err(Status::Busy) => {}
+            done => return done.map(Some),
+        }
+    }
     let mut found = copy::theirs(brick, place, key, other).await?;
     if copy::equal(mine.as_ref(), found.as_ref()) {
         return Ok(None);

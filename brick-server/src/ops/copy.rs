@@ -162,7 +162,7 @@ pub async fn equalise(brick: &Brick, place: &Place, key: ChunkKey, to: BrickId) 
     equalise_from(brick, place, key, to, other).await.map(drop)
 }
 
-/// [`equalise`] for who has asked what the member holds, and has had the gate since. Returns the bytes of data that were sent.
+/// [`equalise`] for who knows what the member holds. Returns the bytes of data that were sent.
 ///
 /// # Errors
 /// As a status.

@@ -118,8 +118,7 @@ pub async fn patch(
     let key = part.to.key;
     let _gate = brick.alone(key).await?;
     let place = brick.admit_now(chain, Wish::Follow)?;
-    let (here, extents) = brick.disk(move |store| store.extents(key)).await?;
-    let here = here.map(|header| inspect::summary(key, &header));
+    let here = brick.chunk(key).await?.map(|header| inspect::summary(key, &header));
     let now = base_of(here.as_ref());
     let before = brick.staging.take(&part);
     if now != part.base {
@@ -133,7 +132,8 @@ pub async fn patch(
     let lineage = part.lineage.take();
     brick.given(lineage.as_ref()).await?;
     let is_alike = here.is_some_and(|here| (here.digest, here.len) == (part.to.digest, part.to.len));
-    if is_alike && part.first == Some(extents) && part.last && part.ranges.is_empty() {
+    let is_empty = part.last && part.ranges.is_empty();
+    if is_alike && is_empty && part.first == Some(brick.disk(move |store| store.extents(key)).await?.1) {
         // Only the number differs: that takes no space, which a full brick does not have.
         let version = part.to.version;
         let lineages = brick.lineages.clone();

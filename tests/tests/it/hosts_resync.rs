@@ -120,21 +120,51 @@ fn scattered_records_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
     scattered_over_the_link(150)
 }
 
-/// All is counted that passes the member's link either way, headers and heartbeats too.
+/// What is said about a chunk must not cost more than a sector of it.
+#[test]
+fn a_sector_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> Result<()> {
+    const FILES: u64 = 1500;
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let write_all = |cluster: &mut HostCluster, round: u64, at: u64, len: usize| {
+        for number in 0..FILES {
+            let path = cluster.mountpoint().join(number.to_string());
+            let file = File::options().write(true).create(true).truncate(false).open(path)?;
+            file.write_all_at(&seed::bytes(round * FILES + number, at, len), at)?;
+        }
+        // It leaves nothing unwritten.
+        cluster.mount.stop()?;
+        cluster.mount.start()
+    };
+    write_all(&mut cluster, 0, 0, 5120)?;
+    cluster.bricks[1].host().cut()?;
+    write_all(&mut cluster, 1, 777, 512)?;
+    let (changed, moved) = (FILES * 512, on_the_link_until_whole(&cluster)?);
+    eprintln!("{changed} bytes changed, {moved} bytes moved");
+    ensure!((changed..=2 * changed).contains(&moved), "{changed} bytes changed, {moved} bytes moved");
+    cluster.check(true)?;
+    cluster.allow_log("");
+    cluster.finish()
+}
+
+/// Lets brick 1 back in. All is counted that passes its link either way, headers and heartbeats too.
+fn on_the_link_until_whole(cluster: &HostCluster) -> Result<u64> {
+    let away = &cluster.bricks[1];
+    let on_its_link = || anyhow::Ok(away.received_bytes()? + away.sent_bytes()?);
+    let before = on_its_link()?;
+    away.host().heal()?;
+    cluster.wait_whole(LIMIT)?;
+    Ok(on_its_link()? - before)
+}
+
 fn scattered_over_the_link(step_bytes: u64) -> Result<()> {
     const STEPS: usize = 4000;
     let cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     let mut file = Scattered::on(&cluster, step_bytes)?;
-    let away = &cluster.bricks[1];
-    let on_its_link = || anyhow::Ok(away.received_bytes()? + away.sent_bytes()?);
-    away.host().cut()?;
+    cluster.bricks[1].host().cut()?;
     while file.changed.len() < STEPS {
         file.write()?;
     }
-    let before = on_its_link()?;
-    away.host().heal()?;
-    cluster.wait_whole(LIMIT)?;
-    let (changed, moved) = (file.changed_bytes(), on_its_link()? - before);
+    let (changed, moved) = (file.changed_bytes(), on_the_link_until_whole(&cluster)?);
     ensure!(moved >= changed, "{moved} bytes can't have brought it {changed}");
     file.finish(cluster, changed, moved)
 }
