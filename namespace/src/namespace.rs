@@ -387,25 +387,25 @@ impl Namespace {
         wishes::with_map(&*self.db, self.map())
     }
 
-    /// What is known of the bricks now, for a plan.
+    /// What is known of the bricks now, for a plan by this map. By an older one, a member that has just been told to leave would count as informed.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn facts(&self, wishes: &Wishes) -> Result<Facts, Error> {
-        let (map, now) = (self.map(), Instant::now());
+    pub fn facts(&self, map: &ClusterMap, wishes: &Wishes) -> Result<Facts, Error> {
+        let now = Instant::now();
         let owing = self.counters()?.owed.into_keys().collect();
         let bricks = lock(&self.watchers.bricks);
         let space = bricks.reports().into_iter().map(|(brick, report)| (brick, Space::of(&report)));
         let limit = Duration::from_millis(wishes.repair_after_ms);
-        let missed = bricks.missed(&map).into_iter();
+        let missed = bricks.missed(map).into_iter();
         let lost = missed.filter(|(_, since)| now.saturating_duration_since(*since) >= limit);
-        let on_their_way = on_their_way(self, &map);
-        let informed = bricks.informed(&map).difference(&on_their_way).copied().collect();
+        let on_their_way = on_their_way(self, map);
+        let informed = bricks.informed(map).difference(&on_their_way).copied().collect();
         let pairs = lock(&self.watchers.apart).pairs(now);
         let long = pairs.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= limit);
         Ok(Facts {
             space: space.collect(),
-            sizes: bricks.sizes(&map),
+            sizes: bricks.sizes(map),
             lost: lost.map(|(brick, _)| brick).collect(),
             owing,
             informed,

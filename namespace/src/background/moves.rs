@@ -46,7 +46,7 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
 async fn pass(namespace: &Namespace) -> Result<(), Error> {
     let (map, wishes) = namespace.map_and_wishes()?;
     lock(&namespace.watchers.bricks).forget_removed(&map);
-    let facts = namespace.facts(&wishes)?;
+    let facts = namespace.facts(&map, &wishes)?;
     // What is even is not known before the heads of all chains have said what they hold.
     let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
     lay_out(namespace, &map, &facts).await;

@@ -446,7 +446,7 @@ impl Namespace {
         }
         sessions.sort_by_key(|s| s.session);
         let ((map, wishes), now) = (self.map_and_wishes()?, Instant::now());
-        let facts = self.facts(&wishes)?;
+        let facts = self.facts(&map, &wishes)?;
         let stuck = plan(&map, &wishes, &facts).stuck;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let bricks = lock(&self.watchers.bricks);
