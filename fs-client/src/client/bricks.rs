@@ -367,7 +367,7 @@ impl Shared {
                     return Ok(answer);
                 }
             }
-            self.pause_for_map(&mut retry, map.epoch, "the bricks", &last).await?;
+            self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
         }
     }
 
@@ -386,6 +386,23 @@ impl Shared {
             }
         }
         None
+    }
+
+    /// Waits before a chunk's chain, which has not served by `map`, is asked again.
+    async fn pause_for_chain(
+        &self,
+        retry: &mut Retry<'_>,
+        map: &ClusterMap,
+        (layout, key): (&FileLayout, ChunkKey),
+        last: &str,
+    ) -> Result<(), Error> {
+        self.pause_for_map(retry, map.epoch, "the bricks", last).await?;
+        let epoch_in = |map: &ClusterMap| chain_of(map, layout, key.index).map(|chain| chain.epoch);
+        if epoch_in(&self.map()) != epoch_in(map) {
+            // Who has just taken over may need a moment, which has nothing to do with how long the other was waited for.
+            retry.hurry();
+        }
+        Ok(())
     }
 
     /// The bytes of a piece; what is missing at the end is zeros.
@@ -553,7 +570,7 @@ impl Shared {
                     _ => {}
                 }
             }
-            self.pause_for_map(&mut retry, map.epoch, "the bricks", &last).await?;
+            self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
         }
     }
 

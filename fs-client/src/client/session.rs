@@ -514,10 +514,6 @@ impl Shared {
             _ = maps.wait_for(|map| map.epoch > seen) => {}
         }
         self.refresh_map(seen).await;
-        if self.map().epoch > seen {
-            // Who has just taken over may need a moment, which has nothing to do with how long the other was waited for.
-            retry.hurry();
-        }
         Ok(())
     }
 
