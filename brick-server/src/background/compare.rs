@@ -165,17 +165,21 @@ async fn level_gated(
     let _gate = brick.alone(key).await?;
     let mine = brick.chunk(key).await?;
     // For a small change, asking what the member holds costs as much as sending it. It refuses a patch for another copy than its own.
-    if let Some((ours, theirs)) = listed
-        && rule == Rule::Ours
-        && theirs.version < ours.version
-        && copy::equal(mine.as_ref(), Some(&ours))
-    {
-        match copy::equalise_from(brick, place, key, other, Some(theirs)).await {
+    let assumed = listed.and_then(|(ours, theirs)| {
+        let is_behind = theirs.version < ours.version && copy::equal(mine.as_ref(), Some(&ours));
+        (rule == Rule::Ours && is_behind).then_some(theirs)
+    });
+    if assumed.is_some() {
+        match copy::equalise_from(brick, place, key, other, assumed).await {
             Err(Status::Busy) => {}
             done => return done.map(Some),
         }
     }
     let mut found = copy::theirs(brick, place, key, other).await?;
+    if assumed.is_some() && Stamp::told(found.as_ref()) == Stamp::told(assumed.as_ref()) {
+        // It is slow, then. Writers wait at the gate.
+        return Err(Status::Busy);
+    }
     if copy::equal(mine.as_ref(), found.as_ref()) {
         return Ok(None);
     }
