@@ -102,10 +102,11 @@ impl fmt::Display for Pairs {
         let told = |turns: Vec<Turn>| {
             let of = |figure: fn(&Turn) -> f64| median(&turns.iter().map(figure).collect::<Vec<_>>());
             format!(
-                "{:.1} MB/s, processors {:.0} % busy, {:.0} % with interrupts",
+                "{:.1} MB/s, processors {:.0} % busy, {:.0} % with interrupts, {:.0} % of their time stolen",
                 of(|turn| turn.rate),
                 of(|turn| turn.load.busy) * 100.0,
-                of(|turn| turn.load.interrupts) * 100.0
+                of(|turn| turn.load.interrupts) * 100.0,
+                of(|turn| turn.load.stolen) * 100.0
             )
         };
         let (turns, unbound) = self.turns.iter().copied().unzip();
@@ -234,7 +235,7 @@ mod tests {
 
     /// Of readers that get 450 MB/s of links that carry 600.
     fn verdict(unbound_rate: f64, busy: f64) -> String {
-        let turn = |rate| Turn { rate, load: Load { busy, interrupts: 0.0 } };
+        let turn = |rate| Turn { rate, load: Load { busy, interrupts: 0.0, stolen: 0.0 } };
         Pairs {
             way: Way::Cached,
             links: 600.0,
