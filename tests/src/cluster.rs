@@ -82,8 +82,8 @@ impl Workshop {
     /// Makes an empty directory that any user may traverse.
     pub fn new() -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
-        sweep(&base);
+        let base = workshops();
+        sweep();
         still::watch(&base)?;
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let root = base.join(format!("{PREFIX}{}-{number}", std::process::id()));
@@ -127,9 +127,14 @@ impl Drop for Workshop {
     }
 }
 
+/// Where workshops are made.
+fn workshops() -> PathBuf {
+    std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
+}
+
 /// Removes what a test process that no longer lives left behind.
-fn sweep(base: &Path) {
-    let Ok(entries) = std::fs::read_dir(base) else { return };
+pub(crate) fn sweep() {
+    let Ok(entries) = std::fs::read_dir(workshops()) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let owner = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());

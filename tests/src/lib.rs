@@ -22,6 +22,7 @@ pub mod cluster;
 pub mod disks;
 pub mod history;
 pub mod hosts;
+pub mod janitor;
 pub mod kernel;
 pub mod links;
 pub mod logs;

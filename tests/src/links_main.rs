@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
+use brickyard_tests::janitor;
 use brickyard_tests::links::{self, Plan, Waits};
 use brickyard_tests::netns::USUAL_PACKET_KIB;
 
@@ -10,13 +11,7 @@ use brickyard_tests::netns::USUAL_PACKET_KIB;
 const LARGE_PACKET_KIB: u32 = 256;
 
 fn main() -> ExitCode {
-    match run() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("brickyard-bench-links: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    janitor::main("brickyard-bench-links", run)
 }
 
 fn run() -> Result<()> {

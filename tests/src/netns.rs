@@ -64,7 +64,7 @@ fn namespaces() -> Vec<String> {
 }
 
 /// Removes namespaces of tests that no longer live.
-fn sweep() {
+pub(crate) fn sweep() {
     for name in namespaces() {
         let owner = name.split('-').nth(1).and_then(|pid| pid.parse::<u32>().ok());
         if owner.is_none_or(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {

@@ -4,16 +4,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use brickyard_tests::{seed, thrash};
+use brickyard_tests::{janitor, seed, thrash};
 
 fn main() -> ExitCode {
-    match run() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("brickyard-thrash: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    janitor::main("brickyard-thrash", run)
 }
 
 fn run() -> Result<()> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::cluster::{binary, mounts_below};
+use brickyard_tests::cluster::{Workshop, binary, mounts_below};
 use brickyard_tests::netns::World;
 use brickyard_tests::{HostCluster, Run, Shape, seed, still, tree, wait};
 
@@ -36,6 +36,24 @@ fn a_world_leaves_nothing() -> Result<()> {
     let left = Run::new("ip").args(["netns", "list"]).ok()?.text();
     ensure!(!left.contains(&format!("-{}-", std::process::id())), "{left}");
     Ok(())
+}
+
+/// As by Ctrl-C, or worse.
+#[test]
+fn a_killed_thrashing_leaves_nothing() -> Result<()> {
+    // No other test sweeps in there.
+    let workshop = Workshop::new()?;
+    let base = workshop.path();
+    let thrash = Run::new("env").args(["-u", "BRICKYARD_TEST_KEEP", env!("CARGO_BIN_EXE_brickyard-thrash")]);
+    let thrash = thrash.env("BRICKYARD_BIN", binary()?).env("TMPDIR", base).start()?;
+    let own = format!("-{}-", thrash.0.id());
+    let has_hosts =
+        || -> Result<bool> { Ok(Run::new("ip").args(["netns", "list"]).ok()?.text().contains(&own)) };
+    wait::until_true("it has disks and hosts", LIMIT, || Ok(mounts_below(base).len() > 1 && has_hosts()?))?;
+    drop(thrash);
+    let is_swept =
+        || Ok(mounts_below(base).is_empty() && std::fs::read_dir(base)?.count() == 0 && !has_hosts()?);
+    wait::until_true("all is swept", LIMIT, is_swept)
 }
 
 /// Init, tokens, bricks, mount; a tree goes in and comes back; every process is restarted; nothing
