@@ -40,6 +40,8 @@ pub struct Config {
     pub farewell: bool,
     /// What was acknowledged is made durable at least this often. Default 2 s.
     pub commit_interval: Duration,
+    /// After so long, `salvage` finds what is durable without the journal too. Default 1 min.
+    pub write_back_interval: Duration,
     /// Writes from this size on go along the chain while they are received, and are written by all members at the same time, in bytes.
     /// Smaller ones are written by the head, then sent by it to each member. Default 64 KiB.
     pub cut_through_bytes: usize,
@@ -82,6 +84,7 @@ impl Config {
             fence_after: BrickTiming::default().fence_after,
             farewell: true,
             commit_interval: Duration::from_secs(2),
+            write_back_interval: Duration::from_secs(60),
             cut_through_bytes: CUT_THROUGH_BYTES,
             copy_bytes_per_second: 64 << 20,
             scrub_period: Duration::from_secs(7 * 24 * 3600),

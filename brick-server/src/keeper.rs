@@ -154,6 +154,7 @@ impl Keeper {
             store.clone(),
             self.metrics.clone(),
             self.config.commit_interval,
+            self.config.write_back_interval,
         );
         let brick = Arc::new(Brick::new(Parts {
             committer: committer.map_err(Error::Thread)?,

@@ -1,6 +1,6 @@
 //! The committer: one thread a brick makes everything acknowledged durable, for all who wait
 //! in one go, at least once an interval and whenever much waits. It knows for how long that has
-//! been refused for want of room.
+//! been refused for want of room. Now and then it has the store write back.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -49,7 +49,7 @@ pub struct Committer {
 }
 
 impl Committer {
-    /// Starts the thread.
+    /// Starts the thread. It commits at least once an `interval`, and writes back once a `write_back_interval`.
     ///
     /// # Errors
     /// What the operating system says.
@@ -58,11 +58,12 @@ impl Committer {
         store: Arc<dyn ChunkStore>,
         metrics: Arc<Metrics>,
         interval: Duration,
+        write_back_interval: Duration,
     ) -> std::io::Result<Committer> {
         let shared = Arc::new(Shared::new(store, metrics, interval));
         let inner = shared.clone();
         let builder = std::thread::Builder::new().name(name.to_owned()).stack_size(1 << 20);
-        let thread = builder.spawn(move || run(&inner))?;
+        let thread = builder.spawn(move || run(&inner, write_back_interval))?;
         Ok(Committer { shared, thread: Mutex::new(Some(thread)) })
     }
 
@@ -146,7 +147,8 @@ impl Committer {
     }
 }
 
-fn run(shared: &Shared) {
+fn run(shared: &Shared, write_back_interval: Duration) {
+    let mut written_back = Instant::now();
     loop {
         let (waiters, closed) = {
             let mut orders = shared.lock();
@@ -160,6 +162,13 @@ fn run(shared: &Shared) {
         carry_out(shared, waiters);
         if closed {
             return;
+        }
+        if written_back.elapsed() >= write_back_interval {
+            if let Err(error) = shared.store.write_back() {
+                // The store has told that its disk failed; room may come.
+                tracing::debug!(%error, "the journal was not written back");
+            }
+            written_back = Instant::now();
         }
     }
 }

@@ -4,6 +4,8 @@
 //! 1. The order is: held data to the data files, flushed; owners to their table, flushed; the backlog to the index, and
 //!    what is left of it to a summary; and only then the other segment is begun (`crashes_keep_what_was_committed`).
 //! 2. It needs no room on the disk while the backlog fits a summary (`a_store_needs_no_room_on_its_disk`).
+//! 3. A quiet brick may take years to fill its journal. A *write-back* is a checkpoint that leaves the journal as it is: what came
+//!    before can be salvaged without it (`what_was_written_back_needs_no_journal`).
 
 use std::collections::BTreeMap;
 
@@ -24,12 +26,7 @@ pub type Described = BTreeMap<u64, Owner>;
 impl<D: Disk, I: Index> Engine<D, I> {
     /// See the module's head.
     pub(super) fn checkpoint(&self, journal: &mut Journal<D>) -> Result<(), StoreError> {
-        self.write_deferred()?;
-        add(&self.tally.flushes, 3);
-        self.disk.sync().map_err(|e| self.fail(format!("flushing: {e}")))?;
-        self.enter_owners(0)?;
-        self.owners.sync().map_err(|e| self.fail(format!("the table of owners: {e}")))?;
-        self.hand_over(journal)?;
+        self.write_back_all(journal)?;
         while let Some(bytes) = self.index.lacking_bytes() {
             if bytes <= journal.summaries.room_bytes() {
                 let written = journal.summaries.write(&self.index.summary());
@@ -45,8 +42,29 @@ impl<D: Disk, I: Index> Engine<D, I> {
             }
             self.hand_over(journal)?;
         }
+        add(&self.tally.flushes, 1);
         journal.log.switch().map_err(|e| self.fail(format!("the journal: {e}")))?;
         add(&self.tally.checkpoints, 1);
+        Ok(())
+    }
+
+    /// Rule 3; nothing is done where no record has come since the last time.
+    pub(super) fn write_back_news(&self) -> Result<(), StoreError> {
+        let mut journal = lock(&self.journal);
+        self.check()?;
+        if journal.written_back == journal.log.last() { Ok(()) } else { self.write_back_all(&mut journal) }
+    }
+
+    fn write_back_all(&self, journal: &mut Journal<D>) -> Result<(), StoreError> {
+        self.write_deferred()?;
+        add(&self.tally.flushes, 2);
+        self.disk.sync().map_err(|e| self.fail(format!("flushing: {e}")))?;
+        self.enter_owners(0)?;
+        self.owners.sync().map_err(|e| self.fail(format!("the table of owners: {e}")))?;
+        self.hand_over(journal)?;
+        if self.index.lacking_bytes().is_none() {
+            journal.written_back = journal.log.last();
+        }
         Ok(())
     }
 

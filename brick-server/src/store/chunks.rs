@@ -15,7 +15,6 @@ use super::disk::Disk;
 use super::edit::{Edit, Parts};
 use super::engine::Engine;
 use super::index::Index;
-use super::lease::lock;
 use super::pieces::PieceDigest;
 use super::record::{BLOCK, GROUP_BLOCKS, Group, Header, digest_of};
 use super::{
@@ -340,11 +339,8 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.turns.take(|| self.commit_all())
     }
 
-    fn close(&self) -> Result<(), StoreError> {
-        self.commit()?;
-        // A failure is logged, and loses nothing: the journal has it all.
-        let _ = self.hand_over(&mut lock(&self.journal));
-        Ok(())
+    fn write_back(&self) -> Result<(), StoreError> {
+        self.write_back_news()
     }
 
     fn pressure(&self) -> Pressure {

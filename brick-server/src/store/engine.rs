@@ -118,6 +118,8 @@ pub(super) struct Journal<D> {
     pub(super) summaries: Summaries<D>,
     /// Whether the index had no room when it was last asked.
     pub(super) is_cramped: bool,
+    /// Up to this record, data files, table of owners and index are known to have everything.
+    pub(super) written_back: u64,
 }
 
 /// What an engine is made from once everything was read.
@@ -157,7 +159,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
             turns: Turns::default(),
             records: AtomicU64::new(parts.log.last()),
             reached: OnceLock::new(),
-            journal: Mutex::new(Journal { log: parts.log, summaries: parts.summaries, is_cramped: false }),
+            journal: Mutex::new(Journal {
+                log: parts.log,
+                summaries: parts.summaries,
+                is_cramped: false,
+                written_back: 0,
+            }),
             failure: OnceLock::new(),
             tally: Tally::default(),
             chunks: AtomicU64::new(parts.chunks),

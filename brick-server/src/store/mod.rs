@@ -406,12 +406,24 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// may succeed. [`StoreError::Failed`].
     fn commit(&self) -> Result<(), StoreError>;
 
-    /// The last commit: the index is given what it lacks, unless that is much or there is no room.
+    /// Brings what was committed from the journal to data files, table of owners and index, as far as that has room. Nothing
+    /// gets more durable by it; but [`salvage`] finds it then without the journal.
+    ///
+    /// # Errors
+    /// [`StoreError::NoSpace`], [`StoreError::Failed`]; the journal has it all.
+    fn write_back(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// The last commit, and a write-back.
     ///
     /// # Errors
     /// As [`ChunkStore::commit`].
     fn close(&self) -> Result<(), StoreError> {
-        self.commit()
+        self.commit()?;
+        // A failure is logged, and loses nothing.
+        let _ = self.write_back();
+        Ok(())
     }
 
     /// How much waits for a commit.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use brick_server::store::dir::{FileStore, Held};
 use brick_server::store::salvage::{Report, salvage};
@@ -11,8 +12,9 @@ use bytes::Bytes;
 use wire::brick::{Change, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, Ino, SessionId};
+use wire::map::MemberState::Serving;
 
-use crate::support::{CLUSTER, flip, key};
+use crate::support::{CHAIN, CLUSTER, Cluster, flip, key, until};
 
 const CHUNK: u32 = 1 << 20;
 
@@ -138,6 +140,60 @@ fn without_the_index_owners_tell() {
         }
         assert!(!report.by_index && report.notes.len() == 1, "{:?}", report.notes);
     }
+}
+
+/// Takes away a brick's journal, and perhaps its index.
+fn lose_journal(dir: &Path, and_index: bool) {
+    for name in ["journal.0", "journal.1"] {
+        std::fs::remove_file(dir.join(name)).unwrap();
+    }
+    if and_index {
+        std::fs::remove_dir_all(dir.join("index")).unwrap();
+    }
+}
+
+/// The journal has never been full. Small files have been nowhere else.
+#[test]
+fn what_was_written_back_needs_no_journal() {
+    for loses_index in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let (dir, out) = (root.path().join("brick"), root.path().join("out"));
+        let mut files = brick(&dir, false);
+        let held = Held::take(&dir, CLUSTER, None).unwrap();
+        let store = held.open(Limits::default()).unwrap();
+        write(&store, key(10, 0), 0, b"ten".to_vec());
+        files.insert("ino-10".into(), b"ten".to_vec());
+        store.close().unwrap();
+        let flushes = store.counters().flushes;
+        store.write_back().unwrap();
+        assert_eq!(store.counters().flushes, flushes, "a disk may rest while nothing is new");
+        drop((store, held));
+        lose_journal(&dir, loses_index);
+        let report = run(&dir, &out);
+        assert!(tree(&out) == files, "{:?}", tree(&out).keys());
+        assert_eq!((report.by_index, report.bad_blocks()), (!loses_index, 0));
+        assert!(report.partial.values().all(|file| file.older), "nobody knows what came later");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_brick_writes_back_by_itself() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.down(0).await;
+    let mut config = cluster.config(0);
+    config.limits = Limits::default();
+    (config.commit_interval, config.write_back_interval) =
+        (Duration::from_millis(20), Duration::from_millis(100));
+    cluster.up_with(0, config).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving)]);
+    cluster.write(key(1, 0), 0, b"a few bytes").await;
+    let (dir, out) = (cluster.dir_of(0), tempfile::tempdir().unwrap());
+    let has_an_owner = || std::fs::read(dir.join("owners.0")).unwrap().iter().any(|byte| *byte != 0);
+    until("the block has an owner", || std::future::ready(has_an_owner())).await;
+    cluster.crash(0).await;
+    lose_journal(&dir, true);
+    run(&dir, out.path());
+    assert_eq!(tree(out.path()), BTreeMap::from([("ino-1".into(), b"a few bytes".to_vec())]));
 }
 
 /// Blocks that rotted are left out and told, everything else is there.

@@ -116,6 +116,11 @@ fn run(seed: u64, met: &mut Met) {
                 4 => machine.journal[random.below(2) as usize].fail_sync(true),
                 5 => machine.owners.fail_sync(true),
                 6..10 => machine.index.refuse_nothing(),
+                10..20 if store.write_back().is_err() => {
+                    assert!(store.failure().is_some(), "a write-back was refused by disks that work");
+                    met.failed_disk += 1;
+                    break;
+                }
                 _ => {}
             }
         }
