@@ -1,13 +1,13 @@
 //! Has members join and leave chains, as [`crate::chain::plan`] says, and new files go where there is room, as
 //! [`crate::chain::tables`] says.
 //!
-//! Period: `plan_every`, at once when a member that leaves is known to know it, and not before all bricks had their time to
+//! Period: `plan_every`, and at once when a member that leaves is known to know it. Nobody is moved before all bricks had their time to
 //! be heard of after a start: who seems dead then may only not have spoken yet. Budget: the plan's own, so many copies a
 //! brick at a time.
 
 use std::sync::Arc;
 
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 use wire::map::ClusterMap;
 use wire::meta::Wishes;
@@ -21,10 +21,7 @@ use crate::namespace::{Namespace, lock};
 
 /// Runs until told to stop.
 pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
-    tokio::select! {
-        () = stopped(&mut stop) => return,
-        () = sleep(namespace.config.brick_grace) => {}
-    }
+    let all_heard = Instant::now() + namespace.config.brick_grace;
     let mut ticks = interval(namespace.config.plan_every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -36,20 +33,23 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
         if namespace.is_behind() {
             continue;
         }
-        if let Err(error) = pass(&namespace).await {
+        if let Err(error) = pass(&namespace, all_heard).await {
             namespace.failed(&error);
         }
     }
 }
 
 /// Plans once and has the steps taken.
-async fn pass(namespace: &Namespace) -> Result<(), Error> {
+async fn pass(namespace: &Namespace, all_heard: Instant) -> Result<(), Error> {
     let (map, wishes) = namespace.map_and_wishes()?;
     lock(&namespace.watchers.bricks).forget_removed(&map);
     let facts = namespace.facts(&map, &wishes)?;
     // What is even is not known before the heads of all chains have said what they hold.
     let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
     lay_out(namespace, &map, &facts).await;
+    if Instant::now() < all_heard {
+        return Ok(());
+    }
     let planned = plan(&map, &Wishes { rebalancing: wishes.rebalancing && known, ..wishes }, &facts);
     if !planned.steps.is_empty() {
         for step in &planned.steps {

@@ -7,10 +7,12 @@
 //!                 a member has less than 1/32 free
 //!   takes new files ──────────────────────────────> takes none
 //!                   <──────────────────────────────
-//!                 all members have 1/16 free or more
+//!                 all members have 1/32 more than that
 //! ```
 //!
-//! Of the disk's size, whoever it is that has taken the rest.
+//! Of the disk's size, whoever it is that has taken the rest. It takes a second until that is heard and heeded, and a small disk would be
+//! full by then: it closes below 2 GiB, or a quarter if that is less (`small_disks_close_in_time`), as long as any chain has more
+//! (`small_disks_are_used_before_full_ones`).
 //!
 //! 1. A chain with a full member gets no new files while another chain has room (`full_bricks_get_no_new_files`).
 //! 2. Where none has room all take new files: what is left is used to the last (`what_is_left_is_used`).
@@ -30,10 +32,12 @@ use crate::chain::plan::Space;
 pub const MOST_TABLES: usize = 128;
 /// Entries of all tables from which on none is made because of room.
 pub const MOST_ENTRIES: usize = 1 << 16;
-/// A brick with less free than this part of it takes no new files.
+/// A brick with less free than this part of it takes no new files, until it has such a part more.
 const CLOSES_BELOW: u64 = 32;
-/// A brick with this part of it free, or more, takes them again.
-const OPENS_AT: u64 = 16;
+/// Nor one with less than so many bytes, which is what a fast link brings in a second or two,
+const LEAST_BYTES: u64 = 2 << 30;
+/// and less than this part of it.
+const LEAST_PART: u64 = 4;
 
 /// What becomes of the table for new files.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,27 +50,31 @@ pub enum Choice {
     Make(Vec<ChainId>),
 }
 
-/// Whether a brick has so little room that its chains, once they take no new files, go on taking none.
+/// Whether a brick has so little room that its chains, once they take no new files, go on taking none while others have more.
 pub fn is_short(space: &Space) -> bool {
-    has_less_than(space, OPENS_AT)
+    !has_room(space, LEAST_BYTES, false)
 }
 
-fn has_less_than(space: &Space, part: u64) -> bool {
-    space.free_bytes < space.total_bytes.max(space.disk_bytes) / part
+/// Whether a brick has room for new files, where it is to keep `least_bytes` from them; `is_open`: it takes them now.
+fn has_room(space: &Space, least_bytes: u64, is_open: bool) -> bool {
+    let size = space.total_bytes.max(space.disk_bytes);
+    let closes_below = (size / CLOSES_BELOW).max(least_bytes.min(size / LEAST_PART));
+    space.free_bytes >= closes_below + if is_open { 0 } else { size / CLOSES_BELOW }
 }
 
 /// The chains that are to take new files, by the room there is. A brick that nothing is known of is taken to have some.
 pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<ChainId> {
     let now: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
-    let has_room = |chain: &Chain| {
-        let part = if now.contains(&chain.id) { CLOSES_BELOW } else { OPENS_AT };
-        let holds = chain.members.iter().filter(|m| m.state != MemberState::Offline);
-        let mut known = holds.filter_map(|member| space.get(&member.brick));
-        !known.any(|space| has_less_than(space, part))
+    let roomy = |least_bytes| -> BTreeSet<ChainId> {
+        let is_roomy = |chain: &&Chain| {
+            let holds = chain.members.iter().filter(|m| m.state != MemberState::Offline);
+            let mut known = holds.filter_map(|member| space.get(&member.brick));
+            known.all(|space| has_room(space, least_bytes, now.contains(&chain.id)))
+        };
+        map.chains.values().filter(is_roomy).map(|chain| chain.id).collect()
     };
-    let roomy: BTreeSet<ChainId> =
-        map.chains.values().filter(|chain| has_room(chain)).map(|c| c.id).collect();
-    if roomy.is_empty() { map.chains.keys().copied().collect() } else { roomy }
+    let first = [LEAST_BYTES, 0].into_iter().map(roomy).find(|chains| !chains.is_empty());
+    first.unwrap_or_else(|| map.chains.keys().copied().collect())
 }
 
 /// The table for new files that is to take these chains, of those in the map.
@@ -112,8 +120,9 @@ mod tests {
     use super::*;
     use crate::chain::plan_tests::cluster;
 
+    /// Disks of 3,200 GiB, with so many free.
     fn space(map: &ClusterMap, free: &[u64]) -> BTreeMap<BrickId, Space> {
-        let space = |free_bytes| Space { total_bytes: 3200, free_bytes, disk_bytes: 0 };
+        let space = |free: u64| Space { total_bytes: 3200 << 30, free_bytes: free << 30, disk_bytes: 0 };
         map.bricks.keys().copied().zip(free.iter().copied().map(space)).collect()
     }
 
@@ -157,6 +166,27 @@ mod tests {
         assert!(turn(&mut map, &[3000, 99, 3000, 3000]));
         assert_eq!(bricks_of_table(&map), [0, 1, 2, 3].into());
         assert!(!turn(&mut map, &[3000]), "nothing is known of the others");
+    }
+
+    #[test]
+    fn small_disks_close_in_time() {
+        let disk =
+            |mib: u64, free: u64| Space { total_bytes: mib << 20, free_bytes: free << 20, disk_bytes: 0 };
+        for (mib, closes, opens) in [(320, 80, 90), (16_384, 2048, 2560), (131_072, 4096, 8192)] {
+            let goes_on = |free| has_room(&disk(mib, free), LEAST_BYTES, true);
+            assert!(goes_on(closes) && !goes_on(closes - 1), "{mib} MiB");
+            assert!(is_short(&disk(mib, opens - 1)) && !is_short(&disk(mib, opens)), "{mib} MiB");
+        }
+    }
+
+    #[test]
+    fn small_disks_are_used_before_full_ones() {
+        let mut map = born(&[0, 1, 2, 3]);
+        let disk = |gib: u64| Space { total_bytes: 8 << 30, free_bytes: gib << 30, disk_bytes: 0 };
+        let space = map.bricks.keys().copied().zip([0, 1, 1, 1].map(disk)).collect();
+        let table = deal(&map, &open(&map, &space));
+        map.add_table(table);
+        assert_eq!(bricks_of_table(&map), [1, 2, 3].into());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! 1. Room counts only where data can go: everything in a chain lies on each of its members, so a chain has what its fullest
 //!    member has for it, whatever the others have left (`a_chain_has_what_its_fullest_member_has`).
-//!    Chains that take no new files count for nothing: what is left of a full brick is for the files that are there.
+//!    It is that of the chains that take new files, or of all if that is more: in the end all take them.
 //! 2. Room of bricks that are away, or in no chain, is none (`who_is_away_or_alone_has_no_room`).
 //! 3. Where it is not known how much there is, or none only since bricks are away, nothing is short of it
 //!    (`what_is_not_known_is_not_short`).
@@ -19,7 +19,12 @@ const PARTS: u128 = 1 << 16;
 /// Bytes of new files that the cluster could still take. A brick's room is shared evenly by its chains of the table that these
 /// are laid out by, as their data is.
 pub fn free_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
-    let chains: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
+    let Some(table) = map.current_table() else { return 0 };
+    let (open, all) = (table.iter().copied().collect(), map.chains.keys().copied().collect());
+    free_bytes_of(&open, map, reports).max(free_bytes_of(&all, map, reports))
+}
+
+fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
     let chains = || chains.iter().filter_map(|id| map.chains.get(id));
     let mut chains_of: BTreeMap<BrickId, u128> = BTreeMap::new();
     for member in chains().flat_map(|chain| &chain.members) {
@@ -114,6 +119,7 @@ mod tests {
         let mut other = map.clone();
         other.add_table(vec![ChainId(0)]);
         assert_eq!(free_bytes(&other, &reports(&[1000, 1000, 10])), 1000, "where new files go to");
+        assert_eq!(free_bytes(&other, &reports(&[1000, 1000, 900])), 1400, "and where they will");
         assert_eq!(free_bytes(&map, &reports(&[1000, 0, 0])), 0, "room that nothing can go to");
         assert_eq!(free_bytes(&map, &reports(&[u64::MAX, u64::MAX, u64::MAX])), u64::MAX);
     }

@@ -242,6 +242,29 @@ fn write_until_full(path: &Path) -> Result<()> {
     Ok(())
 }
 
+/// A file grows on its own chains, until the smallest brick is full. The next ones, made in that very moment, were laid out by them too.
+#[test]
+fn a_brick_that_a_file_has_filled_stops_no_other() -> Result<()> {
+    let mut cluster = HostCluster::prepare(Shape { bricks: 4, replicas: 2 })?;
+    disks::give(&cluster, 0, 400)?;
+    for number in 0..4 {
+        cluster.add_brick(number)?;
+    }
+    cluster.start_mount()?;
+    // So that the little room that such a disk has left lasts for a few heartbeats.
+    cluster.client().limit(400)?;
+    let dir = cluster.mountpoint().to_owned();
+    write_until_full(&dir.join("first"))?;
+    for number in 0..20 {
+        ensure!(write_if_room(&dir, number)?, "no room for file {number}");
+    }
+    cluster.check(true)?;
+    for words in ["full", "written data is lost"] {
+        cluster.allow_log(words);
+    }
+    cluster.finish()
+}
+
 /// Files have taken all room of all bricks. Several programs write over theirs at the same time, many times what a brick keeps for that.
 #[test]
 fn files_on_full_bricks_are_written_over() -> Result<()> {
