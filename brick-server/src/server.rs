@@ -114,7 +114,7 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::Settled { .. } => role == Role::Brick,
         // From the administrator: whose copy counts is the head's to say all the same.
         R::Level { .. } => matches!(role, Role::Brick | Role::Admin),
-        R::Trim { .. } => matches!(role, Role::Namespace | Role::Admin),
+        R::Trim { .. } | R::TrimEach { .. } => matches!(role, Role::Namespace | Role::Admin),
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }
@@ -232,6 +232,7 @@ async fn dispatch(
         R::Trim { ino, chunk_bytes, size, order } => {
             trim::trim(brick, map, order, ino, chunk_bytes, size).await
         }
+        R::TrimEach { cuts, order } => trim::each(brick, map, order, &cuts).await,
         R::List { chain, after, max } => {
             // What another member counts on must not be freed by an older map.
             if role == Role::Brick {

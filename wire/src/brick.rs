@@ -153,6 +153,20 @@ impl Extent {
     }
 }
 
+/// Files in one [`BrickRequest::TrimEach`], at most.
+pub const MOST_CUTS: usize = 8;
+
+/// What is to stay of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cut {
+    /// The file.
+    pub ino: Ino,
+    /// Its chunk size, in bytes.
+    pub chunk_bytes: u32,
+    /// Bytes that stay.
+    pub size: u64,
+}
+
 /// Which order to trim comes later. One that its sender has given up may be on its way still, or wait in a brick, when a later one has been
 /// answered and the file is written again.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -431,7 +445,7 @@ pub enum BrickRequest {
         offset: u32,
     },
     /// Between members, to find out what differs within [pieces](BrickRequest::Pieces), or within what was written. -> `Done`; the payload has, for each unit of each range,
-    /// the first 8 bytes of its keyed BLAKE3. Beyond the end of the chunk are zeros.
+    /// the first 4 bytes of its keyed BLAKE3. Beyond the end of the chunk are zeros.
     Digests {
         /// The chain.
         chain: ChainRef,
@@ -439,7 +453,7 @@ pub enum BrickRequest {
         key: ChunkKey,
         /// As those of a [`BrickRequest::Patch`].
         ranges: Vec<Extent>,
-        /// A block or a sector, in bytes.
+        /// 4096, 512, 128 or 32.
         unit_bytes: u32,
         /// The key of BLAKE3.
         salt: [u8; 32],
@@ -453,6 +467,14 @@ pub enum BrickRequest {
         key: ChunkKey,
         /// Below 2^63.
         version: ChunkVersion,
+    },
+    /// A [`BrickRequest::Trim`] for each of some files, side by side: a brick that was away owes one for every file that was removed
+    /// meanwhile, and a call for each would cost its link more than many a change. -> `Done`
+    TrimEach {
+        /// [`MOST_CUTS`] at most.
+        cuts: Vec<Cut>,
+        /// Of all of them.
+        order: TrimOrder,
     },
 }
 

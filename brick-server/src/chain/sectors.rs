@@ -1,11 +1,14 @@
-//! Which sectors of some ranges two members hold different bytes in, and how those alone travel.
+//! Which sectors of some ranges, or parts of sectors, two members hold different bytes in, and how those alone travel.
 //!
-//! [`super::trails`] knows what was written, or [`super::pieces`] finds the 64 KiB that differ. Within that the blocks are compared, and within those the sectors, by digests that are
-//! short so that they cost less than they spare: 192 bytes to find a sector of 512. That is rsync's idea (Tridgell and Mackerras, 1996),
-//! without its search for bytes that have moved.
+//! [`super::trails`] knows what was written, or [`super::pieces`] finds the 64 KiB that differ. Within that ever smaller [units](UNITS) are
+//! compared, by digests that are short so that they cost less than they spare: 96 bytes to find a sector of 512. That is rsync's idea
+//! (Tridgell and Mackerras, 1996), without its search for bytes that have moved.
 //!
 //! 1. What is sent, laid over the other copy, makes it equal; no sector that is equal is sent (`sectors_that_differ_make_a_copy_equal`).
-//! 2. The digests are keyed by the content of the sender's copy: who writes a file can't look for two sectors that have the same one.
+//! 2. Of a page that is written whole for one record, as databases do, little more than that record is sent (`a_record_is_found_in_its_page`).
+//! 3. One in 2^32 units that differ is taken for equal. Unless the checksum of its block is the same too, by another such chance, the copy has not the chunk's
+//!    digest then, and is [sent whole](crate::ops::push).
+//!    The digests are keyed by the content of the sender's copy, so it is not the same two units again and again.
 
 use bytes::Bytes;
 use wire::brick::Extent;
@@ -13,10 +16,27 @@ use wire::chunk::{BLOCK_BYTES, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 
 use crate::chain::pieces::Digest;
 
-/// The least that is compared, in bytes: what disks of virtual machines write at least.
-pub const SECTOR_BYTES: u32 = 512;
+/// What disks of virtual machines write at least, in bytes.
+const SECTOR_BYTES: u32 = 512;
+/// What copies are compared by, in bytes, each within what the one before has found.
+pub const UNITS: [u32; 4] = [BLOCK_BYTES, SECTOR_BYTES, 128, 32];
+/// Units below a sector are asked for in ranges of so many at most. In longer ones they would spare a small part, and each question has
+/// the member read its disk.
+const MOST_SMALL_UNITS: u32 = 16;
 /// Of a short digest, in bytes.
-const SHORT_BYTES: usize = 8;
+const SHORT_BYTES: usize = 4;
+
+/// Whether comparing a range by one of the [`UNITS`] may spare more than it costs.
+pub fn is_worth_comparing(range: &Extent, unit_bytes: u32) -> bool {
+    range.len > unit_bytes && (unit_bytes >= SECTOR_BYTES || range.len <= MOST_SMALL_UNITS * unit_bytes)
+}
+
+/// The ranges of both, which don't overlap, in order.
+pub fn merged(mut ranges: Vec<Extent>, others: Vec<Extent>) -> Vec<Extent> {
+    ranges.extend(others);
+    ranges.sort_by_key(|range| range.offset);
+    ranges
+}
 
 /// Whether ranges are fit for one call: none is empty, each begins behind the one before, and their [`hull`] is one read.
 pub fn are_a_batch(ranges: &[Extent]) -> bool {
@@ -95,7 +115,7 @@ impl Window {
         Window { offset: range.offset, bytes }
     }
 
-    /// Rule 2: the key for digests that are held against these bytes.
+    /// Rule 3: the key for digests that are held against these bytes.
     pub fn key(&self) -> Digest {
         *blake3::hash(&self.bytes).as_bytes()
     }
@@ -177,11 +197,34 @@ mod tests {
         Extent { offset, len }
     }
 
+    /// What is sent of a range, and the bytes of the digests that found it.
+    fn narrowed(ours: &Window, theirs: &Window, all: Extent) -> (Vec<Extent>, usize) {
+        let (mut ranges, mut cost) = (vec![all], 0);
+        for unit in UNITS {
+            let (asked, rest): (Vec<_>, _) = ranges.into_iter().partition(|r| is_worth_comparing(r, unit));
+            let digests = theirs.digests(&asked, unit, &KEY);
+            ranges = merged(ours.differing(&asked, unit, &KEY, &digests).unwrap(), rest);
+            cost += digests.len();
+            assert!(are_a_batch(&ranges));
+        }
+        (ranges, cost)
+    }
+
     proptest! {
+        /// Rule 2, wherever in the page it lies.
+        #[test]
+        fn a_record_is_found_in_its_page(len in 200usize..=4096, at in 0usize..4096) {
+            let (all, at) = (range(0, BLOCK_BYTES), at % (4097 - len));
+            let mut page = vec![0; 4096];
+            page[at..at + len].fill(1);
+            let (ranges, cost) = narrowed(&Window::new(all, page.into()), &Window::new(all, Bytes::new()), all);
+            prop_assert!(bytes_in(&ranges) + cost <= 2 * len, "{ranges:?}, found by {cost} bytes");
+        }
+
         /// Rule 1, also where the other copy is shorter, and the last sector is not whole.
         #[test]
         fn sectors_that_differ_make_a_copy_equal(
-            len in 1u32..40_000,
+            len in 33u32..40_000,
             their_len in 0usize..50_000,
             changes in prop::collection::vec((0usize..40_000, 1usize..700), 0..12),
         ) {
@@ -192,19 +235,16 @@ mod tests {
                 ours.iter_mut().skip(at).take(len).for_each(|byte| *byte = 255);
             }
             let ours = Window::new(all, ours.into());
-            let mut ranges = vec![all];
-            for unit in [BLOCK_BYTES, SECTOR_BYTES] {
-                ranges = ours.differing(&ranges, unit, &KEY, &theirs.digests(&ranges, unit, &KEY)).unwrap();
-                prop_assert!(are_a_batch(&ranges));
-            }
-            for sector in units(&ranges, SECTOR_BYTES) {
-                prop_assert_ne!(ours.gather(&[sector]), theirs.gather(&[sector]));
+            let (ranges, _) = narrowed(&ours, &theirs, all);
+            for sector in units(&[all], SECTOR_BYTES) {
+                let is_sent = ranges.iter().any(|r| r.offset < sector.end() && sector.offset < r.end());
+                prop_assert_eq!(is_sent, ours.gather(&[sector]) != theirs.gather(&[sector]));
             }
             prop_assert_eq!(theirs.beneath(&ranges, &ours.gather(&ranges)), ours.bytes);
         }
     }
 
-    /// Rule 2; and digests of something else are not compared.
+    /// Rule 3; and digests of something else are not compared.
     #[test]
     fn digests_are_of_one_key_and_one_question() {
         let all = [range(0, BLOCK_BYTES)];

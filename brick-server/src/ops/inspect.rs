@@ -11,7 +11,7 @@ use crate::background::scrub;
 use crate::brick::{Brick, lock, version_of};
 use crate::chain::pieces::Digest;
 use crate::chain::rules::Wish;
-use crate::chain::sectors::{self, SECTOR_BYTES, Window};
+use crate::chain::sectors::{self, Window};
 use crate::config::{LIST_MAX, MARKS_A_CALL};
 use crate::ops::{copy, read, settle};
 use crate::store::{ChunkStore, Header, StoreError};
@@ -77,7 +77,7 @@ pub async fn pieces(
     Ok(BrickReply::Pieces { chunk: header.map(|header| summary(key, &header)), digests, extents, lineage })
 }
 
-/// Short digests of the blocks or sectors of some ranges, for the same.
+/// Short digests of the [units](sectors::UNITS) of some ranges, for the same.
 ///
 /// # Errors
 /// As a status; [`Status::Corrupt`] if something between the first range and the last can't be read.
@@ -90,7 +90,7 @@ pub async fn digests(
     unit_bytes: u32,
     salt: Digest,
 ) -> Result<Bytes, Status> {
-    if !sectors::are_a_batch(&ranges) || ![BLOCK_BYTES, SECTOR_BYTES].contains(&unit_bytes) {
+    if !sectors::are_a_batch(&ranges) || !sectors::UNITS.contains(&unit_bytes) {
         return Err(Status::Malformed);
     }
     brick.admit(map, chain, Wish::Look).await?;

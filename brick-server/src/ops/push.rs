@@ -2,7 +2,7 @@
 //!
 //! 1. Where the chunk's [trail](crate::chain::trails) leads back to the member's copy, no more travels than was written since
 //!    (`resync_ships_the_bytes_that_were_written`).
-//! 2. Otherwise digests of pieces of 64 KiB say where to look, those of their blocks and sectors what to send (`resync_ships_sectors`).
+//! 2. Otherwise digests of pieces of 64 KiB say where to look, those of [smaller units](crate::chain::sectors) what to send (`resync_ships_sectors`).
 //! 3. Long writes are looked into by those digests, too: programs write again what is there (`what_was_written_as_it_was_does_not_travel`).
 //! 4. A member that can't read what it was to keep gets all of the chunk (`a_member_that_rotted_while_it_was_away_is_put_right`).
 
@@ -15,7 +15,7 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
-use crate::chain::sectors::{self, SECTOR_BYTES, Window};
+use crate::chain::sectors::{self, Window};
 use crate::chain::trails::Stamp;
 use crate::ops::copy::{
     Theirs, differing, everything, our_pieces, read_for_copy, status_of_call, their_pieces,
@@ -150,15 +150,15 @@ impl Push<'_> {
         }
         let (mut long, short): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|range| found.is_worth_a_look(range));
-        for unit_bytes in [BLOCK_BYTES, SECTOR_BYTES] {
-            long = self.differing_units(ours, long, unit_bytes).await?;
+        for unit_bytes in sectors::UNITS {
+            let (asked, rest) =
+                long.into_iter().partition(|range| sectors::is_worth_comparing(range, unit_bytes));
+            long = sectors::merged(self.differing_units(ours, asked, unit_bytes).await?, rest);
         }
-        let mut ranges = [long, short].concat();
-        ranges.sort_by_key(|range| range.offset);
-        Ok(ranges)
+        Ok(sectors::merged(long, short))
     }
 
-    /// The blocks or sectors of these ranges in which the member's copy differs.
+    /// The units of these ranges in which the member's copy differs.
     async fn differing_units(
         &self,
         ours: &Window,

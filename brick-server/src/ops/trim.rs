@@ -14,8 +14,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, TrimOrder};
+use wire::brick::{BrickReply, ChainRef, Cut, MOST_CUTS, TrimOrder};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 use wire::id::{ChunkVersion, Ino, MapEpoch};
 use wire::map::Chain;
@@ -146,6 +147,24 @@ pub async fn trim(
     let answer = BrickReply::Trimmed { freed_bytes, cut_chunks };
     lock(&brick.trims).done(ino, order, &answer);
     Ok(answer)
+}
+
+/// [Trims](trim) several files side by side. One that fails keeps no other from it (`several_files_are_trimmed_by_one_call`).
+///
+/// # Errors
+/// That of the first that failed; [`Status::Malformed`] if they are too many.
+pub async fn each(
+    brick: &Brick,
+    map: MapEpoch,
+    order: TrimOrder,
+    cuts: &[Cut],
+) -> Result<BrickReply, Status> {
+    if cuts.len() > MOST_CUTS {
+        return Err(Status::Malformed);
+    }
+    let done =
+        join_all(cuts.iter().map(|cut| trim(brick, map, order, cut.ino, cut.chunk_bytes, cut.size))).await;
+    done.into_iter().find(Result::is_err).unwrap_or(Ok(BrickReply::Done))
 }
 
 /// An order that is being carried out.

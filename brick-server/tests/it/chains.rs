@@ -1,8 +1,8 @@
 //! Chains that work: changes reach all, reads come from any, members come and go.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, Extent};
-use wire::id::{BrickId, CallSeq, ChainEpoch, ChunkVersion, MapEpoch, SessionId};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, Cut, Extent, MOST_CUTS, TrimOrder};
+use wire::id::{BrickId, CallSeq, ChainEpoch, ChunkVersion, Ino, MapEpoch, SessionId};
 use wire::map::MemberState::{LastServing, Offline, Serving, Syncing};
 use wire::net::Role;
 use wire::status::Status;
@@ -361,6 +361,28 @@ async fn a_trim_comes_with_its_map() {
     let late =
         cluster.raw(&cluster.net(Role::Client), head, before, request, Bytes::from_static(b"late")).await;
     assert_eq!(status(late), Status::SessionGone);
+}
+
+/// The call fails with the one that does, and when it is made again the others are as they were left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn several_files_are_trimmed_by_one_call() {
+    let cluster = Cluster::pair().await;
+    for ino in 1..=4 {
+        cluster.write(key(ino, 0), 0, &[1; 30_000]).await;
+    }
+    let (net, epoch) = (cluster.net(Role::Namespace), cluster.namespace.map().epoch);
+    let cut = |ino, chunk_bytes| Cut { ino: Ino(ino), chunk_bytes, size: 0 };
+    let ask = async |cuts| {
+        let request = BrickRequest::TrimEach { cuts, order: TrimOrder { term: 1, number: 1 } };
+        let answer = cluster.raw(&net, 0, epoch, request, Bytes::new()).await;
+        (answer, cluster.holds(0).await.iter().map(|(chunk, ..)| chunk.key.ino.0).collect::<Vec<_>>())
+    };
+    let (answer, left) = ask(vec![cut(1, 4 << 20); MOST_CUTS + 1]).await;
+    assert_eq!((status(answer), left), (Status::Malformed, vec![1, 2, 3, 4]));
+    let (answer, left) = ask(vec![cut(1, 4 << 20), cut(2, 7), cut(3, 4 << 20)]).await;
+    assert_eq!((status(answer), left), (Status::Malformed, vec![2, 4]));
+    let (answer, left) = ask((1..=3).map(|ino| cut(ino, 4 << 20)).collect()).await;
+    assert_eq!((answer.unwrap().0, left), (BrickReply::Done, vec![4]));
 }
 
 /// A trim that was given up and comes late takes nothing of what was written since a later one was answered.

@@ -109,8 +109,8 @@ async fn what_was_written_as_it_was_does_not_travel() {
     lose_the_member(&mut cluster).await;
     content[500_000] = 0;
     cluster.write(key(1, 0), 7, &content[7..]).await;
-    // Digests of 256 blocks and 8 sectors, and one of those.
-    assert_eq!(bring_it_back(&mut cluster).await, (256 + 8) * 8 + 512);
+    // Digests of 256 blocks, of 8 sectors, of the quarters of one and of their quarters, and one of those.
+    assert_eq!(bring_it_back(&mut cluster).await, (256 + 8 + 4 + 4) * 4 + 32);
 }
 
 /// In a block that was written to, in one before it, and in one between two.

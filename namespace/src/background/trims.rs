@@ -1,8 +1,8 @@
 //! Has bricks cut what nobody needs any more: at once what was recorded just now, and every
 //! `sweep` what is still owed. A dead brick is asked when it lives again.
 //!
-//! Of a file that is gone each brick is asked by itself: what another one gives it back is of no use to anybody, and collected some day. A
-//! file that stays is cut in rounds, see [`super::rounds`].
+//! Of files that are gone each brick is asked by itself, for several in one call: what another one gives it back is of no use to
+//! anybody, and collected some day. A file that stays is cut in rounds, see [`super::rounds`].
 //!
 //! The same cut is never under way twice on one brick, and never more than
 //! [`TRIMS_A_BRICK`] at a time; of files that stay never more than [`CUT_FILES`].
@@ -16,9 +16,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
-use wire::brick::{BrickReply, BrickRequest};
-use wire::id::{BrickId, Ino};
-use wire::map::ClusterMap;
+use wire::brick::{BrickReply, BrickRequest, Cut, MOST_CUTS};
+use wire::id::{BrickId, Ino, MapEpoch};
+use wire::map::{BrickInfo, ClusterMap};
 
 use crate::background::rounds::{self, Rounds};
 use crate::background::{Stop, stopped};
@@ -30,13 +30,6 @@ use crate::namespace::Namespace;
 use crate::store::records::{Inode, Trim, decode};
 use crate::store::{Read, keys};
 
-/// One cut, as a brick is asked for it.
-#[derive(Debug, Clone, Copy)]
-struct Job {
-    ack: TrimAck,
-    chunk_bytes: u32,
-}
-
 /// A cut that was asked for, and whether it was done.
 struct Tried {
     ack: TrimAck,
@@ -45,11 +38,11 @@ struct Tried {
 
 struct Trimmer {
     namespace: Arc<Namespace>,
-    waiting: BTreeMap<BrickId, VecDeque<Job>>,
+    waiting: BTreeMap<BrickId, VecDeque<Cut>>,
     /// Waiting or under way.
     known: HashSet<(Ino, BrickId)>,
     running: BTreeMap<BrickId, usize>,
-    calls: JoinSet<Tried>,
+    calls: JoinSet<Vec<Tried>>,
     /// Files that stay: those to be cut, in turn, and those at work, or to be looked at again when they are through.
     files: VecDeque<Ino>,
     at_work: HashMap<Ino, Again>,
@@ -88,7 +81,7 @@ pub async fn run(namespace: Arc<Namespace>, queue: &mut mpsc::Receiver<Ino>, mut
             Some(ino) = queue.recv() => trimmer.look(ino),
             Some(tried) = trimmer.calls.join_next() => {
                 let mut all = vec![tried];
-                while all.len() < TRIM_ACKS {
+                while all.len() < TRIM_ACKS / MOST_CUTS {
                     match trimmer.calls.try_join_next() {
                         Some(tried) => all.push(tried),
                         None => break,
@@ -124,6 +117,19 @@ fn living(map: &ClusterMap) -> BTreeSet<BrickId> {
     map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect()
 }
 
+/// Has a brick make these cuts.
+async fn ask(namespace: Arc<Namespace>, brick: BrickInfo, map: MapEpoch, cuts: Vec<Cut>) -> Vec<Tried> {
+    let deadline = Instant::now() + namespace.config.trim_timeout;
+    let request = BrickRequest::TrimEach { cuts: cuts.clone(), order: namespace.next_trim() };
+    let reply = namespace.ask_brick(&brick, map, request, deadline).await;
+    let done = matches!(reply, Ok(BrickReply::Done));
+    if let Err(error) = reply {
+        debug!(?cuts, brick = %brick.id, %error, "a brick could not cut files yet");
+    }
+    let tried = |Cut { ino, size, .. }| Tried { ack: TrimAck { ino, brick: brick.id, size }, done };
+    cuts.into_iter().map(tried).collect()
+}
+
 impl Trimmer {
     /// Queues what is owed of one file.
     fn look(&mut self, ino: Ino) -> Result<(), Error> {
@@ -150,9 +156,8 @@ impl Trimmer {
         }
         for (brick, size) in &trim.owed {
             if alive(brick) && self.known.len() < TRIM_QUEUE && self.known.insert((ino, *brick)) {
-                let ack = TrimAck { ino, brick: *brick, size: *size };
-                let job = Job { ack, chunk_bytes: trim.chunk_bytes };
-                self.waiting.entry(*brick).or_default().push_back(job);
+                let cut = Cut { ino, chunk_bytes: trim.chunk_bytes, size: *size };
+                self.waiting.entry(*brick).or_default().push_back(cut);
             }
         }
         Ok(())
@@ -181,9 +186,9 @@ impl Trimmer {
             for ino in self.files.drain(..) {
                 self.at_work.remove(&ino);
             }
-            for (brick, jobs) in &mut self.waiting {
-                for job in jobs.drain(..) {
-                    self.known.remove(&(job.ack.ino, *brick));
+            for (brick, cuts) in &mut self.waiting {
+                for cut in cuts.drain(..) {
+                    self.known.remove(&(cut.ino, *brick));
                 }
             }
             return;
@@ -197,32 +202,20 @@ impl Trimmer {
             self.cutting.spawn(async move { (ino, rounds::cut(&namespace, ino).await) });
         }
         let map = self.namespace.map();
-        for (brick, jobs) in &mut self.waiting {
+        for (brick, cuts) in &mut self.waiting {
             let running = self.running.entry(*brick).or_default();
             let Some(info) = map.bricks.get(brick).filter(|b| b.alive) else {
                 // Asked again when it lives.
-                for job in jobs.drain(..) {
-                    self.known.remove(&(job.ack.ino, *brick));
+                for cut in cuts.drain(..) {
+                    self.known.remove(&(cut.ino, *brick));
                 }
                 continue;
             };
-            while *running < TRIMS_A_BRICK
-                && let Some(job) = jobs.pop_front()
-            {
-                *running += 1;
-                let (namespace, info, epoch) = (self.namespace.clone(), info.clone(), map.epoch);
-                let deadline = Instant::now() + self.namespace.config.trim_timeout;
-                let Job { ack, chunk_bytes } = job;
-                let order = self.namespace.next_trim();
-                let request = BrickRequest::Trim { ino: ack.ino, chunk_bytes, size: ack.size, order };
-                self.calls.spawn(async move {
-                    let reply = namespace.ask_brick(&info, epoch, request, deadline).await;
-                    let done = matches!(reply, Ok(BrickReply::Trimmed { .. }));
-                    if let Err(error) = reply {
-                        debug!(ino = %ack.ino, brick = %ack.brick, %error, "a brick could not cut a file yet");
-                    }
-                    Tried { ack, done }
-                });
+            while *running < TRIMS_A_BRICK && !cuts.is_empty() {
+                let many = cuts.len().min(MOST_CUTS).min(TRIMS_A_BRICK - *running);
+                *running += many;
+                let cuts = cuts.drain(..many).collect();
+                self.calls.spawn(ask(self.namespace.clone(), info.clone(), map.epoch, cuts));
             }
         }
     }
@@ -272,16 +265,12 @@ impl Trimmer {
     }
 
     /// Records what was done; what failed waits for the next sweep.
-    async fn settle(&mut self, all: Vec<Result<Tried, tokio::task::JoinError>>) -> Result<(), Error> {
-        let mut acks = Vec::with_capacity(all.len());
-        for tried in all {
-            let tried = match tried {
-                Ok(tried) => tried,
-                Err(error) => {
-                    warn!(%error, "a cut did not end");
-                    continue;
-                }
-            };
+    async fn settle(&mut self, all: Vec<Result<Vec<Tried>, tokio::task::JoinError>>) -> Result<(), Error> {
+        let mut acks = Vec::new();
+        let ended = all
+            .into_iter()
+            .filter_map(|call| call.inspect_err(|error| warn!(%error, "cuts did not end")).ok());
+        for tried in ended.flatten() {
             if let Some(running) = self.running.get_mut(&tried.ack.brick) {
                 *running = running.saturating_sub(1);
             }

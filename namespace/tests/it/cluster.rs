@@ -10,7 +10,7 @@ use bytes::Bytes;
 use namespace::{Config, Running, start};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary, Cut};
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, CallSeq, ChainId, ChunkVersion, Ino, MapEpoch, NodeId, SessionId};
 use wire::map::ClusterMap;
@@ -85,22 +85,33 @@ impl FakeBrick {
     }
 
     async fn serve(&self, request: BrickRequest) -> Result<BrickReply, Status> {
-        let (ino, chunk_bytes, size) = match request {
-            BrickRequest::Trim { ino, chunk_bytes, size, .. } => (ino, u64::from(chunk_bytes), size),
-            BrickRequest::List { after, max, .. } => return Ok(self.list(after, max)),
-            _ => return Err(Status::Malformed),
-        };
+        match request {
+            BrickRequest::Trim { ino, chunk_bytes, size, .. } => {
+                Ok(self.trim(Cut { ino, chunk_bytes, size }).await)
+            }
+            BrickRequest::TrimEach { cuts, .. } => {
+                for cut in cuts {
+                    self.trim(cut).await;
+                }
+                Ok(BrickReply::Done)
+            }
+            BrickRequest::List { after, max, .. } => Ok(self.list(after, max)),
+            _ => Err(Status::Malformed),
+        }
+    }
+
+    async fn trim(&self, Cut { ino, chunk_bytes, size }: Cut) -> BrickReply {
         self.gate.subscribe().wait_for(|open| *open).await.unwrap();
         self.cuts.lock().unwrap().push((ino, size));
         let mut chunks = self.chunks.lock().unwrap();
         let before = chunks.clone();
-        chunks.retain(|key| key.ino != ino || key.index * chunk_bytes < size);
+        chunks.retain(|key| key.ino != ino || key.index * u64::from(chunk_bytes) < size);
         let cut_chunks = (before.len() - chunks.len()) as u64;
         if self.refilled.load(Ordering::SeqCst) {
             *chunks = before;
         }
         let freed_bytes = self.frees.swap(0, Ordering::SeqCst);
-        Ok(BrickReply::Trimmed { freed_bytes, cut_chunks })
+        BrickReply::Trimmed { freed_bytes, cut_chunks }
     }
 
     fn list(&self, after: Option<ChunkKey>, max: u32) -> BrickReply {

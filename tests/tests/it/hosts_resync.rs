@@ -146,6 +146,33 @@ fn a_sector_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> 
     cluster.finish()
 }
 
+/// A page for each row, and a journal that is made and removed for every few: of each the brick is told that it is gone.
+#[test]
+fn rows_of_a_database_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
+    const ROWS: u64 = 3000;
+    const ROW_BYTES: u64 = 250;
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let db = cluster.mountpoint().join("db");
+    let sqlite = |script: &str| {
+        Run::new("sqlite3").args(["-batch", "-bail"]).arg(&db).stdin(script).limit(2 * LIMIT).ok()
+    };
+    sqlite(&format!(
+        "CREATE TABLE t(k INTEGER PRIMARY KEY, v BLOB);
+         INSERT INTO t SELECT value, randomblob({ROW_BYTES}) FROM generate_series(1, {ROWS} * 20);"
+    ))?;
+    cluster.bricks[1].host().cut()?;
+    let update = |row| {
+        format!("UPDATE t SET v = randomblob({ROW_BYTES}) WHERE k IN ({row} * 10, ({row} + {ROWS}) * 10);\n")
+    };
+    sqlite(&(1..=ROWS).step_by(2).map(update).collect::<String>())?;
+    let (changed, moved) = (ROWS * ROW_BYTES, on_the_link_until_whole(&cluster)?);
+    eprintln!("{changed} bytes changed, {moved} bytes moved");
+    ensure!((changed..=2 * changed).contains(&moved), "{changed} bytes changed, {moved} bytes moved");
+    cluster.check(true)?;
+    cluster.allow_log("");
+    cluster.finish()
+}
+
 /// Lets brick 1 back in. All is counted that passes its link either way, headers and heartbeats too.
 fn on_the_link_until_whole(cluster: &HostCluster) -> Result<u64> {
     let away = &cluster.bricks[1];
