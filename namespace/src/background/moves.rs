@@ -46,8 +46,9 @@ async fn pass(namespace: &Namespace, all_heard: Instant) -> Result<(), Error> {
     let facts = namespace.facts(&map, &wishes)?;
     // What is even is not known before the heads of all chains have said what they hold.
     let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
-    lay_out(namespace, &map, &facts).await;
-    if Instant::now() < all_heard {
+    let is_early = Instant::now() < all_heard;
+    lay_out(namespace, &map, &facts, is_early).await;
+    if is_early {
         return Ok(());
     }
     let planned = plan(&map, &Wishes { rebalancing: wishes.rebalancing && known, ..wishes }, &facts);
@@ -73,9 +74,10 @@ async fn pass(namespace: &Namespace, all_heard: Instant) -> Result<(), Error> {
     Ok(())
 }
 
-/// Has new files laid out by the chains that have room, once all living bricks have said how much they have.
-async fn lay_out(namespace: &Namespace, map: &ClusterMap, facts: &Facts) {
-    if map.bricks.values().any(|brick| brick.alive && !facts.space.contains_key(&brick.id)) {
+/// Has new files laid out by the chains that have room, once all living bricks have said how much they have; `is_early`:
+/// any brick may be living.
+async fn lay_out(namespace: &Namespace, map: &ClusterMap, facts: &Facts, is_early: bool) {
+    if map.bricks.values().any(|brick| (brick.alive || is_early) && !facts.space.contains_key(&brick.id)) {
         return;
     }
     let open = tables::open(map, &facts.space);

@@ -65,16 +65,19 @@ fn has_room(space: &Space, least_bytes: u64, is_open: bool) -> bool {
 /// The chains that are to take new files, by the room there is. A brick that nothing is known of is taken to have some.
 pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<ChainId> {
     let now: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
-    let roomy = |least_bytes| -> BTreeSet<ChainId> {
+    let roomy = |least_bytes, open: &BTreeSet<ChainId>| -> BTreeSet<ChainId> {
         let is_roomy = |chain: &&Chain| {
             let holds = chain.members.iter().filter(|m| m.state != MemberState::Offline);
             let mut known = holds.filter_map(|member| space.get(&member.brick));
-            known.all(|space| has_room(space, least_bytes, now.contains(&chain.id)))
+            known.all(|space| has_room(space, least_bytes, open.contains(&chain.id)))
         };
         map.chains.values().filter(is_roomy).map(|chain| chain.id).collect()
     };
-    let first = [LEAST_BYTES, 0].into_iter().map(roomy).find(|chains| !chains.is_empty());
-    first.unwrap_or_else(|| map.chains.keys().copied().collect())
+    // Chains that are not full are not closed in favour of those that have hardly more: that would turn with every file.
+    let ample = roomy(LEAST_BYTES, &now);
+    let is_clear = ample == now || !roomy(LEAST_BYTES, &BTreeSet::new()).is_empty();
+    let chains = if is_clear && !ample.is_empty() { ample } else { roomy(0, &now) };
+    if chains.is_empty() { map.chains.keys().copied().collect() } else { chains }
 }
 
 /// The table for new files that is to take these chains, of those in the map.
@@ -187,6 +190,8 @@ mod tests {
         let table = deal(&map, &open(&map, &space));
         map.add_table(table);
         assert_eq!(bricks_of_table(&map), [1, 2, 3].into());
+        let space = map.bricks.keys().copied().zip([0, 1, 2, 2].map(disk)).collect();
+        assert_eq!(choose(&map, &open(&map, &space)), Choice::Stay, "two have just enough to go on");
     }
 
     #[test]

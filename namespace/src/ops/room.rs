@@ -16,8 +16,8 @@ use wire::meta::BrickReport;
 /// Parts of a byte, so that many small rounding errors are not seen.
 const PARTS: u128 = 1 << 16;
 
-/// Bytes of new files that the cluster could still take. A brick's room is shared evenly by its chains of the table that these
-/// are laid out by, as their data is.
+/// Bytes of new files that the cluster could still take. A brick's room is shared evenly by those of its chains that take them, as their
+/// data is.
 pub fn free_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
     let Some(table) = map.current_table() else { return 0 };
     let (open, all) = (table.iter().copied().collect(), map.chains.keys().copied().collect());

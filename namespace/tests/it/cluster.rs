@@ -38,6 +38,8 @@ pub struct FakeBrick {
     pub reached: watch::Sender<bool>,
     /// Whether somebody writes again what was cut.
     pub refilled: AtomicBool,
+    /// The number of a file that it can't free.
+    pub stuck: AtomicU64,
     /// Bytes that the next cut frees.
     pub frees: AtomicU64,
     pub cuts: Mutex<Vec<(Ino, u64)>>,
@@ -75,6 +77,7 @@ impl FakeBrick {
             gate: watch::Sender::new(true),
             reached: watch::Sender::new(true),
             refilled: AtomicBool::new(false),
+            stuck: AtomicU64::new(0),
             frees: AtomicU64::new(0),
             cuts: Mutex::new(Vec::new()),
             chunks: Mutex::new(BTreeSet::new()),
@@ -91,6 +94,9 @@ impl FakeBrick {
             }
             BrickRequest::TrimEach { cuts, .. } => {
                 for cut in cuts {
+                    if cut.ino.0 == self.stuck.load(Ordering::SeqCst) {
+                        return Err(Status::Malformed);
+                    }
                     self.trim(cut).await;
                 }
                 Ok(BrickReply::Done)

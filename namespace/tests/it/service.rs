@@ -895,6 +895,27 @@ async fn chunks_of_no_use_are_cut() {
     cluster.sound().await;
 }
 
+/// Removed files are freed several in a call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_cannot_be_freed_keeps_no_other() {
+    let mut cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    cluster.bricks[1].gate.send_replace(false);
+    for number in 0..5 {
+        let ino = client.file("file", 100).await;
+        if number == 0 {
+            cluster.bricks[1].stuck.store(ino.0, Ordering::SeqCst);
+        }
+        client.unlink("file").await;
+        gone(&client, ino).await;
+    }
+    // So that all of them are asked for at once.
+    cluster.stop().await;
+    cluster.bricks[1].gate.send_replace(true);
+    cluster.restart_stopped().await;
+    until("only that one is owed", async || (cluster.status().await.trims == 1).then_some(())).await;
+}
+
 async fn gone_for_good(client: &Client, cluster: &Cluster, ino: Ino) {
     gone(client, ino).await;
     until("nothing is owed", async || (cluster.status().await.trims == 0).then_some(())).await;
