@@ -7,8 +7,10 @@
 //! 1. What is sent, laid over the other copy, makes it equal; no sector that is equal is sent (`sectors_that_differ_make_a_copy_equal`).
 //! 2. Of a page that is written whole for one record, as databases do, little more than that record is sent (`a_record_is_found_in_its_page`).
 //! 3. One in 2^32 units that differ is taken for equal. Unless the checksum of its block is the same too, by another such chance, the copy has not the chunk's
-//!    digest then, and is [sent whole](crate::ops::push).
+//!    digest then, and is refused (`a_patch_that_lacks_a_unit_is_refused`) and [sent whole](crate::ops::push).
 //!    The digests are keyed by the content of the sender's copy, so it is not the same two units again and again.
+
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use wire::brick::Extent;
@@ -28,7 +30,8 @@ const SHORT_BYTES: usize = 4;
 
 /// Whether comparing a range by one of the [`UNITS`] may spare more than it costs.
 pub fn is_worth_comparing(range: &Extent, unit_bytes: u32) -> bool {
-    range.len > unit_bytes && (unit_bytes >= SECTOR_BYTES || range.len <= MOST_SMALL_UNITS * unit_bytes)
+    let is_left_to_smaller = range.len <= unit_bytes && UNITS.last() != Some(&unit_bytes);
+    !is_left_to_smaller && (unit_bytes >= SECTOR_BYTES || range.len <= MOST_SMALL_UNITS * unit_bytes)
 }
 
 /// The ranges of both, which don't overlap, in order.
@@ -102,6 +105,8 @@ fn joined(units: impl Iterator<Item = Extent>) -> Vec<Extent> {
 pub struct Window {
     offset: u32,
     bytes: Bytes,
+    /// Its [key](Window::key), once it or a clone was asked for it.
+    key: Arc<OnceLock<Digest>>,
 }
 
 impl Window {
@@ -112,12 +117,12 @@ impl Window {
             true => [&read[..], &vec![0; len - read.len()]].concat().into(),
             false => read,
         };
-        Window { offset: range.offset, bytes }
+        Window { offset: range.offset, bytes, key: Arc::default() }
     }
 
     /// Rule 3: the key for digests that are held against these bytes.
     pub fn key(&self) -> Digest {
-        *blake3::hash(&self.bytes).as_bytes()
+        *self.key.get_or_init(|| *blake3::hash(&self.bytes).as_bytes())
     }
 
     fn place_of(&self, range: Extent) -> std::ops::Range<usize> {
@@ -224,7 +229,7 @@ mod tests {
         /// Rule 1, also where the other copy is shorter, and the last sector is not whole.
         #[test]
         fn sectors_that_differ_make_a_copy_equal(
-            len in 33u32..40_000,
+            len in 1u32..40_000,
             their_len in 0usize..50_000,
             changes in prop::collection::vec((0usize..40_000, 1usize..700), 0..12),
         ) {

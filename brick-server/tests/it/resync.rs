@@ -1,7 +1,7 @@
 //! A member that was away gets what it missed, and not much more.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, Change, Extent, LostBlock};
+use wire::brick::{BrickReply, BrickRequest, Change, ChunkSummary, Extent, LostBlock};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
 use wire::map::MemberState::{Offline, Serving, Syncing};
@@ -263,6 +263,33 @@ async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
     cluster.change(key(1, 0), Change::Punch { offset: 0, len: 100 }, &[]).await;
     assert_eq!(cluster.holds(0).await[0].0.len, 0);
     bring_it_back(&mut cluster).await;
+}
+
+/// As when two units that differ have the same short digest: the member keeps what it had, and says what has the head send all.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_patch_that_lacks_a_unit_is_refused() {
+    let cluster = Cluster::pair().await;
+    cluster.write(key(1, 0), 0, &[1; 9000]).await;
+    cluster.write(key(2, 0), 0, &[&[2; 64][..], &[1; 8936]].concat()).await;
+    let held = cluster.holds(1).await;
+    let (old, new) = (held[0].0, held[1].0);
+    let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
+    let send = async |len: u32| {
+        let patch = BrickRequest::Patch {
+            chain: cluster.chain(CHAIN),
+            to: ChunkSummary { key: old.key, version: ChunkVersion(old.version.0 + 1), ..new },
+            base: (old.version, old.digest),
+            ranges: vec![Extent { offset: 0, len }],
+            first: Some(vec![Extent { offset: 0, len: 9000 }]),
+            last: true,
+            lost: Vec::new(),
+            lineage: None,
+        };
+        cluster.raw(&net, 1, epoch, patch, vec![2; len as usize].into()).await
+    };
+    assert_eq!(status(send(32).await), Status::Corrupt);
+    assert_eq!(cluster.holds(1).await, held);
+    assert_eq!(send(64).await.unwrap().0, BrickReply::Done);
 }
 
 /// Ranges that don't fit their payload, the chunk or each other change nothing, and nothing is told of them.
