@@ -301,7 +301,7 @@ impl World {
             }
             BrickRequest::ListFile { chain, ino, from, max } => {
                 check(chain)?;
-                let layout = crate::namespace::layout_of(*ino);
+                let layout = crate::namespace_state::layout_of(*ino);
                 let first = ChunkKey { ino: *ino, index: *from };
                 let last = ChunkKey { ino: *ino, index: u64::MAX };
                 let mut chunks: Vec<ChunkSummary> = mine

@@ -12,4 +12,5 @@ mod fuse;
 mod locks;
 mod model;
 mod namespace;
+mod namespace_state;
 mod sessions;

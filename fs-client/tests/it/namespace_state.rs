@@ -1,0 +1,637 @@
+//! What the namespace in memory keeps, and what calls do to it: as much POSIX as the client's tests need.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+use wire::id::{CallSeq, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
+use wire::layout::{FileLayout, TableVersion};
+use wire::meta::{
+    Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FsReply, FsRequest, LockHeld, LockKind, LockWish,
+    Name, NewInode, Numbers, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, WriteReport, XattrMode,
+};
+use wire::status::{FsError, Status};
+
+use crate::cluster::{CHUNK_BYTES, World};
+
+/// The layout of every file here.
+pub fn layout_of(ino: Ino) -> FileLayout {
+    FileLayout { table: TableVersion(0), seed: ino.0 as u32, stripe: 0, chunk_bytes: CHUNK_BYTES }
+}
+
+pub struct Node {
+    pub attr: Attr,
+    parent: Ino,
+    entries: BTreeMap<Name, (Ino, u64)>,
+    target: Bytes,
+    xattrs: BTreeMap<Bytes, Bytes>,
+    /// Content that is kept here, and who puts it on bricks.
+    pub content: Option<(Bytes, Option<SessionId>)>,
+}
+
+/// A file was cut while somebody had it open for writing.
+#[derive(Debug, Clone, Copy)]
+struct Cut {
+    size: u64,
+    by: SessionId,
+    at: Timestamp,
+    /// Who knows of this `ctime` has begun to write after it was over. Nobody does before the first one was told.
+    over: Option<Timestamp>,
+}
+
+impl Cut {
+    fn is_known(&self, session: SessionId, knew: Timestamp) -> bool {
+        self.over.is_some_and(|over| knew >= over) || self.by == session && knew >= self.at
+    }
+}
+
+#[derive(Default)]
+pub struct Inner {
+    pub nodes: HashMap<Ino, Node>,
+    next_ino: u64,
+    next_cookie: u64,
+    clock: Timestamp,
+    pub open: BTreeSet<(SessionId, Ino, Access)>,
+    pub replies: HashMap<(SessionId, CallSeq), Result<FsReply, Status>>,
+    pub sessions: BTreeSet<SessionId>,
+    pub next_session: u64,
+    pub locks: Vec<(Ino, LockKind, LockHeld)>,
+    next_generation: u64,
+    /// Files cut that were open for writing.
+    cuts: HashMap<Ino, Cut>,
+    /// Open files that are to give up their locks.
+    pub recalls: BTreeSet<(SessionId, Recall)>,
+    /// Who has the ends of files, and the numbers of these turns.
+    ends: HashMap<Ino, (SessionId, u64)>,
+    turns: u64,
+    /// Ends that others want, and who has them.
+    pub wanted_ends: BTreeMap<(SessionId, Ino), u64>,
+    /// Sizes of files when sessions ended that had them open for writing.
+    pub left_at: HashMap<(SessionId, Ino), u64>,
+    /// The map that grants of locks name.
+    pub lock_map: Option<MapEpoch>,
+    /// Files without a name are not freed yet.
+    pub keeps_removed: bool,
+    /// Directories are given to who asks for them, in sessions that live long without being heard.
+    pub gives_estates: bool,
+    /// Those that were.
+    pub estates: BTreeSet<Ino>,
+}
+
+pub type Answer = Result<FsReply, Status>;
+
+impl Inner {
+    pub fn with_root() -> Self {
+        let mut inner = Self { next_cookie: 10, ..Self::default() };
+        let root =
+            inner.make(Ino::ROOT, FileKind::Directory, &NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 });
+        assert_eq!(root, Ino::ROOT);
+        inner
+    }
+
+    fn now(&mut self) -> Timestamp {
+        self.clock = self.clock.next().max(Timestamp::now());
+        self.clock
+    }
+
+    fn node(&mut self, ino: Ino) -> Result<&mut Node, Status> {
+        self.nodes.get_mut(&ino).ok_or(FsError::Stale.into())
+    }
+
+    fn dir(&mut self, ino: Ino) -> Result<&mut Node, Status> {
+        match self.node(ino)? {
+            node if node.attr.kind == FileKind::Directory => Ok(node),
+            _ => Err(FsError::NotDirectory.into()),
+        }
+    }
+
+    fn find(&mut self, parent: Ino, name: &Name) -> Result<Ino, Status> {
+        self.dir(parent)?.entries.get(name).map(|(ino, _)| *ino).ok_or(FsError::NotFound.into())
+    }
+
+    fn make(&mut self, parent: Ino, kind: FileKind, new: &NewInode) -> Ino {
+        let ino = self.give_numbers(1).first;
+        self.make_as(ino, parent, kind, new);
+        ino
+    }
+
+    fn give_numbers(&mut self, count: u32) -> Numbers {
+        let first = Ino(self.next_ino + 1);
+        self.next_ino += u64::from(count);
+        Numbers { first, count }
+    }
+
+    fn make_as(&mut self, ino: Ino, parent: Ino, kind: FileKind, new: &NewInode) {
+        let now = self.now();
+        let attr = Attr {
+            ino,
+            kind,
+            mode: new.mode,
+            nlink: if kind == FileKind::Directory { 2 } else { 1 },
+            uid: new.uid,
+            gid: new.gid,
+            rdev: 0,
+            size: 0,
+            allocated_bytes: 0,
+            atime: now,
+            mtime: now,
+            ctime: now,
+            btime: now,
+            layout: layout_of(ino),
+            xattrs: 0,
+            kept: false,
+        };
+        self.nodes.insert(
+            ino,
+            Node {
+                attr,
+                parent,
+                entries: BTreeMap::new(),
+                target: Bytes::new(),
+                xattrs: BTreeMap::new(),
+                content: None,
+            },
+        );
+    }
+
+    fn enter(&mut self, parent: Ino, name: &Name, ino: Ino) {
+        self.next_cookie += 1;
+        let cookie = self.next_cookie;
+        let now = self.now();
+        let dir = self.nodes.get_mut(&parent).unwrap();
+        dir.entries.insert(name.clone(), (ino, cookie));
+        dir.attr.size = dir.entries.len() as u64;
+        dir.attr.mtime = now;
+        dir.attr.ctime = now;
+    }
+
+    fn add(&mut self, parent: Ino, name: &Name, kind: FileKind, new: &NewInode) -> Result<Ino, Status> {
+        if self.dir(parent)?.entries.contains_key(name) {
+            return Err(FsError::Exists.into());
+        }
+        let ino = self.make(parent, kind, new);
+        self.enter(parent, name, ino);
+        Ok(ino)
+    }
+
+    /// Takes steps in estates: files are made there and closed, and their modes are changed.
+    fn follow(&mut self, session: SessionId, steps: &[Step], numbers: u32) -> Answer {
+        let (mut layouts, mut failures) = (Vec::new(), Vec::new());
+        for (number, step) in (0..).zip(steps) {
+            match &step.deed {
+                Deed::Create { parent, name, ino, .. }
+                    if !self.nodes.contains_key(ino) && self.find(*parent, name).is_ok() =>
+                {
+                    failures.push((number, FsError::Exists));
+                }
+                Deed::Create { parent, name, ino, new, is_open } => {
+                    if !self.nodes.contains_key(ino) {
+                        self.make_as(*ino, *parent, FileKind::File, new);
+                        self.enter(*parent, name, *ino);
+                    }
+                    if *is_open {
+                        self.open.insert((session, *ino, Access::Write));
+                        layouts.push((*ino, layout_of(*ino)));
+                    }
+                }
+                Deed::SetAttr { ino, changes } => {
+                    let attr = &mut self.node(*ino)?.attr;
+                    attr.mode = changes.mode.unwrap_or(attr.mode);
+                }
+                Deed::Close { ino } => {
+                    self.open.remove(&(session, *ino, Access::Write));
+                }
+                Deed::Write { ino, content, mtime, .. } => {
+                    let node = self.node(*ino)?;
+                    node.content = Some((content.clone(), None));
+                    let attr = &mut node.attr;
+                    (attr.kept, attr.size, attr.allocated_bytes) = (true, content.len() as u64, 4096);
+                    (attr.mtime, attr.ctime) = (*mtime, attr.ctime.next().max(*mtime));
+                }
+                _ => return Err(Status::Malformed),
+            }
+        }
+        let (at, numbers) = (self.now(), self.give_numbers(numbers));
+        Ok(FsReply::Followed { at, numbers, layouts, failures, is_scarce: false })
+    }
+
+    fn attr(&mut self, ino: Ino) -> Answer {
+        Ok(FsReply::Attr(self.node(ino)?.attr.clone()))
+    }
+
+    fn content(&mut self, ino: Ino) -> Answer {
+        let node = self.node(ino)?;
+        let attr = node.attr.clone();
+        Ok(match node.content.clone() {
+            Some((content, taken_by)) => FsReply::Content { attr, content, taken_by, map: MapEpoch(0) },
+            None => FsReply::Attr(attr),
+        })
+    }
+
+    /// Gives the end of a file, if nobody else has it; who has it is asked for it.
+    pub fn take_end(
+        &mut self,
+        session: Option<SessionId>,
+        ino: Ino,
+        appended_in: Option<SessionId>,
+    ) -> Result<Option<FsReply>, Status> {
+        let session = session.filter(|s| self.sessions.contains(s)).ok_or(Status::SessionGone)?;
+        let writes = |session: SessionId| self.open.contains(&(session, ino, Access::Write));
+        if !writes(session) {
+            return Err(FsError::Invalid.into());
+        }
+        let other = self.ends.get(&ino).filter(|(holder, _)| *holder != session && writes(*holder));
+        if let Some(&(holder, turn)) = other {
+            self.wanted_ends.insert((holder, ino), turn);
+            return Ok(None);
+        }
+        self.turns += 1;
+        self.ends.insert(ino, (session, self.turns));
+        let attr = self.node(ino)?.attr.clone();
+        let left_at = appended_in.and_then(|ended| self.left_at.get(&(ended, ino)).copied());
+        Ok(Some(FsReply::End { attr, map: MapEpoch(0), left_at }))
+    }
+
+    fn is_open(&self, ino: Ino) -> bool {
+        self.open.iter().any(|(_, open, _)| *open == ino)
+    }
+
+    fn reap(&mut self, world: &World, ino: Ino) {
+        let is_removed = self.nodes.get(&ino).is_some_and(|n| n.attr.nlink == 0);
+        if is_removed && !self.is_open(ino) && !self.keeps_removed {
+            self.nodes.remove(&ino);
+            world.trim(ino, 0);
+        }
+    }
+
+    fn drop_name(&mut self, world: &World, parent: Ino, name: &Name) -> Result<(), Status> {
+        let ino = self.find(parent, name)?;
+        let now = self.now();
+        self.dir(parent)?.entries.remove(name);
+        let node = self.node(ino)?;
+        node.attr.nlink = if node.attr.kind == FileKind::Directory { 0 } else { node.attr.nlink - 1 };
+        node.attr.ctime = now;
+        self.reap(world, ino);
+        Ok(())
+    }
+
+    fn set(&mut self, world: &World, ino: Ino, changes: &AttrChanges, at: Timestamp) -> Result<(), Status> {
+        let attr = &mut self.node(ino)?.attr;
+        attr.mode = changes.mode.unwrap_or(attr.mode);
+        attr.uid = changes.uid.unwrap_or(attr.uid);
+        attr.gid = changes.gid.unwrap_or(attr.gid);
+        attr.ctime = at.max(attr.ctime.next());
+        if let Some(size) = changes.size {
+            attr.size = size;
+            attr.mtime = attr.ctime;
+        }
+        let set = |time: Option<SetTime>, old| match time {
+            None => old,
+            Some(SetTime::Now) => at,
+            Some(SetTime::To(time)) => time,
+        };
+        attr.atime = set(changes.atime, attr.atime);
+        attr.mtime = set(changes.mtime, attr.mtime);
+        if let Some(size) = changes.size {
+            let node = self.node(ino)?;
+            match &mut node.content {
+                Some((_, None)) if size == 0 => (node.content, node.attr.kept) = (None, false),
+                Some((content, _)) => content.truncate(size as usize),
+                None => world.trim(ino, size),
+            }
+        }
+        Ok(())
+    }
+
+    pub fn change(&mut self, world: &World, session: SessionId, request: &FsRequest) -> Answer {
+        match request {
+            FsRequest::SetAttr { ino, changes } => {
+                let now = self.now();
+                self.set(world, *ino, changes, now)?;
+                let writes = |open: &&(SessionId, Ino, Access)| (open.1, open.2) == (*ino, Access::Write);
+                if let Some(size) = changes.size
+                    && self.open.iter().any(|open| writes(&open))
+                {
+                    let at = self.node(*ino)?.attr.ctime;
+                    let size = self.cuts.get(ino).map_or(size, |before| before.size.min(size));
+                    self.cuts.insert(*ino, Cut { size, by: session, at, over: None });
+                }
+                self.attr(*ino)
+            }
+            FsRequest::Create { parent, name, new, exclusive, access } => {
+                let (ino, fresh) = match self.find(*parent, name) {
+                    Ok(_) if *exclusive => return Err(FsError::Exists.into()),
+                    Ok(ino) => (ino, false),
+                    Err(Status::Fs(FsError::NotFound)) => {
+                        (self.add(*parent, name, FileKind::File, new)?, true)
+                    }
+                    Err(other) => return Err(other),
+                };
+                self.open.insert((session, ino, *access));
+                Ok(FsReply::Created { attr: self.node(ino)?.attr.clone(), new: fresh })
+            }
+            FsRequest::Mkdir { parent, name, new } => {
+                let ino = self.add(*parent, name, FileKind::Directory, new)?;
+                self.attr(ino)
+            }
+            FsRequest::Mknod { parent, name, new, kind, rdev } => {
+                let ino = self.add(*parent, name, *kind, new)?;
+                self.node(ino)?.attr.rdev = *rdev;
+                self.attr(ino)
+            }
+            FsRequest::Symlink { parent, name, target, new } => {
+                let ino = self.add(*parent, name, FileKind::Symlink, new)?;
+                let node = self.node(ino)?;
+                node.target = target.clone();
+                node.attr.size = target.len() as u64;
+                self.attr(ino)
+            }
+            FsRequest::Link { ino, parent, name } => {
+                if self.dir(*parent)?.entries.contains_key(name) {
+                    return Err(FsError::Exists.into());
+                }
+                let now = self.now();
+                let node = self.node(*ino)?;
+                node.attr.nlink += 1;
+                node.attr.ctime = now;
+                self.enter(*parent, name, *ino);
+                self.attr(*ino)
+            }
+            FsRequest::Unlink { parent, name } => {
+                let ino = self.find(*parent, name)?;
+                if self.node(ino)?.attr.kind == FileKind::Directory {
+                    return Err(FsError::IsDirectory.into());
+                }
+                self.drop_name(world, *parent, name)?;
+                Ok(FsReply::Done)
+            }
+            FsRequest::Rmdir { parent, name } => {
+                let ino = self.find(*parent, name)?;
+                if !self.dir(ino)?.entries.is_empty() {
+                    return Err(FsError::NotEmpty.into());
+                }
+                self.drop_name(world, *parent, name)?;
+                Ok(FsReply::Done)
+            }
+            FsRequest::Rename { parent, name, new_parent, new_name, mode } => {
+                let ino = self.find(*parent, name)?;
+                let target = self.find(*new_parent, new_name).ok();
+                match (mode, target) {
+                    (RenameMode::NoReplace | RenameMode::NoReplaceWhiteout, Some(_)) => {
+                        return Err(FsError::Exists.into());
+                    }
+                    (RenameMode::Exchange, None) => return Err(FsError::NotFound.into()),
+                    (RenameMode::Exchange, Some(other)) => {
+                        self.enter(*parent, name, other);
+                        self.enter(*new_parent, new_name, ino);
+                        return Ok(FsReply::Done);
+                    }
+                    (RenameMode::Replace, Some(other)) if other != ino => {
+                        self.drop_name(world, *new_parent, new_name)?;
+                    }
+                    _ => {}
+                }
+                self.dir(*parent)?.entries.remove(name);
+                self.enter(*new_parent, new_name, ino);
+                self.node(ino)?.parent = *new_parent;
+                Ok(FsReply::Done)
+            }
+            FsRequest::SetXattr { ino, name, value, mode } => {
+                let node = self.node(*ino)?;
+                match (mode, node.xattrs.contains_key(name)) {
+                    (XattrMode::Create, true) => return Err(FsError::Exists.into()),
+                    (XattrMode::Replace, false) => return Err(FsError::NoAttribute.into()),
+                    _ => {}
+                }
+                node.xattrs.insert(name.clone(), value.clone());
+                node.attr.xattrs = node.xattrs.len() as u32;
+                node.attr.ctime = node.attr.ctime.next();
+                Ok(FsReply::Done)
+            }
+            FsRequest::RemoveXattr { ino, name } => {
+                let node = self.node(*ino)?;
+                node.xattrs.remove(name).ok_or(FsError::NoAttribute)?;
+                node.attr.xattrs = node.xattrs.len() as u32;
+                Ok(FsReply::Done)
+            }
+            FsRequest::Open { ino, access } => {
+                self.node(*ino)?;
+                self.open.insert((session, *ino, *access));
+                self.attr(*ino)
+            }
+            FsRequest::Close { ino, access } => {
+                self.open.remove(&(session, *ino, *access));
+                if let Some((_, taken_by)) = &mut self.node(*ino)?.content {
+                    taken_by.take_if(|by| *by == session && *access == Access::Write);
+                }
+                self.reap(world, *ino);
+                Ok(FsReply::Done)
+            }
+            FsRequest::CloseAll(closes) => {
+                for (ino, access) in closes {
+                    self.change(world, session, &FsRequest::Close { ino: *ino, access: *access })?;
+                }
+                Ok(FsReply::Done)
+            }
+            FsRequest::ReportWrite { ino, report, then, closes } => {
+                if let Some(&cut) = self.cuts.get(ino)
+                    && report.end > cut.size
+                    && !cut.is_known(session, report.knew)
+                {
+                    if cut.over.is_none() {
+                        let attr = &mut self.node(*ino)?.attr;
+                        attr.ctime = attr.ctime.next();
+                        let over = Some(attr.ctime);
+                        self.cuts.insert(*ino, Cut { over, ..cut });
+                    }
+                    return Ok(FsReply::BeenCut { attr: self.node(*ino)?.attr.clone(), size: cut.size });
+                }
+                let attr = &mut self.node(*ino)?.attr;
+                attr.size = attr.size.max(report.end);
+                if *report != WriteReport::NOTHING {
+                    attr.mtime = attr.mtime.next().max(report.mtime);
+                    // The change was made when it was written.
+                    attr.ctime = attr.ctime.next().max(report.mtime);
+                }
+                attr.allocated_bytes =
+                    attr.allocated_bytes.saturating_add_signed(report.allocated_delta_bytes);
+                if let Some(late) = then {
+                    self.set(world, *ino, &late.changes, late.at)?;
+                }
+                let attr = self.node(*ino)?.attr.clone();
+                if *closes {
+                    self.open.remove(&(session, *ino, Access::Write));
+                    self.reap(world, *ino);
+                }
+                Ok(FsReply::Attr(attr))
+            }
+            FsRequest::KeepContent { ino, content, of, mtime, then, closes } => {
+                let others = |open: &&(SessionId, Ino, Access)| {
+                    open.0 != session && (open.1, open.2) == (*ino, Access::Write)
+                };
+                let is_alone = !self.open.iter().any(|open| others(&open));
+                let was_cut = self.cuts.contains_key(ino);
+                let node = self.node(*ino)?;
+                let attr = &node.attr;
+                let knows_all = if attr.kept { attr.ctime == *of } else { attr.size == 0 && !was_cut };
+                if !is_alone || !knows_all {
+                    return Ok(FsReply::NotKept(attr.clone()));
+                }
+                let taken_by = node.content.take().and_then(|(_, taken_by)| taken_by);
+                node.content = Some((content.clone(), taken_by));
+                (node.attr.kept, node.attr.allocated_bytes) = (true, 4096);
+                let report = WriteReport {
+                    end: content.len() as u64,
+                    mtime: *mtime,
+                    allocated_delta_bytes: 0,
+                    knew: Timestamp::now(),
+                };
+                let report = FsRequest::ReportWrite { ino: *ino, report, then: *then, closes: *closes };
+                self.change(world, session, &report)
+            }
+            FsRequest::TakeContent { ino } => {
+                self.open.insert((session, *ino, Access::Write));
+                if let Some((_, taken_by)) = &mut self.node(*ino)?.content {
+                    taken_by.get_or_insert(session);
+                }
+                self.content(*ino)
+            }
+            FsRequest::DropContent { ino, of } => {
+                let node = self.node(*ino)?;
+                if node.attr.ctime == *of && node.content.as_ref().is_some_and(|(_, by)| *by == Some(session))
+                {
+                    node.content = None;
+                    node.attr.kept = false;
+                    node.attr.ctime = node.attr.ctime.next();
+                }
+                self.attr(*ino)
+            }
+            FsRequest::Lock(wish) => {
+                let own = |held: &LockHeld| (held.session, held.owner) == (session, wish.owner);
+                if let Some(other) = self.in_the_way(session, wish) {
+                    return Ok(FsReply::LockedBy(Some(other)));
+                }
+                self.next_generation += 1;
+                let generation = LockGeneration(self.next_generation);
+                let &LockWish { ino, kind, owner, handle, range, mode, pid } = wish;
+                self.locks
+                    .retain(|(i, k, held)| (*i, *k) != (ino, kind) || !own(held) || held.range != range);
+                let since = Timestamp::default();
+                let held = LockHeld { session, owner, handle, range, mode, pid, generation, since };
+                self.locks.push((ino, kind, held));
+                let map = self.lock_map.unwrap_or_default();
+                Ok(FsReply::Locked { generation, map })
+            }
+            FsRequest::Unlock { ino, kind, owner, range } => {
+                self.locks.retain(|(i, k, held)| {
+                    let own = (held.session, held.owner) == (session, *owner);
+                    (i, k) != (ino, kind) || !own || !held.range.overlaps(*range)
+                });
+                Ok(FsReply::Done)
+            }
+            FsRequest::BreakLock { ino, generation } => {
+                let broken =
+                    self.locks.iter().find(|(i, _, held)| i == ino && held.generation == *generation);
+                let (_, _, held) = broken.ok_or(FsError::NoAttribute)?;
+                self.recalls.insert((held.session, Recall { ino: *ino, handle: held.handle }));
+                Ok(FsReply::Done)
+            }
+            FsRequest::DropLocks { ino, handle } => {
+                self.recalls.remove(&(session, Recall { ino: *ino, handle: *handle }));
+                self.locks
+                    .retain(|(i, _, held)| i != ino || (held.session, held.handle) != (session, *handle));
+                Ok(FsReply::Done)
+            }
+            FsRequest::TakeEstate { dir, numbers, .. } if self.gives_estates => {
+                let attr = self.node(*dir)?.attr.clone();
+                self.estates.insert(*dir);
+                let (at, numbers) = (self.now(), self.give_numbers(*numbers));
+                Ok(FsReply::Estate { attr, at, numbers, only_for: None })
+            }
+            // Every directory is everybody's.
+            FsRequest::TakeEstate { dir, .. } => self.attr(*dir),
+            FsRequest::GiveEstate { dir } => {
+                self.estates.remove(dir);
+                Ok(FsReply::Done)
+            }
+            FsRequest::FollowOnce { steps, numbers, .. } => self.follow(session, steps, *numbers),
+            _ => Err(Status::Malformed),
+        }
+    }
+
+    /// Locks here are whole: giving up a part gives up all of it.
+    fn in_the_way(&self, session: SessionId, wish: &LockWish) -> Option<LockHeld> {
+        let alike = self.locks.iter().filter(|(ino, kind, _)| (*ino, *kind) == (wish.ino, wish.kind));
+        let mut others =
+            alike.map(|(_, _, held)| held).filter(|h| (h.session, h.owner) != (session, wish.owner));
+        others.find(|held| held.range.overlaps(wish.range) && held.mode.excludes(wish.mode)).copied()
+    }
+
+    pub fn look(&mut self, session: SessionId, request: &FsRequest) -> Answer {
+        match request {
+            FsRequest::TestLock(wish) | FsRequest::AwaitLock { wish, .. } => {
+                Ok(FsReply::LockedBy(self.in_the_way(session, wish)))
+            }
+            FsRequest::MayDropLocks { .. } => Ok(FsReply::Done),
+            FsRequest::Lookup { parent, name } => {
+                let ino = self.find(*parent, name)?;
+                self.attr(ino)
+            }
+            FsRequest::LookupParent { ino } => {
+                let parent = self.dir(*ino)?.parent;
+                self.attr(parent)
+            }
+            FsRequest::GetAttr { ino } => self.attr(*ino),
+            FsRequest::GiveEnd { ino, turn } => {
+                if self.ends.get(ino) == Some(&(session, *turn)) {
+                    self.ends.remove(ino);
+                }
+                Ok(FsReply::Done)
+            }
+            FsRequest::GetContent { ino } => self.content(*ino),
+            FsRequest::Readlink { ino } => Ok(FsReply::Target(self.node(*ino)?.target.clone())),
+            FsRequest::ReadDir { ino, after, max, with_attrs } => {
+                let mut found: Vec<(u64, Name, Ino)> = self
+                    .dir(*ino)?
+                    .entries
+                    .iter()
+                    .filter(|(_, (_, cookie))| *cookie > after.0)
+                    .map(|(name, (ino, cookie))| (*cookie, name.clone(), *ino))
+                    .collect();
+                found.sort();
+                let end = found.len() <= *max as usize;
+                found.truncate(*max as usize);
+                let entries = found
+                    .into_iter()
+                    .map(|(cookie, name, ino)| {
+                        let attr = self.nodes[&ino].attr.clone();
+                        DirEntry {
+                            name,
+                            ino,
+                            kind: attr.kind,
+                            cookie: DirCookie(cookie),
+                            attr: with_attrs.then_some(attr),
+                        }
+                    })
+                    .collect();
+                Ok(FsReply::Entries { entries, end })
+            }
+            FsRequest::GetXattr { ino, name } => {
+                Ok(FsReply::Value(self.node(*ino)?.xattrs.get(name).cloned().ok_or(FsError::NoAttribute)?))
+            }
+            FsRequest::ListXattr { ino } => {
+                Ok(FsReply::Names(self.node(*ino)?.xattrs.keys().cloned().collect()))
+            }
+            FsRequest::ListLocks { ino } => {
+                let of_file = self.locks.iter().filter(|(i, _, _)| i == ino);
+                let locks = of_file.map(|(_, kind, held)| (*kind, *held)).collect();
+                Ok(FsReply::Locks { locks, places: Vec::new() })
+            }
+            FsRequest::StatFs | FsRequest::Room { .. } => Ok(FsReply::StatFs(StatFs {
+                total_bytes: 1 << 40,
+                free_bytes: 1 << 39,
+                inodes: self.nodes.len() as u64,
+            })),
+            _ => Err(Status::Malformed),
+        }
+    }
+}
