@@ -75,7 +75,7 @@ async fn pass(namespace: &Namespace, all_heard: Instant) -> Result<(), Error> {
 }
 
 /// Has new files laid out by the chains that have room, once all living bricks have said how much they have; `is_early`:
-/// any brick may be living.
+/// any brick may be living (`the_table_for_new_files_waits_for_dead_bricks_after_a_start`).
 async fn lay_out(namespace: &Namespace, map: &ClusterMap, facts: &Facts, is_early: bool) {
     if map.bricks.values().any(|brick| (brick.alive || is_early) && !facts.space.contains_key(&brick.id)) {
         return;

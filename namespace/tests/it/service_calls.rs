@@ -1,0 +1,69 @@
+//! Calls over the net: who may make them, that each is carried out once, and that answers last.
+
+use std::sync::Arc;
+
+use namespace::machine::Machine;
+use namespace::store::db::Db;
+use namespace::verify::verify;
+use wire::id::Ino;
+use wire::meta::*;
+use wire::net::Role;
+use wire::status::{FsError, Status};
+
+use crate::cluster::{Cluster, call, copy_dir};
+use crate::harness::CLUSTER;
+use crate::service_helpers::mkdir;
+
+/// Invariant 1 of the room: the directory at the moment of an answer has what was answered,
+/// and many callers share a flush.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn answers_survive_a_crash() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = Arc::new(cluster.client(1).await);
+    let mut calls = tokio::task::JoinSet::new();
+    for i in 0..200 {
+        let client = client.clone();
+        calls.spawn(async move { client.fs(mkdir(&format!("d{i}"))).await.unwrap() });
+    }
+    assert_eq!(calls.join_all().await.len(), 200);
+    let image = cluster.dir.path().join("image");
+    copy_dir(&cluster.config.dir, &image);
+    let db = Arc::new(Db::open(&image).unwrap());
+    let report = verify(&*db).unwrap();
+    assert_eq!((report.problems, report.entries), (Vec::new(), 200));
+    Machine::open(db, CLUSTER, 2, Timestamp::now()).unwrap();
+    let metrics = cluster.running.as_ref().unwrap().metrics();
+    assert!(metrics.commands >= 200 && metrics.batches < metrics.commands, "{metrics:?}");
+    cluster.sound().await;
+}
+
+/// The same call arriving many times, also while the first is under way, is one call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_is_carried_out_once() {
+    let mut cluster = Cluster::new(0, |_| {}).await;
+    let client = Arc::new(cluster.client(1).await);
+    let mut calls = tokio::task::JoinSet::new();
+    for _ in 0..50 {
+        let client = client.clone();
+        calls.spawn(async move { client.fs_as(7, mkdir("d")).await });
+    }
+    let answers = calls.join_all().await;
+    assert!(answers[0].is_ok() && answers.iter().all(|a| *a == answers[0]));
+    cluster.restart().await;
+    assert_eq!(client.fs_as(7, mkdir("d")).await, answers[0]);
+    assert_eq!(client.fs(mkdir("d")).await, Err(Status::Fs(FsError::Exists)));
+}
+
+/// Everybody keeps to the calls of its role.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn roles_keep_to_their_calls() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let look = || MetaRequest::Fs(FsRequest::GetAttr { ino: Ino::ROOT });
+    let (brick, client) = (cluster.net(Role::Brick, 1), cluster.net(Role::Client, 2));
+    let to = cluster.endpoint();
+    assert_eq!(call(&brick, to, None, 0, look()).await, Err(Status::Forbidden));
+    assert!(call(&client, to, None, 0, look()).await.is_ok());
+    let add = MetaRequest::Cluster(ClusterRequest::AddBricks(Vec::new()));
+    assert_eq!(call(&client, to, None, 0, add).await, Err(Status::Forbidden));
+    assert_eq!(call(&client, to, None, 0, MetaRequest::Fs(mkdir("d"))).await, Err(Status::Malformed));
+}

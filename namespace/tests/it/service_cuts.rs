@@ -1,0 +1,237 @@
+//! Cuts of files and chunks of no use: what the service has bricks free, and when it answers.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use namespace::start;
+use tokio::time::timeout;
+use wire::chunk::ChunkKey;
+use wire::id::{BrickId, Ino};
+use wire::meta::*;
+use wire::net::Role;
+
+use crate::cluster::{Client, Cluster, FakeBrick, LONG, until};
+use crate::service_helpers::gone;
+
+/// Invariant 3 of the room: a shrink is answered when the bricks have done it; growing, opening and looking
+/// wait for it too; a dead brick is not waited for.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cut_is_answered_when_it_is_done() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = Arc::new(cluster.client(1).await);
+    let file = client.file("f", 10_000).await;
+    cluster.bricks[1].gate.send_replace(false);
+    let spawn = |size| {
+        let client = client.clone();
+        tokio::spawn(async move { client.set_size(file, size).await })
+    };
+    let shrink = spawn(10);
+    until("one brick has cut", async || (!cluster.cut_by(file, 10).is_empty()).then_some(())).await;
+    let grow = spawn(500);
+    let opener = {
+        let client = client.clone();
+        tokio::spawn(async move { client.attr(FsRequest::Open { ino: file, access: Access::Write }).await })
+    };
+    let looker = {
+        let client = client.clone();
+        tokio::spawn(async move { client.attr(FsRequest::GetAttr { ino: file }).await })
+    };
+    until("the cut is recorded", async || (cluster.status().await.trims == 1).then_some(())).await;
+    assert!(!shrink.is_finished() && !grow.is_finished() && !opener.is_finished() && !looker.is_finished());
+    cluster.bricks[1].gate.send_replace(true);
+    assert_eq!(shrink.await.unwrap().unwrap().size, 10);
+    assert_eq!(looker.await.unwrap().unwrap().size, 10);
+    assert_eq!(grow.await.unwrap().unwrap().size, 500);
+    assert!(opener.await.unwrap().is_ok());
+    assert_eq!(cluster.cut_by(file, 10).len(), 2);
+    // A brick that neither answers nor beats is waited for until it counts as dead.
+    cluster.bricks[1].gate.send_replace(false);
+    cluster.bricks[1].beats.store(false, Ordering::SeqCst);
+    let cut = timeout(LONG, client.set_size(file, 5)).await.unwrap();
+    assert_eq!(cut.unwrap().size, 5);
+    assert!(!cluster.map().await.bricks[&BrickId(1)].alive);
+    assert_eq!(cluster.status().await.trims, 1);
+    cluster.sound().await;
+}
+
+/// Who waits for a cut hears at once that the service stops, and holds it up no longer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cut_that_waits_does_not_hold_up_a_stop() {
+    let mut cluster = Cluster::new(2, |_| {}).await;
+    let client = Arc::new(cluster.client(1).await);
+    let file = client.file("f", 10_000).await;
+    cluster.bricks[1].gate.send_replace(false);
+    let shrink = tokio::spawn({
+        let client = client.clone();
+        async move { client.set_size(file, 10).await }
+    });
+    until("one brick has cut", async || (!cluster.cut_by(file, 10).is_empty()).then_some(())).await;
+    let stopped = timeout(Duration::from_secs(3), cluster.stop()).await;
+    assert!(stopped.is_ok(), "it waits for the brick");
+    assert!(shrink.await.unwrap().is_err());
+}
+
+/// A brick that has not cut yet gives what is cut back to one that has: as a head does that levels copies. It is cut there again before
+/// the cut is answered, whether the other one cuts it later or is given up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_was_given_back_is_cut_again() {
+    for given_up in [false, true] {
+        let cluster = Cluster::new(2, |_| {}).await;
+        let client = Arc::new(cluster.client(1).await);
+        let file = client.file("f", 10 << 20).await;
+        let chunk = ChunkKey { ino: file, index: 1 };
+        let gives = |brick: usize| cluster.bricks[brick].chunks.lock().unwrap().insert(chunk);
+        assert!(gives(0) && gives(1));
+        cluster.bricks[0].gate.send_replace(false);
+        let shrink = tokio::spawn({
+            let client = client.clone();
+            async move { client.set_size(file, 10).await }
+        });
+        until("one brick has cut", async || cluster.cut_by(file, 10).contains(&1).then_some(())).await;
+        assert!(gives(1), "it had cut it");
+        if given_up {
+            cluster.bricks[0].beats.store(false, Ordering::SeqCst);
+        } else {
+            cluster.bricks[0].gate.send_replace(true);
+        }
+        assert_eq!(timeout(LONG, shrink).await.unwrap().unwrap().unwrap().size, 10);
+        assert!(cluster.bricks[1].chunks.lock().unwrap().is_empty(), "given up: {given_up}");
+        assert_eq!(cluster.bricks[0].chunks.lock().unwrap().is_empty(), !given_up);
+        cluster.sound().await;
+    }
+}
+
+/// Who cuts a file with holes is told what it has then, which only bricks know.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cut_is_answered_with_what_is_left() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    let file = client.file("f", 10 << 20).await;
+    assert_eq!(client.set_size(file, 1 << 30).await.unwrap().allocated_bytes, 10 << 20);
+    for (size, left) in [(500 << 20, 6 << 20), (100 << 20, 2 << 20)] {
+        cluster.bricks[0].frees.store(4 << 20, Ordering::SeqCst);
+        let cut = timeout(LONG, client.set_size(file, size)).await.unwrap().unwrap();
+        assert_eq!((cut.size, cut.allocated_bytes), (size, left));
+    }
+    cluster.sound().await;
+}
+
+/// Somebody writes behind the new end all the while: the cut is answered after a few rounds, and what is written then stays.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_writer_behind_a_cut_does_not_hold_it_up() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    let file = client.file("f", 10 << 20).await;
+    let chunk = ChunkKey { ino: file, index: 1 };
+    cluster.bricks[0].chunks.lock().unwrap().insert(chunk);
+    cluster.bricks[0].refilled.store(true, Ordering::SeqCst);
+    assert_eq!(timeout(LONG, client.set_size(file, 10)).await.unwrap().unwrap().size, 10);
+    let rounds = cluster.bricks[0].cuts.lock().unwrap().len();
+    assert!((2..=4).contains(&rounds), "{rounds} rounds");
+    assert!(cluster.bricks[0].chunks.lock().unwrap().contains(&chunk));
+    cluster.sound().await;
+}
+
+/// The namespace hears its bricks and can reach none, as behind a firewall that lets nothing out: files are cut all the same, and what is
+/// deleted is freed. A brick that can be reached again is asked there.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_that_is_let_out_nowhere_cuts_files() {
+    let cluster = Cluster::new(3, |_| {}).await;
+    let client = cluster.client(1).await;
+    let (file, gone) = (client.file("f", 10 << 20).await, client.file("gone", 10 << 20).await);
+    let chunk = ChunkKey { ino: file, index: 2 };
+    for brick in &cluster.bricks {
+        brick.chunks.lock().unwrap().insert(chunk);
+        brick.reached.send_replace(false);
+    }
+    let begun = Instant::now();
+    assert_eq!(timeout(LONG, client.set_size(file, 10)).await.unwrap().unwrap().size, 10);
+    assert!(begun.elapsed() < Duration::from_secs(4), "cut in {:?}", begun.elapsed());
+    assert!(cluster.bricks.iter().any(|brick| brick.cuts.lock().unwrap().contains(&(file, 10))));
+    // It is known by now how they are to be asked: the quickest of some cuts shows it, however busy this machine is.
+    let mut quickest = LONG;
+    for size in [8, 7, 6, 5] {
+        let begun = Instant::now();
+        assert_eq!(timeout(LONG, client.set_size(file, size)).await.unwrap().unwrap().size, size);
+        quickest = quickest.min(begun.elapsed());
+    }
+    assert!(quickest < Duration::from_secs(1), "cut in {quickest:?}");
+    client.unlink("gone").await;
+    until("what was deleted is freed", async || (!cluster.cut_by(gone, 0).is_empty()).then_some(())).await;
+    for brick in &cluster.bricks {
+        brick.reached.send_replace(true);
+    }
+    assert_eq!(timeout(LONG, client.set_size(file, 1)).await.unwrap().unwrap().size, 1);
+    cluster.sound().await;
+}
+
+/// A chunk of no use that a brick holds is found after a start and cut on all; those of files
+/// that exist stay.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunks_of_no_use_are_cut() {
+    let mut cluster = Cluster::new(3, |_| {}).await;
+    let client = cluster.client(1).await;
+    let (gone, kept) = (client.file("gone", 100).await, client.file("kept", 100).await);
+    let written = client.create("written", Access::Write).await;
+    client.unlink("gone").await;
+    gone_for_good(&client, &cluster, gone).await;
+    cluster.stop().await;
+    for brick in &cluster.bricks {
+        brick.cuts.lock().unwrap().clear();
+    }
+    let chunk = |ino, index| ChunkKey { ino, index };
+    let useful = [chunk(kept, 0), chunk(written, 0), chunk(written, 9)];
+    let useless = [chunk(gone, 0), chunk(gone, 1), chunk(kept, 7)];
+    for brick in &cluster.bricks[1..] {
+        brick.chunks.lock().unwrap().extend(useful.iter().chain(&useless));
+    }
+    let net = cluster.net(Role::Namespace, 251);
+    cluster.running = Some(start(cluster.config.clone(), net).await.unwrap());
+    until("only what is of use is left", async || {
+        let left = |b: &Arc<FakeBrick>| b.chunks.lock().unwrap().iter().copied().eq(useful);
+        cluster.bricks[1..].iter().all(left).then_some(())
+    })
+    .await;
+    until("all have cut", async || (cluster.status().await.trims == 0).then_some(())).await;
+    assert_eq!((cluster.cut_by(gone, 0).len(), cluster.cut_by(kept, 100).len()), (3, 3));
+    // Counted after it is done.
+    until("they are counted", async || {
+        (cluster.running.as_ref().unwrap().metrics().collected >= 2).then_some(())
+    })
+    .await;
+    // Nothing more is found, and what is of use stays.
+    let looked = |brick: &FakeBrick| brick.listed.load(Ordering::SeqCst);
+    let before = looked(&cluster.bricks[2]);
+    until("it looks again", async || (looked(&cluster.bricks[2]) > before + 1).then_some(())).await;
+    let cuts: usize = cluster.bricks.iter().map(|b| b.cuts.lock().unwrap().len()).sum();
+    // Of the one that stays once more, to find nothing.
+    assert_eq!(cuts, 9);
+    cluster.sound().await;
+}
+
+/// Removed files are freed several in a call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_cannot_be_freed_keeps_no_other() {
+    let mut cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    cluster.bricks[1].gate.send_replace(false);
+    for number in 0..5 {
+        let ino = client.file("file", 100).await;
+        if number == 0 {
+            cluster.bricks[1].stuck.store(ino.0, Ordering::SeqCst);
+        }
+        client.unlink("file").await;
+        gone(&client, ino).await;
+    }
+    // So that all of them are asked for at once.
+    cluster.stop().await;
+    cluster.bricks[1].gate.send_replace(true);
+    cluster.restart_stopped().await;
+    until("only that one is owed", async || (cluster.status().await.trims == 1).then_some(())).await;
+}
+
+async fn gone_for_good(client: &Client, cluster: &Cluster, ino: Ino) {
+    gone(client, ino).await;
+    until("nothing is owed", async || (cluster.status().await.trims == 0).then_some(())).await;
+}
