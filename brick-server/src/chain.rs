@@ -13,6 +13,7 @@ pub mod reach;
 pub mod rules;
 pub mod runs;
 pub mod sectors;
+pub mod spans;
 pub mod syncs;
 pub mod tombstones;
 pub mod trails;

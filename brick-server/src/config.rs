@@ -146,6 +146,8 @@ pub const TRAILS_KEPT: Duration = Duration::from_secs(10);
 pub const STAGED_CHUNKS: usize = 64;
 /// See [`STAGED_CHUNKS`].
 pub const STAGED_FOR: Duration = Duration::from_secs(20);
+/// A member that is given several chunks in one call begins none after so long: the head waits for [`SYNCING_DEADLINE`].
+pub const PATCHING_FOR: Duration = Duration::from_secs(2);
 /// Most chunks of one listing.
 pub const LIST_MAX: u32 = 4096;
 /// Chunks a trim takes at a time.

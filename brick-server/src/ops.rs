@@ -1,6 +1,7 @@
 //! What a brick is asked, one verb a file: check, decide, do, reply.
 
 pub mod assembly;
+pub mod bundle;
 pub mod change;
 pub mod copy;
 pub mod dropping;
@@ -16,5 +17,6 @@ pub mod read;
 pub mod relay;
 pub mod repair;
 pub mod settle;
+pub mod survey;
 pub mod trim;
 pub mod vacate;

@@ -17,7 +17,7 @@ use crate::brick::Brick;
 use crate::config::FEED_DEADLINE;
 use crate::ops::feed::{self, Fed, Windows};
 use crate::ops::{
-    change, dropping, forward, inspect, look_back, mend, patch, read, relay, settle, trim, vacate,
+    change, dropping, forward, inspect, look_back, mend, patch, read, relay, settle, survey, trim, vacate,
 };
 
 /// How a brick of this process is.
@@ -110,11 +110,12 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::ReadLeft { .. }
         | R::Pieces { .. }
         | R::Digests { .. }
+        | R::Survey { .. }
         | R::Mend { .. }
         | R::Settled { .. } => role == Role::Brick,
         // From the administrator: whose copy counts is the head's to say all the same.
         R::Level { .. } => matches!(role, Role::Brick | Role::Admin),
-        R::Trim { .. } | R::TrimEach { .. } => matches!(role, Role::Namespace | Role::Admin),
+        R::Trim { .. } => matches!(role, Role::Namespace | Role::Admin),
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }
@@ -210,16 +211,7 @@ async fn dispatch(
             forward::forward(brick, map, call, payload).await
         }
         R::Feed { chain, feed, offset } => feed::follow(brick, chain, feed, offset, payload).await,
-        R::Patch { chain, to, base, ranges, first, last, lost, lineage } => {
-            patch::patch(
-                brick,
-                map,
-                chain,
-                patch::Part { to, base, ranges, first, last, lost, lineage },
-                payload,
-            )
-            .await
-        }
+        R::Patch { chain, parts } => patch::patch(brick, map, chain, parts, payload).await,
         R::Settled { chain, keys, wait } => settle::settled(brick, map, chain, keys, wait).await,
         R::Level { chain, key, member } => settle::level(brick, map, chain, key, member).await,
         R::Pieces { chain, key } => inspect::pieces(brick, map, chain, key).await,
@@ -229,10 +221,10 @@ async fn dispatch(
         }
         R::Drop { chain, key, version } => dropping::drop_chunk(brick, map, chain, key, version).await,
         R::Spent { chain, key, version } => dropping::spent(brick, map, chain, key, version).await,
-        R::Trim { ino, chunk_bytes, size, order } => {
-            trim::trim(brick, map, order, ino, chunk_bytes, size).await
+        R::Trim { cuts, order } => trim::trim(brick, map, order, &cuts).await,
+        R::Survey { chain, after, spans, salt } => {
+            survey::answer(brick, map, chain, after, spans, salt).await
         }
-        R::TrimEach { cuts, order } => trim::each(brick, map, order, &cuts).await,
         R::List { chain, after, max } => {
             // What another member counts on must not be freed by an older map.
             if role == Role::Brick {

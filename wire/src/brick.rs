@@ -13,6 +13,7 @@ use crate::chunk::ChunkKey;
 use crate::handshake::Service;
 use crate::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, Ino, MapEpoch, SessionId};
 use crate::net::{CallError, Protocol};
+use crate::status::Status;
 
 /// A chain as its caller knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,7 +154,50 @@ impl Extent {
     }
 }
 
-/// Files in one [`BrickRequest::TrimEach`], at most.
+/// A part of a chunk in which two copies differ; what no part covers stays as the member has it. The member switches over once the last part
+/// is there and the whole has the digest named; it refuses if it does not hold `base`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PatchPart {
+    /// What the chunk is to be then.
+    pub to: ChunkSummary,
+    /// Version and digest that the member holds; version 0: no such chunk.
+    pub base: (ChunkVersion, u64),
+    /// What its bytes replace: in order, all within a MiB. Parts come in order, and share no block.
+    pub ranges: Vec<Extent>,
+    /// With the first part, and earlier ones are forgotten: where the head's copy has blocks, be they of zeros. The rest is holes.
+    pub first: Option<Vec<Extent>>,
+    /// Last part: switch over.
+    pub last: bool,
+    /// Blocks of this part, in order, that nobody can read any more. It is one range then, from a block on.
+    pub lost: Vec<LostBlock>,
+    /// With the last part: what is known of the head's copy.
+    pub lineage: Option<Lineage>,
+}
+
+/// Keys that a [`BrickRequest::Survey`] asks about: from behind the span before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    /// The last of them.
+    pub last: ChunkKey,
+    /// What is to be told of the chunks that have one.
+    pub wanted: Wanted,
+}
+
+/// What is to be told of a [`Span`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wanted {
+    /// It lies between those that are asked about.
+    Nothing,
+    /// One digest of all its chunks.
+    Digest,
+    /// Each of them.
+    Chunks,
+}
+
+/// The first bytes of BLAKE3 over a salt and then inode, index, version, length and digest of each chunk, all as 8 bytes, little endian.
+pub type SpanDigest = [u8; 8];
+
+/// Files in one [`BrickRequest::Trim`], at most.
 pub const MOST_CUTS: usize = 8;
 
 /// What is to stay of a file.
@@ -165,6 +209,15 @@ pub struct Cut {
     pub chunk_bytes: u32,
     /// Bytes that stay.
     pub size: u64,
+}
+
+/// What a [`Cut`] has taken from one brick.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trimmed {
+    /// Bytes that became free in chunks of which this brick is the head: all bricks together tell them of one copy.
+    pub freed_bytes: u64,
+    /// Chunks that had something beyond.
+    pub cut_chunks: u64,
 }
 
 /// Which order to trim comes later. One that its sender has given up may be on its way still, or wait in a brick, when a later one has been
@@ -247,7 +300,7 @@ pub enum BrickRequest {
         key: ChunkKey,
     },
     /// Head to member: the change that makes version `base` into `to`. -> `Changed`,
-    /// or [`crate::status::Status::Behind`] if the member does not hold `base`.
+    /// or [`Status::Behind`] if the member does not hold `base`.
     Forward {
         /// The chain.
         chain: ChainRef,
@@ -288,16 +341,13 @@ pub enum BrickRequest {
         /// How much, in bytes.
         len: u32,
     },
-    /// From the namespace: nothing of the file beyond `size` is to exist on this brick; with size 0
-    /// no chunk at all. Durable when answered. Repeating it does no harm. -> `Trimmed`
+    /// From the namespace: nothing of these files beyond their `size` is to exist on this brick; with size 0 no chunk at all. Durable when
+    /// answered. Repeating it does no harm. -> `Trimmed`, unless one of them is to be asked for again
     Trim {
-        /// The file.
-        ino: Ino,
-        /// Its chunk size, in bytes.
-        chunk_bytes: u32,
-        /// Bytes that stay.
-        size: u64,
-        /// An earlier order than one that was heard of this file is not carried out any more, but answered "busy".
+        /// [`MOST_CUTS`] at most. A brick that was away owes one for every file that was removed meanwhile, and a call for each would cost its
+        /// link more than many a change.
+        cuts: Vec<Cut>,
+        /// An earlier order than one that was heard of a file is not carried out any more, but answered "busy".
         order: TrimOrder,
     },
     /// Chunks in order of key, of one chain or all. -> `Chunks`
@@ -352,26 +402,12 @@ pub enum BrickRequest {
         /// The chunk.
         key: ChunkKey,
     },
-    /// Head to member: a part of the chunk in which both copies differ; what no part covers
-    /// stays as the member has it. The member switches over once the last part is there and
-    /// the whole has the digest named; it refuses if it does not hold `base`. -> `Done`
+    /// Head to member: what its copies lack, of one chunk or of several. The payload has the bytes of all parts. -> `Patched`
     Patch {
         /// The chain.
         chain: ChainRef,
-        /// What the chunk is to be then.
-        to: ChunkSummary,
-        /// Version and digest that the member holds; version 0: no such chunk.
-        base: (ChunkVersion, u64),
-        /// What the payload replaces: in order, all within a MiB. Parts come in order, and share no block.
-        ranges: Vec<Extent>,
-        /// With the first part, and earlier ones are forgotten: where the head's copy has blocks, be they of zeros. The rest is holes.
-        first: Option<Vec<Extent>>,
-        /// Last part: switch over.
-        last: bool,
-        /// Blocks of this part, in order, that nobody can read any more. It is one range then, from a block on.
-        lost: Vec<LostBlock>,
-        /// With the last part: what is known of the head's copy.
-        lineage: Option<Lineage>,
+        /// They are taken one after the other, each by itself.
+        parts: Vec<PatchPart>,
     },
     /// How far the scrubber is; with `begin` it starts a round now, unless one is under way.
     /// -> `Scrub`
@@ -417,7 +453,7 @@ pub enum BrickRequest {
         passed_on: bool,
     },
     /// From a client that finds nobody who leads the namespace, to a brick that has lost it, too: what the chain had when the brick heard
-    /// of it last. -> as the request it stands for; [`Status::Busy`](crate::status::Status::Busy) from a brick that is in touch
+    /// of it last. -> as the request it stands for; [`Status::Busy`] from a brick that is in touch
     LookBack {
         /// The chain, at the epoch that the caller knows or a later one.
         chain: ChainRef,
@@ -451,7 +487,7 @@ pub enum BrickRequest {
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// As those of a [`BrickRequest::Patch`].
+        /// As those of a [`PatchPart`].
         ranges: Vec<Extent>,
         /// 4096, 512, 128 or 32.
         unit_bytes: u32,
@@ -468,13 +504,17 @@ pub enum BrickRequest {
         /// Below 2^63.
         version: ChunkVersion,
     },
-    /// A [`BrickRequest::Trim`] for each of some files, side by side: a brick that was away owes one for every file that was removed
-    /// meanwhile, and a call for each would cost its link more than many a change. -> `Done`
-    TrimEach {
-        /// [`MOST_CUTS`] at most.
-        cuts: Vec<Cut>,
-        /// Of all of them.
-        order: TrimOrder,
+    /// Between members: what the one that is asked holds of a chain, told in no more detail than it takes to find what differs.
+    /// -> `Surveyed`; or, if it holds too many in these spans, `Chunks` with the first of all that come after `after`
+    Survey {
+        /// The chain.
+        chain: ChainId,
+        /// The key before the first span.
+        after: Option<ChunkKey>,
+        /// In order.
+        spans: Vec<Span>,
+        /// Of the [digests](SpanDigest).
+        salt: SpanDigest,
     },
 }
 
@@ -568,13 +608,8 @@ pub enum BrickReply {
         /// In order, not touching.
         extents: Vec<Extent>,
     },
-    /// Cut.
-    Trimmed {
-        /// Bytes that became free in chunks of which this brick is the head: all bricks together tell them of one copy.
-        freed_bytes: u64,
-        /// Chunks that had something beyond.
-        cut_chunks: u64,
-    },
+    /// What became of each cut, in the order asked.
+    Trimmed(Vec<Result<Trimmed, Status>>),
     /// Chunks.
     Chunks {
         /// In order of key.
@@ -621,6 +656,15 @@ pub enum BrickReply {
     },
     /// Nothing was done: the change has to bring its payload.
     NotFed,
+    /// What became of the first parts, one at least. The others were not looked at, for want of time or of room.
+    Patched(Vec<Result<(), Status>>),
+    /// What was wanted of the spans.
+    Surveyed {
+        /// In the order asked.
+        digests: Vec<SpanDigest>,
+        /// In order of key, without their writers.
+        chunks: Vec<ChunkSummary>,
+    },
 }
 
 /// The bricks' protocol.

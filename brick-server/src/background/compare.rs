@@ -1,22 +1,24 @@
 //! Comparing all copies of a chain with another member's, and making them equal.
 //!
-//! Both list their chunks in order with version, length and digest; only what differs is
-//! looked at one by one, under its gate. Equal copies cost a listing: thousands a second.
+//! A [survey](crate::ops::survey) finds which chunks differ in version, length or digest, page by page: thousands a second. Only those are looked
+//! at, under their gates; where a member lacks little of them it gets [many in a call](crate::ops::bundle).
 //!
 //! A member that is brought up to date and has no room for a chunk gets all the same what takes no more room; after a second refusal, only
 //! word of what is gone. That may be enough for the next pass (`tests`: `a_full_brick_catches_up`).
 
-use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary};
-use wire::chunk::ChunkKey;
+use std::collections::VecDeque;
+
+use wire::brick::ChunkSummary;
 use wire::id::{BrickId, ChunkVersion};
 use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, Place, lock};
+use crate::chain::spans::{LAST_KEY, Page, Pair};
+use crate::chain::syncs::Lane;
 use crate::chain::trails::Stamp;
-use crate::config::LIST_MAX;
+use crate::ops::bundle::{Bundles, Dealt};
 use crate::ops::pull::pull;
-use crate::ops::{copy, inspect, settle};
+use crate::ops::{copy, inspect, settle, survey};
 
 /// Whose copy counts where they differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,36 +41,8 @@ pub struct Compared {
     pub different: u64,
 }
 
-/// One side's list, page by page.
-struct Pages {
-    page: std::vec::IntoIter<ChunkSummary>,
-    after: Option<ChunkKey>,
-    end: bool,
-}
-
-impl Pages {
-    fn new() -> Pages {
-        Pages { page: Vec::new().into_iter(), after: None, end: false }
-    }
-
-    fn fill(&mut self, chunks: Vec<ChunkSummary>, end: bool) {
-        self.after = chunks.last().map(|c| c.key).or(self.after);
-        // A page that is neither full nor the last would make this loop for ever.
-        self.end = end || chunks.is_empty();
-        self.page = chunks.into_iter();
-    }
-
-    fn is_dry(&self) -> bool {
-        self.page.len() == 0 && !self.end
-    }
-
-    fn peek(&self) -> Option<&ChunkSummary> {
-        self.page.as_slice().first()
-    }
-}
-
-/// Compares with `other` and makes the copies equal; `passed` is told the bytes of each chunk
-/// of this brick that is through.
+/// Compares with `other` and makes the copies equal; `passed` is told the bytes of the chunks
+/// of this brick that are through.
 ///
 /// # Errors
 /// As a status; what was levelled until then stays so.
@@ -79,75 +53,67 @@ pub async fn compare(
     rule: Rule,
     passed: impl Fn(u64),
 ) -> Result<Compared, Status> {
-    let chain = place.chain.id;
-    let (mut ours, mut theirs) = (Pages::new(), Pages::new());
-    let (mut done, mut refusals) = (Compared::default(), 0);
-    loop {
-        if ours.is_dry() {
-            let after = ours.after;
-            let (page, end) =
-                brick.disk(move |store| store.list(Some(chain), after, LIST_MAX as usize)).await?;
-            ours.fill(page.iter().map(|(key, header)| inspect::summary(*key, header)).collect(), end);
-            continue;
-        }
-        if theirs.is_dry() {
-            let request = BrickRequest::List { chain: Some(chain), after: theirs.after, max: LIST_MAX };
-            match brick.ask(place, other, request, Bytes::new()).await {
-                Ok((BrickReply::Chunks { chunks, end }, _)) => theirs.fill(chunks, end),
-                Ok(_) => return Err(Status::Busy),
-                Err(error) => return Err(copy::status_of_call(&error)),
-            }
-            continue;
-        }
-        let key = match (ours.peek(), theirs.peek()) {
-            (None, None) if refusals > 0 => return Err(Status::Fs(FsError::NoSpace)),
-            (None, None) => return Ok(done),
-            (Some(a), Some(b)) => a.key.min(b.key),
-            (Some(a), None) | (None, Some(a)) => a.key,
-        };
-        let a = ours.page.as_slice().first().filter(|c| c.key == key).copied();
-        let b = theirs.page.as_slice().first().filter(|c| c.key == key).copied();
-        if a.is_some() {
-            ours.page.next();
-        }
-        if b.is_some() {
-            theirs.page.next();
-        }
-        done.chunks += 1;
-        let bytes = |copy: Option<ChunkSummary>| copy.map_or(0, |copy| copy.allocated_bytes);
-        if (refusals > 0 && bytes(a) > bytes(b)) || (refusals > 1 && a.is_some()) {
-            continue;
-        }
-        if Stamp::told(a.as_ref()) != Stamp::told(b.as_ref()) {
-            match level(brick, place, other, key, rule, a.zip(b)).await {
-                Err(Status::Fs(FsError::NoSpace)) if rule == Rule::Ours => {
-                    refusals += 1;
+    let (mut done, mut refusals, mut after) = (Compared::default(), 0, None);
+    let mut bundles = Bundles::to(brick, place, other);
+    while after != Some(LAST_KEY) {
+        let Page { pairs, last } = survey::page(brick, place, other, after).await?;
+        after = Some(last);
+        done.chunks += pairs.len() as u64;
+        let (equal, mut different): (VecDeque<_>, VecDeque<_>) = pairs.into_iter().partition(Pair::is_equal);
+        passed(equal.iter().map(|pair| bytes(pair.ours)).sum());
+        while !different.is_empty() {
+            let Dealt { given, left } = match rule == Rule::Ours && refusals == 0 {
+                true => bundles.deal(&mut different).await?,
+                false => Dealt { given: Vec::new(), left: different.drain(..).collect() },
+            };
+            done.different += given.len() as u64;
+            passed(given.iter().map(|pair| bytes(pair.ours)).sum());
+            for pair in left {
+                if !is_worth_a_try(&pair, refusals) {
                     continue;
                 }
-                levelled => done.different += u64::from(levelled?),
+                match level(brick, place, other, rule, &pair).await {
+                    Err(Status::Fs(FsError::NoSpace)) if rule == Rule::Ours => refusals += 1,
+                    levelled => {
+                        done.different += u64::from(levelled?);
+                        passed(bytes(pair.ours));
+                    }
+                }
             }
         }
-        passed(bytes(a).into());
+    }
+    if refusals > 0 { Err(Status::Fs(FsError::NoSpace)) } else { Ok(done) }
+}
+
+fn bytes(copy: Option<ChunkSummary>) -> u64 {
+    copy.map_or(0, |copy| copy.allocated_bytes.into())
+}
+
+/// Whether a member may take a chunk that has had no room for so many.
+fn is_worth_a_try(pair: &Pair, refusals: u32) -> bool {
+    match refusals {
+        0 => true,
+        1 => bytes(pair.ours) <= bytes(pair.theirs),
+        _ => pair.ours.is_none(),
     }
 }
 
-/// Levels one chunk; `listed`: this copy and the other's as the lists had them, if both did. Says whether there was anything to do.
+/// Levels one chunk; `listed`: as the survey found it. Says whether there was anything to do.
 async fn level(
     brick: &Brick,
     place: &Place,
     other: BrickId,
-    key: ChunkKey,
     rule: Rule,
-    listed: Option<(ChunkSummary, ChunkSummary)>,
+    listed: &Pair,
 ) -> Result<bool, Status> {
     if rule == Rule::Theirs {
         // Under its gate, since changes of the chunk may be on their way here.
-        settle::ask_to_level(brick, place, key).await?;
+        settle::ask_to_level(brick, place, listed.key).await?;
         return Ok(true);
     }
     // A new head waits for no turn: writers wait for it.
-    let turn = if rule == Rule::Ours { Some(brick.syncs.turn(other).await) } else { None };
-    let sent = level_gated(brick, place, other, key, rule, listed).await?;
+    let turn = if rule == Rule::Ours { Some(brick.syncs.turn(other, Lane::Chunks).await) } else { None };
+    let sent = level_gated(brick, place, other, rule, listed).await?;
     drop(turn);
     brick.copying.passed(sent.unwrap_or(0)).await;
     Ok(sent.is_some())
@@ -158,17 +124,15 @@ async fn level_gated(
     brick: &Brick,
     place: &Place,
     other: BrickId,
-    key: ChunkKey,
     rule: Rule,
-    listed: Option<(ChunkSummary, ChunkSummary)>,
+    listed: &Pair,
 ) -> Result<Option<u64>, Status> {
+    let key = listed.key;
     let _gate = brick.alone(key).await?;
     let mine = brick.chunk(key).await?;
     // For a small change, asking what the member holds costs as much as sending it. It refuses a patch for another copy than its own.
-    let assumed = listed.and_then(|(ours, theirs)| {
-        let is_behind = theirs.version < ours.version && copy::equal(mine.as_ref(), Some(&ours));
-        (rule == Rule::Ours && is_behind).then_some(theirs)
-    });
+    let is_as_listed = listed.is_behind() && copy::equal(mine.as_ref(), listed.ours.as_ref());
+    let assumed = listed.theirs.filter(|_| rule == Rule::Ours && is_as_listed);
     if assumed.is_some() {
         match copy::equalise_from(brick, place, key, other, assumed).await {
             Err(Status::Busy) => {}

@@ -7,7 +7,7 @@
 //! 1. What is sent, laid over the other copy, makes it equal; no sector that is equal is sent (`sectors_that_differ_make_a_copy_equal`).
 //! 2. Of a page that is written whole for one record, as databases do, little more than that record is sent (`a_record_is_found_in_its_page`).
 //! 3. One in 2^32 units that differ is taken for equal. Unless the checksum of its block is the same too, by another such chance, the copy has not the chunk's
-//!    digest then, and is refused (`a_patch_that_lacks_a_unit_is_refused`) and [sent whole](crate::ops::push).
+//!    digest then, and is refused and [sent whole](crate::ops::push) (`a_unit_that_was_taken_for_equal_comes_all_the_same`).
 //!    The digests are keyed by the content of the sender's copy, so it is not the same two units again and again.
 
 use std::sync::{Arc, OnceLock};

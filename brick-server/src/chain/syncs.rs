@@ -27,11 +27,22 @@ struct Pass {
 
 type Passes = Arc<Mutex<BTreeMap<(ChainId, BrickId), Pass>>>;
 
+/// Who waits for whom to give a member something. A bundle takes as long as many chunks, so those that go alone don't wait behind it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// One by one.
+    Chunks,
+    /// Many in a call.
+    Bundles,
+}
+
+type Turn = Arc<tokio::sync::Mutex<()>>;
+
 /// See the module's head.
 #[derive(Debug, Default)]
 pub struct Syncs {
     passes: Passes,
-    turns: Mutex<BTreeMap<BrickId, Arc<tokio::sync::Mutex<()>>>>,
+    turns: Mutex<BTreeMap<(BrickId, Lane), Turn>>,
 }
 
 /// A change that a member misses, until it was published or dropped.
@@ -64,9 +75,9 @@ impl Syncs {
         (pass.epoch == chain.epoch).then(|| work(pass))
     }
 
-    /// All passes together give a member one chunk at a time, in turns: a full one has room to put only a few together.
-    pub async fn turn(&self, member: BrickId) -> OwnedMutexGuard<()> {
-        let turns = lock(&self.turns).entry(member).or_default().clone();
+    /// All passes together give a member one chunk at a time in each lane, in turns: a full one has room to put only a few together.
+    pub async fn turn(&self, member: BrickId, lane: Lane) -> OwnedMutexGuard<()> {
+        let turns = lock(&self.turns).entry((member, lane)).or_default().clone();
         turns.lock_owned().await
     }
 

@@ -99,6 +99,11 @@ impl Trails {
         }
     }
 
+    /// Whether a change of the chunk is remembered.
+    pub fn has(&self, key: ChunkKey) -> bool {
+        self.ends.contains_key(&key)
+    }
+
     /// Nobody will ask for what was written before then.
     pub fn forget_before(&mut self, then: Instant) {
         while self.steps.front().is_some_and(|step| step.at < then) {

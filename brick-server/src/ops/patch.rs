@@ -1,24 +1,25 @@
-//! A member is given what its copy of a chunk lacks.
+//! A member is given what its copies of chunks lack.
 //!
 //! 1. The copy changes at once and whole, and only from what the head found it to be: parts
 //!    that come late, after the copy has changed, change nothing (`late_parts_change_nothing`).
 //! 2. It has the digest the head named before it is shown.
+//! 3. A part that is refused keeps no other chunk of the call from being taken, unless there is no room (`each_chunk_of_a_patch_is_taken_by_itself`).
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, ChunkSummary, Extent, Lineage, LostBlock};
+use wire::brick::{BrickReply, ChainRef, ChunkSummary, LostBlock, PatchPart};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChunkVersion, MapEpoch};
 use wire::map::MemberState;
-use wire::status::Status;
+use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, lock, version_of};
 use crate::chain::rules::Wish;
 use crate::chain::{runs, sectors};
-use crate::config::{STAGED_CHUNKS, STAGED_FOR};
+use crate::config::{PATCHING_FOR, STAGED_CHUNKS, STAGED_FOR};
 use crate::ops::assembly::{Assembly, are_extents_of};
 use crate::ops::inspect;
 use crate::store::ChunkStore;
@@ -39,7 +40,7 @@ struct Copy {
 
 impl Staging {
     /// What has come of a copy.
-    fn take(&self, part: &Part) -> Option<Copy> {
+    fn take(&self, part: &PatchPart) -> Option<Copy> {
         let copy = lock(&self.copies).remove(&part.to.key)?;
         (*copy.assembly.to() == part.to && copy.base == part.base).then_some(copy)
     }
@@ -61,40 +62,53 @@ impl Staging {
     }
 }
 
-/// One part of what differs.
-#[derive(Debug)]
-pub struct Part {
-    /// What the chunk is to be.
-    pub to: ChunkSummary,
-    /// What it is now: version and digest.
-    pub base: (ChunkVersion, u64),
-    /// What it replaces.
-    pub ranges: Vec<Extent>,
-    /// Forget earlier parts; it is to have blocks there.
-    pub first: Option<Vec<Extent>>,
-    /// Switch over.
-    pub last: bool,
-    /// Blocks of it that nobody can read.
-    pub lost: Vec<LostBlock>,
-    /// What is known of the sender's copy.
-    pub lineage: Option<Lineage>,
+/// Whether a part makes sense.
+fn is_fit(part: &PatchPart) -> bool {
+    let are_lost_fit = match part.ranges[..] {
+        [only] if only.offset.is_multiple_of(BLOCK_BYTES) => {
+            are_in_order(&part.lost, only.offset, only.len as usize)
+        }
+        _ => part.lost.is_empty(),
+    };
+    sectors::are_a_batch(&part.ranges)
+        && sectors::hull(&part.ranges).end() <= part.to.len
+        && part.to.len <= MAX_CHUNK_BYTES
+        && are_lost_fit
+        && part.first.as_ref().is_none_or(|extents| are_extents_of(part.to.len, extents))
+        && part.lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written))
 }
 
-impl Part {
-    /// Whether it makes sense, with a payload of so many bytes.
-    fn is_fit(&self, bytes: usize) -> bool {
-        let are_lost_fit = match self.ranges[..] {
-            [only] if only.offset.is_multiple_of(BLOCK_BYTES) => are_in_order(&self.lost, only.offset, bytes),
-            _ => self.lost.is_empty(),
-        };
-        sectors::are_a_batch(&self.ranges)
-            && sectors::bytes_in(&self.ranges) == bytes
-            && sectors::hull(&self.ranges).end() <= self.to.len
-            && self.to.len <= MAX_CHUNK_BYTES
-            && are_lost_fit
-            && self.first.as_ref().is_none_or(|extents| are_extents_of(self.to.len, extents))
-            && self.lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written))
+/// Takes the parts one after the other. No chunk is begun once that has taken [`PATCHING_FOR`], or one has found no room.
+///
+/// # Errors
+/// As a status, if none was looked at.
+pub async fn patch(
+    brick: &Brick,
+    map: MapEpoch,
+    chain: ChainRef,
+    parts: Vec<PatchPart>,
+    mut payload: Bytes,
+) -> Result<BrickReply, Status> {
+    let bytes_of = |part: &PatchPart| sectors::bytes_in(&part.ranges);
+    if parts.is_empty()
+        || !parts.iter().all(is_fit)
+        || parts.iter().map(bytes_of).sum::<usize>() != payload.len()
+    {
+        return Err(Status::Malformed);
     }
+    brick.admit(map, chain, Wish::Follow).await?;
+    let (until, mut taken) = (Instant::now() + PATCHING_FOR, Vec::new());
+    for part in parts {
+        let ends = |before| {
+            before == Err(Status::Fs(FsError::NoSpace)) || part.first.is_some() && Instant::now() >= until
+        };
+        if taken.last().copied().is_some_and(ends) {
+            break;
+        }
+        let bytes = payload.split_to(bytes_of(&part));
+        taken.push(take(brick, chain, part, bytes).await);
+    }
+    Ok(BrickReply::Patched(taken))
 }
 
 /// Takes a part; with the last one the chunk is the new one.
@@ -103,17 +117,7 @@ impl Part {
 /// [`Status::Busy`] if earlier parts are gone or the copy is another one by now: it is begun
 /// anew then. [`Status::Corrupt`] if what is to stay can't be read. [`Status::Behind`] with the version up to which the chunk is
 /// [buried](crate::chain::tombstones) here.
-pub async fn patch(
-    brick: &Brick,
-    map: MapEpoch,
-    chain: ChainRef,
-    mut part: Part,
-    payload: Bytes,
-) -> Result<BrickReply, Status> {
-    if !part.is_fit(payload.len()) {
-        return Err(Status::Malformed);
-    }
-    brick.admit(map, chain, Wish::Follow).await?;
+async fn take(brick: &Brick, chain: ChainRef, mut part: PatchPart, payload: Bytes) -> Result<(), Status> {
     brick.make_room().await?;
     let key = part.to.key;
     let _gate = brick.alone(key).await?;
@@ -144,7 +148,7 @@ pub async fn patch(
         };
         brick.disk_in(chain, None, number).await?;
         lock(&brick.writers).forget(key);
-        return Ok(BrickReply::Done);
+        return Ok(());
     }
     let copy = match (part.first.take(), before) {
         (Some(extents), before) => {
@@ -169,7 +173,7 @@ pub async fn patch(
         .await?;
     if !last {
         brick.staging.put(Copy { since: Instant::now(), ..copy });
-        return Ok(BrickReply::Done);
+        return Ok(());
     }
     if !copy.assembly.is_right() {
         tracing::warn!(brick = %brick.id, chunk = %key, "a copy did not become what it was to be");
@@ -187,7 +191,7 @@ pub async fn patch(
         Ok(())
     };
     brick.disk_in(chain, None, switch).await?;
-    Ok(BrickReply::Done)
+    Ok(())
 }
 
 /// Whether these are blocks of the part, one after the other.

@@ -4,11 +4,14 @@
 //!    (`resync_ships_the_bytes_that_were_written`).
 //! 2. Otherwise digests of pieces of 64 KiB say where to look, those of [smaller units](crate::chain::sectors) what to send (`resync_ships_sectors`).
 //! 3. Long writes are looked into by those digests, too: programs write again what is there (`what_was_written_as_it_was_does_not_travel`).
-//! 4. A member that can't read what it was to keep gets all of the chunk (`a_member_that_rotted_while_it_was_away_is_put_right`).
+//! 4. A member that can't read what it was to keep gets all of the chunk (`a_member_that_rotted_while_it_was_away_is_put_right`); so does one of
+//!    which a digest has deceived (`a_unit_that_was_taken_for_equal_comes_all_the_same`).
+
+use std::convert::identity;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent};
+use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, Lineage, PatchPart};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::BrickId;
 use wire::net::CallError;
@@ -22,6 +25,11 @@ use crate::ops::copy::{
 };
 use crate::ops::{inspect, patch};
 use crate::store::PIECE_BYTES;
+
+/// Digests are not asked for of so few bytes: the call costs some 300 on the link.
+const NOT_WORTH_A_CALL: usize = 512;
+/// What an extent, or a run of a lineage, takes of a header at most, in bytes.
+const NAMING_BYTES: usize = 32;
 
 /// What is known of the ranges outside of which two copies are equal.
 #[derive(Debug, Clone, Copy)]
@@ -56,25 +64,99 @@ pub(super) async fn push(
     to: BrickId,
     theirs: Option<ChunkSummary>,
 ) -> Result<u64, Status> {
-    lock(&brick.copied).mark(key);
-    let (Some(header), extents) = brick.disk(move |store| store.extents(key)).await? else {
-        return Err(Status::Busy);
-    };
-    let push = Push { brick, place, to, mine: inspect::summary(key, &header), extents: &extents, theirs };
-    let is_same = theirs.is_some_and(|theirs| (theirs.digest, theirs.len) == (header.digest, header.len));
-    let written = match is_same {
-        // Whatever was written: a number alone a full brick takes too.
-        true => Some(Vec::new()),
-        false => lock(&brick.trails).between(key, Stamp::told(theirs.as_ref()), Stamp::of(Some(&header))),
-    };
-    let mut sent = match written {
-        Some(ranges) => push.send(&ranges, Found::Written).await,
+    let push = Push::of(brick, place, key, to, theirs).await?;
+    let mut sent = match push.known_ranges() {
+        Some((ranges, found)) => push.send(&ranges, found).await,
         None => push.send_what_differs().await,
     };
     if sent == Err(Status::Corrupt) {
-        sent = push.send(&everything(header.len), Found::InDoubt).await;
+        sent = push.send(&everything(push.mine.len), Found::InDoubt).await;
     }
     sent.map_err(|status| if status == Status::Corrupt { Status::Busy } else { status })
+}
+
+/// All that a member lacks of a chunk, ready to be sent.
+#[derive(Debug, Default)]
+pub(super) struct Packed {
+    pub(super) parts: Vec<PatchPart>,
+    pub(super) payload: Vec<u8>,
+    /// What both take of a call, roughly, in bytes.
+    pub(super) weight: usize,
+}
+
+/// What [`push`] would send, if it is known to weigh no more than `most` bytes.
+///
+/// # Errors
+/// As a status.
+pub(super) async fn pack(
+    brick: &Brick,
+    place: &Place,
+    key: ChunkKey,
+    to: BrickId,
+    theirs: Option<ChunkSummary>,
+    most: usize,
+) -> Result<Option<Packed>, Status> {
+    let push = Push::of(brick, place, key, to, theirs).await?;
+    let Some((ranges, found)) = push.known_ranges() else { return Ok(None) };
+    let runs = push.lineage.as_ref().map_or(0, |lineage| lineage.written.len());
+    let weight = sectors::bytes_in(&ranges) + NAMING_BYTES * (ranges.len() + push.extents.len() + runs);
+    if weight > most {
+        return Ok(None);
+    }
+    let mut packed = Packed { weight, ..Packed::default() };
+    for part in push.parts(&ranges) {
+        match push.filled(part, found).await {
+            Ok((part, bytes)) if part.lost.is_empty() => {
+                packed.parts.push(part);
+                packed.payload.extend_from_slice(&bytes);
+            }
+            // With rot in one of the copies, more is sent than was written.
+            Ok(_) | Err(Status::Corrupt) => return Ok(None),
+            Err(status) => return Err(status),
+        }
+    }
+    Ok(Some(packed))
+}
+
+/// Sends parts. Returns what became of the first of them, one at least.
+///
+/// # Errors
+/// As a status.
+pub(super) async fn deliver(
+    brick: &Brick,
+    place: &Place,
+    to: BrickId,
+    parts: Vec<PatchPart>,
+    payload: Bytes,
+) -> Result<Vec<Result<(), Status>>, Status> {
+    brick.metrics.resync_bytes.add(payload.len() as u64);
+    let sent = parts.len();
+    match ask(brick, place, to, BrickRequest::Patch { chain: place.chain, parts }, payload).await? {
+        (BrickReply::Patched(taken), _) if (1..=sent).contains(&taken.len()) => Ok(taken
+            .into_iter()
+            .map(|part| part.map_err(|status| refusal(brick, to, CallError::Status(status))))
+            .collect()),
+        _ => Err(Status::Busy),
+    }
+}
+
+async fn ask(
+    brick: &Brick,
+    place: &Place,
+    to: BrickId,
+    request: BrickRequest,
+    payload: Bytes,
+) -> Result<(BrickReply, Bytes), Status> {
+    brick.ask(place, to, request, payload).await.map_err(|error| refusal(brick, to, error))
+}
+
+/// What it means here that a member has not taken something.
+fn refusal(brick: &Brick, to: BrickId, error: CallError) -> Status {
+    tracing::debug!(brick = %brick.id, %to, %error, "a copy was not taken");
+    match error {
+        CallError::Status(status @ (Status::Behind(_) | Status::Corrupt)) => status,
+        error => status_of_call(&error),
+    }
 }
 
 /// A copy on its way.
@@ -84,18 +166,49 @@ struct Push<'a> {
     to: BrickId,
     mine: ChunkSummary,
     /// Where that has blocks.
-    extents: &'a [Extent],
+    extents: Vec<Extent>,
+    /// What is known of it.
+    lineage: Option<Lineage>,
     theirs: Option<ChunkSummary>,
 }
 
-impl Push<'_> {
+impl<'a> Push<'a> {
+    async fn of(
+        brick: &'a Brick,
+        place: &'a Place,
+        key: ChunkKey,
+        to: BrickId,
+        theirs: Option<ChunkSummary>,
+    ) -> Result<Push<'a>, Status> {
+        lock(&brick.copied).mark(key);
+        let (Some(header), extents) = brick.disk(move |store| store.extents(key)).await? else {
+            return Err(Status::Busy);
+        };
+        // A copy that is taken over has no writer.
+        let mine = ChunkSummary { writer: None, ..inspect::summary(key, &header) };
+        let lineage = lock(&brick.lineages).of(key, mine.version, Instant::now());
+        Ok(Push { brick, place, to, mine, extents, lineage, theirs })
+    }
+
+    /// The ranges outside of which both copies are equal, unless their pieces have to be compared for that.
+    fn known_ranges(&self) -> Option<(Vec<Extent>, Found)> {
+        let Push { brick, mine, theirs, .. } = *self;
+        if theirs.is_some_and(|theirs| (theirs.digest, theirs.len) == (mine.digest, mine.len)) {
+            // Whatever was written: a number alone a full brick takes too.
+            return Some((Vec::new(), Found::Written));
+        }
+        match lock(&brick.trails).between(mine.key, Stamp::told(theirs.as_ref()), Stamp::told(Some(&mine))) {
+            Some(written) => Some((written, Found::Written)),
+            None => (mine.len <= PIECE_BYTES).then(|| (everything(mine.len), Found::Differing)),
+        }
+    }
+
     /// Compares the pieces of both copies. [`Status::Corrupt`]: also if one of them has blocks beyond repair.
     async fn send_what_differs(&self) -> Result<u64, Status> {
         let Push { brick, place, to, mine, theirs, .. } = *self;
         let (_, ours) = our_pieces(brick, place, mine.key).await?;
         let ranges = match theirs {
             None => differing(&ours, &[], mine.len),
-            Some(_) if mine.len <= PIECE_BYTES => everything(mine.len),
             Some(_) => {
                 let Theirs { chunk, digests, .. } = their_pieces(brick, place, mine.key, to).await?;
                 if Stamp::told(chunk.as_ref()) != Stamp::told(theirs.as_ref()) {
@@ -109,38 +222,50 @@ impl Push<'_> {
 
     /// Sends what differs within these ranges. [`Status::Corrupt`]: the member can't make this copy of that and its own.
     async fn send(&self, ranges: &[Extent], found: Found) -> Result<u64, Status> {
-        let Push { brick, place, mine, theirs, .. } = *self;
+        let mut sent = 0;
+        for part in self.parts(ranges) {
+            let (part, payload) = self.filled(part, found).await?;
+            sent += payload.len() as u64;
+            deliver(self.brick, self.place, self.to, vec![part], payload)
+                .await?
+                .into_iter()
+                .try_for_each(identity)?;
+        }
+        self.brick.metrics.pushed_chunks.add(1);
+        Ok(sent)
+    }
+
+    /// The parts for these ranges, one at least, before anything is read.
+    fn parts(&self, ranges: &[Extent]) -> Vec<PatchPart> {
         let mut batches = sectors::batches(ranges);
         if batches.is_empty() {
             batches.push(Vec::new());
         }
-        let (last, mut sent) = (batches.len() - 1, 0);
-        let lineage = lock(&brick.lineages).of(mine.key, mine.version, Instant::now());
-        for (at, batch) in batches.into_iter().enumerate() {
-            let hull = sectors::hull(&batch);
-            let (read, lost) = read_for_copy(brick, place, mine.key, hull).await?;
-            if read.version != mine.version {
-                return Err(Status::Busy);
-            }
-            let ours = Window::new(hull, read.data);
-            let ranges = if lost.is_empty() { self.narrowed(&ours, batch, found).await? } else { vec![hull] };
-            let payload = ours.gather(&ranges);
-            let request = BrickRequest::Patch {
-                chain: place.chain,
-                to: mine,
-                base: patch::base_of(theirs.as_ref()),
-                ranges,
-                first: (at == 0).then(|| self.extents.to_vec()),
-                last: at == last,
-                lost,
-                lineage: lineage.clone().filter(|_| at == last),
-            };
-            brick.metrics.resync_bytes.add(payload.len() as u64);
-            sent += payload.len() as u64;
-            self.ask(request, payload).await?;
+        let last = batches.len() - 1;
+        let part = |(at, ranges)| PatchPart {
+            to: self.mine,
+            base: patch::base_of(self.theirs.as_ref()),
+            ranges,
+            first: (at == 0).then(|| self.extents.clone()),
+            last: at == last,
+            lost: Vec::new(),
+            lineage: (at == last).then(|| self.lineage.clone()).flatten(),
+        };
+        batches.into_iter().enumerate().map(part).collect()
+    }
+
+    /// What has to be sent of a part, and its bytes.
+    async fn filled(&self, part: PatchPart, found: Found) -> Result<(PatchPart, Bytes), Status> {
+        let hull = sectors::hull(&part.ranges);
+        let (read, lost) = read_for_copy(self.brick, self.place, self.mine.key, hull).await?;
+        if read.version != self.mine.version {
+            return Err(Status::Busy);
         }
-        brick.metrics.pushed_chunks.add(1);
-        Ok(sent)
+        let ours = Window::new(hull, read.data);
+        let ranges =
+            if lost.is_empty() { self.narrowed(&ours, part.ranges, found).await? } else { vec![hull] };
+        let payload = ours.gather(&ranges);
+        Ok((PatchPart { ranges, lost, ..part }, payload))
     }
 
     /// What has to be sent of a batch of ranges. That the member's copy is another one by now is found out when they are sent.
@@ -165,27 +290,16 @@ impl Push<'_> {
         ranges: Vec<Extent>,
         unit_bytes: u32,
     ) -> Result<Vec<Extent>, Status> {
-        if ranges.is_empty() {
+        if sectors::bytes_in(&ranges) <= NOT_WORTH_A_CALL {
             return Ok(ranges);
         }
         let (chain, key, window) = (self.place.chain, self.mine.key, ours.clone());
         // Hashing is for the threads of the disk.
         let (salt, ours) = self.brick.disk(move |_| Ok((window.key(), window))).await?;
         let request = BrickRequest::Digests { chain, key, ranges: ranges.clone(), unit_bytes, salt };
-        let (_, theirs) = self.ask(request, Bytes::new()).await?;
+        let (_, theirs) = ask(self.brick, self.place, self.to, request, Bytes::new()).await?;
         self.brick.metrics.resync_bytes.add(theirs.len() as u64);
         let found = self.brick.disk(move |_| Ok(ours.differing(&ranges, unit_bytes, &salt, &theirs))).await?;
         found.ok_or(Status::Busy)
-    }
-
-    async fn ask(&self, request: BrickRequest, payload: Bytes) -> Result<(BrickReply, Bytes), Status> {
-        let Push { brick, place, to, mine, .. } = *self;
-        brick.ask(place, to, request, payload).await.map_err(|error| {
-            tracing::debug!(brick = %brick.id, chunk = %mine.key, %to, %error, "a copy was not taken");
-            match error {
-                CallError::Status(status @ (Status::Behind(_) | Status::Corrupt)) => status,
-                error => status_of_call(&error),
-            }
-        })
     }
 }

@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, Cut, MOST_CUTS, TrimOrder};
+use wire::brick::{BrickReply, ChainRef, Cut, MOST_CUTS, TrimOrder, Trimmed};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 use wire::id::{ChunkVersion, Ino, MapEpoch};
 use wire::map::Chain;
-use wire::status::Status;
+use wire::status::{Advice, Status};
 
 use crate::brick::{Brick, Place, lock};
 use crate::config::TRIM_PAGE;
@@ -43,7 +43,7 @@ const FEW_ORDERS: usize = 1024;
 struct Last {
     order: TrimOrder,
     came: Instant,
-    answer: Option<BrickReply>,
+    answer: Option<Trimmed>,
 }
 
 /// The last order to trim each file, and what it was answered.
@@ -58,7 +58,7 @@ impl Orders {
     ///
     /// # Errors
     /// [`Status::Busy`] if a later one had come.
-    fn came(&mut self, ino: Ino, order: TrimOrder, now: Instant) -> Result<Option<BrickReply>, Status> {
+    fn came(&mut self, ino: Ino, order: TrimOrder, now: Instant) -> Result<Option<Trimmed>, Status> {
         let is_fresh = |last: &Last| now.saturating_duration_since(last.came) < ORDERS_KEPT;
         if self.last.len() >= self.look_at.max(FEW_ORDERS) {
             self.last.retain(|_, last| is_fresh(last));
@@ -68,7 +68,7 @@ impl Orders {
             Some(last) if last.order > order => return Err(Status::Busy),
             Some(last) if last.order == order => {
                 last.came = now;
-                return Ok(last.answer.clone());
+                return Ok(last.answer);
             }
             _ => {}
         }
@@ -84,26 +84,37 @@ impl Orders {
     }
 
     /// An order was carried out.
-    fn done(&mut self, ino: Ino, order: TrimOrder, answer: &BrickReply) {
+    fn done(&mut self, ino: Ino, order: TrimOrder, answer: Trimmed) {
         if let Some(last) = self.last.get_mut(&ino).filter(|last| last.order == order) {
-            last.answer = Some(answer.clone());
+            last.answer = Some(answer);
         }
     }
 }
 
-/// Leaves nothing of the file beyond `size` on this brick.
+/// Makes the cuts side by side. One that fails keeps no other from it (`several_files_are_trimmed_by_one_call`).
 ///
 /// # Errors
-/// As a status; repeating it does no harm. [`Status::Busy`] while the brick compares its copies, or if a later order or a later map has
-/// come; [`Status::MapBehind`] if the caller's map can't be had.
+/// Where one is to be asked for again, which does the others no harm: [`Status::Busy`] while the brick compares its copies, or if a later order or a
+/// later map has come; [`Status::MapBehind`] if the caller's map can't be had. [`Status::Malformed`] if they are too many.
 pub async fn trim(
     brick: &Brick,
     map: MapEpoch,
     order: TrimOrder,
-    ino: Ino,
-    chunk_bytes: u32,
-    size: u64,
+    cuts: &[Cut],
 ) -> Result<BrickReply, Status> {
+    if cuts.len() > MOST_CUTS {
+        return Err(Status::Malformed);
+    }
+    let done = join_all(cuts.iter().map(|cut| file(brick, map, order, *cut))).await;
+    match done.iter().filter_map(|cut| cut.err()).find(|status| status.advice() == Advice::Retry) {
+        Some(status) => Err(status),
+        None => Ok(BrickReply::Trimmed(done)),
+    }
+}
+
+/// Leaves nothing of a file beyond its size on this brick.
+async fn file(brick: &Brick, map: MapEpoch, order: TrimOrder, cut: Cut) -> Result<Trimmed, Status> {
+    let Cut { ino, chunk_bytes, size } = cut;
     if !(MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&chunk_bytes) {
         return Err(Status::Malformed);
     }
@@ -144,27 +155,9 @@ pub async fn trim(
         }
     }
     brick.commit().await?;
-    let answer = BrickReply::Trimmed { freed_bytes, cut_chunks };
-    lock(&brick.trims).done(ino, order, &answer);
+    let answer = Trimmed { freed_bytes, cut_chunks };
+    lock(&brick.trims).done(ino, order, answer);
     Ok(answer)
-}
-
-/// [Trims](trim) several files side by side. One that fails keeps no other from it (`several_files_are_trimmed_by_one_call`).
-///
-/// # Errors
-/// That of the first that failed; [`Status::Malformed`] if they are too many.
-pub async fn each(
-    brick: &Brick,
-    map: MapEpoch,
-    order: TrimOrder,
-    cuts: &[Cut],
-) -> Result<BrickReply, Status> {
-    if cuts.len() > MOST_CUTS {
-        return Err(Status::Malformed);
-    }
-    let done =
-        join_all(cuts.iter().map(|cut| trim(brick, map, order, cut.ino, cut.chunk_bytes, cut.size))).await;
-    done.into_iter().find(Result::is_err).unwrap_or(Ok(BrickReply::Done))
 }
 
 /// An order that is being carried out.
@@ -263,7 +256,7 @@ mod tests {
         let (mut orders, start) = (Orders::default(), Instant::now());
         let order = |term, number| TrimOrder { term, number };
         let (one, other) = (Ino(1), Ino(2));
-        let done = BrickReply::Trimmed { freed_bytes: 4096, cut_chunks: 1 };
+        let done = Trimmed { freed_bytes: 4096, cut_chunks: 1 };
         assert_eq!(orders.came(one, order(1, 5), start), Ok(None));
         assert_eq!(
             orders.came(one, order(1, 5), start),
@@ -272,11 +265,11 @@ mod tests {
         );
         assert_eq!(orders.came(one, order(1, 4), start), Err(Status::Busy));
         assert_eq!(orders.came(other, order(1, 4), start), Ok(None));
-        orders.done(one, order(1, 5), &done);
+        orders.done(one, order(1, 5), done);
         assert!(!orders.is_due(one, order(1, 5)));
-        assert_eq!(orders.came(one, order(1, 5), start), Ok(Some(done.clone())));
+        assert_eq!(orders.came(one, order(1, 5), start), Ok(Some(done)));
         assert_eq!(orders.came(one, order(2, 1), start), Ok(None), "of another leader");
-        orders.done(one, order(1, 5), &done);
+        orders.done(one, order(1, 5), done);
         assert!(!orders.is_due(one, order(1, 5)) && orders.is_due(one, order(2, 1)));
         assert_eq!(orders.came(one, order(1, 9), start + ORDERS_KEPT / 2), Err(Status::Busy));
         assert_eq!(orders.came(one, order(1, 9), start + ORDERS_KEPT), Ok(None));

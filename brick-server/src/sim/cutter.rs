@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, TrimOrder};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, Cut, TrimOrder};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MIN_CHUNK_BYTES};
 use wire::durability::Verdict;
 use wire::id::Ino;
@@ -86,11 +86,12 @@ impl Cutter {
     /// How many chunks a brick has cut, if it answers.
     async fn ask(&self, map: &ClusterMap, brick: &BrickInfo, size: u64) -> Option<u64> {
         let order = TrimOrder { term: 1, number: self.orders };
-        let request = BrickRequest::Trim { ino: self.ino, chunk_bytes: MIN_CHUNK_BYTES, size, order };
+        let cuts = vec![Cut { ino: self.ino, chunk_bytes: MIN_CHUNK_BYTES, size }];
+        let request = BrickRequest::Trim { cuts, order };
         let call = BrickCall { brick: brick.id, map: map.epoch, request };
         let deadline = Instant::now() + ATTEMPT;
         match self.net.request::<BrickProtocol>(&brick.endpoint, &call, Bytes::new(), deadline).await {
-            Ok((BrickReply::Trimmed { cut_chunks, .. }, _)) => Some(cut_chunks),
+            Ok((BrickReply::Trimmed(done), _)) => Some(done[0].ok()?.cut_chunks),
             _ => None,
         }
     }

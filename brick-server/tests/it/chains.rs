@@ -1,7 +1,7 @@
 //! Chains that work: changes reach all, reads come from any, members come and go.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, Cut, Extent, MOST_CUTS, TrimOrder};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, Cut, Extent, MOST_CUTS, TrimOrder, Trimmed};
 use wire::id::{BrickId, CallSeq, ChainEpoch, ChunkVersion, Ino, MapEpoch, SessionId};
 use wire::map::MemberState::{LastServing, Offline, Serving, Syncing};
 use wire::net::Role;
@@ -363,7 +363,7 @@ async fn a_trim_comes_with_its_map() {
     assert_eq!(status(late), Status::SessionGone);
 }
 
-/// The call fails with the one that does, and when it is made again the others are as they were left.
+/// One that fails keeps no other, and when the call is made again the others are answered as they were.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_files_are_trimmed_by_one_call() {
     let cluster = Cluster::pair().await;
@@ -373,16 +373,20 @@ async fn several_files_are_trimmed_by_one_call() {
     let (net, epoch) = (cluster.net(Role::Namespace), cluster.namespace.map().epoch);
     let cut = |ino, chunk_bytes| Cut { ino: Ino(ino), chunk_bytes, size: 0 };
     let ask = async |cuts| {
-        let request = BrickRequest::TrimEach { cuts, order: TrimOrder { term: 1, number: 1 } };
+        let request = BrickRequest::Trim { cuts, order: TrimOrder { term: 1, number: 1 } };
         let answer = cluster.raw(&net, 0, epoch, request, Bytes::new()).await;
         (answer, cluster.holds(0).await.iter().map(|(chunk, ..)| chunk.key.ino.0).collect::<Vec<_>>())
     };
     let (answer, left) = ask(vec![cut(1, 4 << 20); MOST_CUTS + 1]).await;
     assert_eq!((status(answer), left), (Status::Malformed, vec![1, 2, 3, 4]));
     let (answer, left) = ask(vec![cut(1, 4 << 20), cut(2, 7), cut(3, 4 << 20)]).await;
-    assert_eq!((status(answer), left), (Status::Malformed, vec![2, 4]));
+    let made = Ok(Trimmed { freed_bytes: 32_768, cut_chunks: 1 });
+    assert_eq!(
+        (answer.unwrap().0, left),
+        (BrickReply::Trimmed(vec![made, Err(Status::Malformed), made]), vec![2, 4])
+    );
     let (answer, left) = ask((1..=3).map(|ino| cut(ino, 4 << 20)).collect()).await;
-    assert_eq!((answer.unwrap().0, left), (BrickReply::Done, vec![4]));
+    assert_eq!((answer.unwrap().0, left), (BrickReply::Trimmed(vec![made; 3]), vec![4]));
 }
 
 /// A trim that was given up and comes late takes nothing of what was written since a later one was answered.

@@ -12,6 +12,7 @@ mod failures;
 mod full_links;
 mod leftovers;
 mod naming;
+mod patches;
 mod races;
 mod refusals;
 mod resync;

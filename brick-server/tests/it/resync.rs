@@ -1,14 +1,19 @@
 //! A member that was away gets what it missed, and not much more.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, Change, ChunkSummary, Extent, LostBlock};
+use wire::brick::{BrickRequest, Change};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
 use wire::map::MemberState::{Offline, Serving, Syncing};
-use wire::net::Role;
-use wire::status::Status;
+use wire::net::{Endpoint, Fate, Identity, MemoryHub, Role, Weather};
 
-use crate::support::{CHAIN, Cluster, flip, key, status, until};
+use crate::support::{CHAIN, Cluster, flip, key, until};
 
 async fn until_serving(cluster: &Cluster, brick: u32) {
     let namespace = cluster.namespace.clone();
@@ -109,8 +114,8 @@ async fn what_was_written_as_it_was_does_not_travel() {
     lose_the_member(&mut cluster).await;
     content[500_000] = 0;
     cluster.write(key(1, 0), 7, &content[7..]).await;
-    // Digests of 256 blocks, of 8 sectors, of the quarters of one and of their quarters, and one of those.
-    assert_eq!(bring_it_back(&mut cluster).await, (256 + 8 + 4 + 4) * 4 + 32);
+    // Digests of 256 blocks, of 8 sectors, and one of those: to look into it would cost more.
+    assert_eq!(bring_it_back(&mut cluster).await, (256 + 8) * 4 + 512);
 }
 
 /// In a block that was written to, in one before it, and in one between two.
@@ -265,78 +270,104 @@ async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
     bring_it_back(&mut cluster).await;
 }
 
-/// As when two units that differ have the same short digest: the member keeps what it had, and says what has the head send all.
+/// Two units that differ have the same short digest: the member finds its copy wrong, and is sent all of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_patch_that_lacks_a_unit_is_refused() {
-    let cluster = Cluster::pair().await;
-    cluster.write(key(1, 0), 0, &[1; 9000]).await;
-    cluster.write(key(2, 0), 0, &[&[2; 64][..], &[1; 8936]].concat()).await;
-    let held = cluster.holds(1).await;
-    let (old, new) = (held[0].0, held[1].0);
-    let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
-    let send = async |len: u32| {
-        let patch = BrickRequest::Patch {
-            chain: cluster.chain(CHAIN),
-            to: ChunkSummary { key: old.key, version: ChunkVersion(old.version.0 + 1), ..new },
-            base: (old.version, old.digest),
-            ranges: vec![Extent { offset: 0, len }],
-            first: Some(vec![Extent { offset: 0, len: 9000 }]),
-            last: true,
-            lost: Vec::new(),
-            lineage: None,
-        };
-        cluster.raw(&net, 1, epoch, patch, vec![2; len as usize].into()).await
-    };
-    assert_eq!(status(send(32).await), Status::Corrupt);
-    assert_eq!(cluster.holds(1).await, held);
-    assert_eq!(send(64).await.unwrap().0, BrickReply::Done);
+async fn a_unit_that_was_taken_for_equal_comes_all_the_same() {
+    let ours: Vec<u8> = (0..1u32 << 18).flat_map(u32::to_le_bytes).collect();
+    let salt = *blake3::hash(&ours).as_bytes();
+    let short = |unit: &[u8]| blake3::keyed_hash(&salt, unit).as_bytes()[..4].to_vec();
+    let units: HashMap<_, _> = ours.chunks(32).map(short).zip((0..).step_by(32)).collect();
+    let mut others = (0..).map(|n: u128| [n.to_le_bytes(), [255; 16]].concat());
+    let (at, twin): (usize, _) = others.find_map(|unit| Some((*units.get(&short(&unit))?, unit))).unwrap();
+    let mut theirs = ours.clone();
+    // Enough to make the smallest units worth a call.
+    (0..16).for_each(|piece| theirs[piece << 16] ^= 1);
+    theirs[at..at + 32].copy_from_slice(&twin);
+    let mut cluster = Cluster::pair().await;
+    cluster.write(key(1, 0), 0, &theirs).await;
+    cluster.commit(1).await;
+    lose_the_member(&mut cluster).await;
+    cluster.write(key(1, 0), 0, &ours).await;
+    assert!(bring_it_back(&mut cluster).await > 1 << 20, "no digest has deceived");
 }
 
-/// Ranges that don't fit their payload, the chunk or each other change nothing, and nothing is told of them.
+/// Counts what brick 0 asks of brick 1, and can make it travel long.
+#[derive(Default)]
+struct Link {
+    member: AtomicU64,
+    calls: AtomicU64,
+    way_ms: AtomicU64,
+}
+
+impl Weather for Link {
+    fn fate(&self, from: &Identity, to: u64) -> Fate {
+        let is_on_it = from.role == Role::Brick && to == self.member.load(SeqCst);
+        self.calls.fetch_add(is_on_it.into(), SeqCst);
+        let way = Duration::from_millis(if is_on_it { self.way_ms.load(SeqCst) } else { 0 });
+        Fate { arrives_after: Some(way), ..Fate::default() }
+    }
+}
+
+/// A pair whose member has so many small chunks, and is up but misses all changes from now on.
+async fn pair_with_a_link(chunks: u64) -> (Cluster, Arc<Link>) {
+    let link = Arc::new(Link::default());
+    let cluster = Cluster::pair_at(MemoryHub::with_weather(link.clone())).await;
+    for ino in 1..=chunks {
+        cluster.write(key(ino, 0), 0, &[1; 5000]).await;
+    }
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    let Endpoint::Memory(member) = cluster.namespace.map().bricks[&BrickId(1)].endpoint else { panic!() };
+    link.member.store(member, SeqCst);
+    (cluster, link)
+}
+
+/// Old ones and new ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_that_make_no_sense_are_refused() {
+async fn small_changes_of_many_chunks_share_their_calls() {
+    let (cluster, link) = pair_with_a_link(300).await;
+    for ino in 101..=500 {
+        cluster.write(key(ino, 0), 777, &[2; 100]).await;
+    }
+    let calls = link.calls.load(SeqCst);
+    assert_eq!(sync_the_member(&cluster).await, 200 * 100 + 200 * 100);
+    // With the survey, the commit and signs of life.
+    assert!(link.calls.load(SeqCst) - calls < 40, "{} calls", link.calls.load(SeqCst) - calls);
+}
+
+/// One chunk is written to, one is cut, and a new one is removed again: the last two the member does before it has the bundle.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_changes_while_a_bundle_travels_is_levelled() {
+    let (cluster, link) = pair_with_a_link(3).await;
+    for ino in 1..=4 {
+        cluster.write(key(ino, 0), 6000, b"missed").await;
+    }
+    link.way_ms.store(400, SeqCst);
+    let before = cluster.metrics(0).resync_bytes;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+    let is_sent = || std::future::ready(cluster.metrics(0).resync_bytes > before);
+    until("the bundle is on its way", is_sent).await;
+    for (ino, size) in [(4, 0), (2, 5500)] {
+        cluster.trim(1, ino, size).await;
+        cluster.trim(0, ino, size).await;
+    }
+    link.way_ms.store(0, SeqCst);
+    cluster.write(key(1, 0), 6003, b"meanwhile").await;
+    until_serving(&cluster, 1).await;
+    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+    assert_eq!(cluster.read(1, key(1, 0), 6000, 99).await, "mismeanwhile");
+}
+
+/// The head has more than a page, and within its first one the member has more than it tells of at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_with_many_chunks_that_the_other_lacks_become_equal() {
     let cluster = Cluster::pair().await;
-    cluster.write(key(1, 0), 0, &[1; 9000]).await;
-    let held = cluster.holds(1).await;
-    let (chain, to) = (cluster.chain(CHAIN), held[0].0);
-    let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
-    let refusal =
-        async |request, bytes| status(cluster.raw(&net, 1, epoch, request, vec![2; bytes].into()).await);
-    let extents =
-        |ranges: &[(u32, u32)]| ranges.iter().map(|&(offset, len)| Extent { offset, len }).collect();
-    let lost = vec![LostBlock { block: 0, checksum: 0 }];
-    let all = &[(0, 9000)][..];
-    for (ranges, bytes, lost, blocks) in [
-        (&[(0, 512)][..], 511, vec![], all),
-        (&[(0, 512)], 513, vec![], all),
-        (&[(8704, 512)], 512, vec![], all),
-        (&[(512, 512), (0, 512)], 1024, vec![], all),
-        (&[(512, 512)], 512, lost.clone(), all),
-        (&[(0, 512), (1024, 512)], 1024, lost, all),
-        (&[(0, 512)], 512, vec![], &[(0, 9001)]),
-        (&[(0, 512)], 512, vec![], &[(0, 5000)]),
-        (&[(0, 512)], 512, vec![], &[(1, 8999)]),
-        (&[(0, 512)], 512, vec![], &[(4096, 4096), (0, 4096)]),
-    ] {
-        let (base, ranges) = ((to.version, to.digest), extents(ranges));
-        let patch = BrickRequest::Patch {
-            chain,
-            to,
-            base,
-            ranges,
-            first: Some(extents(blocks)),
-            last: true,
-            lost,
-            lineage: None,
-        };
-        assert_eq!(refusal(patch, bytes).await, Status::Malformed);
+    for (alone, inos) in [(1, 1..8300), (0, 8200..12_400)] {
+        cluster.namespace.set_chain(CHAIN, &[(alone, Serving), (1 - alone, Offline)]);
+        for ino in inos {
+            cluster.write(key(ino, 0), 0, &[1 + alone as u8]).await;
+        }
     }
-    for (ranges, unit_bytes) in [(&[(0, 512)][..], 0), (&[(0, 512)], 1), (&[(0, 512), (1 << 20, 512)], 512)] {
-        let digests =
-            BrickRequest::Digests { chain, key: to.key, ranges: extents(ranges), unit_bytes, salt: [0; 32] };
-        assert_eq!(refusal(digests, 0).await, Status::Malformed);
-    }
-    assert_eq!(cluster.holds(1).await, held);
+    sync_the_member(&cluster).await;
 }
 
 /// The head's heartbeats say how many bytes there are to bring a member up to date, and ever more of them
@@ -455,67 +486,6 @@ async fn a_block_that_only_the_older_copy_has_is_kept() {
     for brick in [0, 1] {
         assert!(cluster.read(brick, key(1, 0), 0, 200_000).await == data, "brick {brick}");
     }
-}
-
-/// A part of a copy that comes after the copy has changed is refused.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_parts_change_nothing() {
-    let cluster = Cluster::pair().await;
-    cluster.write(key(1, 0), 0, b"first").await;
-    let before = cluster.holds(1).await[0].0;
-    cluster.write(key(1, 0), 0, b"second").await;
-    let now = cluster.holds(1).await[0].0;
-    let patch = |base, to| BrickRequest::Patch {
-        chain: cluster.chain(CHAIN),
-        to,
-        base,
-        ranges: vec![Extent { offset: 0, len: 5 }],
-        first: Some(vec![Extent { offset: 0, len: 5 }]),
-        last: true,
-        lost: Vec::new(),
-        lineage: None,
-    };
-    let net = cluster.net(Role::Brick);
-    let epoch = cluster.namespace.map().epoch;
-    let late = patch((ChunkVersion(1), before.digest), before);
-    let refused = cluster.raw(&net, 1, epoch, late, Bytes::from_static(b"first")).await;
-    assert_eq!(status(refused), Status::Busy);
-    // The right base, and bytes that do not make what was promised.
-    let wrong = patch((now.version, now.digest), before);
-    let refused = cluster.raw(&net, 1, epoch, wrong, Bytes::from_static(b"wrong")).await;
-    assert_eq!(status(refused), Status::Corrupt);
-    assert_eq!(cluster.read(1, key(1, 0), 0, 9).await, "second");
-    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
-}
-
-/// `check --repair` finds a copy that is older than its head's, and has the head make it equal; nobody else may ask for that.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_is_made_equal_when_the_administrator_asks() {
-    let cluster = Cluster::pair().await;
-    cluster.write(key(1, 0), 0, b"first").await;
-    let before = cluster.holds(1).await[0].0;
-    cluster.write(key(1, 0), 0, b"second").await;
-    let now = cluster.holds(1).await[0].0;
-    let (chain, epoch) = (cluster.chain(CHAIN), cluster.namespace.map().epoch);
-    let set_back = BrickRequest::Patch {
-        chain,
-        to: before,
-        base: (now.version, now.digest),
-        ranges: vec![Extent { offset: 0, len: 5 }],
-        first: Some(vec![Extent { offset: 0, len: 5 }]),
-        last: true,
-        lost: Vec::new(),
-        lineage: None,
-    };
-    let done = cluster.raw(&cluster.net(Role::Brick), 1, epoch, set_back, Bytes::from_static(b"first")).await;
-    assert_eq!(done.unwrap().0, BrickReply::Done);
-    let level = || BrickRequest::Level { chain, key: key(1, 0), member: BrickId(1) };
-    assert_eq!(status(cluster.call(0, level(), Bytes::new()).await), Status::Forbidden);
-    let admin = cluster.net(Role::Admin);
-    assert_eq!(status(cluster.raw(&admin, 1, epoch, level(), Bytes::new()).await), Status::WrongMember);
-    assert_eq!(cluster.raw(&admin, 0, epoch, level(), Bytes::new()).await.unwrap().0, BrickReply::Done);
-    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
-    assert_eq!(cluster.read(1, key(1, 0), 0, 9).await, "second");
 }
 
 /// A member that holds a change which the head has not shown sends readers away until the head

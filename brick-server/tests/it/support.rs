@@ -10,8 +10,8 @@ use brick_server::{Config, Running};
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{
-    Again, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, TrimOrder,
-    WriterId,
+    Again, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Cut,
+    TrimOrder, WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::id::{
@@ -487,14 +487,14 @@ impl Cluster {
     /// A new order to cut a file.
     pub fn trim_of(&self, ino: u64, size: u64) -> BrickRequest {
         let order = TrimOrder { term: 1, number: self.calls.fetch_add(1, Ordering::Relaxed) };
-        BrickRequest::Trim { ino: Ino(ino), chunk_bytes: 4 << 20, size, order }
+        BrickRequest::Trim { cuts: vec![Cut { ino: Ino(ino), chunk_bytes: 4 << 20, size }], order }
     }
 
     pub async fn trim(&self, brick: u32, ino: u64, size: u64) -> u64 {
         let request = self.trim_of(ino, size);
         let (net, map) = (self.net(Role::Namespace), self.namespace.map().epoch);
         match self.raw(&net, brick, map, request, Bytes::new()).await.unwrap().0 {
-            BrickReply::Trimmed { freed_bytes, .. } => freed_bytes,
+            BrickReply::Trimmed(made) => made[0].unwrap().freed_bytes,
             other => panic!("{other:?}"),
         }
     }

@@ -3,7 +3,7 @@
 //! Every member of a chain is asked by itself, and one that was not asked yet has what another has cut. It may give it back: a head
 //! levels the copies of the others by its own, a new head takes what only another one has. So it does not count that all have cut,
 //! each at some time. It counts when, after all have, all are asked again and nobody has anything any more: what is given back from now on
-//! would have to come from somebody who had it then.
+//! would have to come from somebody who had it then. (What is still on its way to a syncing member, its head takes back before that one serves.)
 //!
 //! What is found in every round is being written just now, by a machine that does not know of the cut yet. A few rounds are enough, then: more would
 //! only take what it writes from it.
@@ -17,9 +17,10 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::debug;
-use wire::brick::{BrickReply, BrickRequest};
-use wire::id::{BrickId, Ino};
-use wire::map::ClusterMap;
+use wire::brick::{BrickReply, BrickRequest, Cut, TrimOrder, Trimmed};
+use wire::id::{BrickId, Ino, MapEpoch};
+use wire::map::{BrickInfo, ClusterMap};
+use wire::status::Status;
 
 use crate::error::Error;
 use crate::machine::command::CutAck;
@@ -94,6 +95,32 @@ pub async fn cut(namespace: &Arc<Namespace>, ino: Ino) -> Result<(Rounds, u64), 
     }
 }
 
+/// Has a brick make some cuts. For each: what it has taken, if it was made.
+pub(super) async fn ask(
+    namespace: &Namespace,
+    brick: &BrickInfo,
+    map: MapEpoch,
+    cuts: &[Cut],
+    order: TrimOrder,
+    deadline: Instant,
+) -> Vec<Option<Trimmed>> {
+    let request = BrickRequest::Trim { cuts: cuts.to_vec(), order };
+    let made = match namespace.ask_brick(brick, map, request, deadline).await {
+        Ok(BrickReply::Trimmed(made)) if made.len() == cuts.len() => made,
+        answer => {
+            debug!(brick = %brick.id, ?cuts, ?answer, "a brick could not cut files yet");
+            return vec![None; cuts.len()];
+        }
+    };
+    let told = |(cut, made): (&Cut, Result<Trimmed, Status>)| {
+        made.inspect_err(
+            |status| debug!(ino = %cut.ino, brick = %brick.id, %status, "a brick could not cut a file"),
+        )
+        .ok()
+    };
+    cuts.iter().zip(made).map(told).collect()
+}
+
 /// Asks all of them at once.
 async fn round(
     namespace: &Arc<Namespace>,
@@ -109,26 +136,18 @@ async fn round(
         let Some(info) = map.bricks.get(brick).cloned() else {
             return Found { chunks: None, freed_bytes: 0 };
         };
-        let epoch = map.epoch;
-        let request = BrickRequest::Trim { ino, chunk_bytes, size: *size, order };
-        let namespace = namespace.clone();
-        calls.spawn(async move {
-            match namespace.ask_brick(&info, epoch, request, deadline).await {
-                Ok(BrickReply::Trimmed { freed_bytes, cut_chunks }) => Some((cut_chunks, freed_bytes)),
-                Ok(_) => None,
-                Err(error) => {
-                    debug!(%ino, brick = %info.id, %error, "a brick could not cut a file yet");
-                    None
-                }
-            }
-        });
+        let (namespace, epoch, cuts) =
+            (namespace.clone(), map.epoch, [Cut { ino, chunk_bytes, size: *size }]);
+        calls.spawn(
+            async move { ask(&namespace, &info, epoch, &cuts, order, deadline).await.pop().flatten() },
+        );
     }
     let mut found = Found { chunks: Some(0), freed_bytes: 0 };
     while let Some(answer) = calls.join_next().await {
         // All are heard out: nobody is to be asked while it is still at it.
         let answer = answer.ok().flatten();
-        found.chunks = found.chunks.zip(answer).map(|(sum, (more, _))| sum + more);
-        found.freed_bytes = found.freed_bytes.saturating_add(answer.map_or(0, |(_, freed)| freed));
+        found.chunks = found.chunks.zip(answer).map(|(sum, more)| sum + more.cut_chunks);
+        found.freed_bytes = found.freed_bytes.saturating_add(answer.map_or(0, |made| made.freed_bytes));
     }
     found
 }

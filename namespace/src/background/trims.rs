@@ -11,17 +11,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tracing::{debug, warn};
+use tracing::warn;
 
-use wire::brick::{BrickReply, BrickRequest, Cut, MOST_CUTS};
+use wire::brick::{Cut, MOST_CUTS};
 use wire::id::{BrickId, Ino, MapEpoch};
 use wire::map::{BrickInfo, ClusterMap};
-use wire::net::CallError;
-use wire::status::Advice;
 
 use crate::background::rounds::{self, Rounds};
 use crate::background::{Stop, stopped};
@@ -120,26 +117,15 @@ fn living(map: &ClusterMap) -> BTreeSet<BrickId> {
     map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect()
 }
 
-/// Has a brick make these cuts. Where it refuses them it is asked for each: one that can't be made keeps no other owed.
+/// Has a brick make these cuts.
 async fn ask(namespace: Arc<Namespace>, brick: BrickInfo, map: MapEpoch, cuts: Vec<Cut>) -> Vec<Tried> {
-    let call = |cuts: Vec<Cut>| {
-        let deadline = Instant::now() + namespace.config.trim_timeout;
-        let request = BrickRequest::TrimEach { cuts, order: namespace.next_trim() };
-        namespace.ask_brick(&brick, map, request, deadline)
+    let deadline = Instant::now() + namespace.config.trim_timeout;
+    let made = rounds::ask(&namespace, &brick, map, &cuts, namespace.next_trim(), deadline).await;
+    let tried = |(Cut { ino, size, .. }, made): (Cut, Option<_>)| Tried {
+        ack: TrimAck { ino, brick: brick.id, size },
+        done: made.is_some(),
     };
-    let replies = match call(cuts.clone()).await {
-        Err(CallError::Status(status)) if cuts.len() > 1 && status.advice() != Advice::Retry => {
-            join_all(cuts.iter().map(|cut| call(vec![*cut]))).await
-        }
-        reply => vec![reply; cuts.len()],
-    };
-    let tried = |(Cut { ino, size, .. }, reply)| {
-        if let Err(error) = &reply {
-            debug!(%ino, brick = %brick.id, %error, "a brick could not cut a file yet");
-        }
-        Tried { ack: TrimAck { ino, brick: brick.id, size }, done: matches!(reply, Ok(BrickReply::Done)) }
-    };
-    cuts.into_iter().zip(replies).map(tried).collect()
+    cuts.into_iter().zip(made).map(tried).collect()
 }
 
 impl Trimmer {

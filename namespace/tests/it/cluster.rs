@@ -10,7 +10,7 @@ use bytes::Bytes;
 use namespace::{Config, Running, start};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary, Cut};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary, Cut, Trimmed};
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, CallSeq, ChainId, ChunkVersion, Ino, MapEpoch, NodeId, SessionId};
 use wire::map::ClusterMap;
@@ -89,24 +89,22 @@ impl FakeBrick {
 
     async fn serve(&self, request: BrickRequest) -> Result<BrickReply, Status> {
         match request {
-            BrickRequest::Trim { ino, chunk_bytes, size, .. } => {
-                Ok(self.trim(Cut { ino, chunk_bytes, size }).await)
-            }
-            BrickRequest::TrimEach { cuts, .. } => {
+            BrickRequest::Trim { cuts, .. } => {
+                let mut made = Vec::new();
                 for cut in cuts {
-                    if cut.ino.0 == self.stuck.load(Ordering::SeqCst) {
-                        return Err(Status::Malformed);
-                    }
-                    self.trim(cut).await;
+                    made.push(self.trim(cut).await);
                 }
-                Ok(BrickReply::Done)
+                Ok(BrickReply::Trimmed(made))
             }
             BrickRequest::List { after, max, .. } => Ok(self.list(after, max)),
             _ => Err(Status::Malformed),
         }
     }
 
-    async fn trim(&self, Cut { ino, chunk_bytes, size }: Cut) -> BrickReply {
+    async fn trim(&self, Cut { ino, chunk_bytes, size }: Cut) -> Result<Trimmed, Status> {
+        if ino.0 == self.stuck.load(Ordering::SeqCst) {
+            return Err(Status::Malformed);
+        }
         self.gate.subscribe().wait_for(|open| *open).await.unwrap();
         self.cuts.lock().unwrap().push((ino, size));
         let mut chunks = self.chunks.lock().unwrap();
@@ -117,7 +115,7 @@ impl FakeBrick {
             *chunks = before;
         }
         let freed_bytes = self.frees.swap(0, Ordering::SeqCst);
-        BrickReply::Trimmed { freed_bytes, cut_chunks }
+        Ok(Trimmed { freed_bytes, cut_chunks })
     }
 
     fn list(&self, after: Option<ChunkKey>, max: u32) -> BrickReply {

@@ -120,25 +120,35 @@ fn scattered_records_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
     scattered_over_the_link(150)
 }
 
-/// What is said about a chunk must not cost more than a sector of it.
+/// What is said about a chunk must not cost more than a record of it.
 #[test]
-fn a_sector_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> Result<()> {
-    const FILES: u64 = 1500;
+fn a_record_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> Result<()> {
+    records_in_files(3000, 1, 200)
+}
+
+/// A list of them would weigh as much as the changes.
+#[test]
+fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
+    records_in_files(8000, 40, 1200)
+}
+
+/// Of so many small files one in `every` gets a record.
+fn records_in_files(files: u64, every: usize, record_bytes: usize) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    let write_all = |cluster: &mut HostCluster, round: u64, at: u64, len: usize| {
-        for number in 0..FILES {
+    let write = |cluster: &mut HostCluster, round: u64, every: usize, at: u64, len: usize| {
+        for number in (0..files).step_by(every) {
             let path = cluster.mountpoint().join(number.to_string());
             let file = File::options().write(true).create(true).truncate(false).open(path)?;
-            file.write_all_at(&seed::bytes(round * FILES + number, at, len), at)?;
+            file.write_all_at(&seed::bytes(round * files + number, at, len), at)?;
         }
         // It leaves nothing unwritten.
         cluster.mount.stop()?;
         cluster.mount.start()
     };
-    write_all(&mut cluster, 0, 0, 5120)?;
+    write(&mut cluster, 0, 1, 0, 5120)?;
     cluster.bricks[1].host().cut()?;
-    write_all(&mut cluster, 1, 777, 512)?;
-    let (changed, moved) = (FILES * 512, on_the_link_until_whole(&cluster)?);
+    write(&mut cluster, 1, every, 777, record_bytes)?;
+    let (changed, moved) = (files / every as u64 * record_bytes as u64, on_the_link_until_whole(&cluster)?);
     eprintln!("{changed} bytes changed, {moved} bytes moved");
     ensure!((changed..=2 * changed).contains(&moved), "{changed} bytes changed, {moved} bytes moved");
     cluster.check(true)?;
