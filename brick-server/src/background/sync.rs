@@ -23,7 +23,7 @@ use crate::background::compare::{Rule, compare};
 use crate::background::holdings;
 use crate::background::progress::Target;
 use crate::brick::{Brick, lock};
-use crate::chain::rules::Wish;
+use crate::chain::rules::{self, Wish};
 use crate::config::{RETRY_PAUSE, TRAILS_KEPT};
 use crate::ops::copy::{commit_there, status_of_call};
 
@@ -110,7 +110,7 @@ async fn keep_at_it(brick: &Brick, copy: Target) -> Target {
 
 /// While all who share a chain with this brick serve, nobody needs to be told what was written long ago.
 fn forget_trails(brick: &Brick, map: &ClusterMap) {
-    let are_whole = map.chains_of(brick.id).all(|chain| chain.serving().count() == chain.members.len());
+    let are_whole = map.chains_of(brick.id).all(rules::is_whole);
     if let Some(then) = Instant::now().checked_sub(TRAILS_KEPT).filter(|_| are_whole) {
         lock(&brick.trails).forget_before(then);
     }

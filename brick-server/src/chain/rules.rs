@@ -101,6 +101,11 @@ pub fn may(chain: &Chain, standing: Option<&Standing>, me: BrickId, wish: Wish) 
     }
 }
 
+/// Whether all members serve.
+pub fn is_whole(chain: &Chain) -> bool {
+    chain.serving().count() == chain.members.len()
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

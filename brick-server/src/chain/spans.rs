@@ -2,7 +2,7 @@
 //!
 //! One asks the other about spans of keys: for a digest of all chunks in a span, or for the chunks themselves. A span whose digests differ is
 //! split and asked about again, until few chunks are left in it: range-based set reconciliation (Meyer, 2023). Chunks that are known to have
-//! been written lately are spans of their own from the start, so one question is enough as a rule.
+//! been written while a member was away are spans of their own from the start, so one question is enough as a rule.
 //!
 //! 1. What is found is what whole lists would show, whatever is suspected (`a_survey_finds_what_lists_show`).
 //! 2. Chunks that are equal cost next to nothing (`equal_chunks_are_not_listed`).

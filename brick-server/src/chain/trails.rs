@@ -57,6 +57,16 @@ struct Step {
     at: Instant,
 }
 
+/// The last step of a chunk.
+#[derive(Debug, Clone, Copy)]
+struct End {
+    number: u64,
+    /// What it made of the chunk.
+    made: Stamp,
+    /// A member was away.
+    was_missed: bool,
+}
+
 /// See the module's head.
 #[derive(Debug)]
 pub struct Trails {
@@ -65,8 +75,8 @@ pub struct Trails {
     steps: VecDeque<Step>,
     /// Number of the first of those.
     first: u64,
-    /// Number of the last step of each chunk that has one, and what it made of it.
-    ends: HashMap<ChunkKey, (u64, Stamp)>,
+    /// Of each chunk that has a step.
+    ends: HashMap<ChunkKey, End>,
 }
 
 impl Trails {
@@ -80,14 +90,14 @@ impl Trails {
         if self.steps.len() >= self.most_steps {
             self.forget_oldest();
         }
-        let last = self.ends.insert(key, (self.first + self.steps.len() as u64, after));
-        let previous = last.filter(|(_, made)| *made == before).map(|(number, _)| number);
+        let end = End { number: self.first + self.steps.len() as u64, made: after, was_missed: false };
+        let previous = self.ends.insert(key, end).filter(|last| last.made == before).map(|last| last.number);
         self.steps.push_back(Step { key, before, bytes, previous, at: now });
     }
 
     /// What was written to make `theirs` into `ours`, in order and within that; nothing if it is not known.
     pub fn between(&self, key: ChunkKey, theirs: Stamp, ours: Stamp) -> Option<Vec<Extent>> {
-        let (mut number, _) = *self.ends.get(&key).filter(|(_, made)| *made == ours)?;
+        let mut number = self.ends.get(&key).filter(|end| end.made == ours)?.number;
         let mut written = Vec::new();
         loop {
             let step = self.steps.get(usize::try_from(number.checked_sub(self.first)?).ok()?)?;
@@ -99,9 +109,14 @@ impl Trails {
         }
     }
 
-    /// Whether a change of the chunk is remembered.
-    pub fn has(&self, key: ChunkKey) -> bool {
-        self.ends.contains_key(&key)
+    /// The last change of a chunk was made while a member was away.
+    pub fn missed(&mut self, key: ChunkKey) {
+        self.ends.entry(key).and_modify(|end| end.was_missed = true);
+    }
+
+    /// Whether that is remembered of a chunk.
+    pub fn was_missed(&self, key: ChunkKey) -> bool {
+        self.ends.get(&key).is_some_and(|end| end.was_missed)
     }
 
     /// Nobody will ask for what was written before then.
@@ -117,7 +132,7 @@ impl Trails {
 
     fn forget_oldest(&mut self) {
         let Some(step) = self.steps.pop_front() else { return };
-        if self.ends.get(&step.key).is_some_and(|(last, _)| *last == self.first) {
+        if self.ends.get(&step.key).is_some_and(|end| end.number == self.first) {
             self.ends.remove(&step.key);
         }
         self.first += 1;
@@ -223,6 +238,16 @@ mod tests {
         ] {
             assert_eq!(trails.between(key(0), theirs, ours), None, "{theirs:?} {ours:?}");
         }
+    }
+
+    #[test]
+    fn a_chunk_counts_as_missed_until_all_take_a_change() {
+        let mut trails = Trails::new(64);
+        (0..2).for_each(|chunk| write(&mut trails, chunk, 1, Instant::now()));
+        trails.missed(key(0));
+        assert_eq!([0, 1, 2].map(|chunk| trails.was_missed(key(chunk))), [true, false, false]);
+        write(&mut trails, 0, 2, Instant::now());
+        assert!(!trails.was_missed(key(0)));
     }
 
     /// Rule 3.

@@ -28,7 +28,7 @@ use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, Place, lock, version_of};
 use crate::chain::lineages::InDoubt;
-use crate::chain::rules::Wish;
+use crate::chain::rules::{self, Wish};
 use crate::chain::runs::{Changed, Part};
 use crate::chain::trails::Stamp;
 use crate::chain::writers::Answer;
@@ -146,7 +146,12 @@ pub async fn publish(brick: &Brick, prepared: Prepared, shown: Shown) -> Result<
     };
     let after = brick.disk_in(chain, Some(writer.session), publish).await?;
     let stamps = (Stamp::of(before.as_ref()), Stamp::of(Some(&after)));
-    lock(&brick.trails).note(key, stamps, bytes, Instant::now());
+    let is_whole = brick.map().chains.get(&chain.id).is_some_and(rules::is_whole);
+    let mut trails = lock(&brick.trails);
+    trails.note(key, stamps, bytes, Instant::now());
+    if !is_whole {
+        trails.missed(key);
+    }
     Ok(after)
 }
 

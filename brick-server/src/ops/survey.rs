@@ -30,7 +30,7 @@ pub async fn page(
     let chain = place.chain.id;
     let (ours, end) = brick.disk(move |store| store.list(Some(chain), after, LIST_MAX as usize)).await?;
     let ours = ours.iter().map(|(key, header)| inspect::summary(*key, header)).collect();
-    let mut survey = Survey::new(after, ours, end, |key| lock(&brick.trails).has(key));
+    let mut survey = Survey::new(after, ours, end, |key| lock(&brick.trails).was_missed(key));
     while let Some((after, spans)) = survey.question() {
         let request = BrickRequest::Survey { chain, after, spans, salt: survey.salt() };
         let further = match brick.ask(place, other, request, Bytes::new()).await {
