@@ -4,7 +4,7 @@
 //!    comes between, the bundle is a call that comes late, and those [change nothing](super::patch).
 //! 2. A chunk counts as given only if the member has taken it, and it is the same here afterwards. All others are left to be levelled one by one,
 //!    under their gates (`what_changes_while_a_bundle_travels_is_levelled`).
-//! 3. Bundles begin small, and grow while they are taken quickly, as TCP's window does: a slow link or disk gets what it can take in time
+//! 3. Bundles begin small, and grow while they are taken quickly, as TCP's window does: writers wait behind them on a slow link
 //!    (`bundles_grow_while_they_are_taken_quickly`).
 
 use std::collections::VecDeque;
@@ -17,7 +17,6 @@ use wire::status::Status;
 use crate::brick::{Brick, Place};
 use crate::chain::spans::Pair;
 use crate::chain::syncs::Lane;
-use crate::config::PATCHING_FOR;
 use crate::ops::copy;
 use crate::ops::push::{self, Packed};
 
@@ -27,6 +26,8 @@ const SMALL_BYTES: usize = 64 << 10;
 const LARGEST_CHUNK_BYTES: u32 = 16 << 20;
 /// A bundle that is not full is sent when its first chunk has waited so long.
 const PACKING_FOR: Duration = Duration::from_secs(1);
+/// One that takes longer to travel and be taken is too large.
+const TOO_LONG: Duration = Duration::from_millis(150);
 /// One that has waited so long for its turn is not sent: no call may come later than [tombstones](crate::chain::tombstones) stand.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
@@ -35,7 +36,7 @@ const STALE_AFTER: Duration = Duration::from_secs(30);
 struct Size(usize);
 
 impl Size {
-    const FIRST: Size = Size(8);
+    const FIRST: Size = Size(4);
     const LARGEST: usize = 128;
     /// A chunk counts as one more for so many bytes that are sent,
     const WEIGHT_BYTES: usize = 2 << 10;
@@ -51,8 +52,8 @@ impl Size {
     /// After a bundle that took so long.
     fn next(self, was_full: bool, took: Duration) -> Size {
         match took {
-            _ if took >= PATCHING_FOR => Size(self.0.div_ceil(2)),
-            _ if was_full && took < PATCHING_FOR / 4 => Size(Size::LARGEST.min(2 * self.0)),
+            _ if took >= TOO_LONG => Size(self.0.div_ceil(2)),
+            _ if was_full && took < TOO_LONG / 3 => Size(Size::LARGEST.min(2 * self.0)),
             _ => self,
         }
     }
@@ -169,11 +170,11 @@ mod tests {
     /// Rule 3, with a member that takes so long for each chunk.
     #[test]
     fn bundles_grow_while_they_are_taken_quickly() {
-        let settled = |each_ms: usize| {
-            let took = |size: Size| Duration::from_millis((size.0 * each_ms) as u64);
+        let settled = |each_us: usize| {
+            let took = |size: Size| Duration::from_micros((size.0 * each_us) as u64);
             (0..20).fold(Size::FIRST, |size, _| size.next(true, took(size))).0
         };
-        assert_eq!([1, 40, 400, 9000].map(settled), [128, 16, 4, 1]);
+        assert_eq!([300, 4000, 40_000, 900_000].map(settled), [128, 16, 2, 1]);
         assert_eq!(
             Size::FIRST.next(false, Duration::ZERO),
             Size::FIRST,
