@@ -115,7 +115,7 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::Settled { .. } => role == Role::Brick,
         // From the administrator: whose copy counts is the head's to say all the same.
         R::Level { .. } => matches!(role, Role::Brick | Role::Admin),
-        R::Trim { .. } => matches!(role, Role::Namespace | Role::Admin),
+        R::Trim { .. } | R::Files { .. } => matches!(role, Role::Namespace | Role::Admin),
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }
@@ -232,6 +232,7 @@ async fn dispatch(
             }
             inspect::list(brick, chain, after, max).await
         }
+        R::Files { after, max } => inspect::files(brick, after, max).await,
         R::ListFile { chain, ino, from, max } => inspect::list_file(brick, map, chain, ino, from, max).await,
         R::Scrub { begin } => Ok(scrub::asked(brick, begin)),
         R::Ping => return Ok((BrickReply::Done, payload)),

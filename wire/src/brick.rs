@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::chunk::ChunkKey;
+use crate::chunk::{ChunkKey, LastChunks};
 use crate::handshake::Service;
 use crate::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, Ino, MapEpoch, SessionId};
 use crate::net::{CallError, Protocol};
@@ -516,6 +516,13 @@ pub enum BrickRequest {
         /// Of the [digests](SpanDigest).
         salt: SpanDigest,
     },
+    /// As [`BrickRequest::List`] of all chains, for who only wants to know which files have chunks here, and how far. -> `Files`
+    Files {
+        /// The last chunk seen.
+        after: Option<ChunkKey>,
+        /// Most chunks to be looked at; at most 4,096 are.
+        max: u32,
+    },
 }
 
 impl BrickRequest {
@@ -664,6 +671,13 @@ pub enum BrickReply {
         digests: Vec<SpanDigest>,
         /// In order of key, without their writers.
         chunks: Vec<ChunkSummary>,
+    },
+    /// Files that have chunks.
+    Files {
+        /// Of those that were looked at.
+        lasts: LastChunks,
+        /// None comes after.
+        end: bool,
     },
 }
 

@@ -28,8 +28,45 @@ pub struct ChunkKey {
     pub index: u64,
 }
 
+/// Of each file among some chunks the last one, in two bytes as a rule: how far its inode is from the one before, and its index.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastChunks(Vec<(u64, u64)>);
+
+impl LastChunks {
+    /// Of keys that are in order.
+    pub fn of(keys: &[ChunkKey]) -> LastChunks {
+        let lasts = keys.chunk_by(|a, b| a.ino == b.ino).filter_map(<[_]>::last);
+        let step = |before: &mut u64, key: &ChunkKey| {
+            Some((key.ino.0.wrapping_sub(std::mem::replace(before, key.ino.0)), key.index))
+        };
+        LastChunks(lasts.scan(0, step).collect())
+    }
+
+    /// In order.
+    pub fn keys(&self) -> impl Iterator<Item = ChunkKey> {
+        self.0.iter().scan(0u64, |ino, &(step, index)| {
+            *ino = ino.wrapping_add(step);
+            Some(ChunkKey { ino: Ino(*ino), index })
+        })
+    }
+}
+
 impl fmt::Display for ChunkKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.ino, self.index)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_told_of_in_two_bytes() {
+        let key = |(ino, index)| ChunkKey { ino: Ino(ino), index };
+        let lasts = LastChunks::of(&[(300, 0), (300, 7), (301, 0), (400, 2), (400, 3)].map(key));
+        assert_eq!(lasts.keys().collect::<Vec<_>>(), [(300, 7), (301, 0), (400, 3)].map(key));
+        assert_eq!(postcard::to_stdvec(&lasts).unwrap(), [3, 0xac, 2, 7, 1, 0, 99, 3]);
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ChunkSummary, Extent};
-use wire::chunk::{BLOCK_BYTES, ChunkKey};
+use wire::chunk::{BLOCK_BYTES, ChunkKey, LastChunks};
 use wire::id::{ChainId, Ino, MapEpoch};
 use wire::status::Status;
 
@@ -115,6 +115,17 @@ pub async fn list(
     let max = max.clamp(1, LIST_MAX) as usize;
     let (found, end) = brick.disk(move |store| store.list(chain, after, max)).await?;
     Ok(BrickReply::Chunks { chunks: found.iter().map(|(key, header)| summary(*key, header)).collect(), end })
+}
+
+/// Which files the next chunks are of.
+///
+/// # Errors
+/// As a status.
+pub async fn files(brick: &Brick, after: Option<ChunkKey>, max: u32) -> Result<BrickReply, Status> {
+    let max = max.clamp(1, LIST_MAX) as usize;
+    let (found, end) = brick.disk(move |store| store.list(None, after, max)).await?;
+    let keys: Vec<ChunkKey> = found.iter().map(|(key, _)| *key).collect();
+    Ok(BrickReply::Files { lasts: LastChunks::of(&keys), end })
 }
 
 /// Chunks of one file that exist in a chain, in order of index.

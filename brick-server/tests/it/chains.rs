@@ -389,6 +389,25 @@ async fn several_files_are_trimmed_by_one_call() {
     assert_eq!((answer.unwrap().0, left), (BrickReply::Trimmed(vec![made; 3]), vec![4]));
 }
 
+/// Page by page, as the namespace looks for chunks of no use.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_each_file_the_last_chunk_is_told() {
+    let cluster = Cluster::pair().await;
+    for chunk in [key(1, 0), key(1, 5), key(2, 0), key(2, 1), key(9, 3)] {
+        cluster.write(chunk, 0, b"x").await;
+    }
+    let net = cluster.net(Role::Namespace);
+    for (after, told, is_all) in
+        [(None, [key(1, 5), key(2, 0)], false), (Some(key(2, 0)), [key(2, 1), key(9, 3)], true)]
+    {
+        let asked = cluster
+            .raw(&net, 1, cluster.namespace.map().epoch, BrickRequest::Files { after, max: 3 }, Bytes::new())
+            .await;
+        let Ok((BrickReply::Files { lasts, end }, _)) = asked else { panic!("{asked:?}") };
+        assert_eq!((lasts.keys().collect::<Vec<_>>(), end), (told.to_vec(), is_all));
+    }
+}
+
 /// A trim that was given up and comes late takes nothing of what was written since a later one was answered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_trim_takes_nothing() {

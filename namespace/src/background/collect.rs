@@ -4,13 +4,13 @@
 //!
 //! Period: when all bricks have come up after a start, and again after `sweep`, twice that and
 //! so on up to `collect`; a brick that comes up begins that anew. Budget: one brick, and
-//! [`COLLECT_PAGE`] of its chunks, at a time.
+//! [`COLLECT_PAGE`] of its chunks, at a time; two bytes of its link for each file.
 //!
 //! 1. A chunk counts only if a brick had it after the state said that it is of no use; and what
 //!    is proposed is judged again when it is applied. So a file made, opened or being cut
 //!    meanwhile is left alone (`collecting_leaves_what_is_of_use`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -141,18 +141,17 @@ async fn one(namespace: &Arc<Namespace>, brick: BrickId) -> Result<u64, Error> {
     }
 }
 
-/// A page of a brick's chunks; none if it can't be had now.
+/// A page of a brick's chunks, of each file the last: if any is of no use, that one is. None if it can't be had now.
 async fn list(namespace: &Namespace, brick: BrickId, after: Option<ChunkKey>) -> Option<Page> {
     let map = namespace.map();
     let to = map.bricks.get(&brick).filter(|b| b.alive)?.endpoint;
-    let request = BrickRequest::List { chain: None, after, max: COLLECT_PAGE };
+    let request = BrickRequest::Files { after, max: COLLECT_PAGE };
     let call = BrickCall { brick, map: map.epoch, request };
     let deadline = Instant::now() + namespace.config.list_timeout;
     match namespace.net.request::<BrickProtocol>(&to, &call, Bytes::new(), deadline).await {
-        Ok((BrickReply::Chunks { chunks, end }, _)) => Some(Page {
-            chunks: chunks.into_iter().map(|c| c.key).take(COLLECT_PAGE as usize).collect(),
-            end,
-        }),
+        Ok((BrickReply::Files { lasts, end }, _)) => {
+            Some(Page { chunks: lasts.keys().take(COLLECT_PAGE as usize).collect(), end })
+        }
         Ok(_) => None,
         Err(error) => {
             debug!(%brick, %error, "a brick did not list its chunks");
@@ -161,19 +160,17 @@ async fn list(namespace: &Namespace, brick: BrickId, after: Option<ChunkKey>) ->
     }
 }
 
-/// Those chunks that are of no use by the state now; of every file one, which stands for all.
+/// Those chunks that are of no use by the state now.
 async fn judge(namespace: &Arc<Namespace>, chunks: Vec<ChunkKey>) -> Result<Vec<ChunkKey>, Error> {
     let namespace = namespace.clone();
     let judged = tokio::task::spawn_blocking(move || {
         namespace.db.at_moment(|state| {
             let Some(counters) = load::<Counters>(state, keys::COUNTERS)? else { return Ok(Vec::new()) };
-            let mut found = BTreeMap::new();
+            let mut found = Vec::new();
             for chunk in chunks {
-                if !found.contains_key(&chunk.ino) && useless(state, counters.next_ino, chunk)?.is_some() {
-                    found.insert(chunk.ino, chunk);
-                }
+                found.extend(useless(state, counters.next_ino, chunk)?.map(|_| chunk));
             }
-            Ok(found.into_values().collect())
+            Ok(found)
         })
     });
     judged.await.map_err(|error| Error::Thread(std::io::Error::other(error)))?

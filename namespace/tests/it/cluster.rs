@@ -10,9 +10,9 @@ use bytes::Bytes;
 use namespace::{Config, Running, start};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary, Cut, Trimmed};
-use wire::chunk::ChunkKey;
-use wire::id::{BootId, BrickId, CallSeq, ChainId, ChunkVersion, Ino, MapEpoch, NodeId, SessionId};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Cut, Trimmed};
+use wire::chunk::{ChunkKey, LastChunks};
+use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, NodeId, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::*;
 use wire::net::typed::Typed;
@@ -96,7 +96,7 @@ impl FakeBrick {
                 }
                 Ok(BrickReply::Trimmed(made))
             }
-            BrickRequest::List { after, max, .. } => Ok(self.list(after, max)),
+            BrickRequest::Files { after, max, .. } => Ok(self.list(after, max)),
             _ => Err(Status::Malformed),
         }
     }
@@ -123,17 +123,8 @@ impl FakeBrick {
         // Small pages, so that there are several.
         let max = max.min(2) as usize;
         let held = self.chunks.lock().unwrap();
-        let rest: Vec<_> = held.iter().filter(|key| after.is_none_or(|a| **key > a)).collect();
-        let chunks = rest.iter().take(max).map(|key| ChunkSummary {
-            key: **key,
-            chain: ChainId(1),
-            version: ChunkVersion(1),
-            len: 10,
-            allocated_bytes: 4096,
-            digest: 0,
-            writer: None,
-        });
-        BrickReply::Chunks { chunks: chunks.collect(), end: rest.len() <= max }
+        let rest: Vec<_> = held.iter().copied().filter(|key| after.is_none_or(|a| *key > a)).collect();
+        BrickReply::Files { lasts: LastChunks::of(&rest[..max.min(rest.len())]), end: rest.len() <= max }
     }
 }
 

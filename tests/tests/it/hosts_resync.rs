@@ -126,10 +126,10 @@ fn a_record_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> 
     records_in_files(3000, 1, 200)
 }
 
-/// Two lists of them weigh as much as the changes. There is room for one: the namespace may just be looking for chunks of no use.
+/// A list of them would weigh as much as the changes.
 #[test]
 fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
-    records_in_files(8000, 40, 2000)
+    records_in_files(8000, 40, 1200)
 }
 
 /// Of so many small files one in `every` gets a record.
