@@ -1,6 +1,6 @@
 //! Comparing all copies of a chain with another member's, and making them equal.
 //!
-//! A [survey](crate::ops::survey) finds which chunks differ in version, length or digest, page by page: thousands a second. Only those are looked
+//! A [survey] finds which chunks differ in version, length or digest, page by page: thousands a second. Only those are looked
 //! at, under their gates; where a member lacks little of them it gets [many in a call](crate::ops::bundle).
 //!
 //! A member that is brought up to date and has no room for a chunk gets all the same what takes no more room; after a second refusal, only
