@@ -5,12 +5,14 @@
 //! owner   inode u64 | index u48 | block u16 | version u48 | length of the chunk u32
 //!         | checksum of the block u32 | check u16: low half of the crc32c of the 30 bytes before
 //! ```
-//! Numbers are little endian. The owner of block *n* is at 32 *n*. A block of a clone names the chunk
+//! Numbers are little endian. The highest 16 bits of the version are in the [highest of other numbers](SPARE), which those never need.
+//! The owner of block *n* is at 32 *n*. A block of a clone names the chunk
 //! it was written for; the clone is known to index and journal only.
 //!
 //! | version | since | why |
 //! |---|---|---|
 //! | 1 | 0.2.0 | the first |
+//! | 2 | 0.2.0 | all bits of a version: it tells the time of a brick's start, and its low 48 begin anew every three days. What 1 wrote reads as it did |
 //!
 //! 1. Whatever the journal does not tell any more, the table tells: it is flushed before the
 //!    journal is trimmed (`owners_are_there_after_a_trim`).
@@ -30,6 +32,8 @@ pub const OWNER_BYTES: usize = 32;
 const IN_BLOCK: u64 = (BLOCK / OWNER_BYTES) as u64;
 /// Blocks of the table that are changed at a time.
 const BATCH: usize = 256;
+/// Bytes of an owner, and how many of their highest bits have those of the version from the 48th on: of index, block, length and inode.
+const SPARE: [(usize, u32); 4] = [(13, 5), (15, 2), (25, 5), (7, 4)];
 
 /// Whose a block was when it was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +51,7 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// The bytes that are stored.
+    /// The bytes that are stored; those of no owner if it has numbers that no file has.
     pub fn encode(&self) -> [u8; OWNER_BYTES] {
         let mut out = [0; OWNER_BYTES];
         out[..8].copy_from_slice(&self.key.ino.0.to_le_bytes());
@@ -56,6 +60,14 @@ impl Owner {
         out[16..22].copy_from_slice(&self.version.to_le_bytes()[..6]);
         out[22..26].copy_from_slice(&self.len.to_le_bytes());
         out[26..30].copy_from_slice(&self.checksum.to_le_bytes());
+        let mut high = self.version >> 48;
+        for (at, bits) in SPARE {
+            if out[at].leading_zeros() < bits {
+                return [0; OWNER_BYTES];
+            }
+            out[at] |= (high << (8 - bits)) as u8;
+            high >>= bits;
+        }
         let check = crc32c::crc32c(&out[..30]) as u16;
         out[30..].copy_from_slice(&check.to_le_bytes());
         out
@@ -63,21 +75,24 @@ impl Owner {
 
     /// Reads what [`Owner::encode`] made; `None` if there is none.
     pub fn decode(bytes: &[u8]) -> Option<Owner> {
-        let bytes: &[u8; OWNER_BYTES] = bytes.try_into().ok()?;
+        let mut bytes: [u8; OWNER_BYTES] = bytes.try_into().ok()?;
+        if bytes == [0; OWNER_BYTES] || bytes[30..] != (crc32c::crc32c(&bytes[..30]) as u16).to_le_bytes() {
+            return None;
+        }
+        let mut high = 0;
+        for (at, bits) in SPARE.into_iter().rev() {
+            high = high << bits | u64::from(bytes[at] >> (8 - bits));
+            bytes[at] &= u8::MAX >> bits;
+        }
         let number = |range: std::ops::Range<usize>| {
             let mut out = [0; 8];
             out[..range.len()].copy_from_slice(&bytes[range]);
             u64::from_le_bytes(out)
         };
-        if bytes.iter().all(|byte| *byte == 0)
-            || number(30..32) != u64::from(crc32c::crc32c(&bytes[..30]) as u16)
-        {
-            return None;
-        }
         Some(Owner {
             key: ChunkKey { ino: Ino(number(0..8)), index: number(8..14) },
             block: number(14..16) as u16,
-            version: number(16..22),
+            version: high << 48 | number(16..22),
             len: number(22..26) as u32,
             checksum: number(26..30) as u32,
         })
@@ -136,16 +151,31 @@ pub fn each<D: Disk>(table: &D, see: &mut dyn FnMut(u64, Owner)) -> io::Result<(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use wire::chunk::{MAX_CHUNK_BYTES, MAX_FILE_BYTES, MIN_CHUNK_BYTES};
+
     use super::*;
 
-    /// The bytes of version 1, for good; damage is no owner.
+    /// In the last block of the largest chunk of the largest file.
+    #[test]
+    fn each_bit_of_a_version_is_kept() {
+        let key = ChunkKey { ino: Ino((1 << 60) - 1), index: MAX_FILE_BYTES / u64::from(MIN_CHUNK_BYTES) };
+        let block = (MAX_CHUNK_BYTES as usize / BLOCK - 1) as u16;
+        for bit in 0..64 {
+            let owner = Owner { key, block, version: 1 << bit, len: MAX_CHUNK_BYTES, checksum: 7 };
+            assert_eq!(Owner::decode(&owner.encode()), Some(owner));
+            let beyond = Owner { key: ChunkKey { ino: Ino(1 << 60), ..key }, ..owner };
+            assert_eq!(Owner::decode(&beyond.encode()), None);
+        }
+    }
+
+    /// The bytes of version 2, for good; damage is no owner.
     #[test]
     fn owners_are_golden() {
         let owner = Owner {
-            key: ChunkKey { ino: Ino(0x0807_0605_0403_0201), index: 0x0e0d_0c0b_0a09 },
+            key: ChunkKey { ino: Ino(0x0807_0605_0403_0201), index: 0x060d_0c0b_0a09 },
             block: 0x100f,
-            version: 0x1615_1413_1211,
-            len: 0x1a19_1817,
+            version: 0x0181_1615_1413_1211,
+            len: 0x0219_1817,
             checksum: 0x1e1d_1c1b,
         };
         let bytes = owner.encode();

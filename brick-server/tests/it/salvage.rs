@@ -142,6 +142,31 @@ fn without_the_index_owners_tell() {
     }
 }
 
+/// Versions tell when their brick has started: here every other day, over a week.
+#[test]
+fn owners_tell_the_latest_block_after_restarts_days_apart() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, out) = (root.path().join("brick"), root.path().join("out"));
+    brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
+    let held = Held::take(&dir, CLUSTER, None).unwrap();
+    let store = held.open(Limits::default()).unwrap();
+    let mut base = ChunkVersion(0);
+    for day in [0, 2, 4, 6] {
+        let made = ChunkVersion((1_800_000_000_000 + u64::from(day) * 86_400_000) << 20);
+        for ino in (u64::from(day)..=6).step_by(2) {
+            let prepared =
+                store.prepare(key(ino, 0), base, Change::Write { offset: 0 }, &vec![day; 99].into());
+            store.publish(prepared.unwrap(), ChainId(1), None, made).unwrap();
+        }
+        store.close().unwrap();
+        base = made;
+    }
+    drop((store, held));
+    lose_journal(&dir, true);
+    run(&dir, &out);
+    assert_eq!(tree(&out), [0, 2, 4, 6].map(|day| (format!("ino-{day}").into(), vec![day; 99])).into());
+}
+
 /// Takes away a brick's journal, and perhaps its index.
 fn lose_journal(dir: &Path, and_index: bool) {
     for name in ["journal.0", "journal.1"] {
