@@ -2,12 +2,13 @@
 //!
 //! 1. It has blocks where the other one has, and holes where that has: zeros that were written to keep room for later keep it on every
 //!    member, without travelling (`zeros_that_were_written_are_no_holes_in_a_copy`).
+//! 2. Only blocks of which something is sent are written (`tests`: `a_member_writes_what_has_changed_and_not_its_chunks`).
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use wire::brick::{ChunkSummary, Extent, LostBlock};
-use wire::chunk::{BLOCK_BYTES, MAX_IO_BYTES};
+use wire::chunk::BLOCK_BYTES;
 
 use crate::chain::sectors::{self, Window};
 use crate::store::{ChunkStore, Staged, StoreError, checksum};
@@ -65,11 +66,7 @@ impl Assembly {
             return Ok(());
         }
         for Range { start, end } in self.blocks_in(from..end) {
-            for offset in (start..end).step_by(MAX_IO_BYTES as usize) {
-                let part = Extent { offset, len: MAX_IO_BYTES.min(end - offset) };
-                let here = Window::new(part, store.read(self.to.key, offset, part.len)?.data);
-                store.stage(&mut self.staged, offset, &here.gather(&[part]))?;
-            }
+            store.stage_kept(&mut self.staged, Extent { offset: start, len: end - start })?;
         }
         self.next = end;
         Ok(())
@@ -88,25 +85,43 @@ impl Assembly {
         mut data: Bytes,
         lost: &[LostBlock],
     ) -> Result<(), StoreError> {
-        if ranges.is_empty() {
-            return Ok(());
+        // One read for all that they cover only in part: on a disk that seeks, a MiB costs as much as two blocks.
+        let runs = ranges.chunk_by(|a, b| b.offset / BLOCK_BYTES <= a.end().div_ceil(BLOCK_BYTES));
+        let parts: Vec<Extent> = runs.map(|run| self.blocks_of(run)).collect();
+        if parts != ranges {
+            let all = self.blocks_of(ranges);
+            let here = Window::new(all, store.read(self.to.key, all.offset, all.len)?.data);
+            data = Window::new(all, here.beneath(ranges, &data)).gather(&parts);
         }
-        let mut part = sectors::hull(ranges);
-        part.len = part.end().next_multiple_of(BLOCK_BYTES).min(self.to.len) - part.offset;
-        if ranges != [part] {
-            let here = store.read(self.to.key, part.offset, part.len)?.data;
-            data = Window::new(part, here).beneath(ranges, &data);
-        }
+        parts
+            .into_iter()
+            .try_for_each(|part| self.take_part(store, part, &data.split_to(part.len as usize), lost))
+    }
+
+    /// From the first block that these ranges touch to the last.
+    fn blocks_of(&self, ranges: &[Extent]) -> Extent {
+        let hull = sectors::hull(ranges);
+        Extent { len: hull.end().next_multiple_of(BLOCK_BYTES).min(self.to.len) - hull.offset, ..hull }
+    }
+
+    /// Takes whole blocks, and what this copy has before them.
+    fn take_part(
+        &mut self,
+        store: &dyn ChunkStore,
+        part: Extent,
+        data: &Bytes,
+        lost: &[LostBlock],
+    ) -> Result<(), StoreError> {
         self.keep(store, part.offset)?;
         let mut from = 0;
         for lost in lost {
             let at = (u64::from(lost.block) * u64::from(BLOCK_BYTES)).saturating_sub(part.offset.into());
             let at = usize::try_from(at).unwrap_or(usize::MAX).min(data.len());
-            self.take_run(store, part.offset, &data, from..at)?;
+            self.take_run(store, part.offset, data, from..at)?;
             from = (at + BLOCK_BYTES as usize).min(data.len());
             self.take_lost(store, *lost, from - at)?;
         }
-        self.take_run(store, part.offset, &data, from..data.len())?;
+        self.take_run(store, part.offset, data, from..data.len())?;
         self.next = part.end();
         Ok(())
     }

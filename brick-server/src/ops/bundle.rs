@@ -20,10 +20,8 @@ use crate::chain::syncs::Lane;
 use crate::ops::copy;
 use crate::ops::push::{self, Packed};
 
-/// A chunk of which more has to be sent is worth calls of its own, in bytes;
+/// A chunk of which more has to be sent is worth calls of its own, in bytes.
 const SMALL_BYTES: usize = 64 << 10;
-/// so is one of which the member has to put more together.
-const LARGEST_CHUNK_BYTES: u32 = 16 << 20;
 /// A bundle that is not full is sent when its first chunk has waited so long.
 const PACKING_FOR: Duration = Duration::from_secs(1);
 /// One that takes longer to travel and be taken is too large.
@@ -38,15 +36,11 @@ struct Size(usize);
 impl Size {
     const FIRST: Size = Size(4);
     const LARGEST: usize = 128;
-    /// A chunk counts as one more for so many bytes that are sent,
+    /// A chunk counts as one more for so many bytes that are sent.
     const WEIGHT_BYTES: usize = 2 << 10;
-    /// or for so many that the member puts together.
-    const ALLOCATED_BYTES: usize = 512 << 10;
 
     fn is_reached_by(self, bundle: &Bundle) -> bool {
-        let by_bytes =
-            (bundle.all.weight / Size::WEIGHT_BYTES).max(bundle.allocated_bytes / Size::ALLOCATED_BYTES);
-        bundle.chunks.len().max(by_bytes) >= self.0
+        bundle.chunks.len().max(bundle.all.weight / Size::WEIGHT_BYTES) >= self.0
     }
 
     /// After a bundle that took so long.
@@ -65,7 +59,6 @@ struct Bundle {
     /// Each with the number of its last part: with that the member switches over.
     chunks: Vec<(Pair, usize)>,
     all: Packed,
-    allocated_bytes: usize,
 }
 
 impl Bundle {
@@ -73,7 +66,6 @@ impl Bundle {
         self.all.parts.extend(packed.parts);
         self.all.payload.extend(packed.payload);
         self.all.weight += packed.weight;
-        self.allocated_bytes += pair.ours.map_or(0, |copy| copy.allocated_bytes as usize);
         self.chunks.push((pair, self.all.parts.len() - 1));
     }
 }
@@ -124,7 +116,7 @@ impl<'a> Bundles<'a> {
 
     /// What the member lacks of a chunk, if that is little and the survey still tells of this copy.
     async fn pack(&self, pair: &Pair) -> Result<Option<Packed>, Status> {
-        if !pair.is_behind() || pair.ours.is_some_and(|copy| copy.allocated_bytes > LARGEST_CHUNK_BYTES) {
+        if !pair.is_behind() {
             return Ok(None);
         }
         let _gate = self.brick.alone(pair.key).await?;

@@ -115,7 +115,7 @@ pub async fn patch(
 ///
 /// # Errors
 /// [`Status::Busy`] if earlier parts are gone or the copy is another one by now: it is begun
-/// anew then. [`Status::Corrupt`] if what is to stay can't be read. [`Status::Behind`] with the version up to which the chunk is
+/// anew then. [`Status::Corrupt`] if what lies around its bytes can't be read. [`Status::Behind`] with the version up to which the chunk is
 /// [buried](crate::chain::tombstones) here.
 async fn take(brick: &Brick, chain: ChainRef, mut part: PatchPart, payload: Bytes) -> Result<(), Status> {
     brick.make_room().await?;

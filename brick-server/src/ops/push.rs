@@ -4,7 +4,7 @@
 //!    (`resync_ships_the_bytes_that_were_written`).
 //! 2. Otherwise digests of pieces of 64 KiB say where to look, those of [smaller units](crate::chain::sectors) what to send (`resync_ships_sectors`).
 //! 3. Long writes are looked into by those digests, too: programs write again what is there (`what_was_written_as_it_was_does_not_travel`).
-//! 4. A member that can't read what it was to keep gets all of the chunk (`a_member_that_rotted_while_it_was_away_is_put_right`); so does one of
+//! 4. A member that can't read what lies around the bytes that it is sent gets all of the chunk (`a_member_that_rotted_while_it_was_away_is_put_right`); so does one of
 //!    which a digest has deceived (`a_unit_that_was_taken_for_equal_comes_all_the_same`).
 
 use std::convert::identity;

@@ -263,6 +263,12 @@ impl ChunkStore for SimStore {
         Ok(())
     }
 
+    fn stage_kept(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError> {
+        let mut bytes = self.read(staged.key, part.offset, part.len)?.data.to_vec();
+        bytes.resize(part.len as usize, 0);
+        self.stage(staged, part.offset, &bytes.into())
+    }
+
     fn stage_lost(&self, _: &mut Staged, _: LostBlock) -> Result<(), StoreError> {
         Err(StoreError::Range)
     }

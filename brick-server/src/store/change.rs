@@ -26,6 +26,16 @@ pub struct Blocks {
     pub written_bytes: u64,
 }
 
+impl Blocks {
+    /// Adds those that come behind them.
+    pub fn append(&mut self, more: Blocks) {
+        self.slots.extend(more.slots);
+        self.held.extend(more.held);
+        self.direct |= more.direct;
+        self.written_bytes += more.written_bytes;
+    }
+}
+
 /// Another chunk that changes together with one.
 pub type Beside = (ChunkKey, Header, Vec<(u32, Group)>);
 
@@ -116,15 +126,14 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     /// Replaces all blocks of a chunk, or removes it. `beside`: groups of another chunk, with its
-    /// header, that change together with it. Gives back whether the chunk was there before.
+    /// header, that change together with it.
     pub(super) fn replace_all(
         &self,
         key: ChunkKey,
         header: Option<Header>,
         groups: Vec<(u32, Group)>,
-        blocks: Blocks,
         beside: Option<Beside>,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         let existed = self.header_of(key)?.is_some();
         let left: Vec<u64> = self.all_slots(key)?.into_iter().map(|(_, slot)| slot.position).collect();
         let mut overlay = lock(&self.overlay);
@@ -132,14 +141,13 @@ impl<D: Disk, I: Index> Engine<D, I> {
         if let Some((other, header, groups)) = beside {
             overlay.active.put(other, Some(header), false, groups);
         }
-        self.take_in(&mut overlay.active, key, blocks);
         self.let_go(&mut overlay.active, left);
         match (existed, header.is_some()) {
             (false, true) => self.chunks.fetch_add(1, Ordering::Relaxed),
             (true, false) => self.chunks.fetch_sub(1, Ordering::Relaxed),
             _ => 0,
         };
-        Ok(existed)
+        Ok(())
     }
 
     /// Sets the hashes of groups that are still as they were when those were computed.

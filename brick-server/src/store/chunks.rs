@@ -5,18 +5,18 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use std::time::Duration;
 use wire::brick::{Change, Extent, LostBlock, WriterId};
-use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES};
+use wire::chunk::ChunkKey;
 use wire::id::{ChainId, ChunkVersion, Ino};
 
 use super::aligned::Aligned;
 use super::change::Blocks;
 use super::checksum;
 use super::disk::Disk;
-use super::edit::{Edit, Parts};
+use super::edit::Edit;
 use super::engine::Engine;
 use super::index::Index;
 use super::pieces::PieceDigest;
-use super::record::{BLOCK, GROUP_BLOCKS, Group, Header, digest_of};
+use super::record::{BLOCK, Header};
 use super::{
     ChunkStore, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged, StoreCounters, StoreError, Usage,
 };
@@ -55,19 +55,6 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let start = first * BLOCK_U32;
         let data = Bytes::from_owner(bytes).slice((offset - start) as usize..(end - start) as usize);
         Ok((ReadBytes { version, data }, lost))
-    }
-
-    /// Adds to what was staged.
-    fn stage_more(
-        &self,
-        staged: &mut Staged,
-        more: impl FnOnce(&mut Parts) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        self.check()?;
-        let mut parts: Parts = staged.take()?;
-        let done = more(&mut parts);
-        staged.put(parts.digest(), parts);
-        done
     }
 }
 
@@ -142,13 +129,15 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     }
 
     fn stage(&self, staged: &mut Staged, offset: u32, data: &Bytes) -> Result<(), StoreError> {
-        let key = staged.key;
-        self.stage_more(staged, |parts| self.stage_part(key, parts, offset, data))
+        self.stage_more(staged, |key, parts| self.stage_part(key, parts, offset, data))
+    }
+
+    fn stage_kept(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError> {
+        self.stage_more(staged, |key, parts| self.keep_part(key, parts, part))
     }
 
     fn stage_lost(&self, staged: &mut Staged, lost: LostBlock) -> Result<(), StoreError> {
-        let key = staged.key;
-        self.stage_more(staged, |parts| self.stage_lost_block(key, parts, lost))
+        self.stage_more(staged, |key, parts| self.stage_lost_block(key, parts, lost))
     }
 
     fn switch(
@@ -157,46 +146,10 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         chain: ChainId,
         version: ChunkVersion,
         len: u32,
-        staged: Staged,
+        mut staged: Staged,
     ) -> Result<(), StoreError> {
         self.check()?;
-        let mut staged = staged;
-        let Parts { blocks, lease, written_bytes, .. } = staged.take()?;
-        let beyond = blocks.last_key_value().is_some_and(|(&last, _)| last * BLOCK_U32 >= len);
-        if beyond || len > MAX_CHUNK_BYTES || version.0 == 0 {
-            return Err(StoreError::Range);
-        }
-        let mut header = Header {
-            chain,
-            version,
-            len,
-            blocks: blocks.len() as u32,
-            digest: 0,
-            delta_blocks: 0,
-            writer: None,
-        };
-        let mut groups: Vec<(u32, Group)> = Vec::new();
-        let slots = blocks.iter().map(|(&block, &slot)| (block, Some(slot))).collect();
-        for (block, slot) in blocks {
-            header.digest = header.digest.wrapping_add(digest_of(block, slot.checksum));
-            let number = block / GROUP_BLOCKS;
-            if groups.last().is_none_or(|(last, _)| *last != number) {
-                groups.push((number, Group::default()));
-            }
-            if let Some((_, group)) = groups.last_mut() {
-                group.slots[(block % GROUP_BLOCKS) as usize] = Some(slot);
-            }
-        }
-        let _alone = self.write_lock(key);
-        let blocks = Blocks { slots, direct: written_bytes > 0, written_bytes, ..Blocks::default() };
-        let existed = self.replace_all(key, Some(header), groups, blocks, None)?;
-        if !existed {
-            self.hints.came(key.ino);
-        }
-        if let Some(lease) = lease {
-            lease.keep();
-        }
-        Ok(())
+        self.switch_to(key, chain, version, len, staged.take()?)
     }
 
     fn set_version(&self, key: ChunkKey, chain: ChainId, version: ChunkVersion) -> Result<(), StoreError> {
@@ -212,7 +165,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.check()?;
         let _alone = self.write_lock(key);
         let Some(before) = self.header_of(key)?.filter(|h| h.version <= up_to) else { return Ok(None) };
-        self.replace_all(key, None, Vec::new(), Blocks::default(), None)?;
+        self.replace_all(key, None, Vec::new(), None)?;
         Ok(Some(Shrunk { before, freed_blocks: before.blocks }))
     }
 

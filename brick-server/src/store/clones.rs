@@ -5,7 +5,6 @@ use wire::chunk::ChunkKey;
 use wire::id::{ChainId, ChunkVersion};
 
 use super::StoreError;
-use super::change::Blocks;
 use super::disk::Disk;
 use super::engine::Engine;
 use super::index::Index;
@@ -46,13 +45,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 blocks.share(slot.position);
             }
         }
-        let shared = self.replace_all(
-            to,
-            Some(header),
-            groups.clone(),
-            Blocks::default(),
-            Some((from, source, groups.clone())),
-        );
+        let shared = self.replace_all(to, Some(header), groups.clone(), Some((from, source, groups.clone())));
         if let Err(error) = shared {
             // Nothing points to them a second time.
             let mut blocks = lock(&self.blocks);

@@ -1,12 +1,12 @@
 //! Changes on their way: at fresh places, not yet visible.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use wire::brick::{Change, LostBlock};
+use wire::brick::Change;
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::ChunkVersion;
 
+#[cfg(doc)]
+use super::Prepared;
 use super::StoreError;
 use super::aligned::Aligned;
 use super::alloc::Run;
@@ -17,10 +17,8 @@ use super::disk::{Disk, WritePart};
 use super::engine::Engine;
 use super::index::Index;
 use super::lease::{Lease, lock};
-use super::record::{BLOCK, Slot, digest_of};
+use super::record::{BLOCK, Slot};
 use super::space::{Fit, Need};
-#[cfg(doc)]
-use super::{Prepared, Staged};
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
@@ -33,23 +31,6 @@ pub(super) struct Edit {
     pub(super) end: u32,
     pub(super) blocks: Blocks,
     pub(super) lease: Lease,
-}
-
-/// What this engine keeps in a [`Staged`].
-#[derive(Debug, Default)]
-pub(super) struct Parts {
-    pub(super) blocks: BTreeMap<u32, Slot>,
-    pub(super) lease: Option<Lease>,
-    pub(super) next: u32,
-    pub(super) written_bytes: u64,
-}
-
-impl Parts {
-    pub(super) fn digest(&self) -> u64 {
-        self.blocks
-            .iter()
-            .fold(0, |sum: u64, (&block, slot)| sum.wrapping_add(digest_of(block, slot.checksum)))
-    }
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
@@ -124,17 +105,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(slots.iter().all(|slot| slot.is_some_and(|slot| !blocks.is_shared(slot.position))))
     }
 
-    /// How many blocks are free once all of a chunk is replaced.
-    fn own_blocks(&self, key: ChunkKey) -> Result<u64, StoreError> {
-        let _shared = self.read_lock(key);
-        let slots = self.all_slots(key)?;
-        let blocks = lock(&self.blocks);
-        Ok(slots.iter().filter(|(_, slot)| !blocks.is_shared(slot.position)).count() as u64)
-    }
-
     /// Gives blocks from `first` on their places in `runs`: written there, or, if small, held until
     /// they are.
-    fn settle(
+    pub(super) fn settle(
         &self,
         first: u32,
         bytes: Aligned,
@@ -215,60 +188,5 @@ impl<D: Disk, I: Index> Engine<D, I> {
             prepared.lease.join(lease);
         }
         Ok(prepared)
-    }
-
-    /// See [`super::ChunkStore::stage`].
-    pub(super) fn stage_part(
-        &self,
-        key: ChunkKey,
-        staged: &mut Parts,
-        offset: u32,
-        data: &Bytes,
-    ) -> Result<(), StoreError> {
-        if data.is_empty() {
-            return Ok(());
-        }
-        let end = u64::from(offset) + data.len() as u64;
-        if !offset.is_multiple_of(BLOCK_U32) || offset < staged.next || end > u64::from(MAX_CHUNK_BYTES) {
-            return Err(StoreError::Range);
-        }
-        let mut bytes = Aligned::any(data.len().next_multiple_of(BLOCK));
-        bytes[..data.len()].copy_from_slice(data);
-        bytes[data.len()..].fill(0);
-        let count = (bytes.len() / BLOCK) as u32;
-        let in_all = staged.blocks.len() as u64 + u64::from(count);
-        let lease = match self.reserve(count.into(), Need::Data, Fit::Best) {
-            Err(StoreError::NoSpace) if in_all <= self.own_blocks(key)?.min(self.spare_blocks()) => {
-                self.reserve(count.into(), Need::Overwrite, Fit::Best)?
-            }
-            lease => lease?,
-        };
-        let first = offset / BLOCK_U32;
-        let mut blocks = Blocks::default();
-        self.settle(first, bytes, lease.runs(), false, &mut blocks)?;
-        staged.blocks.extend(blocks.slots.iter().filter_map(|(block, slot)| slot.map(|slot| (*block, slot))));
-        staged.next = (first + count) * BLOCK_U32;
-        staged.written_bytes += blocks.written_bytes;
-        add(&self.tally.payload_bytes, data.len() as u64);
-        match &mut staged.lease {
-            Some(all) => all.join(lease),
-            none => *none = Some(lease),
-        }
-        Ok(())
-    }
-
-    /// See [`super::ChunkStore::stage_lost`]. Zeros take its place, under a checksum that they fail.
-    pub(super) fn stage_lost_block(
-        &self,
-        key: ChunkKey,
-        staged: &mut Parts,
-        lost: LostBlock,
-    ) -> Result<(), StoreError> {
-        let offset = lost.block.checked_mul(BLOCK_U32).ok_or(StoreError::Range)?;
-        self.stage_part(key, staged, offset, &Bytes::from_static(&[0; BLOCK]))?;
-        if let Some(slot) = staged.blocks.get_mut(&lost.block) {
-            slot.checksum = lost.checksum;
-        }
-        Ok(())
     }
 }

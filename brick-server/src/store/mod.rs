@@ -20,6 +20,7 @@
 //! | to understand | read |
 //! |---|---|
 //! | a change's way | `edit` (prepare), `change` (publish), `overlay`, `held`, `commit`, `backlog`, `checkpoint` |
+//! | a copy from another member | `staging` |
 //! | what is on disk | `record`, `checksum`, `journal`, `owners`, `hints`, `dir` |
 //! | after a crash | `open`, `log`; without a cluster, `salvage` |
 //! | space | `alloc`, `blocks` (owners counted), `lease`, `space`, `clones`; on a full disk `backlog`, `summary` |
@@ -75,6 +76,7 @@ pub mod salvage;
 pub mod seen;
 mod silence;
 mod space;
+mod staging;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -160,7 +162,7 @@ impl Prepared {
 /// took is free again. What is in it is the matter of the store it was given to first.
 #[derive(Debug)]
 pub struct Staged {
-    key: ChunkKey,
+    pub(crate) key: ChunkKey,
     parts: Option<Box<dyn Any + Send>>,
     digest: u64,
 }
@@ -287,6 +289,13 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::NoSpace`], [`StoreError::Crowded`], [`StoreError::Range`], [`StoreError::Failed`].
     fn stage(&self, staged: &mut Staged, offset: u32, data: &Bytes) -> Result<(), StoreError>;
 
+    /// [`ChunkStore::stage`] of what the chunk has there now, with zeros where it has nothing. Whole blocks are not read: one that has
+    /// rotted stays so until a reader or the scrubber meets it.
+    ///
+    /// # Errors
+    /// As [`ChunkStore::stage`]; [`StoreError::Corrupt`] of a block that is cut through.
+    fn stage_kept(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError>;
+
     /// Stages a block that nobody can read any more: reading it fails here, too, until it is written or put
     /// right.
     ///
@@ -297,7 +306,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Makes what was staged the whole content of a chunk.
     ///
     /// # Errors
-    /// [`StoreError::Range`], [`StoreError::Failed`].
+    /// [`StoreError::Version`] if it has changed since something of it was kept, [`StoreError::Range`], [`StoreError::Failed`].
     fn switch(
         &self,
         key: ChunkKey,

@@ -118,7 +118,7 @@ async fn what_was_written_as_it_was_does_not_travel() {
     assert_eq!(bring_it_back(&mut cluster).await, (256 + 8) * 4 + 512);
 }
 
-/// In a block that was written to, in one before it, and in one between two.
+/// In a block that was written to and in one between two, at once; in one that resync does not touch, when that is read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_rotted_while_it_was_away_is_put_right() {
     for forgets in [false, true] {
@@ -139,7 +139,11 @@ async fn a_member_that_rotted_while_it_was_away_is_put_right() {
         // Not before: its journal would put them right.
         cluster.up(1).await;
         assert!(flip(&cluster.dir_of(1), b"unlucky!") >= 3);
-        assert!(sync_the_member(&cluster).await >= 3 * 200_000);
+        cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+        until_serving(&cluster, 1).await;
+        assert!(cluster.metrics(0).resync_bytes >= 2 * 200_000);
+        assert_eq!(cluster.read(1, key(2, 0), 20 * 4096, 8).await, "unlucky!");
+        assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
         assert!(cluster.holds(1).await.iter().all(|(_, _, corrupt)| *corrupt == 0));
     }
 }

@@ -206,6 +206,23 @@ fn scattered_over_the_link(step_bytes: u64) -> Result<()> {
     file.finish(cluster, changed, moved)
 }
 
+/// Some blocks in each chunk, as of a large image: as the kernel counts what the brick sends to its disk, journal and index too.
+#[test]
+fn a_member_writes_what_has_changed_and_not_its_chunks() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let mut file = Scattered::on(&cluster, 16 << 10)?;
+    cluster.bricks[1].stop()?;
+    while file.changed.len() < 500 {
+        file.write()?;
+    }
+    cluster.bricks[1].start()?;
+    cluster.wait_whole(LIMIT)?;
+    let io = std::fs::read_to_string(format!("/proc/{}/io", cluster.bricks[1].pid()?))?;
+    let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).context("no write_bytes")?;
+    let changed = file.changed_bytes();
+    file.finish(cluster, changed, written.parse()?)
+}
+
 /// The superblock of ext4 ends in its own CRC32C: whatever is changed in it, that of its block stays the same.
 #[test]
 fn a_change_of_the_superblock_in_an_image_reaches_who_was_away() -> Result<()> {

@@ -4,6 +4,7 @@
 
 mod behaviour;
 mod clones;
+mod copies;
 mod crash;
 mod damage;
 mod full;
@@ -146,13 +147,23 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
         }
         _ => {
             let len = 1 + random.below(size);
-            let data = Bytes::from(random.sealed_blocks(len as usize));
-            let mut staged = Staged::of(key);
-            let border = (len / 2 / BLOCK as u64) as usize * BLOCK;
-            store.stage(&mut staged, 0, &data.slice(..border))?;
-            store.stage(&mut staged, border as u32, &data.slice(border..))?;
+            bytes.resize(len as usize, 0);
+            let (mut staged, part_bytes) =
+                (Staged::of(key), (1 + random.below(size) as usize / BLOCK / 2) * BLOCK);
+            for (offset, part) in (0..).step_by(part_bytes).zip(bytes.chunks_mut(part_bytes)) {
+                match random.below(5) {
+                    0 => part.fill(0),
+                    1 | 2 => store.stage_kept(&mut staged, Extent { offset, len: part.len() as u32 })?,
+                    _ => {
+                        part.copy_from_slice(&random.sealed_blocks(part.len()));
+                        store.stage(&mut staged, offset, &Bytes::copy_from_slice(part))?;
+                    }
+                }
+            }
+            let digest = staged.digest();
             store.switch(key, CHAIN, ChunkVersion(version + 2), len as u32, staged)?;
-            model.insert(key, (version + 2, data.to_vec()));
+            model.insert(key, (version + 2, bytes));
+            assert_eq!(store.chunk(key)?.map(|header| header.digest), Some(digest));
         }
     }
     Ok(())
