@@ -6,6 +6,8 @@
 //! 2. It never goes back to an older map, in no life: see [`crate::memory`].
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -39,7 +41,7 @@ use crate::chain::trails::Trails;
 use crate::chain::writers::Writers;
 use crate::config::{
     Config, GATE_DEADLINE, PEER_DEADLINE, PEER_PATIENCE, REFUSED_FOR, SILENT_FOR, SUSPECT_AGAIN,
-    SYNCING_DEADLINE, TRAIL_STEPS,
+    SYNCING_DEADLINE,
 };
 use crate::error::status_of;
 use crate::maps::Maps;
@@ -155,6 +157,8 @@ pub(crate) struct Parts {
     pub(crate) lives: Option<Lives>,
     /// The map its disk remembers.
     pub(crate) seen: Option<ClusterMap>,
+    /// The same of trails.
+    pub(crate) trails: Trails,
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -184,7 +188,7 @@ impl Brick {
             cleared: Mutex::default(),
             lost: Mutex::default(),
             lineages: Arc::new(Mutex::new(lineages)),
-            trails: Mutex::new(Trails::new(TRAIL_STEPS)),
+            trails: Mutex::new(parts.trails),
             syncs: Syncs::default(),
             reach: Reach::default(),
             copying: Pace::new(parts.config.copy_bytes_per_second),
@@ -267,6 +271,19 @@ impl Brick {
             })
         })
         .await?
+    }
+
+    /// Runs something with its directory on its threads.
+    ///
+    /// # Errors
+    /// Also in a simulation, where there is none, and if the threads have no time.
+    pub(crate) async fn in_directory<T: Send + 'static>(
+        self: &Arc<Self>,
+        job: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let brick = self.clone();
+        let job = move || job(brick.held.as_ref().ok_or(io::ErrorKind::Unsupported)?.path()?);
+        self.disk(|_| Ok(job())).await.map_err(io::Error::other)?
     }
 
     /// What this brick has of a chunk.

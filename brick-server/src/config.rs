@@ -138,7 +138,7 @@ pub const MARKED_CHUNKS: usize = 65_536;
 pub const MARKS_A_CALL: usize = 1024;
 /// Chunks that are known to have been copied whole in this life.
 pub const COPIED_CHUNKS: usize = 65_536;
-/// Changes of which it is known which bytes they wrote, for members that miss them: 42 MB, and up to 60 more if each is of another chunk.
+/// Changes of which it is known which bytes they wrote, for members that miss them: 59 MB, and up to 52 more if each is of another chunk.
 pub const TRAIL_STEPS: usize = 1 << 19;
 /// While no member is away they are known for so long: one that is given up may have lost what it took since its last commit.
 pub const TRAILS_KEPT: Duration = Duration::from_secs(10);

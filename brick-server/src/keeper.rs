@@ -26,6 +26,7 @@ use crate::background;
 use crate::background::commit::Committer;
 use crate::brick::{Brick, Parts};
 use crate::chain::lineages::Beginning;
+use crate::chain::trails::Trails;
 use crate::config::{self, Config};
 use crate::error::Error;
 use crate::metrics::Metrics;
@@ -76,6 +77,7 @@ pub struct Noted {
     boot: BootId,
     lives: Lives,
     seen: Option<ClusterMap>,
+    trails: Trails,
 }
 
 impl Opened {
@@ -88,7 +90,8 @@ impl Opened {
             let boot = BootId(u64::from_le_bytes(dir::random()?).max(1));
             let seen = self.held.seen_map()?;
             let lives = self.held.begin_life(boot, &self.store)?;
-            Ok(Noted { opened: self, boot, lives, seen })
+            let trails = background::trails::of_earlier_lives(&self.held);
+            Ok(Noted { opened: self, boot, lives, seen, trails })
         };
         tokio::task::spawn_blocking(note).await.map_err(|e| Error::Thread(std::io::Error::other(e)))?
     }
@@ -146,7 +149,7 @@ impl Keeper {
     /// # Errors
     /// [`Error::Thread`].
     pub fn begin(&self, noted: Noted) -> Result<Life, Error> {
-        let Noted { opened: Opened { held, store }, boot, lives, seen } = noted;
+        let Noted { opened: Opened { held, store }, boot, lives, seen, trails } = noted;
         let store: Arc<dyn ChunkStore> = Arc::new(store);
         let name = format!("brick{}", self.config.brick);
         let committer = Committer::start(
@@ -171,6 +174,7 @@ impl Keeper {
             },
             lives: Some(lives),
             seen,
+            trails,
             net: self.net.clone(),
             store_id: held.identity.store,
             held: Some(held),

@@ -26,8 +26,7 @@ use crate::config::Config;
 use crate::error::status_of;
 use crate::ops::repair::{self, Unanswered};
 use crate::store::StoreError;
-use crate::store::bookmark::Bookmark;
-use crate::store::dir::Held;
+use crate::store::bookmark::{self, Bookmark};
 
 /// It looks whether others are at work each time it has read so much;
 const STRETCH_BYTES: u32 = 4 << 20;
@@ -75,7 +74,7 @@ pub fn asked(brick: &Brick, begin: bool) -> BrickReply {
 /// Runs until `stop`.
 pub async fn run(brick: Arc<Brick>, mut stop: watch::Receiver<bool>) {
     let period = brick.config.scrub_period;
-    let found = on_directory(&brick, Held::bookmark).await.flatten();
+    let found = brick.in_directory(|dir| Ok(bookmark::read(dir))).await.unwrap_or_default();
     // The clock may have been set back, or the period shortened.
     let left = |found: Bookmark| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));
     let pause = found.map_or(period, left).min(period);
@@ -126,18 +125,8 @@ fn ms_in(time: Duration) -> u64 {
     u64::try_from(now.saturating_add(time).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Nothing in a simulation, or if the disk's threads have no time.
-async fn on_directory<T: Send + 'static>(
-    brick: &Arc<Brick>,
-    job: impl FnOnce(&Held) -> T + Send + 'static,
-) -> Option<T> {
-    brick.held.as_ref()?;
-    let owner = brick.clone();
-    brick.disk(move |_| Ok(owner.held.as_ref().map(job))).await.ok()?
-}
-
 async fn note(brick: &Arc<Brick>, bookmark: Bookmark) {
-    if let Some(Err(error)) = on_directory(brick, move |held| held.note_bookmark(&bookmark)).await {
+    if let Err(error) = brick.in_directory(move |dir| bookmark::write(dir, &bookmark)).await {
         tracing::debug!(brick = %brick.id, %error, "after a restart the scrubber will go on from an earlier place");
     }
 }

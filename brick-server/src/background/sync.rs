@@ -22,9 +22,9 @@ use wire::status::{FsError, Status};
 use crate::background::compare::{Rule, compare};
 use crate::background::holdings;
 use crate::background::progress::Target;
-use crate::brick::{Brick, lock};
-use crate::chain::rules::{self, Wish};
-use crate::config::{RETRY_PAUSE, TRAILS_KEPT};
+use crate::brick::Brick;
+use crate::chain::rules::Wish;
+use crate::config::RETRY_PAUSE;
 use crate::ops::copy::{commit_there, status_of_call};
 
 /// A pass that found no room is not repeated for so many times as long as it took,
@@ -63,7 +63,6 @@ async fn look(brick: &Brick, seen: Option<MapEpoch>) -> (MapEpoch, BTreeSet<Targ
         }
     }
     let map = brick.map();
-    forget_trails(brick, &map);
     let copies = wanted(brick, &map);
     if let Err(status) = measure(brick, &copies).await {
         tracing::debug!(brick = %brick.id, %status, "how much is to be copied is not known yet");
@@ -106,14 +105,6 @@ async fn keep_at_it(brick: &Brick, copy: Target) -> Target {
         tokio::time::sleep(pause).await;
     }
     copy
-}
-
-/// While all who share a chain with this brick serve, nobody needs to be told what was written long ago.
-fn forget_trails(brick: &Brick, map: &ClusterMap) {
-    let are_whole = map.chains_of(brick.id).all(rules::is_whole);
-    if let Some(then) = Instant::now().checked_sub(TRAILS_KEPT).filter(|_| are_whole) {
-        lock(&brick.trails).forget_before(then);
-    }
 }
 
 /// Copies that this brick has to bring up to date.

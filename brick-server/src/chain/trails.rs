@@ -7,11 +7,14 @@
 //! 1. The bytes that are told, laid over the other copy, make it equal (`what_is_told_makes_an_older_copy_equal`).
 //! 2. Nobody has to report what else happens to a chunk (a cut, a copy from elsewhere, another number): the next step does not fit the last
 //!    one then, and nothing is told of earlier copies (`a_trail_ends_where_something_else_happened`).
-//! 3. It is in memory, and bounded (`the_oldest_steps_give_way`). Where nothing is told, [digests](super::pieces) find what differs.
+//! 3. It is bounded (`the_oldest_steps_give_way`). Where nothing is told, [digests](super::pieces) find what differs.
+//! 4. A step is true of two contents, whoever has them. So those [of an earlier life](crate::background::trails) need not end where the
+//!    store does (`steps_that_a_crash_has_undone_are_passed_over`).
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use wire::brick::{ChunkSummary, Extent};
 use wire::chunk::ChunkKey;
@@ -23,7 +26,7 @@ use crate::store::Header;
 const JOINED_WITHIN: u32 = 8;
 
 /// What tells a copy of a chunk from every other one. The default is that there is none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Stamp {
     version: ChunkVersion,
     len: u32,
@@ -47,24 +50,27 @@ impl Stamp {
     }
 }
 
+/// One change of a chunk. It goes to the disk as it is (`steps_are_golden`).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// The chunk.
+    pub key: ChunkKey,
+    /// What it was,
+    pub before: Stamp,
+    /// and what it became.
+    pub made: Stamp,
+    /// No others were changed.
+    pub bytes: Range<u32>,
+    /// A member was away.
+    pub was_missed: bool,
+}
+
 #[derive(Debug)]
-struct Step {
-    key: ChunkKey,
-    before: Stamp,
-    bytes: Range<u32>,
+struct Noted {
+    step: Step,
     /// Number of the step that made the chunk what it was before, if one did.
     previous: Option<u64>,
     at: Instant,
-}
-
-/// The last step of a chunk.
-#[derive(Debug, Clone, Copy)]
-struct End {
-    number: u64,
-    /// What it made of the chunk.
-    made: Stamp,
-    /// A member was away.
-    was_missed: bool,
 }
 
 /// See the module's head.
@@ -72,11 +78,11 @@ struct End {
 pub struct Trails {
     most_steps: usize,
     /// Of all chunks, oldest first.
-    steps: VecDeque<Step>,
+    steps: VecDeque<Noted>,
     /// Number of the first of those.
     first: u64,
-    /// Of each chunk that has a step.
-    ends: HashMap<ChunkKey, End>,
+    /// Number of the last step of each chunk that has one.
+    ends: HashMap<ChunkKey, u64>,
 }
 
 impl Trails {
@@ -85,38 +91,59 @@ impl Trails {
         Trails { most_steps, steps: VecDeque::new(), first: 0, ends: HashMap::new() }
     }
 
-    /// These bytes of a chunk were changed, and no others.
-    pub fn note(&mut self, key: ChunkKey, (before, after): (Stamp, Stamp), bytes: Range<u32>, now: Instant) {
+    /// A chunk was changed.
+    pub fn note(&mut self, step: Step, now: Instant) {
         if self.steps.len() >= self.most_steps {
             self.forget_oldest();
         }
-        let end = End { number: self.first + self.steps.len() as u64, made: after, was_missed: false };
-        let previous = self.ends.insert(key, end).filter(|last| last.made == before).map(|last| last.number);
-        self.steps.push_back(Step { key, before, bytes, previous, at: now });
+        let previous = self.back_from(step.key, step.before).next().map(|(number, _)| number);
+        self.ends.insert(step.key, self.next_number());
+        self.steps.push_back(Noted { step, previous, at: now });
     }
 
     /// What was written to make `theirs` into `ours`, in order and within that; nothing if it is not known.
     pub fn between(&self, key: ChunkKey, theirs: Stamp, ours: Stamp) -> Option<Vec<Extent>> {
-        let mut number = self.ends.get(&key).filter(|end| end.made == ours)?.number;
         let mut written = Vec::new();
-        loop {
-            let step = self.steps.get(usize::try_from(number.checked_sub(self.first)?).ok()?)?;
+        for (_, Noted { step, .. }) in self.back_from(key, ours) {
             written.push(step.bytes.start..step.bytes.end.min(ours.len));
             if step.before == theirs {
                 return Some(in_order(written));
             }
-            number = step.previous?;
         }
+        None
     }
 
-    /// The last change of a chunk was made while a member was away.
-    pub fn missed(&mut self, key: ChunkKey) {
-        self.ends.entry(key).and_modify(|end| end.was_missed = true);
-    }
-
-    /// Whether that is remembered of a chunk.
+    /// Whether the last change of a chunk is known to have been made while a member was away.
     pub fn was_missed(&self, key: ChunkKey) -> bool {
-        self.ends.get(&key).is_some_and(|end| end.was_missed)
+        self.last_of(key).is_some_and(|(_, last)| last.step.was_missed)
+    }
+
+    /// The number that the next step gets.
+    pub fn next_number(&self) -> u64 {
+        self.first + self.steps.len() as u64
+    }
+
+    /// So many steps at most, from a number on or from the oldest; and the number of the one behind them.
+    pub fn since(&self, number: u64, most: usize) -> (Vec<Step>, u64) {
+        let from = number.max(self.first);
+        let steps: Vec<_> =
+            (from..).map_while(|number| Some(self.numbered(number)?.1.step.clone())).take(most).collect();
+        let next = from + steps.len() as u64;
+        (steps, next)
+    }
+
+    /// The steps that have led to a copy, with their numbers, the latest first.
+    fn back_from(&self, key: ChunkKey, copy: Stamp) -> impl Iterator<Item = (u64, &Noted)> {
+        std::iter::successors(self.last_of(key), |(_, later)| self.numbered(later.previous?))
+            .skip_while(move |(_, noted)| noted.step.made != copy)
+    }
+
+    fn last_of(&self, key: ChunkKey) -> Option<(u64, &Noted)> {
+        self.numbered(*self.ends.get(&key)?)
+    }
+
+    fn numbered(&self, number: u64) -> Option<(u64, &Noted)> {
+        Some((number, self.steps.get(usize::try_from(number.checked_sub(self.first)?).ok()?)?))
     }
 
     /// Nobody will ask for what was written before then.
@@ -131,8 +158,8 @@ impl Trails {
     }
 
     fn forget_oldest(&mut self) {
-        let Some(step) = self.steps.pop_front() else { return };
-        if self.ends.get(&step.key).is_some_and(|end| end.number == self.first) {
+        let Some(Noted { step, .. }) = self.steps.pop_front() else { return };
+        if self.ends.get(&step.key) == Some(&self.first) {
             self.ends.remove(&step.key);
         }
         self.first += 1;
@@ -170,9 +197,13 @@ mod tests {
     }
 
     /// The step to a version writes one byte, at a hundred times its number.
+    fn step(chunk: usize, to: u64) -> Step {
+        let (at, before, made) = (to as u32 * 100, stamp(to - 1, 9000), stamp(to, 9000));
+        Step { key: key(chunk), before, made, bytes: at..at + 1, was_missed: false }
+    }
+
     fn write(trails: &mut Trails, chunk: usize, to: u64, now: Instant) {
-        let at = to as u32 * 100;
-        trails.note(key(chunk), (stamp(to - 1, 9000), stamp(to, 9000)), at..at + 1, now);
+        trails.note(step(chunk, to), now);
     }
 
     fn told(trails: &Trails, chunk: usize, from: u64, to: u64) -> Option<Vec<u32>> {
@@ -195,8 +226,9 @@ mod tests {
                 // A hole does not.
                 after.resize(if extends { before.len().max(from + len) } else { before.len() }, 0);
                 after.iter_mut().skip(from).take(len).for_each(|byte| *byte = version);
-                let stamps = (stamp(version - 1, before.len()), stamp(version, after.len()));
-                trails.note(key(chunk), stamps, from as u32..(from + len) as u32, Instant::now());
+                let (before, made) = (stamp(version - 1, before.len()), stamp(version, after.len()));
+                let bytes = from as u32..(from + len) as u32;
+                trails.note(Step { key: key(chunk), before, made, bytes, was_missed: false }, Instant::now());
                 copies[chunk].push(after);
             }
             for (chunk, copies) in copies.iter().enumerate() {
@@ -243,11 +275,28 @@ mod tests {
     #[test]
     fn a_chunk_counts_as_missed_until_all_take_a_change() {
         let mut trails = Trails::new(64);
-        (0..2).for_each(|chunk| write(&mut trails, chunk, 1, Instant::now()));
-        trails.missed(key(0));
+        trails.note(Step { was_missed: true, ..step(0, 1) }, Instant::now());
+        write(&mut trails, 1, 1, Instant::now());
         assert_eq!([0, 1, 2].map(|chunk| trails.was_missed(key(chunk))), [true, false, false]);
         write(&mut trails, 0, 2, Instant::now());
         assert!(!trails.was_missed(key(0)));
+    }
+
+    /// Rule 4: the store came back with version 3.
+    #[test]
+    fn steps_that_a_crash_has_undone_are_passed_over() {
+        let mut trails = Trails::new(64);
+        (1..=5).for_each(|version| write(&mut trails, 0, version, Instant::now()));
+        assert_eq!((told(&trails, 0, 1, 3), told(&trails, 0, 4, 3)), (Some(vec![200, 300]), None));
+        trails.note(Step { before: stamp(3, 9000), ..step(0, 9) }, Instant::now());
+        assert_eq!((told(&trails, 0, 2, 9), told(&trails, 0, 4, 9)), (Some(vec![300, 900]), None));
+    }
+
+    #[test]
+    fn steps_are_golden() {
+        let (before, made) = (Stamp { digest: 5, ..stamp(3, 4) }, Stamp { digest: 8, ..stamp(6, 7) });
+        let step = Step { key: key(2), before, made, bytes: 9..10, was_missed: true };
+        assert_eq!(postcard::to_stdvec(&step).unwrap(), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 1]);
     }
 
     /// Rule 3.
@@ -259,6 +308,8 @@ mod tests {
         (1..=4).for_each(|version| write(&mut trails, 0, version, after(version)));
         assert_eq!((told(&trails, 1, 0, 1), told(&trails, 0, 0, 4)), (None, None));
         assert_eq!(told(&trails, 0, 1, 4), Some(vec![200, 300, 400]));
+        assert_eq!(trails.since(0, 2), (vec![step(0, 2), step(0, 3)], 4));
+        assert_eq!(trails.since(4, 2), (vec![step(0, 4)], 5));
         trails.forget_before(after(3));
         assert_eq!((told(&trails, 0, 1, 4), told(&trails, 0, 2, 4)), (None, Some(vec![300, 400])));
         trails.forget_before(after(5));

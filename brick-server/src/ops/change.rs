@@ -30,7 +30,7 @@ use crate::brick::{Brick, Place, lock, version_of};
 use crate::chain::lineages::InDoubt;
 use crate::chain::rules::{self, Wish};
 use crate::chain::runs::{Changed, Part};
-use crate::chain::trails::Stamp;
+use crate::chain::trails::{Stamp, Step};
 use crate::chain::writers::Answer;
 use crate::error::status_of;
 use crate::ops::feed::Fed;
@@ -145,13 +145,9 @@ pub async fn publish(brick: &Brick, prepared: Prepared, shown: Shown) -> Result<
         Ok(header)
     };
     let after = brick.disk_in(chain, Some(writer.session), publish).await?;
-    let stamps = (Stamp::of(before.as_ref()), Stamp::of(Some(&after)));
-    let is_whole = brick.map().chains.get(&chain.id).is_some_and(rules::is_whole);
-    let mut trails = lock(&brick.trails);
-    trails.note(key, stamps, bytes, Instant::now());
-    if !is_whole {
-        trails.missed(key);
-    }
+    let (before, made) = (Stamp::of(before.as_ref()), Stamp::of(Some(&after)));
+    let was_missed = !brick.map().chains.get(&chain.id).is_some_and(rules::is_whole);
+    lock(&brick.trails).note(Step { key, before, made, bytes, was_missed }, Instant::now());
     Ok(after)
 }
 

@@ -23,7 +23,8 @@ use wire::status::Status;
 use crate::background::{self, commit::Committer};
 use crate::brick::{Brick, Parts, lock};
 use crate::chain::lineages::Beginning;
-use crate::config::Config;
+use crate::chain::trails::Trails;
+use crate::config::{Config, TRAIL_STEPS};
 use crate::metrics::Metrics;
 use crate::namespace::Namespaces;
 use crate::pool::Pool;
@@ -193,6 +194,7 @@ impl Cluster {
             },
             lives: None,
             seen: None,
+            trails: Trails::new(TRAIL_STEPS),
             net,
             store_id: StoreId([number as u8 + 1; 16]),
             held: None,

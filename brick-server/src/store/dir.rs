@@ -19,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use wire::id::{BootId, BrickId, ClusterId, StoreId};
 use wire::map::ClusterMap;
 
-use super::bookmark::{self, Bookmark};
 use super::engine::{Engine, Io, Limits};
 use super::file_disk::{FileDisk, Means, file_name, space_at};
 use super::hints::{HINTS_FILE, Hints};
@@ -595,21 +594,12 @@ impl Held {
         seen::write(&self.dir, map)
     }
 
-    /// How far the scrubber was.
-    pub fn bookmark(&self) -> Option<Bookmark> {
-        bookmark::read(&self.dir)
-    }
-
-    /// Notes that in it, unless something else is in its place.
+    /// Where it is, for files on which nothing depends that is right.
     ///
     /// # Errors
-    /// What the disk says.
-    pub fn note_bookmark(&self, bookmark: &Bookmark) -> io::Result<()> {
-        if self.is_there() {
-            bookmark::write(&self.dir, bookmark)
-        } else {
-            Err(io::ErrorKind::NotFound.into())
-        }
+    /// [`io::ErrorKind::NotFound`] if something else is in its place.
+    pub fn path(&self) -> io::Result<&Path> {
+        if self.is_there() { Ok(&self.dir) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     /// Opens the store in it.

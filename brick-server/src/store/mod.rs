@@ -10,6 +10,7 @@
 //! DIR/owners.N      block -> whose it was when it was written (see `owners`)
 //! DIR/hints         inode -> path (see `hints`)
 //! DIR/scrub         how far the scrubber is (see `bookmark`)
+//! DIR/trails        which bytes were written while a member is away (see `trail_files`)
 //! ```
 //!
 //! Nothing is ever written in place: a change goes to fresh blocks, is then pointed to by an
@@ -80,6 +81,7 @@ mod staging;
 mod summary;
 #[cfg(test)]
 mod tests;
+pub mod trail_files;
 mod turns;
 mod uring;
 mod verify;

@@ -46,8 +46,9 @@ async fn sync_the_member(cluster: &Cluster) -> u64 {
 }
 
 /// The head does not know any more what was written.
-async fn restart_the_head(cluster: &mut Cluster) {
+async fn make_the_head_forget(cluster: &mut Cluster) {
     cluster.down(0).await;
+    std::fs::write(cluster.dir_of(0).join("trails"), "damaged").unwrap();
     cluster.up(0).await;
     cluster.until_readable(&[0]).await;
 }
@@ -106,6 +107,25 @@ async fn the_next_head_knows_what_was_written() {
     assert_eq!(bring_it_back(&mut cluster).await, 100);
 }
 
+/// Also twice, and with a change that it has lost. When the member is back, nothing of that stays on the disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_head_that_has_restarted_knows_what_was_written() {
+    let mut cluster = Cluster::pair().await;
+    fill(&cluster, key(1, 0), 200_000).await;
+    lose_the_member(&mut cluster).await;
+    cluster.write(key(1, 0), 70_001, &[255; 100]).await;
+    cluster.down(0).await;
+    cluster.up(0).await;
+    cluster.write(key(1, 0), 1, &[255; 20]).await;
+    cluster.commit(0).await;
+    cluster.write(key(1, 0), 9000, &[255; 3]).await;
+    cluster.crash(0).await;
+    cluster.up(0).await;
+    let is_kept = cluster.read(0, key(1, 0), 9000, 3).await[..] == [255; 3];
+    assert_eq!(bring_it_back(&mut cluster).await, if is_kept { 123 } else { 120 });
+    until("the file is gone", || std::future::ready(!cluster.dir_of(0).join("trails").exists())).await;
+}
+
 /// As by a program that saves a whole file for one word.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_written_as_it_was_does_not_travel() {
@@ -134,7 +154,7 @@ async fn a_member_that_rotted_while_it_was_away_is_put_right() {
             cluster.write(key(ino, 0), block * 4096 + 100, b"meanwhile").await;
         }
         if forgets {
-            restart_the_head(&mut cluster).await;
+            make_the_head_forget(&mut cluster).await;
         }
         // Not before: its journal would put them right.
         cluster.up(1).await;
@@ -213,7 +233,7 @@ async fn resync_ships_sectors() {
         cluster.write(key(1, 0), sector as u32 * 512, &vec![byte; len]).await;
         changed += len as u64;
     }
-    restart_the_head(&mut cluster).await;
+    make_the_head_forget(&mut cluster).await;
     let moved = bring_it_back(&mut cluster).await;
     assert!((changed + 1..=2 * changed).contains(&moved), "moved {moved} bytes for {changed} that changed");
     for (part, data) in content.chunks(1 << 20).enumerate() {
@@ -232,7 +252,7 @@ async fn of_a_new_sparse_chunk_only_its_data_travels() {
         }
         cluster.write(key(2, 0), 0, &[0; 9000]).await;
         if forgets {
-            restart_the_head(&mut cluster).await;
+            make_the_head_forget(&mut cluster).await;
         }
         assert_eq!(bring_it_back(&mut cluster).await, 40 * 4096);
     }
@@ -253,7 +273,7 @@ async fn zeros_that_were_written_are_no_holes_in_a_copy() {
         }
         cluster.change(key(4, 0), Change::Punch { offset: 120_000, len: 30_000 }, &[]).await;
         if forgets {
-            restart_the_head(&mut cluster).await;
+            make_the_head_forget(&mut cluster).await;
         }
         // With the room that they take.
         assert!(bring_it_back(&mut cluster).await < 35_000);
