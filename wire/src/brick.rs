@@ -407,6 +407,7 @@ pub enum BrickRequest {
         /// The chain.
         chain: ChainRef,
         /// They are taken one after the other, each by itself.
+        #[serde(with = "crate::deflated")]
         parts: Vec<PatchPart>,
     },
     /// How far the scrubber is; with `begin` it starts a round now, unless one is under way.
@@ -512,6 +513,7 @@ pub enum BrickRequest {
         /// The key before the first span.
         after: Option<ChunkKey>,
         /// In order.
+        #[serde(with = "crate::deflated")]
         spans: Vec<Span>,
         /// Of the [digests](SpanDigest).
         salt: SpanDigest,
@@ -670,11 +672,13 @@ pub enum BrickReply {
         /// In the order asked.
         digests: Vec<SpanDigest>,
         /// In order of key, without their writers.
+        #[serde(with = "crate::deflated")]
         chunks: Vec<ChunkSummary>,
     },
     /// Files that have chunks.
     Files {
         /// Of those that were looked at.
+        #[serde(with = "crate::deflated")]
         lasts: LastChunks,
         /// None comes after.
         end: bool,

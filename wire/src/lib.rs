@@ -14,6 +14,7 @@
 pub mod brick;
 pub mod buffer;
 pub mod chunk;
+mod deflated;
 pub mod durability;
 pub mod ended;
 pub mod frame;

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::hosts::Process;
 use brickyard_tests::{HostCluster, Run, Shape, seed, status, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -123,17 +124,31 @@ fn scattered_records_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
 /// What is said about a chunk must not cost more than a record of it.
 #[test]
 fn a_record_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> Result<()> {
-    records_in_files(3000, 1, 200)
+    records_in_files(2000, 1, 100, |_| Ok(()))
+}
+
+/// It is killed, and finds on its disk what was written.
+#[test]
+fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()> {
+    records_in_files(1000, 1, 300, |survivor| {
+        survivor.kill9()?;
+        survivor.start().map(drop)
+    })
 }
 
 /// A list of them would weigh as much as the changes.
 #[test]
 fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
-    records_in_files(8000, 40, 1200)
+    records_in_files(8000, 40, 300, |_| Ok(()))
 }
 
-/// Of so many small files one in `every` gets a record.
-fn records_in_files(files: u64, every: usize, record_bytes: usize) -> Result<()> {
+/// Of so many small files one in `every` gets a record; `then` befalls the brick that has them.
+fn records_in_files(
+    files: u64,
+    every: usize,
+    record_bytes: usize,
+    then: impl FnOnce(&mut Process) -> Result<()>,
+) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     let write = |cluster: &mut HostCluster, round: u64, every: usize, at: u64, len: usize| {
         for number in (0..files).step_by(every) {
@@ -148,6 +163,7 @@ fn records_in_files(files: u64, every: usize, record_bytes: usize) -> Result<()>
     write(&mut cluster, 0, 1, 0, 5120)?;
     cluster.bricks[1].host().cut()?;
     write(&mut cluster, 1, every, 777, record_bytes)?;
+    then(&mut cluster.bricks[0])?;
     let (changed, moved) = (files / every as u64 * record_bytes as u64, on_the_link_until_whole(&cluster)?);
     eprintln!("{changed} bytes changed, {moved} bytes moved");
     ensure!((changed..=2 * changed).contains(&moved), "{changed} bytes changed, {moved} bytes moved");
