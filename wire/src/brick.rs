@@ -94,6 +94,8 @@ pub struct Lineage {
     pub floor: Floor,
     /// What was written over it since: in order, none within another.
     pub written: Vec<Run>,
+    /// If those are not all: on what was first written as this version or an earlier one, something else may lie.
+    pub forgotten: Option<ChunkVersion>,
 }
 
 /// Changes that are in a copy.

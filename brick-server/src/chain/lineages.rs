@@ -37,7 +37,9 @@
 //! 6. A chunk that was lost whole is not there to keep anything. Holes over many such chunks and cuts of their files are kept as
 //!    [`Voids`]: what was written before lies beneath them (`what_was_lost_whole_stays_away`).
 //! 7. Clients find out within [`AGAIN_WITHIN`] and then ask no more. After [`REMEMBERED_FOR`] a lineage is forgotten; beyond [`MOST`] of
-//!    them nothing is known for as long, and what is sent again is done (`in_the_end_nothing_is_known`).
+//!    them nothing is known for as long (`in_the_end_nothing_is_known`), but not for those whose time is over (`old_lineages_blind_nobody`).
+//! 8. Where something that is forgotten may lie, nothing is done: it is refused, unless this life is sure to have it
+//!    (`runs_that_are_forgotten_are_not_undone`).
 //!
 //! A life in which copies were taken from others that may have lost something does not vouch for its changes after its end, for as long
 //! as lineages are kept: that is noted on the disk ([`crate::store::lives`]).
@@ -124,6 +126,8 @@ pub struct Lineages {
     /// Of those in `kept`.
     cost: usize,
     blind_until: Option<Instant>,
+    /// When a copy was last replaced by that of another member.
+    last_taken: Option<Instant>,
     /// Until when copies matter that were taken from others which may have lost something.
     doubtful_until: Option<Instant>,
 }
@@ -142,6 +146,7 @@ impl Lineages {
             removed: ChunkVersion(0),
             cost: 0,
             blind_until: None,
+            last_taken: None,
             doubtful_until: None,
         }
     }
@@ -180,8 +185,12 @@ impl Lineages {
         if again.version == BENEATH {
             return Ok(there(range));
         }
+        // Only the copy of another member takes from a life what it has taken over.
+        let is_surely_there =
+            took(self.me) && self.last_taken.is_none_or(|then| then + REMEMBERED_FOR <= now);
+        let unknown = |range| if is_surely_there { Ok(there(range)) } else { Err(InDoubt) };
         if self.is_blind(now) {
-            return Ok(lost(range));
+            return unknown(range);
         }
         if self.is_vacated(key, now_at, now) {
             return Ok(vec![Part { range, there_at: Some(BENEATH) }]);
@@ -199,15 +208,21 @@ impl Lineages {
         match self.find(key, now) {
             None if took(self.me) || !self.is_young(now) && again.version <= now_at => Ok(there(range)),
             None => has(now_at, Some(self.before)).map(|has| if has { there(range) } else { lost(range) }),
-            Some(Lineage { floor, written }) => {
+            Some(Lineage { floor, written, forgotten }) => {
                 let has = has(floor.version, floor.of);
                 if has == Ok(true) {
                     return Ok(there(range));
                 }
-                let parts = runs::parted(written, range, again.first);
+                let parts = runs::parted(written, range.clone(), again.first);
                 // It may lie beneath what was written since in any case.
-                let is_beneath = || parts.iter().all(|part| part.there_at.is_some());
-                if has.is_ok() || is_beneath() { Ok(parts) } else { Err(InDoubt) }
+                let is_beneath = parts.iter().all(|part| part.there_at.is_some());
+                if is_beneath {
+                    Ok(parts)
+                } else if Some(again.first) <= *forgotten {
+                    unknown(range)
+                } else {
+                    has.map(|_| parts)
+                }
             }
         }
     }
@@ -289,27 +304,33 @@ impl Lineages {
             let Some(floor) = floor else { return };
             let is_vacated = self.is_vacated(key, floor.version, now);
             // Beneath all that was not sent again, and above all that was.
-            let void = Run { from: 0, to: u32::MAX, made: BENEATH, first: Some(ChunkVersion(u64::MAX)) };
+            let void = Run { from: 0, to: u32::MAX, made: BENEATH, first: Some(runs::ON_TOP) };
             let written = if is_vacated { vec![void] } else { Vec::new() };
-            self.put(key, Lineage { floor, written }, self.era(), now);
+            self.put(key, Lineage { floor, written, forgotten: None }, self.era(), now);
         }
         let Some(kept) = self.kept.get_mut(&key) else { return };
-        let written = &mut kept.lineage.written;
+        let Lineage { written, forgotten, .. } = &mut kept.lineage;
         let before = written.len();
         runs::lay(written, change);
-        if written.len() > runs::MOST_OF_A_CHUNK {
-            written.clear();
+        while written.len() > runs::MOST_OF_A_CHUNK {
+            *forgotten = runs::forget_half(written).max(*forgotten);
         }
         self.cost = self.cost + written.len() - before;
-        if self.cost > MOST {
-            self.go_blind(now);
-        }
+        self.keep_bounds(now);
     }
 
-    fn go_blind(&mut self, now: Instant) {
-        self.kept = HashMap::new();
-        self.cost = 0;
-        self.blind_until = Some(now + REMEMBERED_FOR);
+    /// Rule 7.
+    fn keep_bounds(&mut self, now: Instant) {
+        if self.cost <= MOST {
+            return;
+        }
+        self.kept.retain(|_, kept| now < kept.until);
+        self.cost = self.kept.values().map(|kept| cost_of(&kept.lineage)).sum();
+        // Or all would be looked through again with the next change.
+        if self.cost > MOST - MOST / 16 {
+            (self.kept, self.cost) = (HashMap::new(), 0);
+            self.blind_until = Some(now + REMEMBERED_FOR);
+        }
     }
 
     /// A copy at version `base` gets a higher number, and stays as it is: what others made that number with is not in it.
@@ -317,7 +338,7 @@ impl Lineages {
         if self.find(key, now).is_none()
             && let Some(floor) = self.floor(key, base, now)
         {
-            self.put(key, Lineage { floor, written: Vec::new() }, self.era(), now);
+            self.put(key, Lineage { floor, ..Lineage::default() }, self.era(), now);
         }
     }
 
@@ -338,10 +359,11 @@ impl Lineages {
     /// A copy was taken whole, at `version`, with what is known of it; nothing: that it has everything.
     pub fn taken(&mut self, key: ChunkKey, lineage: Option<Lineage>, version: ChunkVersion, now: Instant) {
         self.remove(key);
+        self.last_taken = Some(now);
         if let Some(lineage) = lineage {
             self.put(key, lineage, self.era_now(now), now);
         } else if self.is_young(now) {
-            let everything = Lineage { floor: Floor { version, of: None }, written: Vec::new() };
+            let everything = Lineage { floor: Floor { version, of: None }, ..Lineage::default() };
             self.put(key, everything, self.era(), now);
         }
     }
@@ -349,16 +371,13 @@ impl Lineages {
     /// What is known of a copy at `version`, for who is given it.
     pub fn of(&self, key: ChunkKey, version: ChunkVersion, now: Instant) -> Option<Lineage> {
         if self.is_blind(now) {
-            // Better to have too much done again than to miss something.
-            return Some(Lineage::default());
+            return Some(Lineage { forgotten: Some(runs::ON_TOP), ..Lineage::default() });
         }
         if self.is_first && self.find(key, now).is_none() {
             return None;
         }
-        self.floor(key, version, now).map(|floor| {
-            let written = self.find(key, now).map_or_else(Vec::new, |lineage| lineage.written.clone());
-            Lineage { floor, written }
-        })
+        self.floor(key, version, now)
+            .map(|floor| Lineage { floor, ..self.find(key, now).cloned().unwrap_or_default() })
     }
 
     fn put(&mut self, key: ChunkKey, lineage: Lineage, era: ChunkVersion, now: Instant) {
@@ -366,17 +385,9 @@ impl Lineages {
         if self.is_blind(now) {
             return;
         }
-        let cost = cost_of(&lineage);
-        if self.cost + cost > MOST {
-            self.kept.retain(|_, kept| now < kept.until);
-            self.cost = self.kept.values().map(|kept| cost_of(&kept.lineage)).sum();
-        }
-        if self.cost + cost > MOST {
-            self.go_blind(now);
-            return;
-        }
-        self.cost += cost;
+        self.cost += cost_of(&lineage);
         self.kept.insert(key, Kept { lineage, era, until: now + REMEMBERED_FOR });
+        self.keep_bounds(now);
     }
 
     fn remove(&mut self, key: ChunkKey) {
@@ -440,7 +451,7 @@ mod tests {
     }
 
     fn whole(floor: u64) -> Lineage {
-        Lineage { floor: Floor { version: at(floor), of: None }, written: Vec::new() }
+        Lineage { floor: Floor { version: at(floor), of: None }, ..Lineage::default() }
     }
 
     const NOTHING: [Range<u32>; 0] = [];
@@ -635,21 +646,48 @@ mod tests {
             lineages.taken(key, Some(Lineage::default()), at(1), end);
         }
         assert!(lineages.cost <= MOST && lineages.kept.len() <= MOST / OF_A_LINEAGE);
-        assert_eq!(lacks(&lineages, 7, &[NOW], 9, end), [ALL]);
+        assert!(is_refused(&lineages, 7, NOW, end));
         assert!(lineages.can_follow(KEY, at(9), Floor::default(), end));
-        assert_eq!(lineages.of(KEY, at(9), end), Some(Lineage::default()));
+        let mut taker = self::lineages(end);
+        taker.taken(KEY, lineages.of(KEY, at(9), end), at(9), end);
+        assert!(is_refused(&taker, 7, NOW, end));
         assert_eq!(lacks(&lineages, 7, &[NOW], 9, end + REMEMBERED_FOR), NOTHING);
     }
 
+    fn is_refused(lineages: &Lineages, version: u64, took: (BrickId, BootId), now: Instant) -> bool {
+        let again = Again { version: at(version), first: at(version), took: vec![took] };
+        lineages.judge(KEY, &again, ALL, at(9), now) == Err(InDoubt)
+    }
+
+    /// Rule 7: it is a run that goes beyond the most, not a chunk.
     #[test]
-    fn a_chunk_of_many_runs_is_forgotten() {
+    fn old_lineages_blind_nobody() {
         let start = Instant::now();
-        let mut lineages = lineages(start);
-        for number in 0..=runs::MOST_OF_A_CHUNK as u32 {
-            change(&mut lineages, 2 * number..2 * number + 1, 1, start);
+        let (mut lineages, end) = (lineages(start), start + REMEMBERED_FOR);
+        for index in 1..(MOST / OF_A_LINEAGE) as u64 {
+            lineages.taken(ChunkKey { ino: Ino(2), index }, Some(Lineage::default()), at(1), start);
         }
-        assert_eq!(lineages.of(KEY, at(9), start).map(|lineage| lineage.written), Some(Vec::new()));
-        assert_eq!(lineages.cost, OF_A_LINEAGE);
+        lineages.changed(KEY, &new(4..6), Some(Floor::default()), end);
+        assert_eq!(lacks(&lineages, 7, &[OTHER], 9, end), [0..4, 6..10]);
+    }
+
+    /// Rule 8. One who sends very many again, in their order, is not refused.
+    #[test]
+    fn runs_that_are_forgotten_are_not_undone() {
+        let now = Instant::now();
+        for are_new in [true, false] {
+            let mut lineages = lineages(now);
+            for number in 0..=runs::MOST_OF_A_CHUNK as u32 {
+                let made = at(10 + u64::from(number));
+                let change =
+                    Changed { range: 2 * number..2 * number + 1, made, first: (!are_new).then_some(made) };
+                lineages.changed(KEY, &change, lineages.floor(KEY, at(1), now), now);
+            }
+            assert_eq!(lineages.cost, OF_A_LINEAGE + runs::MOST_OF_A_CHUNK / 2 + 1);
+            assert!(is_refused(&lineages, 2, BEFORE, now));
+            assert_eq!(is_refused(&lineages, 4000, BEFORE, now), are_new);
+            assert_eq!(lacks(&lineages, 10, &[NOW], 9, now), NOTHING);
+        }
     }
 
     proptest! {

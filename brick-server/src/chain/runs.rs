@@ -8,8 +8,10 @@ use std::ops::Range;
 use wire::brick::Run;
 use wire::id::ChunkVersion;
 
-/// Runs of one chunk; if there are more, all are forgotten.
+/// Runs of one chunk; if there are more, [half are forgotten](forget_half).
 pub const MOST_OF_A_CHUNK: usize = 1 << 12;
+/// In place of the first version of what lies on all that is sent again.
+pub const ON_TOP: ChunkVersion = ChunkVersion(u64::MAX);
 
 /// A change, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +77,15 @@ pub fn lay(written: &mut Vec<Run>, change: &Changed) {
             .filter(|part| part.there_at.is_none())
             .for_each(|part| lay_on_top(written, run(part.range))),
     }
+}
+
+/// Forgets those that lie lowest, and of these the oldest. Returns up to which first version they lay on what is sent again.
+pub fn forget_half(written: &mut Vec<Run>) -> Option<ChunkVersion> {
+    let height = |run: &Run| run.first.unwrap_or(ON_TOP);
+    written.sort_by_key(|run| (height(run), run.made));
+    let highest = written.drain(..written.len() / 2).next_back();
+    written.sort_by_key(|run| run.from);
+    highest.as_ref().map(height)
 }
 
 /// Lays a run on all others, and joins it with neighbours of its kind.

@@ -64,6 +64,24 @@ impl Cluster {
     }
 }
 
+/// So many records were written since that bricks do not know of all where they are.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_durable_is_not_undone_after_thousands_of_other_writes() {
+    let mut cluster = Cluster::pair().await;
+    let mut older = Sent::write(&cluster, 0, b"older").await;
+    // Whether the crash takes it is a matter of time; one with the next number is lost for sure.
+    older.again.version.0 += 1;
+    cluster.restart(&[0, 1]).await;
+    for record in 0..4200 {
+        cluster.write(K(), 10 * record, b"newer").await;
+    }
+    cluster.commit_all().await;
+    let sent =
+        cluster.try_change_again(K(), cluster.writer(), older.change, &older.data, Some(older.again)).await;
+    assert!(matches!(sent, Err(CallError::Status(Status::Overtaken))), "{sent:?}");
+    cluster.expect(b"newer").await;
+}
+
 /// One of two has lost nothing, or what was lost is durable with what came later: the older bytes do not come back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_there_is_not_undone() {
