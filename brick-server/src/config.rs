@@ -136,7 +136,7 @@ pub const WRITER_SESSIONS: usize = 4096;
 pub const MARKED_CHUNKS: usize = 65_536;
 /// Marks a member asks its head about at a time.
 pub const MARKS_A_CALL: usize = 1024;
-/// Chunks that are known to have been copied whole in this life.
+/// The last chunks that were copied are known: so many at least, and twice that at most.
 pub const COPIED_CHUNKS: usize = 65_536;
 /// Changes of which it is known which bytes they wrote, for members that miss them: 59 MB, and up to 52 more if each is of another chunk.
 pub const TRAIL_STEPS: usize = 1 << 19;

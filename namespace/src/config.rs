@@ -27,7 +27,7 @@ pub const RECLAIM_INODES: usize = 256;
 /// Most trims acknowledged by one command.
 pub const TRIM_ACKS: usize = 512;
 /// Trims under way at a time on one brick.
-pub const TRIMS_A_BRICK: usize = 16;
+pub const TRIMS_A_BRICK: usize = 64;
 /// Files that stay and are cut at a time.
 pub const CUT_FILES: usize = 64;
 /// Files in the queue of trims; those beyond are found by reading the records again.

@@ -200,7 +200,7 @@ pub enum Wanted {
 pub type SpanDigest = [u8; 8];
 
 /// Files in one [`BrickRequest::Trim`], at most.
-pub const MOST_CUTS: usize = 8;
+pub const MOST_CUTS: usize = 32;
 
 /// What is to stay of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -61,13 +61,17 @@ async fn sweep(brick: &Brick, chain: ChainId) -> Result<(), Status> {
         Some(state) if state != MemberState::Serving => return Ok(()),
         Some(_) => {}
     }
-    let place = brick.admit_now(here, Wish::Read)?;
     if found.head() == Some(brick.id) {
+        brick.admit_now(here, Wish::Read)?;
         // What it holds is what counts, since it is sure.
         lock(&brick.marks).clear_chain(chain);
         return Ok(());
     }
-    let marks = lock(&brick.marks).of_chain(chain, MARKS_A_CALL);
-    settle::resolve(brick, &place, &marks, false).await?;
+    // Also while it compares its copies, and all of them: with too many marks it would have to begin that anew.
+    let place = brick.admit_now(here, Wish::Look)?;
+    let marks = lock(&brick.marks).of_chain(chain);
+    for some in marks.chunks(MARKS_A_CALL) {
+        settle::resolve(brick, &place, some, false).await?;
+    }
     Ok(())
 }

@@ -54,9 +54,9 @@ impl Marks {
         self.chunks.retain(|_, mark| mark.chain != chain);
     }
 
-    /// Up to `max` marks of one chain.
-    pub fn of_chain(&self, chain: ChainId, max: usize) -> Vec<(ChunkKey, Mark)> {
-        self.chunks.iter().filter(|(_, m)| m.chain == chain).take(max).map(|(k, m)| (*k, *m)).collect()
+    /// All marks of one chain.
+    pub fn of_chain(&self, chain: ChainId) -> Vec<(ChunkKey, Mark)> {
+        self.chunks.iter().filter(|(_, m)| m.chain == chain).map(|(k, m)| (*k, *m)).collect()
     }
 
     /// Those of one file in a chain, up to `max`.
@@ -99,7 +99,7 @@ mod tests {
         assert!(!marks.set(key(u64::MAX), chain, ChunkVersion(1)));
         assert!(marks.set(key(0), ChainId(2), ChunkVersion(2)));
         assert_eq!(marks.chains(), [ChainId(2)]);
-        assert_eq!(marks.of_chain(ChainId(2), 5).len(), 5);
+        assert_eq!(marks.of_chain(ChainId(2)).len(), MARKED_CHUNKS);
         assert_eq!(marks.of_file(ChainId(2), Ino(7), 5).len(), 1);
         assert!(marks.of_file(chain, Ino(7), 5).is_empty());
         marks.clear_chain(ChainId(2));
