@@ -1,11 +1,11 @@
 //! Which bytes of a chunk were written since it was as another member has it.
 //!
-//! Every member notes each change that it shows, with what the chunk was before. The steps of a chunk point back to each other, as the
+//! Every member notes each change that it shows and each cut, with what the chunk was before. The steps of a chunk point back to each other, as the
 //! records of a transaction do in ARIES (Mohan et al., 1992). Walking back to the copy of a member that was away gives what it has
 //! missed, or lost with its memory, to the byte and without a question. Ceph's "clean regions" serve the same end.
 //!
 //! 1. The bytes that are told, laid over the other copy, make it equal (`what_is_told_makes_an_older_copy_equal`).
-//! 2. Nobody has to report what else happens to a chunk (a cut, a copy from elsewhere, another number): the next step does not fit the last
+//! 2. Nobody has to report what else happens to a chunk (a copy from elsewhere, another number): the next step does not fit the last
 //!    one then, and nothing is told of earlier copies (`a_trail_ends_where_something_else_happened`).
 //! 3. It is bounded (`the_oldest_steps_give_way`). Where nothing is told, [digests](super::pieces) find what differs.
 //! 4. A step is true of two contents, whoever has them. So those [of an earlier life](crate::background::trails) need not end where the

@@ -21,7 +21,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use wire::brick::{Again, BrickReply, BrickRequest, ChainRef, Change, Extent, Feed, Floor, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
-use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, MapEpoch};
+use wire::id::{BootId, BrickId, CallSeq, ChainId, ChunkVersion, MapEpoch};
 use wire::map::MemberState;
 use wire::net::{CallError, Delivery};
 use wire::status::{FsError, Status};
@@ -145,10 +145,21 @@ pub async fn publish(brick: &Brick, prepared: Prepared, shown: Shown) -> Result<
         Ok(header)
     };
     let after = brick.disk_in(chain, Some(writer.session), publish).await?;
-    let (before, made) = (Stamp::of(before.as_ref()), Stamp::of(Some(&after)));
-    let was_missed = !brick.map().chains.get(&chain.id).is_some_and(rules::is_whole);
-    lock(&brick.trails).note(Step { key, before, made, bytes, was_missed }, Instant::now());
+    leave_trail(brick, chain.id, key, [before, Some(after)], bytes);
     Ok(after)
+}
+
+/// Notes that these bytes of a chunk have made one copy into the other. The caller holds its gate.
+pub fn leave_trail(
+    brick: &Brick,
+    chain: ChainId,
+    key: ChunkKey,
+    copies: [Option<Header>; 2],
+    bytes: Range<u32>,
+) {
+    let [before, made] = copies.map(|copy| Stamp::of(copy.as_ref()));
+    let was_missed = !brick.map().chains.get(&chain).is_some_and(rules::is_whole);
+    lock(&brick.trails).note(Step { key, before, made, bytes, was_missed }, Instant::now());
 }
 
 /// What a client asks for.

@@ -26,7 +26,7 @@ use crate::brick::{Brick, Place, lock};
 use crate::config::TRIM_PAGE;
 use crate::error::status_of;
 use crate::ops::repair::Unanswered;
-use crate::ops::{copy, repair};
+use crate::ops::{change, copy, repair};
 use crate::store::{Shrunk, StoreError};
 
 /// Longest wait for a comparison under way; the namespace asks again later.
@@ -224,6 +224,8 @@ async fn one(wish: &Wish<'_>, key: ChunkKey, cut: Option<u32>) -> Result<Option<
         // Another member may have got a copy after it was trimmed there.
         brick.pending.add_trimmed(brick, key, before.chain, before.version);
     }
+    let left = if cut.is_some() { brick.chunk(key).await? } else { None };
+    change::leave_trail(brick, before.chain, key, [Some(before), left], cut.unwrap_or(0)..before.len);
     let map = brick.map();
     let head = map.chains.get(&before.chain).and_then(Chain::head);
     let counted = if head == Some(brick.id) { freed_blocks } else { 0 };

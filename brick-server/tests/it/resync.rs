@@ -126,6 +126,19 @@ async fn a_head_that_has_restarted_knows_what_was_written() {
     until("the file is gone", || std::future::ready(!cluster.dir_of(0).join("trails").exists())).await;
 }
 
+/// No digests travel, and what was cut off does not come back where the chunk has grown again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_trail_leads_across_a_cut() {
+    for size in [0, 150_000] {
+        let mut cluster = Cluster::pair().await;
+        fill(&cluster, key(1, 0), 200_000).await;
+        lose_the_member(&mut cluster).await;
+        cluster.trim(0, 1, size.into()).await;
+        cluster.write(key(1, 0), size + 100, &[255; 900]).await;
+        assert_eq!(bring_it_back(&mut cluster).await, 1000, "cut to {size}");
+    }
+}
+
 /// As by a program that saves a whole file for one word.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_written_as_it_was_does_not_travel() {

@@ -124,13 +124,13 @@ fn scattered_records_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
 /// What is said about a chunk must not cost more than a record of it.
 #[test]
 fn a_record_in_each_of_many_files_costs_the_link_less_than_twice_its_bytes() -> Result<()> {
-    records_in_files(2000, 1, 100, |_| Ok(()))
+    records_in_files(2000, 1, Record::Within(100), |_| Ok(()))
 }
 
 /// It is killed, and finds on its disk what was written.
 #[test]
 fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()> {
-    records_in_files(1000, 1, 300, |survivor| {
+    records_in_files(1000, 1, Record::Within(300), |survivor| {
         survivor.kill9()?;
         survivor.start().map(drop)
     })
@@ -139,32 +139,52 @@ fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()>
 /// A list of them would weigh as much as the changes.
 #[test]
 fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
-    records_in_files(8000, 40, 300, |_| Ok(()))
+    records_in_files(8000, 40, Record::Within(300), |_| Ok(()))
+}
+
+/// What they have lost is not counted as changed.
+#[test]
+fn files_that_are_written_anew_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
+    records_in_files(1000, 1, Record::Alone(500), |_| Ok(()))
+}
+
+/// So many bytes for a file.
+#[derive(Clone, Copy)]
+enum Record {
+    /// Over some that it has.
+    Within(usize),
+    /// In place of all.
+    Alone(usize),
 }
 
 /// Of so many small files one in `every` gets a record; `then` befalls the brick that has them.
 fn records_in_files(
     files: u64,
     every: usize,
-    record_bytes: usize,
+    record: Record,
     then: impl FnOnce(&mut Process) -> Result<()>,
 ) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    let write = |cluster: &mut HostCluster, round: u64, every: usize, at: u64, len: usize| {
+    let write = |cluster: &mut HostCluster, round: u64, every: usize, record: Record| {
+        let (at, len, truncate) = match record {
+            Record::Within(len) => (777, len, false),
+            Record::Alone(len) => (0, len, true),
+        };
         for number in (0..files).step_by(every) {
             let path = cluster.mountpoint().join(number.to_string());
-            let file = File::options().write(true).create(true).truncate(false).open(path)?;
+            let file = File::options().write(true).create(true).truncate(truncate).open(path)?;
             file.write_all_at(&seed::bytes(round * files + number, at, len), at)?;
         }
         // It leaves nothing unwritten.
         cluster.mount.stop()?;
-        cluster.mount.start()
+        cluster.mount.start()?;
+        anyhow::Ok(files / every as u64 * len as u64)
     };
-    write(&mut cluster, 0, 1, 0, 5120)?;
+    write(&mut cluster, 0, 1, Record::Alone(5120))?;
     cluster.bricks[1].host().cut()?;
-    write(&mut cluster, 1, every, 777, record_bytes)?;
+    let changed = write(&mut cluster, 1, every, record)?;
     then(&mut cluster.bricks[0])?;
-    let (changed, moved) = (files / every as u64 * record_bytes as u64, on_the_link_until_whole(&cluster)?);
+    let moved = on_the_link_until_whole(&cluster)?;
     eprintln!("{changed} bytes changed, {moved} bytes moved");
     ensure!((changed..=2 * changed).contains(&moved), "{changed} bytes changed, {moved} bytes moved");
     cluster.check(true)?;
