@@ -126,8 +126,8 @@ pub struct Lineages {
     /// Of those in `kept`.
     cost: usize,
     blind_until: Option<Instant>,
-    /// When a copy was last replaced by that of another member.
-    last_taken: Option<Instant>,
+    /// When a copy was last replaced by that of another member, by its [`bucket`].
+    last_taken: HashMap<u16, Instant>,
     /// Until when copies matter that were taken from others which may have lost something.
     doubtful_until: Option<Instant>,
 }
@@ -146,7 +146,7 @@ impl Lineages {
             removed: ChunkVersion(0),
             cost: 0,
             blind_until: None,
-            last_taken: None,
+            last_taken: HashMap::new(),
             doubtful_until: None,
         }
     }
@@ -161,6 +161,17 @@ impl Lineages {
 
     fn is_blind(&self, now: Instant) -> bool {
         self.blind_until.is_some_and(|until| now < until)
+    }
+
+    /// Whether a copy may have been replaced since something was acknowledged that can still be sent again.
+    fn may_be_taken(&self, key: ChunkKey, now: Instant) -> bool {
+        self.last_taken.get(&bucket(key)).is_some_and(|then| now < *then + REMEMBERED_FOR)
+    }
+
+    /// Whether a copy may have a lineage that was not kept: one that it came with matters beyond the end of blindness.
+    fn is_unknown(&self, key: ChunkKey, now: Instant) -> bool {
+        let was_blind = self.blind_until.is_some_and(|until| now < until + REMEMBERED_FOR);
+        self.is_blind(now) || was_blind && self.may_be_taken(key, now) && self.find(key, now).is_none()
     }
 
     fn is_young(&self, now: Instant) -> bool {
@@ -186,10 +197,9 @@ impl Lineages {
             return Ok(there(range));
         }
         // Only the copy of another member takes from a life what it has taken over.
-        let is_surely_there =
-            took(self.me) && self.last_taken.is_none_or(|then| then + REMEMBERED_FOR <= now);
+        let is_surely_there = took(self.me) && !self.may_be_taken(key, now);
         let unknown = |range| if is_surely_there { Ok(there(range)) } else { Err(InDoubt) };
-        if self.is_blind(now) {
+        if self.is_unknown(key, now) {
             return unknown(range);
         }
         if self.is_vacated(key, now_at, now) {
@@ -359,7 +369,7 @@ impl Lineages {
     /// A copy was taken whole, at `version`, with what is known of it; nothing: that it has everything.
     pub fn taken(&mut self, key: ChunkKey, lineage: Option<Lineage>, version: ChunkVersion, now: Instant) {
         self.remove(key);
-        self.last_taken = Some(now);
+        self.last_taken.insert(bucket(key), now);
         if let Some(lineage) = lineage {
             self.put(key, lineage, self.era_now(now), now);
         } else if self.is_young(now) {
@@ -370,7 +380,7 @@ impl Lineages {
 
     /// What is known of a copy at `version`, for who is given it.
     pub fn of(&self, key: ChunkKey, version: ChunkVersion, now: Instant) -> Option<Lineage> {
-        if self.is_blind(now) {
+        if self.is_unknown(key, now) {
             return Some(Lineage { forgotten: Some(runs::ON_TOP), ..Lineage::default() });
         }
         if self.is_first && self.find(key, now).is_none() {
@@ -395,6 +405,11 @@ impl Lineages {
             self.cost -= cost_of(&kept.lineage);
         }
     }
+}
+
+/// Chunks share these, so that what is kept by them is bounded. Fibonacci hashing (Knuth) of the file.
+fn bucket(key: ChunkKey) -> u16 {
+    (key.ino.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48).wrapping_add(key.index) as u16
 }
 
 fn cost_of(lineage: &Lineage) -> usize {
@@ -652,6 +667,8 @@ mod tests {
         taker.taken(KEY, lineages.of(KEY, at(9), end), at(9), end);
         assert!(is_refused(&taker, 7, NOW, end));
         assert_eq!(lacks(&lineages, 7, &[NOW], 9, end + REMEMBERED_FOR), NOTHING);
+        lineages.taken(KEY, Some(whole(3)), at(9), end + REMEMBERED_FOR / 2);
+        assert!(is_refused(&lineages, 7, NOW, end + REMEMBERED_FOR), "given while it was blind");
     }
 
     fn is_refused(lineages: &Lineages, version: u64, took: (BrickId, BootId), now: Instant) -> bool {
@@ -686,7 +703,8 @@ mod tests {
             assert_eq!(lineages.cost, OF_A_LINEAGE + runs::MOST_OF_A_CHUNK / 2 + 1);
             assert!(is_refused(&lineages, 2, BEFORE, now));
             assert_eq!(is_refused(&lineages, 4000, BEFORE, now), are_new);
-            assert_eq!(lacks(&lineages, 10, &[NOW], 9, now), NOTHING);
+            lineages.taken(ChunkKey { ino: Ino(2), index: 0 }, None, at(1), now);
+            assert_eq!(lacks(&lineages, 10, &[NOW], 9, now), NOTHING, "whatever befalls other chunks");
         }
     }
 

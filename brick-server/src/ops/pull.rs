@@ -3,10 +3,11 @@
 //! 1. Only pieces of 64 KiB that differ travel.
 //! 2. What was taken has the digest of its source before it is shown.
 //! 3. Where either copy has rotted, all that is left of the member's is taken (`a_newer_copy_is_taken_though_a_block_of_it_is_lost`).
+//!    So is its lineage (`rot_in_a_copy_that_is_taken_lets_nothing_be_undone`).
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, Lineage, LostBlock};
+use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, LostBlock};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
 use wire::net::CallError;
@@ -35,8 +36,6 @@ pub async fn pull(
         let Theirs { chunk: summary, digests, extents, lineage } =
             their_pieces(brick, place, key, from).await?;
         let digests = digests.filter(|_| !has_met_rot);
-        // What a copy with lost blocks lacks is sent again.
-        let lineage = if digests.is_some() { lineage } else { Some(Lineage::default()) };
         brick.given(lineage.as_ref()).await?;
         let lineages = brick.lineages.clone();
         let version = summary.map_or(ChunkVersion(0), |summary| summary.version);

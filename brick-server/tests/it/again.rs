@@ -9,7 +9,7 @@ use wire::map::MemberState::{Offline, Serving, Syncing};
 use wire::net::CallError;
 use wire::status::Status;
 
-use crate::support::{CHAIN, Cluster, key};
+use crate::support::{CHAIN, Cluster, flip, key};
 
 const K: fn() -> ChunkKey = || key(1, 0);
 
@@ -80,6 +80,26 @@ async fn what_is_durable_is_not_undone_after_thousands_of_other_writes() {
         cluster.try_change_again(K(), cluster.writer(), older.change, &older.data, Some(older.again)).await;
     assert!(matches!(sent, Err(CallError::Status(Status::Overtaken))), "{sent:?}");
     cluster.expect(b"newer").await;
+}
+
+/// The head takes the member's newer copy, in which a block far from all this is lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rot_in_a_copy_that_is_taken_lets_nothing_be_undone() {
+    let mut cluster = Cluster::pair().await;
+    let mut older = Sent::write(&cluster, 0, b"older").await;
+    cluster.crash(0).await;
+    cluster.namespace.set_chain(CHAIN, &[(1, Serving), (0, Offline)]);
+    let mut newer = vec![9; 150_000];
+    newer[17 * 4096..][..8].copy_from_slice(b"unlucky!");
+    cluster.write(K(), 0, &newer).await;
+    cluster.commit(1).await;
+    assert_eq!(flip(&cluster.dir_of(1), b"unlucky!"), 1);
+    cluster.up_with(0, cluster.config(0)).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving)]);
+    older.again(&cluster).await;
+    for brick in [0, 1] {
+        assert_eq!(cluster.read(brick, K(), 0, 5).await, newer[..5], "at brick {brick}");
+    }
 }
 
 /// One of two has lost nothing, or what was lost is durable with what came later: the older bytes do not come back.
