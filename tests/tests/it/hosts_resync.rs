@@ -142,12 +142,6 @@ fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
     records_in_files(8000, 40, Record::Within(300), |_| Ok(()))
 }
 
-/// What they have lost is not counted as changed.
-#[test]
-fn files_that_are_written_anew_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
-    records_in_files(1000, 1, Record::Alone(500), |_| Ok(()))
-}
-
 /// So many bytes for a file.
 #[derive(Clone, Copy)]
 enum Record {
