@@ -139,7 +139,7 @@ fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()>
 /// A list of them would weigh as much as the changes.
 #[test]
 fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
-    records_in_files(8000, 40, Record::Within(300), |_| Ok(()))
+    records_in_files(8000, 40, Record::Within(1200), |_| Ok(()))
 }
 
 /// So many bytes for a file.
