@@ -316,7 +316,7 @@ impl Lineages {
             // Beneath all that was not sent again, and above all that was.
             let void = Run { from: 0, to: u32::MAX, made: BENEATH, first: Some(runs::ON_TOP) };
             let written = if is_vacated { vec![void] } else { Vec::new() };
-            self.put(key, Lineage { floor, written, forgotten: None }, self.era(), now);
+            self.begin(key, floor, written, now);
         }
         let Some(kept) = self.kept.get_mut(&key) else { return };
         let Lineage { written, forgotten, .. } = &mut kept.lineage;
@@ -327,6 +327,16 @@ impl Lineages {
         }
         self.cost = self.cost + written.len() - before;
         self.keep_bounds(now);
+    }
+
+    /// A copy that has no lineage gets one. What is unknown of it stays so.
+    fn begin(&mut self, key: ChunkKey, floor: Floor, written: Vec<Run>, now: Instant) {
+        let lineage = if self.is_unknown(key, now) {
+            all_forgotten()
+        } else {
+            Lineage { floor, written, forgotten: None }
+        };
+        self.put(key, lineage, self.era(), now);
     }
 
     /// Rule 7.
@@ -348,7 +358,7 @@ impl Lineages {
         if self.find(key, now).is_none()
             && let Some(floor) = self.floor(key, base, now)
         {
-            self.put(key, Lineage { floor, ..Lineage::default() }, self.era(), now);
+            self.begin(key, floor, Vec::new(), now);
         }
     }
 
@@ -381,7 +391,7 @@ impl Lineages {
     /// What is known of a copy at `version`, for who is given it.
     pub fn of(&self, key: ChunkKey, version: ChunkVersion, now: Instant) -> Option<Lineage> {
         if self.is_unknown(key, now) {
-            return Some(Lineage { forgotten: Some(runs::ON_TOP), ..Lineage::default() });
+            return Some(all_forgotten());
         }
         if self.is_first && self.find(key, now).is_none() {
             return None;
@@ -410,6 +420,10 @@ impl Lineages {
 /// Chunks share these, so that what is kept by them is bounded. Fibonacci hashing (Knuth) of the file.
 fn bucket(key: ChunkKey) -> u16 {
     (key.ino.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48).wrapping_add(key.index) as u16
+}
+
+fn all_forgotten() -> Lineage {
+    Lineage { forgotten: Some(runs::ON_TOP), ..Lineage::default() }
 }
 
 fn cost_of(lineage: &Lineage) -> usize {
@@ -669,6 +683,8 @@ mod tests {
         assert_eq!(lacks(&lineages, 7, &[NOW], 9, end + REMEMBERED_FOR), NOTHING);
         lineages.taken(KEY, Some(whole(3)), at(9), end + REMEMBERED_FOR / 2);
         assert!(is_refused(&lineages, 7, NOW, end + REMEMBERED_FOR), "given while it was blind");
+        lineages.changed(KEY, &new(20..30), Some(whole(9).floor), end + REMEMBERED_FOR);
+        assert!(is_refused(&lineages, 7, NOW, end + REMEMBERED_FOR), "nor does a change make it known");
     }
 
     fn is_refused(lineages: &Lineages, version: u64, took: (BrickId, BootId), now: Instant) -> bool {
