@@ -465,3 +465,16 @@ async fn a_trim_by_an_earlier_map_takes_nothing() {
         assert_eq!(cluster.read(brick, key(8, 0), 0, 300).await, vec![1; 100]);
     }
 }
+
+/// Changes that only a member has, of more chunks than it can ask about in one call, go though nobody reads them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_settles_all_its_marks_unasked() {
+    let cluster = Cluster::pair().await;
+    cluster.write(key(1, 0), 0, b"on both").await;
+    let forward = |index| cluster.forward(1, key(2, index), ChunkVersion(0), ChunkVersion(1), b"on one");
+    for first in (0..1200).step_by(50) {
+        futures_util::future::join_all((first..first + 50).map(forward)).await;
+    }
+    cluster.until_equal(0, 1).await;
+    assert_eq!(cluster.holds(1).await.len(), 1);
+}
