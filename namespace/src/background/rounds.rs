@@ -10,11 +10,13 @@
 //!
 //! 1. A cut is settled by rounds of all living bricks that owe it, by one map from the beginning of the last to its end
 //!    (`what_was_given_back_is_cut_again`). Who becomes a member meanwhile owes it, too (see [`crate::machine::trims`]).
+//! 2. Files whose cuts the same bricks have missed share their rounds, and the calls of those (`missed_cuts_are_made_together`); but not their
+//!    failures (`a_missed_cut_that_fails_keeps_no_other`).
+//! 3. Rounds count for the cuts that they were made of (`rounds_begin_anew_when_their_cuts_change`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 use tracing::debug;
 use wire::brick::{BrickReply, BrickRequest, Cut, TrimOrder, Trimmed};
@@ -39,6 +41,37 @@ pub enum Rounds {
     Settled(Option<CutAck>),
     /// Somebody did not answer: later again.
     Later,
+    /// Somebody did not answer, perhaps because of another file of its batch: at once again, by itself.
+    Alone,
+    /// Other bricks owe them than its batch was made for.
+    Anew,
+}
+
+/// Files that are cut together.
+#[derive(Debug)]
+pub struct Batch {
+    /// No more than fit [one call](wire::brick::MOST_CUTS).
+    pub files: Vec<Ino>,
+    /// What [`missed_by`] says of each. Nothing: it is one file, whoever owes it.
+    pub missed_by: Option<Vec<BrickId>>,
+}
+
+impl Batch {
+    /// Of a file that waits for no other.
+    pub fn alone(ino: Ino) -> Batch {
+        Batch { files: vec![ino], missed_by: None }
+    }
+}
+
+/// The living ones among the bricks that owe a cut, if all of those are coming back: they serve nowhere.
+pub fn missed_by(map: &ClusterMap, owing: impl Iterator<Item = BrickId>) -> Option<Vec<BrickId>> {
+    let serves = |brick| map.chains_of(brick).any(|chain| chain.serving().any(|member| member == brick));
+    owing.filter(|brick| lives(map, *brick)).map(|brick| (!serves(brick)).then_some(brick)).collect()
+}
+
+/// Whether a brick is to be asked.
+pub fn lives(map: &ClusterMap, brick: BrickId) -> bool {
+    map.bricks.get(&brick).is_some_and(|info| info.alive)
 }
 
 /// What a round has found.
@@ -49,50 +82,72 @@ struct Found {
     freed_bytes: u64,
 }
 
-/// Has a file cut wherever living bricks owe it. Also tells how many bytes became free, of one copy.
-///
-/// # Errors
-/// If the state can't be read.
-pub async fn cut(namespace: &Arc<Namespace>, ino: Ino) -> Result<(Rounds, u64), Error> {
+/// A file, what became of its cuts, and how many bytes became free, of one copy. An error: its state can't be read.
+pub type FileCut = (Ino, Result<(Rounds, u64), Error>);
+
+/// The cuts of one file that living bricks owe.
+type Owed = BTreeMap<BrickId, Cut>;
+
+/// Has files cut wherever living bricks owe it.
+pub async fn cut(namespace: &Namespace, batch: Batch) -> Vec<FileCut> {
+    let mut files = batch.files;
     let mut maps = namespace.watchers.map.subscribe();
-    let mut rounds = 0;
+    let (mut rounds, mut asked, mut through) = (0, BTreeMap::new(), Vec::new());
     // By the first round that came to its end: what later ones find was given back, or written since.
-    let mut freed: Option<u64> = None;
-    loop {
+    let mut freed: BTreeMap<Ino, u64> = BTreeMap::new();
+    while !files.is_empty() {
         let map = maps.borrow_and_update().clone();
-        let Some(trim) = load::<Trim>(&*namespace.db, &keys::trim(ino))? else {
-            return Ok((Rounds::Settled(None), freed.unwrap_or_default()));
-        };
-        let alive = |brick: &BrickId| map.bricks.get(brick).is_some_and(|info| info.alive);
-        let owed: BTreeMap<BrickId, u64> = trim.owed.into_iter().filter(|(brick, _)| alive(brick)).collect();
-        if owed.is_empty() {
-            return Ok((Rounds::Settled(None), freed.unwrap_or_default()));
+        let mut owed = BTreeMap::new();
+        for ino in files.drain(..) {
+            match owed_of(namespace, &map, ino) {
+                Ok(cuts) if cuts.is_empty() => through.push((ino, Ok(Rounds::Settled(None)))),
+                Ok(cuts) if batch.missed_by.as_ref().is_some_and(|bricks| cuts.keys().ne(bricks)) => {
+                    through.push((ino, Ok(Rounds::Anew)));
+                }
+                Ok(cuts) => drop(owed.insert(ino, cuts)),
+                Err(error) => through.push((ino, Err(error))),
+            }
+        }
+        if owed != asked {
+            (rounds, asked) = (0, owed.clone());
         }
         let found = tokio::select! {
-            found = round(namespace, &map, ino, trim.chunk_bytes, &owed) => found,
+            found = round(namespace, &map, &owed) => found,
             // Some may have been declared dead, or be members that were not.
             Ok(()) = maps.changed() => {
                 rounds = 0;
+                files.extend(owed.keys());
                 continue;
             }
         };
-        let freed_bytes = *freed.get_or_insert(found.freed_bytes);
-        match found.chunks {
-            Some(found) => {
-                rounds += 1;
-                if found > 0 && rounds < MOST_ROUNDS {
-                    continue;
+        rounds += 1;
+        let goes_on = rounds < MOST_ROUNDS && found.values().any(|found| found.chunks > Some(0));
+        for ((ino, cuts), found) in owed.into_iter().zip(found.into_values()) {
+            freed.entry(ino).or_insert(found.freed_bytes);
+            match found.chunks {
+                None if asked.len() > 1 => through.push((ino, Ok(Rounds::Alone))),
+                None => through.push((ino, Ok(Rounds::Later))),
+                Some(_) if goes_on => files.push(ino),
+                Some(found) => {
+                    if found > 0 {
+                        debug!(%ino, found, "somebody writes behind the end that a file was cut at");
+                    }
+                    let bricks = cuts.into_iter().map(|(brick, cut)| (brick, cut.size)).collect();
+                    through.push((ino, Ok(Rounds::Settled(Some(CutAck { ino, map: map.epoch, bricks })))));
                 }
-                if found > 0 {
-                    debug!(%ino, found, "somebody writes behind the end that a file was cut at");
-                }
-                let bricks = owed.into_iter().collect();
-                let ack = CutAck { ino, map: map.epoch, bricks };
-                return Ok((Rounds::Settled(Some(ack)), freed_bytes));
             }
-            None => return Ok((Rounds::Later, freed_bytes)),
         }
     }
+    let freed = |ino| freed.get(&ino).copied().unwrap_or_default();
+    through.into_iter().map(|(ino, rounds)| (ino, rounds.map(|rounds| (rounds, freed(ino))))).collect()
+}
+
+fn owed_of(namespace: &Namespace, map: &ClusterMap, ino: Ino) -> Result<Owed, Error> {
+    let Some(Trim { owed, chunk_bytes, .. }) = load::<Trim>(&*namespace.db, &keys::trim(ino))? else {
+        return Ok(Owed::new());
+    };
+    let living = owed.into_iter().filter(|(brick, _)| lives(map, *brick));
+    Ok(living.map(|(brick, size)| (brick, Cut { ino, chunk_bytes, size })).collect())
 }
 
 /// Has a brick make some cuts. For each: what it has taken, if it was made.
@@ -121,33 +176,27 @@ pub(super) async fn ask(
     cuts.iter().zip(made).map(told).collect()
 }
 
-/// Asks all of them at once.
-async fn round(
-    namespace: &Arc<Namespace>,
-    map: &ClusterMap,
-    ino: Ino,
-    chunk_bytes: u32,
-    owed: &BTreeMap<BrickId, u64>,
-) -> Found {
+/// Asks all of them at once, each by one call. Tells of every file.
+async fn round(namespace: &Namespace, map: &ClusterMap, owed: &BTreeMap<Ino, Owed>) -> BTreeMap<Ino, Found> {
     let deadline = Instant::now() + namespace.config.trim_timeout;
     let order = namespace.next_trim();
-    let mut calls = JoinSet::new();
-    for (brick, size) in owed {
-        let Some(info) = map.bricks.get(brick).cloned() else {
-            return Found { chunks: None, freed_bytes: 0 };
-        };
-        let (namespace, epoch, cuts) =
-            (namespace.clone(), map.epoch, [Cut { ino, chunk_bytes, size: *size }]);
-        calls.spawn(
-            async move { ask(&namespace, &info, epoch, &cuts, order, deadline).await.pop().flatten() },
-        );
+    let mut calls: BTreeMap<BrickId, Vec<Cut>> = BTreeMap::new();
+    for (brick, cut) in owed.values().flatten() {
+        calls.entry(*brick).or_default().push(*cut);
     }
-    let mut found = Found { chunks: Some(0), freed_bytes: 0 };
-    while let Some(answer) = calls.join_next().await {
-        // All are heard out: nobody is to be asked while it is still at it.
-        let answer = answer.ok().flatten();
+    // All are heard out: nobody is to be asked while it is still at it.
+    let answers = join_all(calls.iter().map(|(brick, cuts)| async move {
+        match map.bricks.get(brick) {
+            Some(info) => ask(namespace, info, map.epoch, cuts, order, deadline).await,
+            None => vec![None; cuts.len()],
+        }
+    }))
+    .await;
+    let mut all = BTreeMap::new();
+    for (cut, answer) in calls.values().flatten().zip(answers.into_iter().flatten()) {
+        let found = all.entry(cut.ino).or_insert(Found { chunks: Some(0), freed_bytes: 0 });
         found.chunks = found.chunks.zip(answer).map(|(sum, more)| sum + more.cut_chunks);
         found.freed_bytes = found.freed_bytes.saturating_add(answer.map_or(0, |made| made.freed_bytes));
     }
-    found
+    all
 }

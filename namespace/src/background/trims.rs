@@ -2,7 +2,8 @@
 //! `sweep` what is still owed. A dead brick is asked when it lives again.
 //!
 //! Of files that are gone each brick is asked by itself, for several in one call: what another one gives it back is of no use to
-//! anybody, and collected some day. A file that stays is cut in rounds, see [`super::rounds`].
+//! anybody, and collected some day. A file that stays is cut in rounds, see [`super::rounds`]: by itself, so that it waits for
+//! no other, unless only bricks that are coming back owe it.
 //!
 //! The same cut is never under way twice on one brick, and never more than
 //! [`TRIMS_A_BRICK`] at a time; of files that stay never more than [`CUT_FILES`].
@@ -11,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
@@ -20,7 +21,7 @@ use wire::brick::{Cut, MOST_CUTS};
 use wire::id::{BrickId, Ino, MapEpoch};
 use wire::map::{BrickInfo, ClusterMap};
 
-use crate::background::rounds::{self, Rounds};
+use crate::background::rounds::{self, Batch, FileCut, Rounds};
 use crate::background::{Stop, stopped};
 use crate::config::{CUT_FILES, TRIM_ACKS, TRIM_QUEUE, TRIMS_A_BRICK};
 use crate::error::Error;
@@ -29,6 +30,11 @@ use crate::machine::txn::load;
 use crate::namespace::Namespace;
 use crate::store::records::{Inode, Trim, decode};
 use crate::store::{Read, keys};
+
+/// So many of the last batches are looked through for one that a file may join.
+const OPEN_BATCHES: usize = 64;
+
+const _: () = assert!(MOST_CUTS <= CUT_FILES);
 
 /// A cut that was asked for, and whether it was done.
 struct Tried {
@@ -44,13 +50,12 @@ struct Trimmer {
     running: BTreeMap<BrickId, usize>,
     calls: JoinSet<Vec<Tried>>,
     /// Files that stay: those to be cut, in turn, and those at work, or to be looked at again when they are through.
-    files: VecDeque<Ino>,
+    batches: VecDeque<Batch>,
     at_work: HashMap<Ino, Again>,
-    cutting: JoinSet<FileCut>,
+    cutting: JoinSet<Vec<FileCut>>,
+    /// A permit for each further file that may be cut now.
+    room: Arc<Semaphore>,
 }
-
-/// A file, what became of its cuts, and how many bytes became free.
-type FileCut = (Ino, Result<(Rounds, u64), Error>);
 
 /// Whether a file is to be looked at again when it is through: its cuts were recorded anew meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,9 +76,10 @@ pub async fn run(namespace: Arc<Namespace>, queue: &mut mpsc::Receiver<Ino>, mut
         known: HashSet::new(),
         running: BTreeMap::new(),
         calls: JoinSet::new(),
-        files: VecDeque::new(),
+        batches: VecDeque::new(),
         at_work: HashMap::new(),
         cutting: JoinSet::new(),
+        room: Arc::new(Semaphore::new(CUT_FILES)),
     };
     loop {
         let outcome = tokio::select! {
@@ -91,7 +97,7 @@ pub async fn run(namespace: Arc<Namespace>, queue: &mut mpsc::Receiver<Ino>, mut
             }
             Some(cut) = trimmer.cutting.join_next() => {
                 let mut all = vec![cut];
-                while all.len() < TRIM_ACKS {
+                while all.iter().flatten().map(Vec::len).sum::<usize>() + MOST_CUTS <= TRIM_ACKS {
                     match trimmer.cutting.try_join_next() {
                         Some(cut) => all.push(cut),
                         None => break,
@@ -139,7 +145,7 @@ impl Trimmer {
     }
 
     fn queue(&mut self, map: &ClusterMap, ino: Ino, trim: &Trim) -> Result<(), Error> {
-        let alive = |brick: &BrickId| map.bricks.get(brick).is_some_and(|b| b.alive);
+        let alive = |brick: &BrickId| rounds::lives(map, *brick);
         if !trim.owed.keys().any(alive) {
             return Ok(());
         }
@@ -148,7 +154,7 @@ impl Trimmer {
                 *again = Again::Yes;
             } else if self.at_work.len() < TRIM_QUEUE {
                 self.at_work.insert(ino, Again::No);
-                self.files.push_back(ino);
+                self.join_batch(ino, rounds::missed_by(map, trim.owed.keys().copied()));
             }
             return Ok(());
         }
@@ -159,6 +165,16 @@ impl Trimmer {
             }
         }
         Ok(())
+    }
+
+    fn join_batch(&mut self, ino: Ino, missed_by: Option<Vec<BrickId>>) {
+        let fits = |batch: &&mut Batch| {
+            missed_by.is_some() && batch.missed_by == missed_by && batch.files.len() < MOST_CUTS
+        };
+        match self.batches.iter_mut().rev().take(OPEN_BATCHES).find(fits) {
+            Some(batch) => batch.files.push(ino),
+            None => self.batches.push_back(Batch { files: vec![ino], missed_by }),
+        }
     }
 
     /// Queues all that is owed, as far as there is room.
@@ -181,7 +197,7 @@ impl Trimmer {
     fn start(&mut self) {
         if self.namespace.is_behind() {
             // It may all be done, and by other bricks: asked anew by the map that is adopted.
-            for ino in self.files.drain(..) {
+            for ino in self.batches.drain(..).flat_map(|batch| batch.files) {
                 self.at_work.remove(&ino);
             }
             for (brick, cuts) in &mut self.waiting {
@@ -191,13 +207,17 @@ impl Trimmer {
             }
             return;
         }
-        while self.cutting.len() < CUT_FILES
-            && let Some(ino) = self.files.pop_front()
+        while let Some(next) = self.batches.front()
+            && let Ok(room) = self.room.clone().try_acquire_many_owned(next.files.len() as u32)
+            && let Some(batch) = self.batches.pop_front()
         {
+            // What was recorded before they begin is seen to.
+            self.at_work.extend(batch.files.iter().map(|ino| (*ino, Again::No)));
             let namespace = self.namespace.clone();
-            // What was recorded before it begins is seen to.
-            self.at_work.insert(ino, Again::No);
-            self.cutting.spawn(async move { (ino, rounds::cut(&namespace, ino).await) });
+            self.cutting.spawn(async move {
+                let _room = room;
+                rounds::cut(&namespace, batch).await
+            });
         }
         let map = self.namespace.map();
         for (brick, cuts) in &mut self.waiting {
@@ -219,20 +239,20 @@ impl Trimmer {
     }
 
     /// Records that files were cut; what could not be done waits for the next sweep.
-    async fn settle_files(&mut self, all: Vec<Result<FileCut, tokio::task::JoinError>>) -> Result<(), Error> {
+    async fn settle_files(
+        &mut self,
+        all: Vec<Result<Vec<FileCut>, tokio::task::JoinError>>,
+    ) -> Result<(), Error> {
         let mut acks: Vec<CutAck> = Vec::new();
         let mut freed: Vec<(Ino, u64)> = Vec::new();
         let mut again = Vec::new();
-        for cut in all {
-            let (ino, rounds) = match cut {
-                Ok(cut) => cut,
-                Err(error) => {
-                    // Which file it was is not known: all are looked at again.
-                    warn!(%error, "cuts of a file did not end");
-                    self.at_work.retain(|ino, _| self.files.contains(ino));
-                    continue;
-                }
-            };
+        for error in all.iter().filter_map(|cuts| cuts.as_ref().err()) {
+            // Which files they were is not known: all are looked at again.
+            warn!(%error, "cuts of files did not end");
+            self.at_work =
+                self.batches.iter().flat_map(|batch| &batch.files).map(|ino| (*ino, Again::No)).collect();
+        }
+        for (ino, rounds) in all.into_iter().flatten().flatten() {
             if self.at_work.remove(&ino) == Some(Again::Yes) {
                 again.push(ino);
             }
@@ -242,6 +262,11 @@ impl Trimmer {
                     match rounds {
                         Rounds::Settled(ack) => acks.extend(ack),
                         Rounds::Later => self.namespace.metrics.trim_failed(),
+                        Rounds::Alone => {
+                            self.at_work.insert(ino, Again::No);
+                            self.batches.push_back(Batch::alone(ino));
+                        }
+                        Rounds::Anew => again.push(ino),
                     }
                 }
                 // The others are through all the same; this one waits for the next sweep.

@@ -40,6 +40,11 @@ pub struct FakeBrick {
     pub refilled: AtomicBool,
     /// The number of a file that it can't free.
     pub stuck: AtomicU64,
+    /// The number of a file for which it refuses every call that names it.
+    pub busy: AtomicU64,
+    /// Calls with cuts that have come, and how many of those it may take up.
+    pub trims: AtomicU64,
+    pub most_trims: watch::Sender<u64>,
     /// Bytes that the next cut frees.
     pub frees: AtomicU64,
     pub cuts: Mutex<Vec<(Ino, u64)>>,
@@ -78,6 +83,9 @@ impl FakeBrick {
             reached: watch::Sender::new(true),
             refilled: AtomicBool::new(false),
             stuck: AtomicU64::new(0),
+            busy: AtomicU64::new(0),
+            trims: AtomicU64::new(0),
+            most_trims: watch::Sender::new(u64::MAX),
             frees: AtomicU64::new(0),
             cuts: Mutex::new(Vec::new()),
             chunks: Mutex::new(BTreeSet::new()),
@@ -90,6 +98,11 @@ impl FakeBrick {
     async fn serve(&self, request: BrickRequest) -> Result<BrickReply, Status> {
         match request {
             BrickRequest::Trim { cuts, .. } => {
+                let number = self.trims.fetch_add(1, Ordering::SeqCst);
+                self.most_trims.subscribe().wait_for(|most| number < *most).await.unwrap();
+                if cuts.iter().any(|cut| cut.ino.0 == self.busy.load(Ordering::SeqCst)) {
+                    return Err(Status::Busy);
+                }
                 let mut made = Vec::new();
                 for cut in cuts {
                     made.push(self.trim(cut).await);

@@ -228,10 +228,73 @@ async fn a_file_that_cannot_be_freed_keeps_no_other() {
     cluster.stop().await;
     cluster.bricks[1].gate.send_replace(true);
     cluster.restart_stopped().await;
-    until("only that one is owed", async || (cluster.status().await.trims == 1).then_some(())).await;
+    owed(&cluster, 1).await;
+}
+
+/// Brick 1 is away, and so many files of which it has a second chunk are cut to 10 bytes.
+async fn missed_cuts(count: usize) -> (Cluster, Client, Vec<Ino>) {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    let mut files = Vec::new();
+    for number in 0..count {
+        files.push(client.file(&number.to_string(), 10 << 20).await);
+    }
+    cluster.bricks[1].beats.store(false, Ordering::SeqCst);
+    until("it is dead", async || (!cluster.map().await.bricks[&BrickId(1)].alive).then_some(())).await;
+    for &ino in &files {
+        cluster.bricks[1].chunks.lock().unwrap().insert(ChunkKey { ino, index: 1 });
+        client.set_size(ino, 10).await.unwrap();
+    }
+    (cluster, client, files)
+}
+
+async fn come_back(cluster: &Cluster) {
+    cluster.bricks[1].beats.store(true, Ordering::SeqCst);
+    cluster.reboot(1, 2).await.unwrap();
+}
+
+async fn owed(cluster: &Cluster, files: u64) {
+    until("all other cuts are made", async || (cluster.status().await.trims == files).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missed_cuts_are_made_together() {
+    let (cluster, _client, _) = missed_cuts(100).await;
+    come_back(&cluster).await;
+    owed(&cluster, 0).await;
+    assert!(cluster.bricks[1].chunks.lock().unwrap().is_empty());
+    let calls = cluster.bricks[1].trims.load(Ordering::SeqCst);
+    assert!(calls <= 25, "{calls} calls");
+    cluster.sound().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missed_cut_that_fails_keeps_no_other() {
+    let (cluster, _client, files) = missed_cuts(5).await;
+    cluster.bricks[1].busy.store(files[2].0, Ordering::SeqCst);
+    come_back(&cluster).await;
+    owed(&cluster, 1).await;
+    assert!(cluster.bricks[1].chunks.lock().unwrap().iter().map(|key| key.ino).eq([files[2]]));
+}
+
+/// Every round finds something, and one of the files is removed during the third of four.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rounds_begin_anew_when_their_cuts_change() {
+    let (cluster, client, files) = missed_cuts(2).await;
+    let back = &cluster.bricks[1];
+    back.refilled.store(true, Ordering::SeqCst);
+    back.most_trims.send_replace(2);
+    come_back(&cluster).await;
+    until("the third round", async || (back.trims.load(Ordering::SeqCst) >= 3).then_some(())).await;
+    client.unlink("0").await;
+    gone(&client, files[0]).await;
+    back.most_trims.send_replace(u64::MAX);
+    owed(&cluster, 0).await;
+    let cuts = back.cuts.lock().unwrap().clone();
+    assert!(cuts.iter().filter(|cut| **cut == (files[1], 10)).count() >= 3 + 4, "{cuts:?}");
 }
 
 async fn gone_for_good(client: &Client, cluster: &Cluster, ino: Ino) {
     gone(client, ino).await;
-    until("nothing is owed", async || (cluster.status().await.trims == 0).then_some(())).await;
+    owed(cluster, 0).await;
 }

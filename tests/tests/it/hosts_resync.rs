@@ -139,7 +139,13 @@ fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()>
 /// A list of them would weigh as much as the changes.
 #[test]
 fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
-    records_in_files(8000, 40, Record::Within(1200), |_| Ok(()))
+    records_in_files(8000, 40, Record::Within(300), |_| Ok(()))
+}
+
+/// What they have lost is not counted as changed.
+#[test]
+fn files_that_are_written_anew_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
+    records_in_files(1000, 1, Record::Alone(500), |_| Ok(()))
 }
 
 /// So many bytes for a file.
@@ -175,6 +181,10 @@ fn records_in_files(
         anyhow::Ok(files / every as u64 * len as u64)
     };
     write(&mut cluster, 0, 1, Record::Alone(5120))?;
+    // The last of what making the files costs its link.
+    wait::until_true("it has noted their names", LIMIT, || {
+        Ok(std::fs::read_to_string(cluster.brick_dir(1).join("hints"))?.lines().count() as u64 >= files)
+    })?;
     cluster.bricks[1].host().cut()?;
     let changed = write(&mut cluster, 1, every, record)?;
     then(&mut cluster.bricks[0])?;
