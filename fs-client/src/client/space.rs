@@ -152,9 +152,7 @@ impl Shared {
         self.tell_writer(file)?;
         let grows = match mode {
             FallocateMode::Allocate { keep_size } => {
-                if self.room(file.ino()).await?.free_bytes < len {
-                    return Err(FsError::NoSpace.into());
-                }
+                self.need_room(file.ino(), len).await?;
                 !keep_size
             }
             FallocateMode::PunchHole => {
@@ -167,6 +165,24 @@ impl Shared {
             }
         };
         if grows { self.grow(&file.inode, end).await } else { Ok(()) }
+    }
+
+    /// Refuses unless so many bytes are free. Bricks that are all away are not full: they are waited for, as by a write
+    /// (`fallocate_waits_for_bricks_that_are_away`).
+    async fn need_room(&self, ino: Ino, bytes: u64) -> Result<(), Error> {
+        let mut retry = Retry::until(&self.outside.metrics, Instant::now() + self.outside.config.deadline);
+        loop {
+            let map = self.map();
+            if self.room(ino).await?.free_bytes >= bytes {
+                return Ok(());
+            }
+            self.refresh_map(map.epoch).await;
+            let are_away = !map.bricks.is_empty() && map.bricks.values().all(|brick| !brick.alive);
+            if !are_away && self.map().epoch == map.epoch {
+                return Err(FsError::NoSpace.into());
+            }
+            self.pause_for_map(&mut retry, map.epoch, "room for the file", "no brick is alive").await?;
+        }
     }
 
     /// Makes the file at least so long. Where others cut it meanwhile, that takes what was told of the new size, too, and there is no data

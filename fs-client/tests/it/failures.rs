@@ -867,3 +867,25 @@ async fn fsync_waits_for_what_another_round_sends_again() {
         }
     }
 }
+
+/// That there is no room counts once a brick lives.
+#[tokio::test(flavor = "multi_thread")]
+async fn fallocate_waits_for_bricks_that_are_away() {
+    let cluster = Cluster::start().await;
+    let client = cluster.client().await;
+    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let set_alive = |alive| {
+        cluster.world.map.send_modify(|map| {
+            map.epoch.0 += 1;
+            map.bricks.values_mut().for_each(|brick| brick.alive = alive);
+        });
+    };
+    set_alive(false);
+    let mut asked =
+        std::pin::pin!(client.fallocate(&file, FallocateMode::Allocate { keep_size: false }, 0, 1 << 40));
+    tokio::select! {
+        answer = &mut asked => panic!("{answer:?}"),
+        () = until("it waits", || client.metrics().retries > 3) => set_alive(true),
+    }
+    assert_eq!(asked.await.unwrap_err().errno(), Errno::NOSPC);
+}
