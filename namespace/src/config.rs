@@ -30,6 +30,10 @@ pub const TRIM_ACKS: usize = 512;
 pub const TRIMS_A_BRICK: usize = 64;
 /// Files that stay and are cut at a time.
 pub const CUT_FILES: usize = 64;
+/// Batches of cuts that bricks have missed, beside those.
+pub const CUT_BATCHES: usize = 2;
+/// Who waits for a cut says so no more often than this.
+pub const ASK_FOR_CUT: Duration = Duration::from_millis(250);
 /// Files in the queue of trims; those beyond are found by reading the records again.
 pub const TRIM_QUEUE: usize = 65536;
 /// Chunks a brick is asked for at a time when those of no use are looked for.

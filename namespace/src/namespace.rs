@@ -17,7 +17,7 @@ use wire::status::Status;
 
 use crate::background::doubts::on_their_way;
 use crate::chain::plan::{Facts, Space};
-use crate::config::Config;
+use crate::config::{ASK_FOR_CUT, Config};
 use crate::error::Error;
 use crate::log::raft::RaftLog;
 use crate::log::{Leadership, Log};
@@ -58,6 +58,8 @@ pub struct Watchers {
     pub heard: watch::Sender<u64>,
     /// Files with chunks to cut.
     pub trims: mpsc::Sender<Ino>,
+    /// Held for writing while no further cuts are to be recorded, so that bricks can enter chains.
+    pub lull: tokio::sync::RwLock<()>,
     /// There are orphans.
     pub orphans: Notify,
     /// A brick may have ended.
@@ -118,6 +120,11 @@ pub struct Watchers {
 }
 
 impl Watchers {
+    /// Returns when files may be cut and freed.
+    pub async fn after_lull(&self) {
+        drop(self.lull.read().await);
+    }
+
     /// Returns when the service stops.
     pub async fn stopped(&self) {
         // The sender is in `self`, so it cannot be gone.
@@ -422,10 +429,15 @@ impl Namespace {
     pub async fn wait_for_trims(&self, ino: Ino) -> Result<(), Status> {
         let deadline = Instant::now() + self.config.trim_wait;
         let mut trimmed = self.watchers.trimmed.subscribe();
+        let mut next_asking = Instant::now();
         loop {
             trimmed.borrow_and_update();
             if !self.is_being_cut(ino)? {
                 return Ok(());
+            }
+            // It may lie in the backlog of a brick that is coming back, or be put there by a new map.
+            if Instant::now() >= next_asking && self.watchers.trims.try_send(ino).is_ok() {
+                next_asking = Instant::now() + ASK_FOR_CUT;
             }
             tokio::select! {
                 changed = timeout_at(deadline, trimmed.changed()) => match changed {

@@ -131,6 +131,7 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
         trimmed: watch::Sender::new(0),
         heard: watch::Sender::new(0),
         trims,
+        lull: tokio::sync::RwLock::default(),
         orphans: Notify::new(),
         suspected: Notify::new(),
         informed: Notify::new(),

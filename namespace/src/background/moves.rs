@@ -5,17 +5,22 @@
 //! be heard of after a start: who seems dead then may only not have spoken yet. Budget: the plan's own, so many copies a
 //! brick at a time.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
+use wire::id::BrickId;
 use wire::map::ClusterMap;
 use wire::meta::Wishes;
 
+use crate::background::lull::{FEW_CUTS, Lulls};
+use crate::background::rounds::lives;
 use crate::background::{Stop, stopped};
-use crate::chain::plan::{Facts, Step, plan};
+use crate::chain::plan::{Facts, Plan, Step, plan};
 use crate::chain::tables::{self, Choice};
 use crate::error::Error;
+use crate::machine::bricks::is_coming_back;
 use crate::machine::command::{Op, Outcome};
 use crate::namespace::{Namespace, lock};
 
@@ -24,6 +29,7 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
     let all_heard = Instant::now() + namespace.config.brick_grace;
     let mut ticks = interval(namespace.config.plan_every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut lulls = Lulls::default();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -33,25 +39,25 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
         if namespace.is_behind() {
             continue;
         }
-        if let Err(error) = pass(&namespace, all_heard).await {
+        if let Err(error) = pass(&namespace, all_heard, &mut lulls).await {
             namespace.failed(&error);
         }
     }
 }
 
 /// Plans once and has the steps taken.
-async fn pass(namespace: &Namespace, all_heard: Instant) -> Result<(), Error> {
+async fn pass(namespace: &Namespace, all_heard: Instant, lulls: &mut Lulls) -> Result<(), Error> {
+    let is_early = Instant::now() < all_heard;
+    let kept_out = if lulls.is_rested() { kept_out(namespace, is_early)? } else { BTreeSet::new() };
+    let _lull = if kept_out.is_empty() { None } else { Some(lulls.begin(namespace, &kept_out).await?) };
     let (map, wishes) = namespace.map_and_wishes()?;
     lock(&namespace.watchers.bricks).forget_removed(&map);
     let facts = namespace.facts(&map, &wishes)?;
-    // What is even is not known before the heads of all chains have said what they hold.
-    let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
-    let is_early = Instant::now() < all_heard;
     lay_out(namespace, &map, &facts, is_early).await;
     if is_early {
         return Ok(());
     }
-    let planned = plan(&map, &Wishes { rebalancing: wishes.rebalancing && known, ..wishes }, &facts);
+    let planned = plan_by_what_is_known(&map, wishes, &facts);
     if !planned.steps.is_empty() {
         for step in &planned.steps {
             match step {
@@ -72,6 +78,31 @@ async fn pass(namespace: &Namespace, all_heard: Instant) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// What is even is not known before the heads of all chains have said what they hold.
+fn plan_by_what_is_known(map: &ClusterMap, wishes: Wishes, facts: &Facts) -> Plan {
+    let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
+    plan(map, &Wishes { rebalancing: wishes.rebalancing && known, ..wishes }, facts)
+}
+
+/// Living bricks that would come back or join a chain now, but for a few cuts that they owe.
+fn kept_out(namespace: &Namespace, is_early: bool) -> Result<BTreeSet<BrickId>, Error> {
+    let (map, wishes) = namespace.map_and_wishes()?;
+    let owed = namespace.counters()?.owed.into_iter();
+    let mut bricks: BTreeSet<BrickId> = owed
+        .filter(|(brick, cuts)| *cuts <= FEW_CUTS && lives(&map, *brick))
+        .map(|(brick, _)| brick)
+        .collect();
+    let mut steps = Vec::new();
+    if !bricks.is_empty() && !is_early {
+        let mut facts = namespace.facts(&map, &wishes)?;
+        facts.owing.retain(|brick| !bricks.contains(brick));
+        steps = plan_by_what_is_known(&map, wishes, &facts).steps;
+    }
+    let joins = |one| steps.iter().any(|step| matches!(step, Step::Join { brick, .. } if *brick == one));
+    bricks.retain(|brick| is_coming_back(&map, *brick) || joins(*brick));
+    Ok(bricks)
 }
 
 /// Has new files laid out by the chains that have room, once all living bricks have said how much they have; `is_early`:

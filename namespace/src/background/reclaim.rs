@@ -67,6 +67,7 @@ fn waits_for_sessions(namespace: &Namespace) -> Result<bool, Error> {
 async fn pass(namespace: &Namespace) -> Result<(), Error> {
     let mut from = keys::orphan(Ino(0));
     loop {
+        namespace.watchers.after_lull().await;
         let orphans = page(namespace, &from)?;
         let Some(last) = orphans.last() else { return Ok(()) };
         from = keys::orphan(Ino(last.0.saturating_add(1)));

@@ -41,26 +41,8 @@ pub enum Rounds {
     Settled(Option<CutAck>),
     /// Somebody did not answer: later again.
     Later,
-    /// Somebody did not answer, perhaps because of another file of its batch: at once again, by itself.
-    Alone,
     /// Other bricks owe them than its batch was made for.
     Anew,
-}
-
-/// Files that are cut together.
-#[derive(Debug)]
-pub struct Batch {
-    /// No more than fit [one call](wire::brick::MOST_CUTS).
-    pub files: Vec<Ino>,
-    /// What [`missed_by`] says of each. Nothing: it is one file, whoever owes it.
-    pub missed_by: Option<Vec<BrickId>>,
-}
-
-impl Batch {
-    /// Of a file that waits for no other.
-    pub fn alone(ino: Ino) -> Batch {
-        Batch { files: vec![ino], missed_by: None }
-    }
 }
 
 /// The living ones among the bricks that owe a cut, if all of those are coming back: they serve nowhere.
@@ -88,9 +70,23 @@ pub type FileCut = (Ino, Result<(Rounds, u64), Error>);
 /// The cuts of one file that living bricks owe.
 type Owed = BTreeMap<BrickId, Cut>;
 
-/// Has files cut wherever living bricks owe it.
-pub async fn cut(namespace: &Namespace, batch: Batch) -> Vec<FileCut> {
-    let mut files = batch.files;
+/// Has a file cut wherever living bricks owe it.
+pub async fn cut(namespace: &Namespace, ino: Ino) -> Vec<FileCut> {
+    together(namespace, vec![ino], None).await
+}
+
+/// Has files cut that were [`missed_by`] these bricks; no more than fit [one call](wire::brick::MOST_CUTS).
+pub async fn cut_missed(namespace: &Namespace, files: Vec<Ino>, bricks: &[BrickId]) -> Vec<FileCut> {
+    let all = together(namespace, files, Some(bricks)).await;
+    // A brick refuses a call for the sake of one file. Who serves nowhere frees nothing that counts.
+    let (failed, mut through): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(_, cut)| matches!(cut, Ok((Rounds::Later, _))));
+    through
+        .extend(join_all(failed.into_iter().map(|(ino, _)| cut(namespace, ino))).await.into_iter().flatten());
+    through
+}
+
+async fn together(namespace: &Namespace, mut files: Vec<Ino>, missed_by: Option<&[BrickId]>) -> Vec<FileCut> {
     let mut maps = namespace.watchers.map.subscribe();
     let (mut rounds, mut asked, mut through) = (0, BTreeMap::new(), Vec::new());
     // By the first round that came to its end: what later ones find was given back, or written since.
@@ -101,7 +97,7 @@ pub async fn cut(namespace: &Namespace, batch: Batch) -> Vec<FileCut> {
         for ino in files.drain(..) {
             match owed_of(namespace, &map, ino) {
                 Ok(cuts) if cuts.is_empty() => through.push((ino, Ok(Rounds::Settled(None)))),
-                Ok(cuts) if batch.missed_by.as_ref().is_some_and(|bricks| cuts.keys().ne(bricks)) => {
+                Ok(cuts) if missed_by.is_some_and(|bricks| cuts.keys().ne(bricks)) => {
                     through.push((ino, Ok(Rounds::Anew)));
                 }
                 Ok(cuts) => drop(owed.insert(ino, cuts)),
@@ -125,7 +121,6 @@ pub async fn cut(namespace: &Namespace, batch: Batch) -> Vec<FileCut> {
         for ((ino, cuts), found) in owed.into_iter().zip(found.into_values()) {
             freed.entry(ino).or_insert(found.freed_bytes);
             match found.chunks {
-                None if asked.len() > 1 => through.push((ino, Ok(Rounds::Alone))),
                 None => through.push((ino, Ok(Rounds::Later))),
                 Some(_) if goes_on => files.push(ino),
                 Some(found) => {

@@ -3,16 +3,17 @@
 //!
 //! Of files that are gone each brick is asked by itself, for several in one call: what another one gives it back is of no use to
 //! anybody, and collected some day. A file that stays is cut in rounds, see [`super::rounds`]: by itself, so that it waits for
-//! no other, unless only bricks that are coming back owe it.
+//! no other, unless only bricks that are coming back owe it and nobody asks for it. That backlog is worked off beside the others,
+//! in batches (`nobody_waits_behind_missed_cuts`).
 //!
 //! The same cut is never under way twice on one brick, and never more than
-//! [`TRIMS_A_BRICK`] at a time; of files that stay never more than [`CUT_FILES`].
+//! [`TRIMS_A_BRICK`] at a time; of files that stay never more than [`CUT_FILES`], and [`CUT_BATCHES`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
@@ -21,20 +22,16 @@ use wire::brick::{Cut, MOST_CUTS};
 use wire::id::{BrickId, Ino, MapEpoch};
 use wire::map::{BrickInfo, ClusterMap};
 
-use crate::background::rounds::{self, Batch, FileCut, Rounds};
+use crate::background::backlog::Backlog;
+use crate::background::rounds::{self, FileCut, Rounds};
 use crate::background::{Stop, stopped};
-use crate::config::{CUT_FILES, TRIM_ACKS, TRIM_QUEUE, TRIMS_A_BRICK};
+use crate::config::{CUT_BATCHES, CUT_FILES, TRIM_ACKS, TRIM_QUEUE, TRIMS_A_BRICK};
 use crate::error::Error;
 use crate::machine::command::{CutAck, Op, TrimAck};
 use crate::machine::txn::load;
 use crate::namespace::Namespace;
 use crate::store::records::{Inode, Trim, decode};
 use crate::store::{Read, keys};
-
-/// So many of the last batches are looked through for one that a file may join.
-const OPEN_BATCHES: usize = 64;
-
-const _: () = assert!(MOST_CUTS <= CUT_FILES);
 
 /// A cut that was asked for, and whether it was done.
 struct Tried {
@@ -50,11 +47,21 @@ struct Trimmer {
     running: BTreeMap<BrickId, usize>,
     calls: JoinSet<Vec<Tried>>,
     /// Files that stay: those to be cut, in turn, and those at work, or to be looked at again when they are through.
-    batches: VecDeque<Batch>,
+    files: VecDeque<Ino>,
     at_work: HashMap<Ino, Again>,
     cutting: JoinSet<Vec<FileCut>>,
-    /// A permit for each further file that may be cut now.
-    room: Arc<Semaphore>,
+    /// Its files are not at work until their batch begins.
+    backlog: Backlog,
+    batches: JoinSet<Vec<FileCut>>,
+}
+
+/// Why a file is looked at.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// Its cut was recorded just now, or somebody waits for it.
+    Asked,
+    /// Something of it may be left to do.
+    Left,
 }
 
 /// Whether a file is to be looked at again when it is through: its cuts were recorded anew meanwhile.
@@ -76,15 +83,16 @@ pub async fn run(namespace: Arc<Namespace>, queue: &mut mpsc::Receiver<Ino>, mut
         known: HashSet::new(),
         running: BTreeMap::new(),
         calls: JoinSet::new(),
-        batches: VecDeque::new(),
+        files: VecDeque::new(),
         at_work: HashMap::new(),
         cutting: JoinSet::new(),
-        room: Arc::new(Semaphore::new(CUT_FILES)),
+        backlog: Backlog::default(),
+        batches: JoinSet::new(),
     };
     loop {
         let outcome = tokio::select! {
             () = stopped(&mut stop) => return,
-            Some(ino) = queue.recv() => trimmer.look(ino),
+            Some(ino) = queue.recv() => trimmer.look(ino, Cause::Asked),
             Some(tried) = trimmer.calls.join_next() => {
                 let mut all = vec![tried];
                 while all.len() < TRIM_ACKS / MOST_CUTS {
@@ -97,7 +105,7 @@ pub async fn run(namespace: Arc<Namespace>, queue: &mut mpsc::Receiver<Ino>, mut
             }
             Some(cut) = trimmer.cutting.join_next() => {
                 let mut all = vec![cut];
-                while all.iter().flatten().map(Vec::len).sum::<usize>() + MOST_CUTS <= TRIM_ACKS {
+                while all.len() < TRIM_ACKS {
                     match trimmer.cutting.try_join_next() {
                         Some(cut) => all.push(cut),
                         None => break,
@@ -105,6 +113,7 @@ pub async fn run(namespace: Arc<Namespace>, queue: &mut mpsc::Receiver<Ino>, mut
                 }
                 trimmer.settle_files(all).await
             }
+            Some(cuts) = trimmer.batches.join_next() => trimmer.settle_files(vec![cuts]).await,
             _ = sweeps.tick() => trimmer.sweep(),
             Ok(()) = map.changed() => {
                 // A brick that came back is waited for by its chains.
@@ -136,15 +145,15 @@ async fn ask(namespace: Arc<Namespace>, brick: BrickInfo, map: MapEpoch, cuts: V
 
 impl Trimmer {
     /// Queues what is owed of one file.
-    fn look(&mut self, ino: Ino) -> Result<(), Error> {
+    fn look(&mut self, ino: Ino, cause: Cause) -> Result<(), Error> {
         if let Some(trim) = load::<Trim>(&*self.namespace.db, &keys::trim(ino))? {
             let map = self.namespace.map();
-            self.queue(&map, ino, &trim)?;
+            self.queue(&map, ino, &trim, cause)?;
         }
         Ok(())
     }
 
-    fn queue(&mut self, map: &ClusterMap, ino: Ino, trim: &Trim) -> Result<(), Error> {
+    fn queue(&mut self, map: &ClusterMap, ino: Ino, trim: &Trim, cause: Cause) -> Result<(), Error> {
         let alive = |brick: &BrickId| rounds::lives(map, *brick);
         if !trim.owed.keys().any(alive) {
             return Ok(());
@@ -152,9 +161,13 @@ impl Trimmer {
         if load::<Inode>(&*self.namespace.db, &keys::inode(ino))?.is_some() {
             if let Some(again) = self.at_work.get_mut(&ino) {
                 *again = Again::Yes;
+            } else if cause == Cause::Left
+                && let Some(bricks) = rounds::missed_by(map, trim.owed.keys().copied())
+            {
+                self.backlog.add(ino, bricks);
             } else if self.at_work.len() < TRIM_QUEUE {
                 self.at_work.insert(ino, Again::No);
-                self.join_batch(ino, rounds::missed_by(map, trim.owed.keys().copied()));
+                self.files.push_back(ino);
             }
             return Ok(());
         }
@@ -167,16 +180,6 @@ impl Trimmer {
         Ok(())
     }
 
-    fn join_batch(&mut self, ino: Ino, missed_by: Option<Vec<BrickId>>) {
-        let fits = |batch: &&mut Batch| {
-            missed_by.is_some() && batch.missed_by == missed_by && batch.files.len() < MOST_CUTS
-        };
-        match self.batches.iter_mut().rev().take(OPEN_BATCHES).find(fits) {
-            Some(batch) => batch.files.push(ino),
-            None => self.batches.push_back(Batch { files: vec![ino], missed_by }),
-        }
-    }
-
     /// Queues all that is owed, as far as there is room.
     fn sweep(&mut self) -> Result<(), Error> {
         let namespace = self.namespace.clone();
@@ -186,9 +189,9 @@ impl Trimmer {
         let map = namespace.map();
         namespace.db.scan(b"T", &keys::after(b"T"), &mut |key, value| {
             if let Some(ino) = keys::first(key) {
-                self.queue(&map, Ino(ino), &decode(key, value)?)?;
+                self.queue(&map, Ino(ino), &decode(key, value)?, Cause::Left)?;
             }
-            let room = self.known.len() < TRIM_QUEUE;
+            let room = self.known.len() < TRIM_QUEUE && !self.backlog.is_full();
             Ok(if room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })
     }
@@ -197,7 +200,8 @@ impl Trimmer {
     fn start(&mut self) {
         if self.namespace.is_behind() {
             // It may all be done, and by other bricks: asked anew by the map that is adopted.
-            for ino in self.batches.drain(..).flat_map(|batch| batch.files) {
+            self.backlog = Backlog::default();
+            for ino in self.files.drain(..) {
                 self.at_work.remove(&ino);
             }
             for (brick, cuts) in &mut self.waiting {
@@ -207,17 +211,21 @@ impl Trimmer {
             }
             return;
         }
-        while let Some(next) = self.batches.front()
-            && let Ok(room) = self.room.clone().try_acquire_many_owned(next.files.len() as u32)
-            && let Some(batch) = self.batches.pop_front()
+        while self.cutting.len() < CUT_FILES
+            && let Some(ino) = self.files.pop_front()
         {
-            // What was recorded before they begin is seen to.
-            self.at_work.extend(batch.files.iter().map(|ino| (*ino, Again::No)));
             let namespace = self.namespace.clone();
-            self.cutting.spawn(async move {
-                let _room = room;
-                rounds::cut(&namespace, batch).await
-            });
+            // What was recorded before it begins is seen to.
+            self.at_work.insert(ino, Again::No);
+            self.cutting.spawn(async move { rounds::cut(&namespace, ino).await });
+        }
+        while self.batches.len() < CUT_BATCHES
+            && let Some((bricks, mut files)) = self.backlog.take()
+        {
+            let namespace = self.namespace.clone();
+            files.retain(|ino| !self.at_work.contains_key(ino));
+            self.at_work.extend(files.iter().map(|ino| (*ino, Again::No)));
+            self.batches.spawn(async move { rounds::cut_missed(&namespace, files, &bricks).await });
         }
         let map = self.namespace.map();
         for (brick, cuts) in &mut self.waiting {
@@ -249,12 +257,11 @@ impl Trimmer {
         for error in all.iter().filter_map(|cuts| cuts.as_ref().err()) {
             // Which files they were is not known: all are looked at again.
             warn!(%error, "cuts of files did not end");
-            self.at_work =
-                self.batches.iter().flat_map(|batch| &batch.files).map(|ino| (*ino, Again::No)).collect();
+            self.at_work = self.files.iter().map(|ino| (*ino, Again::No)).collect();
         }
         for (ino, rounds) in all.into_iter().flatten().flatten() {
             if self.at_work.remove(&ino) == Some(Again::Yes) {
-                again.push(ino);
+                again.push((ino, Cause::Asked));
             }
             match rounds {
                 Ok((rounds, bytes)) => {
@@ -262,11 +269,7 @@ impl Trimmer {
                     match rounds {
                         Rounds::Settled(ack) => acks.extend(ack),
                         Rounds::Later => self.namespace.metrics.trim_failed(),
-                        Rounds::Alone => {
-                            self.at_work.insert(ino, Again::No);
-                            self.batches.push_back(Batch::alone(ino));
-                        }
-                        Rounds::Anew => again.push(ino),
+                        Rounds::Anew => again.push((ino, Cause::Left)),
                     }
                 }
                 // The others are through all the same; this one waits for the next sweep.
@@ -277,14 +280,14 @@ impl Trimmer {
         }
         if !acks.is_empty() || !freed.is_empty() {
             let cuts = acks.iter().map(|ack| ack.bricks.len() as u64).sum();
-            again.extend(acks.iter().map(|ack| ack.ino));
+            again.extend(acks.iter().map(|ack| (ack.ino, Cause::Left)));
             match self.namespace.propose(Op::CutsCounted { acks, freed }).await {
                 Ok(_) => self.namespace.metrics.trimmed(cuts),
                 Err(status) => warn!(%status, "could not record cuts that were made; they are made again"),
             }
         }
         // A smaller size may have been recorded, or the map have changed.
-        again.into_iter().try_for_each(|ino| self.look(ino))
+        again.into_iter().try_for_each(|(ino, cause)| self.look(ino, cause))
     }
 
     /// Records what was done; what failed waits for the next sweep.
@@ -316,7 +319,7 @@ impl Trimmer {
         }
         // A smaller size may have been recorded meanwhile.
         for ack in acks {
-            self.look(ack.ino)?;
+            self.look(ack.ino, Cause::Left)?;
         }
         Ok(())
     }

@@ -180,17 +180,20 @@ pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, store: Option<StoreId>) -> Do<
 
 /// Lets a living brick back into its chains, once it owes no cuts.
 pub fn admit(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
-    let alive = txn.map.bricks.get(&brick).is_some_and(|b| b.alive);
-    let outside = txn
-        .map
-        .chains_of(brick)
-        .any(|c| matches!(c.state_of(brick), Some(MemberState::Offline | MemberState::LastServing)));
-    if alive && outside && !txn.counters.owed.contains_key(&brick) {
+    if is_coming_back(&txn.map, brick) && !txn.counters.owed.contains_key(&brick) {
         for chain in txn.change_map().chains.values_mut() {
             chain::back(chain, brick);
         }
     }
     Ok(())
+}
+
+/// Whether a brick lives, and is not back in its chains.
+pub fn is_coming_back(map: &ClusterMap, brick: BrickId) -> bool {
+    map.bricks.get(&brick).is_some_and(|b| b.alive)
+        && map
+            .chains_of(brick)
+            .any(|c| matches!(c.state_of(brick), Some(MemberState::Offline | MemberState::LastServing)))
 }
 
 /// Bricks are not heard any more, in the lives they were known in.

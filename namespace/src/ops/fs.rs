@@ -49,6 +49,7 @@ impl Namespace {
             | FsRequest::ReportWrite { ino, then: Some(LateChanges { ref changes, .. }), .. }
                 if changes.size.is_some() =>
             {
+                self.watchers.after_lull().await;
                 // What is appended elsewhere comes before it or after it.
                 let _cutting = self.begin_cut(session, ino).await;
                 // Before: growing must not bring back what an earlier cut is still to take.

@@ -42,9 +42,11 @@ pub struct FakeBrick {
     pub stuck: AtomicU64,
     /// The number of a file for which it refuses every call that names it.
     pub busy: AtomicU64,
-    /// Calls with cuts that have come, and how many of those it may take up.
+    /// Calls with cuts that have come; those of several files wait if `most_trims` came before them.
     pub trims: AtomicU64,
     pub most_trims: watch::Sender<u64>,
+    /// Whether cuts take their time, each file its own.
+    pub slow: AtomicBool,
     /// Bytes that the next cut frees.
     pub frees: AtomicU64,
     pub cuts: Mutex<Vec<(Ino, u64)>>,
@@ -86,6 +88,7 @@ impl FakeBrick {
             busy: AtomicU64::new(0),
             trims: AtomicU64::new(0),
             most_trims: watch::Sender::new(u64::MAX),
+            slow: AtomicBool::new(false),
             frees: AtomicU64::new(0),
             cuts: Mutex::new(Vec::new()),
             chunks: Mutex::new(BTreeSet::new()),
@@ -99,7 +102,7 @@ impl FakeBrick {
         match request {
             BrickRequest::Trim { cuts, .. } => {
                 let number = self.trims.fetch_add(1, Ordering::SeqCst);
-                self.most_trims.subscribe().wait_for(|most| number < *most).await.unwrap();
+                self.most_trims.subscribe().wait_for(|most| number < *most || cuts.len() == 1).await.unwrap();
                 if cuts.iter().any(|cut| cut.ino.0 == self.busy.load(Ordering::SeqCst)) {
                     return Err(Status::Busy);
                 }
@@ -119,6 +122,9 @@ impl FakeBrick {
             return Err(Status::Malformed);
         }
         self.gate.subscribe().wait_for(|open| *open).await.unwrap();
+        if self.slow.load(Ordering::SeqCst) {
+            tokio::time::sleep(Duration::from_millis(50 + ino.0 % 16 * 7)).await;
+        }
         self.cuts.lock().unwrap().push((ino, size));
         let mut chunks = self.chunks.lock().unwrap();
         let before = chunks.clone();

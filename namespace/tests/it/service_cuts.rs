@@ -8,6 +8,7 @@ use namespace::start;
 use tokio::time::timeout;
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, Ino};
+use wire::map::MemberState;
 use wire::meta::*;
 use wire::net::Role;
 
@@ -270,11 +271,32 @@ async fn missed_cuts_are_made_together() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missed_cut_that_fails_keeps_no_other() {
-    let (cluster, _client, files) = missed_cuts(5).await;
+    let (cluster, client, files) = missed_cuts(5).await;
     cluster.bricks[1].busy.store(files[2].0, Ordering::SeqCst);
     come_back(&cluster).await;
     owed(&cluster, 1).await;
     assert!(cluster.bricks[1].chunks.lock().unwrap().iter().map(|key| key.ino).eq([files[2]]));
+    // For long enough to meet the lull that is made for it in vain.
+    cluster.bricks[1].slow.store(true, Ordering::SeqCst);
+    let file = client.file("other", 100).await;
+    for size in (80..100).rev() {
+        assert_eq!(client.set_size(file, size).await.unwrap().size, size);
+    }
+}
+
+/// The backlog does not move, and its last file is cut all the same, as is a new one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_waits_behind_missed_cuts() {
+    let (cluster, client, files) = missed_cuts(200).await;
+    cluster.bricks[1].most_trims.send_replace(0);
+    come_back(&cluster).await;
+    for file in [files[199], client.file("new", 10 << 20).await] {
+        assert_eq!(client.set_size(file, 5).await.unwrap().size, 5);
+        assert_eq!(cluster.cut_by(file, 5).len(), 2);
+    }
+    assert!(cluster.status().await.trims > 100);
+    cluster.bricks[1].most_trims.send_replace(u64::MAX);
+    owed(&cluster, 0).await;
 }
 
 /// Every round finds something, and one of the files is removed during the third of four.
@@ -292,6 +314,42 @@ async fn rounds_begin_anew_when_their_cuts_change() {
     owed(&cluster, 0).await;
     let cuts = back.cuts.lock().unwrap().clone();
     assert!(cuts.iter().filter(|cut| **cut == (files[1], 10)).count() >= 3 + 4, "{cuts:?}");
+}
+
+/// While all bricks always owe some cut, `event` has one of them synced.
+async fn syncs_among_steady_cuts(cluster: &Cluster, event: impl Future<Output = ()>) {
+    cluster.bricks.iter().for_each(|brick| brick.slow.store(true, Ordering::SeqCst));
+    let mut cutters = tokio::task::JoinSet::new();
+    for node in 10..26 {
+        let client = cluster.client(node).await;
+        let ino = client.file(&node.to_string(), 1 << 20).await;
+        client.attr(FsRequest::Open { ino, access: Access::Write }).await.unwrap();
+        cutters.spawn(async move {
+            for size in (0..1 << 20).rev() {
+                client.set_size(ino, size).await.unwrap();
+            }
+        });
+    }
+    event.await;
+    until("a brick is synced", async || {
+        let mut members = cluster.map().await.chains.into_values().flat_map(|chain| chain.members);
+        members.find(|member| member.state == MemberState::Syncing)
+    })
+    .await;
+    assert!(cutters.try_join_next().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steady_cuts_keep_no_brick_from_coming_back() {
+    let (cluster, ..) = missed_cuts(0).await;
+    syncs_among_steady_cuts(&cluster, come_back(&cluster)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steady_cuts_keep_no_chain_from_moving() {
+    let cluster = Cluster::new(3, |_| {}).await;
+    let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true };
+    syncs_among_steady_cuts(&cluster, async { drop(cluster.ask(drain).await.unwrap()) }).await;
 }
 
 async fn gone_for_good(client: &Client, cluster: &Cluster, ino: Ino) {

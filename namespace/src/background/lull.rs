@@ -1,0 +1,57 @@
+//! A moment in which no file is cut or freed, for bricks that are to enter chains: they may only while they owe no cut, and where many programs
+//! write files anew that is never so by itself.
+//!
+//! 1. A brick comes back, and chains are moved, however many files are cut (`steady_cuts_keep_no_brick_from_coming_back`,
+//!    `steady_cuts_keep_no_chain_from_moving`).
+//! 2. A lull takes [`LONGEST`] at most, and [`REST`] times as long passes before the next: a brick that can't cut stops nobody
+//!    (`a_missed_cut_that_fails_keeps_no_other`).
+//! 3. Nothing is right because of it: the state machine looks for itself who owes something.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::sync::RwLockWriteGuard;
+use tokio::time::{Instant, timeout_at};
+use wire::id::BrickId;
+
+use crate::error::Error;
+use crate::namespace::Namespace;
+
+/// For a brick that owes more cuts a lull is too short.
+pub const FEW_CUTS: u64 = 1024;
+const LONGEST: Duration = Duration::from_secs(1);
+const REST: u32 = 10;
+
+/// It lasts until this is dropped.
+pub type Lull<'a> = RwLockWriteGuard<'a, ()>;
+
+/// Keeps lulls apart.
+#[derive(Debug, Default)]
+pub struct Lulls {
+    not_before: Option<Instant>,
+}
+
+impl Lulls {
+    /// Whether there may be one now.
+    pub fn is_rested(&self) -> bool {
+        self.not_before.is_none_or(|then| then <= Instant::now())
+    }
+
+    /// Begins one, and returns when these bricks owe nothing, or its time is over.
+    ///
+    /// # Errors
+    /// If the state can't be read.
+    pub async fn begin<'a>(
+        &mut self,
+        namespace: &'a Namespace,
+        bricks: &BTreeSet<BrickId>,
+    ) -> Result<Lull<'a>, Error> {
+        let lull = namespace.watchers.lull.write().await;
+        let (begun, mut trimmed) = (Instant::now(), namespace.watchers.trimmed.subscribe());
+        while namespace.counters()?.owed.keys().any(|brick| bricks.contains(brick))
+            && matches!(timeout_at(begun + LONGEST, trimmed.changed()).await, Ok(Ok(())))
+        {}
+        self.not_before = Some(Instant::now() + begun.elapsed() * REST);
+        Ok(lull)
+    }
+}
