@@ -13,7 +13,7 @@ use tracing::warn;
 use wire::id::Ino;
 use wire::meta::Timestamp;
 
-use crate::background::{Stop, stopped};
+use crate::background::{Stop, lull, stopped};
 use crate::config::{RECLAIM_INODES, RECLAIM_PASS};
 use crate::error::Error;
 use crate::machine::command::Op;
@@ -67,11 +67,11 @@ fn waits_for_sessions(namespace: &Namespace) -> Result<bool, Error> {
 async fn pass(namespace: &Namespace) -> Result<(), Error> {
     let mut from = keys::orphan(Ino(0));
     loop {
-        namespace.watchers.after_lull().await;
         let orphans = page(namespace, &from)?;
         let Some(last) = orphans.last() else { return Ok(()) };
         from = keys::orphan(Ino(last.0.saturating_add(1)));
         let full = orphans.len() == RECLAIM_PASS;
+        lull::before_freeing(namespace, orphans.len()).await?;
         let mut unwritten = Vec::with_capacity(orphans.len());
         for ino in orphans {
             if !namespace.db.any(&keys::writers(ino))? && !is_young(namespace, ino)? {

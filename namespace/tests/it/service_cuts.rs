@@ -299,6 +299,18 @@ async fn nobody_waits_behind_missed_cuts() {
     owed(&cluster, 0).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_files_wait_a_while_for_a_brick_that_comes_back() {
+    let (cluster, client, files) = missed_cuts(1).await;
+    let removed = client.file("removed", 100).await;
+    cluster.bricks[1].stuck.store(files[0].0, Ordering::SeqCst);
+    come_back(&cluster).await;
+    let begun = Instant::now();
+    client.unlink("removed").await;
+    gone(&client, removed).await;
+    assert!(begun.elapsed() >= Duration::from_secs(1));
+}
+
 /// Every round finds something, and one of the files is removed during the third of four.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rounds_begin_anew_when_their_cuts_change() {
