@@ -174,7 +174,7 @@ async fn list(cluster: &ClusterOptions) -> Result<ExitCode> {
 async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
-    if admin.status().await?.map.bricks.get(&brick).is_some_and(|info| info.alive) {
+    if admin.status().await?.map.is_alive(brick) {
         bail!("brick {brick} is alive: nothing keeps it out");
     }
     order(&admin, brick, ClusterRequest::TakeBack(brick)).await?;
@@ -249,7 +249,7 @@ fn empty(
 }
 
 fn is_alive(status: &ClusterStatus, brick: BrickId) -> bool {
-    status.map.bricks.get(&brick).is_some_and(|info| info.alive)
+    status.map.is_alive(brick)
 }
 
 /// Chunks that a brick in no chain is still to hand over and free: none if it is down, and not known before it has said so.
@@ -437,7 +437,7 @@ async fn until_told(admin: &Admin, bricks: &[BrickId], reports: &[ScrubReport]) 
         // Where it can't be asked, nobody can read there what would be wrong.
         let Ok(status) = admin.status().await else { return };
         let told = |brick: BrickId, ended: &ScrubReport| {
-            let alive = status.map.bricks.get(&brick).is_some_and(|info| info.alive);
+            let alive = status.map.is_alive(brick);
             let known = status.bricks.iter().find(|(of, _)| *of == brick);
             !alive || known.is_some_and(|(_, report)| report.scrub_rounds >= ended.rounds)
         };

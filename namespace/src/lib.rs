@@ -1,7 +1,7 @@
 //! The metadata service: names, inodes, sessions, who is alive, the cluster map.
 //!
 //! - [`server`]: accepts calls, hands them to [`ops`], stops
-//! - [`ops`]: one group of verbs a file; `background`: one loop a file
+//! - [`ops`]: one group of verbs a file; `background`: one loop a file; [`cuts`]: how bricks are brought to cut files
 //! - [`log`]: puts commands in order and makes them durable; [`machine`]: the law, commands
 //!   in and changes out; [`chain`]: the law of replica chains; [`soft`]: what is in memory only
 //! - [`mod@recover`]: of the one member that is left, a cluster of one; `removed`: whether the others have taken this one out
@@ -22,6 +22,7 @@
 pub mod background;
 pub mod chain;
 pub mod config;
+pub mod cuts;
 pub mod error;
 pub mod log;
 pub mod machine;

@@ -428,7 +428,7 @@ async fn wait_for_chains(admin: &Net, namespace: &Endpoint, home: &Home) -> Resu
             continue;
         }
         let map = &status.map;
-        let alive = |brick: BrickId| map.bricks.get(&brick).is_some_and(|b| b.alive);
+        let alive = |brick: BrickId| map.is_alive(brick);
         let reported =
             |brick: BrickId| status.bricks.iter().any(|(b, report)| *b == brick && report.total_bytes > 0);
         let settled = map.chains.values().all(|chain| {

@@ -184,6 +184,11 @@ impl ClusterMap {
         self.chains.values().filter(move |c| c.state_of(brick).is_some())
     }
 
+    /// Whether a brick is known, and not declared dead.
+    pub fn is_alive(&self, brick: BrickId) -> bool {
+        self.bricks.get(&brick).is_some_and(|info| info.alive)
+    }
+
     /// Checks the invariants of the module's head.
     ///
     /// # Errors

@@ -111,7 +111,7 @@ async fn follow_verdict(brick: &Brick, out: &[BrickId]) {
 
 /// Whether the other brick is alive and is in a chain with this one.
 fn shares_a_chain(map: &ClusterMap, me: BrickId, other: BrickId) -> bool {
-    let alive = map.bricks.get(&other).is_some_and(|info| info.alive);
+    let alive = map.is_alive(other);
     alive && map.chains_of(me).any(|chain| chain.state_of(other).is_some())
 }
 

@@ -1,15 +1,12 @@
 //! One loop a file. All end when the stop signal says so.
 
-mod backlog;
 pub mod collect;
 pub mod doubts;
 pub mod journal;
 pub mod liveness;
-mod lull;
 pub mod moves;
 pub mod reclaim;
 pub mod reign;
-pub mod rounds;
 pub mod tokens;
 pub mod trash;
 pub mod trims;

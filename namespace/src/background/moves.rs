@@ -14,11 +14,10 @@ use wire::id::BrickId;
 use wire::map::ClusterMap;
 use wire::meta::Wishes;
 
-use crate::background::lull::{FEW_CUTS, Lulls};
-use crate::background::rounds::lives;
 use crate::background::{Stop, stopped};
 use crate::chain::plan::{Facts, Plan, Step, plan};
 use crate::chain::tables::{self, Choice};
+use crate::cuts::lull::{FEW_CUTS, Lulls};
 use crate::error::Error;
 use crate::machine::bricks::is_coming_back;
 use crate::machine::command::{Op, Outcome};
@@ -91,7 +90,7 @@ fn kept_out(namespace: &Namespace, is_early: bool) -> Result<BTreeSet<BrickId>, 
     let (map, wishes) = namespace.map_and_wishes()?;
     let owed = namespace.counters()?.owed.into_iter();
     let mut bricks: BTreeSet<BrickId> = owed
-        .filter(|(brick, cuts)| *cuts <= FEW_CUTS && lives(&map, *brick))
+        .filter(|(brick, cuts)| *cuts <= FEW_CUTS && map.is_alive(*brick))
         .map(|(brick, _)| brick)
         .collect();
     let mut steps = Vec::new();

@@ -13,8 +13,9 @@ use tracing::warn;
 use wire::id::Ino;
 use wire::meta::Timestamp;
 
-use crate::background::{Stop, lull, stopped};
+use crate::background::{Stop, stopped};
 use crate::config::{RECLAIM_INODES, RECLAIM_PASS};
+use crate::cuts::lull;
 use crate::error::Error;
 use crate::machine::command::Op;
 use crate::machine::txn::load;

@@ -2,7 +2,7 @@
 //! `sweep` what is still owed. A dead brick is asked when it lives again.
 //!
 //! Of files that are gone each brick is asked by itself, for several in one call: what another one gives it back is of no use to
-//! anybody, and collected some day. A file that stays is cut in rounds, see [`super::rounds`]: by itself, so that it waits for
+//! anybody, and collected some day. A file that stays is cut in rounds, see [`rounds`]: by itself, so that it waits for
 //! no other, unless only bricks that are coming back owe it and nobody asks for it. That backlog is worked off beside the others,
 //! in batches (`nobody_waits_behind_missed_cuts`).
 //!
@@ -22,10 +22,10 @@ use wire::brick::{Cut, MOST_CUTS};
 use wire::id::{BrickId, Ino, MapEpoch};
 use wire::map::{BrickInfo, ClusterMap};
 
-use crate::background::backlog::Backlog;
-use crate::background::rounds::{self, FileCut, Rounds};
 use crate::background::{Stop, stopped};
 use crate::config::{CUT_BATCHES, CUT_FILES, TRIM_ACKS, TRIM_QUEUE, TRIMS_A_BRICK};
+use crate::cuts::backlog::Backlog;
+use crate::cuts::rounds::{self, FileCut, Rounds};
 use crate::error::Error;
 use crate::machine::command::{CutAck, Op, TrimAck};
 use crate::machine::txn::load;
@@ -154,7 +154,7 @@ impl Trimmer {
     }
 
     fn queue(&mut self, map: &ClusterMap, ino: Ino, trim: &Trim, cause: Cause) -> Result<(), Error> {
-        let alive = |brick: &BrickId| rounds::lives(map, *brick);
+        let alive = |brick: &BrickId| map.is_alive(*brick);
         if !trim.owed.keys().any(alive) {
             return Ok(());
         }

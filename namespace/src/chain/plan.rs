@@ -156,7 +156,7 @@ pub fn take(
         Step::Join { epoch, brick, .. } => {
             let alive = chain.members.iter().filter(|m| is_up(m.state)).count();
             epoch == chain.epoch
-                && map.bricks.get(&brick).is_some_and(|b| b.alive)
+                && map.is_alive(brick)
                 && !wishes.draining.contains(&brick)
                 && !owing.contains(&brick)
                 && alive <= usize::from(map.replicas.max(1))

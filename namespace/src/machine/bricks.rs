@@ -67,7 +67,7 @@ fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) {
         let id = ChainId(map.chains.keys().next_back().map_or(1, |last| last.0 + 1));
         let members = group.iter().map(|b| Member { brick: *b, state: MemberState::Serving }).collect();
         let mut chain = Chain { id, epoch: ChainEpoch(1), members };
-        let is_away = |brick: &BrickId| !map.bricks.get(brick).is_some_and(|b| b.alive);
+        let is_away = |brick: &BrickId| !map.is_alive(*brick);
         let away: Vec<BrickId> = group.into_iter().filter(is_away).collect();
         chain::gone(&mut chain, &away);
         map.chains.insert(id, chain);
@@ -190,7 +190,7 @@ pub fn admit(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
 
 /// Whether a brick lives, and is not back in its chains.
 pub fn is_coming_back(map: &ClusterMap, brick: BrickId) -> bool {
-    map.bricks.get(&brick).is_some_and(|b| b.alive)
+    map.is_alive(brick)
         && map
             .chains_of(brick)
             .any(|c| matches!(c.state_of(brick), Some(MemberState::Offline | MemberState::LastServing)))

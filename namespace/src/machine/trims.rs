@@ -1,6 +1,6 @@
 //! Chunks that have to go: recorded with the change that makes them superfluous, done by the
 //! bricks afterwards, for as long as it takes: those of files that are gone one by one, those of files that stay by all that live at once
-//! (see [`crate::background::rounds`]).
+//! (see [`crate::cuts::rounds`]).
 //!
 //! A brick that was dead when its chunks should have been cut owes that before it may be in
 //! a chain again: a later cut would take data that were synced to it meanwhile. So
@@ -74,7 +74,7 @@ fn owe(txn: &mut Txn<'_>, ino: Ino, chunk_bytes: u32, size: u64, bricks: BTreeSe
 /// If the state cannot be read.
 pub fn is_under_way(state: &dyn Read, map: &ClusterMap, ino: Ino) -> Result<bool, Error> {
     let Some(trim) = load::<Trim>(state, &keys::trim(ino))? else { return Ok(false) };
-    Ok(trim.owed.keys().any(|brick| map.bricks.get(brick).is_some_and(|info| info.alive)))
+    Ok(trim.owed.keys().any(|brick| map.is_alive(*brick)))
 }
 
 /// Bricks have cut what they owed. An acknowledgement of more than the least that stays now
@@ -256,7 +256,7 @@ fn store(txn: &mut Txn<'_>, ino: Ino, before: Option<Trim>, after: Trim) -> Do<(
     for brick in after.owed.keys().filter(|b| !old.contains_key(b)) {
         *txn.counters.owed.entry(*brick).or_default() += 1;
     }
-    if !after.owed.keys().any(|brick| txn.map.bricks.get(brick).is_some_and(|info| info.alive)) {
+    if !after.owed.keys().any(|brick| txn.map.is_alive(*brick)) {
         expect_nothing(txn, ino)?;
     }
     match (before.is_some(), after.owed.is_empty()) {

@@ -278,7 +278,7 @@ impl Namespace {
                 self.propose(Op::BrickDead { brick, boot }).await?;
             }
             // What is told of a directory that is not served is no news of a brick that is served elsewhere.
-            if known || !self.map().bricks.get(&brick).is_some_and(|info| info.alive) {
+            if known || !self.map().is_alive(brick) {
                 lock(&self.watchers.bricks).failed(brick, report);
             }
             return Ok(ClusterReply::Heartbeat { map: self.map().epoch, register: false });

@@ -30,7 +30,7 @@ fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(Brick
     for member in chains().flat_map(|chain| &chain.members) {
         *chains_of.entry(member.brick).or_default() += 1;
     }
-    let alive = |brick: BrickId| map.bricks.get(&brick).is_some_and(|info| info.alive);
+    let alive = |brick: BrickId| map.is_alive(brick);
     let shares: BTreeMap<BrickId, u128> = reports
         .iter()
         .filter(|(brick, _)| alive(*brick))
@@ -53,7 +53,7 @@ const SHORT_BYTES: u64 = 1 << 30;
 
 /// Bytes of files that have to go, so that there is room again; 0 while there is.
 pub fn short_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
-    let alive = |brick: &BrickId| map.bricks.get(brick).is_some_and(|info| info.alive);
+    let alive = |brick: &BrickId| map.is_alive(*brick);
     let told: BTreeMap<BrickId, u64> =
         reports.iter().filter(|(brick, _)| alive(brick)).map(|(brick, r)| (*brick, r.total_bytes)).collect();
     let is_known = map.bricks.values().all(|info| !info.alive || told.contains_key(&info.id));

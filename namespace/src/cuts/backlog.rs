@@ -1,4 +1,4 @@
-//! Files whose cuts bricks have missed, and that nobody waits for: what [`super::trims`] works off while those come back.
+//! Files whose cuts bricks have missed, and that nobody waits for: what [`crate::background::trims`] works off while those come back.
 //!
 //! 1. A batch is owed by the same bricks throughout, and fits a call. Bricks take turns, so that none waits for all of another's
 //!    (`bricks_take_turns`).

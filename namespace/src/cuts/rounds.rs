@@ -48,12 +48,7 @@ pub enum Rounds {
 /// The living ones among the bricks that owe a cut, if all of those are coming back: they serve nowhere.
 pub fn missed_by(map: &ClusterMap, owing: impl Iterator<Item = BrickId>) -> Option<Vec<BrickId>> {
     let serves = |brick| map.chains_of(brick).any(|chain| chain.serving().any(|member| member == brick));
-    owing.filter(|brick| lives(map, *brick)).map(|brick| (!serves(brick)).then_some(brick)).collect()
-}
-
-/// Whether a brick is to be asked.
-pub fn lives(map: &ClusterMap, brick: BrickId) -> bool {
-    map.bricks.get(&brick).is_some_and(|info| info.alive)
+    owing.filter(|brick| map.is_alive(*brick)).map(|brick| (!serves(brick)).then_some(brick)).collect()
 }
 
 /// What a round has found.
@@ -141,12 +136,12 @@ fn owed_of(namespace: &Namespace, map: &ClusterMap, ino: Ino) -> Result<Owed, Er
     let Some(Trim { owed, chunk_bytes, .. }) = load::<Trim>(&*namespace.db, &keys::trim(ino))? else {
         return Ok(Owed::new());
     };
-    let living = owed.into_iter().filter(|(brick, _)| lives(map, *brick));
+    let living = owed.into_iter().filter(|(brick, _)| map.is_alive(*brick));
     Ok(living.map(|(brick, size)| (brick, Cut { ino, chunk_bytes, size })).collect())
 }
 
 /// Has a brick make some cuts. For each: what it has taken, if it was made.
-pub(super) async fn ask(
+pub async fn ask(
     namespace: &Namespace,
     brick: &BrickInfo,
     map: MapEpoch,
