@@ -45,6 +45,7 @@ mod quic_server;
 mod records;
 mod serving;
 mod stream;
+mod tcp;
 mod tls;
 mod tls_server;
 pub mod typed;

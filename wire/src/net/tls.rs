@@ -28,6 +28,7 @@ use crate::net::records::{ByRecord, Opener, Sealer, Secrets, take_over};
 use crate::net::stream::{
     Liveness, Outgoing, Stage, read_body, read_head, read_message, write_frames, write_message,
 };
+use crate::net::tcp::tune;
 
 /// See [`TlsLink::connect`]. Longer than a handshake takes on any link that files are used over.
 const ANOTHER_AFTER: Duration = Duration::from_secs(1);
@@ -139,7 +140,7 @@ impl TlsLink {
             }
             None => NetError::Unreachable { to, detail: error.to_string() },
         };
-        tcp.set_nodelay(true).map_err(broken)?;
+        tune(&tcp).map_err(broken)?;
         let name = ServerName::try_from(context.crypto.server_name())
             .map_err(|error| NetError::Tls { to, detail: error.to_string() })?;
         let secrets = Arc::<Secrets>::default();

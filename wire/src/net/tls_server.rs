@@ -29,6 +29,7 @@ use crate::net::stream::{
     Liveness, Outgoing, read_body, read_head, read_header, read_message, read_message_up_to, read_watched,
     write_frames, write_message,
 };
+use crate::net::tcp::tune;
 use crate::net::tls::Halves;
 use crate::net::{Arriving, CUT_THROUGH_BYTES, Joiner, Peer};
 
@@ -212,7 +213,7 @@ async fn meet(
     from: SocketAddr,
 ) -> Result<(Halves, Arc<Peer>), Unmet> {
     let turned_away = |why: &dyn std::fmt::Display| shared.turned_away(from, &why.to_string());
-    if let Err(error) = stream.set_nodelay(true) {
+    if let Err(error) = tune(&stream) {
         turned_away(&error);
         return Err(Unmet::Silent);
     }
