@@ -1,14 +1,17 @@
 //! Comparing all copies of a chain with another member's, and making them equal.
 //!
 //! A [survey] finds which chunks differ in version, length or digest, page by page: thousands a second. Only those are looked
-//! at, under their gates; where a member lacks little of them it gets [many in a call](crate::ops::bundle).
+//! at, under their gates; where a member lacks little of them it gets [many in a call](crate::ops::bundle). Those that have gone or changed
+//! meanwhile are asked about side by side: no round trip for each is waited for (`files_that_come_and_go_do_not_hold_up_a_resync`).
 //!
 //! A member that is brought up to date and has no room for a chunk gets all the same what takes no more room; after a second refusal, only
 //! word of what is gone. That may be enough for the next pass (`tests`: `a_full_brick_catches_up`).
 
 use std::collections::VecDeque;
 
+use futures_util::future::join_all;
 use wire::brick::ChunkSummary;
+use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
 use wire::status::{FsError, Status};
 
@@ -18,7 +21,7 @@ use crate::chain::syncs::Lane;
 use crate::chain::trails::Stamp;
 use crate::ops::bundle::{Bundles, Dealt};
 use crate::ops::pull::pull;
-use crate::ops::{copy, inspect, settle, survey};
+use crate::ops::{copy, dropping, inspect, settle, survey};
 
 /// Whose copy counts where they differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,12 +65,22 @@ pub async fn compare(
         let (equal, mut different): (VecDeque<_>, VecDeque<_>) = pairs.into_iter().partition(Pair::is_equal);
         passed(equal.iter().map(|pair| bytes(pair.ours)).sum());
         while !different.is_empty() {
-            let Dealt { given, left } = match rule == Rule::Ours && refusals == 0 {
+            let Dealt { given, outdated, mut left } = match rule == Rule::Ours && refusals == 0 {
                 true => bundles.deal(&mut different).await?,
-                false => Dealt { given: Vec::new(), left: different.drain(..).collect() },
+                false => Dealt { left: different.drain(..).collect(), ..Dealt::default() },
             };
             done.different += given.len() as u64;
             passed(given.iter().map(|pair| bytes(pair.ours)).sum());
+            for (pair, found) in outdated.iter().zip(look_again(brick, place, other, &outdated).await) {
+                match found {
+                    Ok(Found::Different) | Err(Status::Fs(FsError::NoSpace)) => left.push(*pair),
+                    found => {
+                        done.different += u64::from(found? == Found::Dropped);
+                        passed(bytes(pair.ours));
+                    }
+                }
+            }
+            left.sort_by_key(|pair| pair.key);
             for pair in left {
                 if !is_worth_a_try(&pair, refusals) {
                     continue;
@@ -96,6 +109,40 @@ fn is_worth_a_try(pair: &Pair, refusals: u32) -> bool {
         1 => bytes(pair.ours) <= bytes(pair.theirs),
         _ => pair.ours.is_none(),
     }
+}
+
+/// What a second look at a member's copy has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Found {
+    Equal,
+    /// Only the member had the chunk, and has it no more.
+    Dropped,
+    /// Data has to be sent.
+    Different,
+}
+
+/// Looks at these chunks side by side, each under its gate, and has the member drop those that are not here.
+async fn look_again(
+    brick: &Brick,
+    place: &Place,
+    member: BrickId,
+    pairs: &[Pair],
+) -> Vec<Result<Found, Status>> {
+    if pairs.is_empty() {
+        return Vec::new();
+    }
+    let one = |key: ChunkKey| async move {
+        let _gate = brick.alone(key).await?;
+        match (brick.chunk(key).await?, copy::theirs(brick, place, key, member).await?) {
+            (None, Some(theirs)) => {
+                dropping::drop_there(brick, place, key, member, theirs.version).await.map(|()| Found::Dropped)
+            }
+            (mine, theirs) if copy::equal(mine.as_ref(), theirs.as_ref()) => Ok(Found::Equal),
+            _ => Ok(Found::Different),
+        }
+    };
+    let _turn = brick.syncs.turn(member, Lane::Looks).await;
+    join_all(pairs.iter().map(|pair| one(pair.key))).await
 }
 
 /// Levels one chunk; `listed`: as the survey found it. Says whether there was anything to do.

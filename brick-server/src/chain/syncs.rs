@@ -34,6 +34,8 @@ pub enum Lane {
     Chunks,
     /// Many in a call.
     Bundles,
+    /// Many side by side, without data.
+    Looks,
 }
 
 type Turn = Arc<tokio::sync::Mutex<()>>;

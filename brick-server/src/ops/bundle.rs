@@ -6,6 +6,7 @@
 //!    under their gates (`what_changes_while_a_bundle_travels_is_levelled`).
 //! 3. Bundles begin small, and grow while they are taken quickly, as TCP's window does: writers wait behind them on a slow link
 //!    (`bundles_grow_while_they_are_taken_quickly`).
+//! 4. A chunk that is not here as the survey has listed it ends no bundle: where files come and go, most are so.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,6 +29,8 @@ const PACKING_FOR: Duration = Duration::from_secs(1);
 const TOO_LONG: Duration = Duration::from_millis(150);
 /// One that has waited so long for its turn is not sent: no call may come later than [tombstones](crate::chain::tombstones) stand.
 const STALE_AFTER: Duration = Duration::from_secs(30);
+/// So many chunks are passed over for one bundle at most.
+const MOST_PASSED_OVER: usize = 128;
 
 /// Rule 3: when a bundle is full, in chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,11 +73,22 @@ impl Bundle {
     }
 }
 
-/// What became of some chunks; both in order.
+/// Whether a chunk goes into a bundle.
+enum Fit {
+    Yes(Packed),
+    /// It is worth calls of its own, or needs them.
+    No,
+    /// It is gone here, or has changed since the survey.
+    Outdated,
+}
+
+/// What became of some chunks; each list in order.
 #[derive(Debug, Default)]
 pub struct Dealt {
     /// The member has them.
     pub given: Vec<Pair>,
+    /// They are gone here, or have changed since the survey. The member is told of such things, so it may lack nothing.
+    pub outdated: Vec<Pair>,
     /// They have to be levelled one by one.
     pub left: Vec<Pair>,
 }
@@ -100,39 +114,41 @@ impl<'a> Bundles<'a> {
     /// As a status.
     pub async fn deal(&mut self, different: &mut VecDeque<Pair>) -> Result<Dealt, Status> {
         let (mut bundle, mut unfit, until) = (Bundle::default(), None, Instant::now() + PACKING_FOR);
+        let mut outdated = Vec::new();
         while let Some(pair) = different.pop_front() {
             match self.pack(&pair).await? {
-                Some(packed) => bundle.add(pair, packed),
-                None => unfit = Some(pair),
+                Fit::Yes(packed) => bundle.add(pair, packed),
+                Fit::No => unfit = Some(pair),
+                Fit::Outdated => outdated.push(pair),
             }
-            if unfit.is_some() || self.size.is_reached_by(&bundle) || Instant::now() >= until {
+            let is_full = self.size.is_reached_by(&bundle) || outdated.len() >= MOST_PASSED_OVER;
+            if unfit.is_some() || is_full || Instant::now() >= until {
                 break;
             }
         }
         let mut dealt = if bundle.chunks.is_empty() { Dealt::default() } else { self.send(bundle).await? };
         dealt.left.extend(unfit);
-        Ok(dealt)
+        Ok(Dealt { outdated, ..dealt })
     }
 
     /// What the member lacks of a chunk, if that is little and the survey still tells of this copy.
-    async fn pack(&self, pair: &Pair) -> Result<Option<Packed>, Status> {
-        if !pair.is_behind() {
-            return Ok(None);
-        }
+    async fn pack(&self, pair: &Pair) -> Result<Fit, Status> {
         let _gate = self.brick.alone(pair.key).await?;
-        match self.is_as_listed(pair).await? {
-            true => push::pack(self.brick, self.place, pair.key, self.to, pair.theirs, SMALL_BYTES).await,
-            false => Ok(None),
+        if pair.ours.is_none() || !self.is_as_listed(pair).await? {
+            return Ok(Fit::Outdated);
         }
+        if !pair.is_behind() {
+            return Ok(Fit::No);
+        }
+        let packed = push::pack(self.brick, self.place, pair.key, self.to, pair.theirs, SMALL_BYTES).await?;
+        Ok(packed.map_or(Fit::No, Fit::Yes))
     }
 
     async fn send(&mut self, bundle: Bundle) -> Result<Dealt, Status> {
         let Bundles { brick, place, to, size } = *self;
         let Ok(turn) = timeout(STALE_AFTER, brick.syncs.turn(to, Lane::Bundles)).await else {
-            return Ok(Dealt {
-                given: Vec::new(),
-                left: bundle.chunks.into_iter().map(|(pair, _)| pair).collect(),
-            });
+            let left = bundle.chunks.into_iter().map(|(pair, _)| pair).collect();
+            return Ok(Dealt { left, ..Dealt::default() });
         };
         let (was_full, sent, begun) = (size.is_reached_by(&bundle), bundle.all.payload.len(), Instant::now());
         let taken = push::deliver(brick, place, to, bundle.all.parts, bundle.all.payload.into()).await?;

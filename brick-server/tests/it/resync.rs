@@ -394,6 +394,27 @@ async fn what_changes_while_a_bundle_travels_is_levelled() {
     assert_eq!(cluster.read(1, key(1, 0), 6000, 99).await, "mismeanwhile");
 }
 
+/// Of a member that is far away. Some files only the head has freed yet; others, which the member never had, go after they were listed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_that_come_and_go_do_not_hold_up_a_resync() {
+    const WAY_MS: u64 = 200;
+    let (cluster, link) = pair_with_a_link(200).await;
+    for ino in 1..=200 {
+        cluster.trim(0, ino, 0).await;
+        cluster.write(key(200 + ino, 0), 0, b"missed").await;
+    }
+    link.way_ms.store(WAY_MS, SeqCst);
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+    until("all is listed", || std::future::ready(cluster.metrics(1).dropped_chunks > 0)).await;
+    let trims = (201..400).flat_map(|ino| [0, 1].map(|brick| cluster.trim(brick, ino, 0)));
+    futures_util::future::join_all(trims).await;
+    let begun = std::time::Instant::now();
+    until_serving(&cluster, 1).await;
+    assert!(begun.elapsed() < Duration::from_millis(100 * WAY_MS), "it took {:?}", begun.elapsed());
+    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+    assert_eq!(cluster.holds(1).await.len(), 1);
+}
+
 /// The head has more than a page, and within its first one the member has more than it tells of at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_with_many_chunks_that_the_other_lacks_become_equal() {
