@@ -135,6 +135,8 @@ pub struct Config {
     pub call_back: Duration,
     /// Longest time one trim may take on a brick. Default 5 s.
     pub trim_timeout: Duration,
+    /// Removed files wait so long for a brick that is to enter chains, and comes no further with the cuts that it owes.
+    pub entry_patience: Duration,
     /// Longest time a call waits for trims before it is told to try again, shorter than clients wait for an answer. Default 8 s.
     pub trim_wait: Duration,
     /// How often orphans and trims nobody spoke of are looked for. Default 2 s.
@@ -210,6 +212,7 @@ impl Config {
             stall: Duration::from_secs(1),
             call_back: Duration::from_secs(1),
             trim_timeout: Duration::from_secs(5),
+            entry_patience: crate::cuts::lull::HAD_WITHIN,
             trim_wait: Duration::from_secs(8),
             sweep: Duration::from_secs(2),
             collect: Duration::from_secs(3600),

@@ -9,7 +9,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 
 use wire::brick::TrimOrder;
-use wire::id::{Ino, SessionId};
+use wire::id::{BrickId, Ino, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{Timestamp, Wishes};
 use wire::net::Net;
@@ -60,6 +60,8 @@ pub struct Watchers {
     pub trims: mpsc::Sender<Ino>,
     /// Held for writing while no further cuts are to be recorded, so that bricks can enter chains.
     pub lull: tokio::sync::RwLock<()>,
+    /// Bricks that would enter a chain, but for cuts that they owe: as of the last plan.
+    pub awaited: watch::Sender<BTreeSet<BrickId>>,
     /// There are orphans.
     pub orphans: Notify,
     /// A brick may have ended.

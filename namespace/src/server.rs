@@ -132,6 +132,7 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
         heard: watch::Sender::new(0),
         trims,
         lull: tokio::sync::RwLock::default(),
+        awaited: watch::Sender::default(),
         orphans: Notify::new(),
         suspected: Notify::new(),
         informed: Notify::new(),

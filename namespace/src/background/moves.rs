@@ -38,16 +38,22 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
         if namespace.is_behind() {
             continue;
         }
-        if let Err(error) = pass(&namespace, all_heard, &mut lulls).await {
-            namespace.failed(&error);
+        let is_early = Instant::now() < all_heard;
+        let passed = pass(&namespace, is_early, &mut lulls).await;
+        // Afterwards: who has just caught up is waited for until it has joined.
+        match passed.and_then(|()| kept_out(&namespace, is_early, u64::MAX)) {
+            Ok(bricks) => drop(namespace.watchers.awaited.send_replace(bricks)),
+            Err(error) => {
+                namespace.failed(&error);
+            }
         }
     }
 }
 
 /// Plans once and has the steps taken.
-async fn pass(namespace: &Namespace, all_heard: Instant, lulls: &mut Lulls) -> Result<(), Error> {
-    let is_early = Instant::now() < all_heard;
-    let kept_out = if lulls.is_rested() { kept_out(namespace, is_early)? } else { BTreeSet::new() };
+async fn pass(namespace: &Namespace, is_early: bool, lulls: &mut Lulls) -> Result<(), Error> {
+    let is_due = lulls.is_rested() && !namespace.watchers.awaited.borrow().is_empty();
+    let kept_out = if is_due { kept_out(namespace, is_early, FEW_CUTS)? } else { BTreeSet::new() };
     let _lull = if kept_out.is_empty() { None } else { Some(lulls.begin(namespace, &kept_out).await?) };
     let (map, wishes) = namespace.map_and_wishes()?;
     lock(&namespace.watchers.bricks).forget_removed(&map);
@@ -85,14 +91,12 @@ fn plan_by_what_is_known(map: &ClusterMap, wishes: Wishes, facts: &Facts) -> Pla
     plan(map, &Wishes { rebalancing: wishes.rebalancing && known, ..wishes }, facts)
 }
 
-/// Living bricks that would come back or join a chain now, but for a few cuts that they owe.
-fn kept_out(namespace: &Namespace, is_early: bool) -> Result<BTreeSet<BrickId>, Error> {
+/// Living bricks that would come back or join a chain now, but for cuts that they owe, `most` at most.
+fn kept_out(namespace: &Namespace, is_early: bool, most: u64) -> Result<BTreeSet<BrickId>, Error> {
     let (map, wishes) = namespace.map_and_wishes()?;
     let owed = namespace.counters()?.owed.into_iter();
-    let mut bricks: BTreeSet<BrickId> = owed
-        .filter(|(brick, cuts)| *cuts <= FEW_CUTS && map.is_alive(*brick))
-        .map(|(brick, _)| brick)
-        .collect();
+    let mut bricks: BTreeSet<BrickId> =
+        owed.filter(|(brick, cuts)| *cuts <= most && map.is_alive(*brick)).map(|(brick, _)| brick).collect();
     let mut steps = Vec::new();
     if !bricks.is_empty() && !is_early {
         let mut facts = namespace.facts(&map, &wishes)?;

@@ -15,7 +15,7 @@ use wire::meta::Timestamp;
 
 use crate::background::{Stop, stopped};
 use crate::config::{RECLAIM_INODES, RECLAIM_PASS};
-use crate::cuts::lull;
+use crate::cuts::pace::Pace;
 use crate::error::Error;
 use crate::machine::command::Op;
 use crate::machine::txn::load;
@@ -29,6 +29,7 @@ const TOGETHER: Duration = Duration::from_millis(20);
 
 /// Runs until told to stop.
 pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
+    let mut pace = Pace::default();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -46,7 +47,7 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
                 continue;
             }
         }
-        if let Err(error) = pass(&namespace).await {
+        if let Err(error) = pass(&namespace, &mut pace, &mut stop).await {
             namespace.failed(&error);
         }
     }
@@ -65,14 +66,17 @@ fn waits_for_sessions(namespace: &Namespace) -> Result<bool, Error> {
 }
 
 /// Looks at all orphans once.
-async fn pass(namespace: &Namespace) -> Result<(), Error> {
+async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result<(), Error> {
     let mut from = keys::orphan(Ino(0));
     loop {
         let orphans = page(namespace, &from)?;
         let Some(last) = orphans.last() else { return Ok(()) };
         from = keys::orphan(Ino(last.0.saturating_add(1)));
         let full = orphans.len() == RECLAIM_PASS;
-        lull::before_freeing(namespace, orphans.len()).await?;
+        tokio::select! {
+            () = stopped(stop) => return Ok(()),
+            waited = pace.before_freeing(namespace, orphans.len()) => waited?,
+        }
         let mut unwritten = Vec::with_capacity(orphans.len());
         for ino in orphans {
             if !namespace.db.any(&keys::writers(ino))? && !is_young(namespace, ino)? {

@@ -3,11 +3,9 @@
 //!
 //! 1. A brick comes back, and chains are moved, while files are cut all the time (`steady_cuts_keep_no_brick_from_coming_back`,
 //!    `steady_cuts_keep_no_chain_from_moving`).
-//! 2. A lull waits for bricks [`LONGEST`] at most, and [`REST`] times as long passes before the next: a brick that can't cut stops nobody
+//! 2. A lull waits for bricks a second at most, and ten times as long passes before the next: a brick that can't cut stops nobody
 //!    (`a_missed_cut_that_fails_keeps_no_other`).
 //! 3. Nothing is right because of it: the state machine looks for itself who owes something.
-//! 4. Nobody waits for removed files to be freed, so those could come faster than a brick catches up: they are held to half its pace, unless
-//!    it stands still (`removed_files_wait_a_while_for_a_brick_that_comes_back`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,13 +15,14 @@ use tokio::time::{Instant, timeout_at};
 use wire::id::BrickId;
 
 use crate::error::Error;
-use crate::machine::bricks::is_coming_back;
 use crate::namespace::Namespace;
 
 /// For a brick that owes more cuts a lull is too short.
 pub const FEW_CUTS: u64 = 1024;
 const LONGEST: Duration = Duration::from_secs(1);
 const REST: u32 = 10;
+/// A brick that waits for a lull has had one after so long.
+pub const HAD_WITHIN: Duration = LONGEST.saturating_mul(REST + 3);
 
 /// It lasts until this is dropped.
 pub type Lull<'a> = RwLockWriteGuard<'a, ()>;
@@ -57,27 +56,4 @@ impl Lulls {
         self.not_before = Some(Instant::now() + begun.elapsed() * REST);
         Ok(lull)
     }
-}
-
-/// Returns when so many removed files may be freed: rule 4.
-///
-/// # Errors
-/// If the state can't be read.
-pub async fn before_freeing(namespace: &Namespace, files: usize) -> Result<(), Error> {
-    let most_owed = || {
-        let (map, owed) = (namespace.map(), namespace.counters()?.owed.into_iter());
-        let owed = owed.filter(|(brick, _)| is_coming_back(&map, *brick)).map(|(_, cuts)| cuts);
-        Ok::<u64, Error>(owed.max().unwrap_or(0))
-    };
-    let mut trimmed = namespace.watchers.trimmed.subscribe();
-    let (mut least, mut since) = (most_owed()?, Instant::now());
-    let goal = least.saturating_sub(2 * files as u64);
-    while least > goal && matches!(timeout_at(since + LONGEST, trimmed.changed()).await, Ok(Ok(()))) {
-        let owed = most_owed()?;
-        if owed < least {
-            (least, since) = (owed, Instant::now());
-        }
-    }
-    namespace.watchers.after_lull().await;
-    Ok(())
 }

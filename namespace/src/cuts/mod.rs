@@ -2,4 +2,5 @@
 
 pub mod backlog;
 pub mod lull;
+pub mod pace;
 pub mod rounds;

@@ -30,7 +30,7 @@ fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(Brick
     for member in chains().flat_map(|chain| &chain.members) {
         *chains_of.entry(member.brick).or_default() += 1;
     }
-    let alive = |brick: BrickId| map.is_alive(brick);
+    let alive = |brick| map.is_alive(brick);
     let shares: BTreeMap<BrickId, u128> = reports
         .iter()
         .filter(|(brick, _)| alive(*brick))

@@ -47,6 +47,8 @@ pub struct FakeBrick {
     pub most_trims: watch::Sender<u64>,
     /// Whether cuts take their time, each file its own.
     pub slow: AtomicBool,
+    /// How long a cut has the disk to itself.
+    pub disk: tokio::sync::Mutex<Option<Duration>>,
     /// Bytes that the next cut frees.
     pub frees: AtomicU64,
     pub cuts: Mutex<Vec<(Ino, u64)>>,
@@ -89,6 +91,7 @@ impl FakeBrick {
             trims: AtomicU64::new(0),
             most_trims: watch::Sender::new(u64::MAX),
             slow: AtomicBool::new(false),
+            disk: tokio::sync::Mutex::default(),
             frees: AtomicU64::new(0),
             cuts: Mutex::new(Vec::new()),
             chunks: Mutex::new(BTreeSet::new()),
@@ -124,6 +127,10 @@ impl FakeBrick {
         self.gate.subscribe().wait_for(|open| *open).await.unwrap();
         if self.slow.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(50 + ino.0 % 16 * 7)).await;
+        }
+        let disk = self.disk.lock().await;
+        if let Some(time) = *disk {
+            tokio::time::sleep(time).await;
         }
         self.cuts.lock().unwrap().push((ino, size));
         let mut chunks = self.chunks.lock().unwrap();

@@ -234,7 +234,7 @@ async fn a_file_that_cannot_be_freed_keeps_no_other() {
 
 /// Brick 1 is away, and so many files of which it has a second chunk are cut to 10 bytes.
 async fn missed_cuts(count: usize) -> (Cluster, Client, Vec<Ino>) {
-    let cluster = Cluster::new(2, |_| {}).await;
+    let cluster = Cluster::new(2, |config| config.entry_patience = Duration::from_secs(1)).await;
     let client = cluster.client(1).await;
     let mut files = Vec::new();
     for number in 0..count {
@@ -309,6 +309,14 @@ async fn removed_files_wait_a_while_for_a_brick_that_comes_back() {
     client.unlink("removed").await;
     gone(&client, removed).await;
     assert!(begun.elapsed() >= Duration::from_secs(1));
+    let mut quickest = LONG;
+    for _ in 0..3 {
+        let (next, begun) = (client.file("next", 100).await, Instant::now());
+        client.unlink("next").await;
+        gone(&client, next).await;
+        quickest = quickest.min(begun.elapsed());
+    }
+    assert!(quickest < Duration::from_secs(1), "it is waited for again at once");
 }
 
 /// Every round finds something, and one of the files is removed during the third of four.
@@ -328,6 +336,14 @@ async fn rounds_begin_anew_when_their_cuts_change() {
     assert!(cuts.iter().filter(|cut| **cut == (files[1], 10)).count() >= 3 + 4, "{cuts:?}");
 }
 
+async fn until_one_is_synced(cluster: &Cluster) {
+    until("a brick is synced", async || {
+        let mut members = cluster.map().await.chains.into_values().flat_map(|chain| chain.members);
+        members.find(|member| member.state == MemberState::Syncing)
+    })
+    .await;
+}
+
 /// While all bricks always owe some cut, `event` has one of them synced.
 async fn syncs_among_steady_cuts(cluster: &Cluster, event: impl Future<Output = ()>) {
     cluster.bricks.iter().for_each(|brick| brick.slow.store(true, Ordering::SeqCst));
@@ -343,11 +359,7 @@ async fn syncs_among_steady_cuts(cluster: &Cluster, event: impl Future<Output = 
         });
     }
     event.await;
-    until("a brick is synced", async || {
-        let mut members = cluster.map().await.chains.into_values().flat_map(|chain| chain.members);
-        members.find(|member| member.state == MemberState::Syncing)
-    })
-    .await;
+    until_one_is_synced(cluster).await;
     assert!(cutters.try_join_next().is_none());
 }
 
@@ -362,6 +374,37 @@ async fn steady_cuts_keep_no_chain_from_moving() {
     let cluster = Cluster::new(3, |_| {}).await;
     let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true };
     syncs_among_steady_cuts(&cluster, async { drop(cluster.ask(drain).await.unwrap()) }).await;
+}
+
+/// Files are removed faster than bricks free them, and those are further behind than a lull makes up for.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steady_removals_keep_no_chain_from_moving() {
+    let cluster = Cluster::new(3, |_| {}).await;
+    for brick in &cluster.bricks {
+        *brick.disk.lock().await = Some(Duration::from_millis(3));
+        brick.gate.send_replace(false);
+    }
+    let (mut removers, removes) = (tokio::task::JoinSet::new(), tokio::sync::watch::Sender::new(true));
+    for node in 10..26 {
+        let (client, removes) = (cluster.client(node).await, removes.clone());
+        removers.spawn(async move {
+            // 500 a second by all of them, twice what a brick can do.
+            let mut pace = tokio::time::interval(Duration::from_millis(32));
+            while *removes.borrow() {
+                pace.tick().await;
+                client.file(&node.to_string(), 100 << 20).await;
+                client.unlink(&node.to_string()).await;
+            }
+        });
+    }
+    until("they are behind", async || (cluster.status().await.trims > 400).then_some(())).await;
+    cluster.ask(ClusterRequest::DrainBrick { brick: BrickId(0), drain: true }).await.unwrap();
+    for brick in &cluster.bricks {
+        brick.gate.send_replace(true);
+    }
+    until_one_is_synced(&cluster).await;
+    removes.send_replace(false);
+    removers.join_all().await;
 }
 
 async fn gone_for_good(client: &Client, cluster: &Cluster, ino: Ino) {

@@ -1,0 +1,63 @@
+//! How fast removed files are freed while a brick is kept out of chains by the cuts that it owes. Nobody waits for them to be freed, so
+//! they could come faster than it catches up.
+//!
+//! 1. They are held to half its pace, and at the end until it is in (`steady_removals_keep_no_chain_from_moving`).
+//! 2. One that comes no further is waited for [a while](crate::Config::entry_patience), and then not for ten times as long
+//!    (`removed_files_wait_a_while_for_a_brick_that_comes_back`).
+
+use tokio::time::{Instant, sleep_until};
+
+use crate::error::Error;
+use crate::machine::bricks::is_coming_back;
+use crate::namespace::Namespace;
+
+const REST: u32 = 10;
+
+/// See the module's head.
+#[derive(Debug, Default)]
+pub struct Pace {
+    free_until: Option<Instant>,
+}
+
+impl Pace {
+    /// Returns when so many removed files may be freed.
+    ///
+    /// # Errors
+    /// If the state can't be read.
+    pub async fn before_freeing(&mut self, namespace: &Namespace, files: usize) -> Result<(), Error> {
+        let is_due = self.free_until.is_none_or(|then| then <= Instant::now());
+        if is_due && !catches_up(namespace, 2 * files as u64).await? {
+            self.free_until = Some(Instant::now() + namespace.config.entry_patience * REST);
+        }
+        namespace.watchers.after_lull().await;
+        Ok(())
+    }
+}
+
+/// Waits until nobody is kept out, or who is owes so many cuts fewer. `false`: it comes no further.
+async fn catches_up(namespace: &Namespace, cuts: u64) -> Result<bool, Error> {
+    let (mut trimmed, mut awaited) =
+        (namespace.watchers.trimmed.subscribe(), namespace.watchers.awaited.subscribe());
+    let Some(first) = most_owed(namespace)? else { return Ok(true) };
+    let (mut least, mut since) = (first, Instant::now());
+    while first - least < cuts {
+        tokio::select! {
+            Ok(()) = trimmed.changed() => {}
+            Ok(()) = awaited.changed() => {}
+            () = sleep_until(since + namespace.config.entry_patience) => return Ok(false),
+        }
+        let Some(owed) = most_owed(namespace)? else { break };
+        if owed < least {
+            (least, since) = (owed, Instant::now());
+        }
+    }
+    Ok(true)
+}
+
+/// By one of the bricks that are kept out, if there is any.
+fn most_owed(namespace: &Namespace) -> Result<Option<u64>, Error> {
+    let (map, owed) = (namespace.map(), namespace.counters()?.owed);
+    let mut bricks = namespace.watchers.awaited.borrow().clone();
+    bricks.extend(owed.keys().filter(|brick| is_coming_back(&map, **brick)));
+    Ok(bricks.iter().map(|brick| owed.get(brick).copied().unwrap_or(0)).max())
+}
