@@ -2,7 +2,8 @@
 //!
 //! A [survey] finds which chunks differ in version, length or digest, page by page: thousands a second. Only those are looked
 //! at, under their gates; where a member lacks little of them it gets [many in a call](crate::ops::bundle). Those that have gone or changed
-//! meanwhile are asked about side by side: no round trip for each is waited for (`files_that_come_and_go_do_not_hold_up_a_resync`).
+//! meanwhile are asked about side by side: no round trip for each is waited for (`files_that_come_and_go_do_not_hold_up_a_resync`). So does a member
+//! ask for what takes little or no data: until it is through it cuts no file (`a_member_that_lags_with_its_trims_is_soon_sure`).
 //!
 //! A member that is brought up to date and has no room for a chunk gets all the same what takes no more room; after a second refusal, only
 //! word of what is gone. That may be enough for the next pass (`tests`: `a_full_brick_catches_up`).
@@ -22,6 +23,11 @@ use crate::chain::trails::Stamp;
 use crate::ops::bundle::{Bundles, Dealt};
 use crate::ops::pull::pull;
 use crate::ops::{copy, dropping, inspect, settle, survey};
+
+/// A member asks for so many chunks side by side,
+const SIDE_BY_SIDE: usize = 64;
+/// of those of which its head has no more bytes than this.
+const LITTLE_BYTES: u64 = 16 << 10;
 
 /// Whose copy counts where they differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +70,11 @@ pub async fn compare(
         done.chunks += pairs.len() as u64;
         let (equal, mut different): (VecDeque<_>, VecDeque<_>) = pairs.into_iter().partition(Pair::is_equal);
         passed(equal.iter().map(|pair| bytes(pair.ours)).sum());
+        if rule == Rule::Theirs {
+            let given = ask_for_little_ones(brick, place, &mut different).await;
+            done.different += given.len() as u64;
+            passed(given.iter().map(|pair| bytes(pair.ours)).sum());
+        }
         while !different.is_empty() {
             let Dealt { given, outdated, mut left } = match rule == Rule::Ours && refusals == 0 {
                 true => bundles.deal(&mut different).await?,
@@ -109,6 +120,23 @@ fn is_worth_a_try(pair: &Pair, refusals: u32) -> bool {
         1 => bytes(pair.ours) <= bytes(pair.theirs),
         _ => pair.ours.is_none(),
     }
+}
+
+/// Has the head level the chunks of which it has little or nothing, and takes them out of `different`. After a failure the rest stays
+/// there: one at a time may still be taken, and an error comes again.
+async fn ask_for_little_ones(brick: &Brick, place: &Place, different: &mut VecDeque<Pair>) -> Vec<Pair> {
+    let (little, large): (Vec<_>, Vec<_>) =
+        different.drain(..).partition(|pair| bytes(pair.theirs) <= LITTLE_BYTES);
+    let mut given = Vec::new();
+    for some in little.chunks(SIDE_BY_SIDE) {
+        let answers = join_all(some.iter().map(|pair| settle::ask_to_level(brick, place, pair.key))).await;
+        if answers.iter().any(Result::is_err) {
+            break;
+        }
+        given.extend(some);
+    }
+    different.extend(little.into_iter().skip(given.len()).chain(large));
+    given
 }
 
 /// What a second look at a member's copy has found.

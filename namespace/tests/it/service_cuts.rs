@@ -379,7 +379,7 @@ async fn steady_cuts_keep_no_chain_from_moving() {
 /// Files are removed faster than bricks free them, and those are further behind than a lull makes up for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn steady_removals_keep_no_chain_from_moving() {
-    let cluster = Cluster::new(3, |_| {}).await;
+    let cluster = Cluster::new(3, |config| config.brick_grace = Duration::from_secs(1)).await;
     for brick in &cluster.bricks {
         *brick.disk.lock().await = Some(Duration::from_millis(3));
         brick.gate.send_replace(false);
