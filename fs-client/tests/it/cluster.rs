@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, OpenOptions};
 use bytes::Bytes;
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, ChunkSummary, Extent};
+use wire::brick::{
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, ChunkSummary, Extent, WriterId,
+};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{
     BootId, BrickId, ChainEpoch, ChainId, ChunkVersion, ClusterId, Ino, MapEpoch, NodeId, StoreId,
@@ -137,8 +139,9 @@ pub struct World {
     pub map: tokio::sync::watch::Sender<ClusterMap>,
     pub bricks: Mutex<BTreeMap<BrickId, FakeBrick>>,
     pub fault: Mutex<Option<FaultRule>>,
-    /// Changes being carried out: chunk, start and end.
-    pub changing: Mutex<Vec<(ChunkKey, u32, u32)>>,
+    /// Changes being carried out: chunk, start, end, and whose.
+    pub changing: Mutex<Vec<(ChunkKey, u32, u32, WriterId)>>,
+    /// How often one met another over the same bytes. A further attempt at the same one is none: bricks know it again.
     pub overlaps: AtomicUsize,
     pub changing_bytes: AtomicU64,
     pub most_changing_bytes: AtomicU64,
@@ -341,21 +344,22 @@ impl TypedHandler<BrickProtocol> for BrickService {
             let rule = world.fault.lock().unwrap().clone();
             let fault = rule.and_then(|rule| rule(call.brick, &call.request));
             let run = match &call.request {
-                BrickRequest::Change { key, change, .. } => {
+                BrickRequest::Change { key, change, writer, .. } => {
                     let (from, len) = match change {
                         Change::Write { offset } => (*offset, payload.len() as u32),
                         Change::Punch { offset, len } => (*offset, *len),
                     };
-                    Some((*key, from, from + len))
+                    Some((*key, from, from + len, *writer))
                 }
                 _ => None,
             };
-            if let Some((key, from, to)) = run {
+            if let Some((key, from, to, writer)) = run {
                 let mut changing = world.changing.lock().unwrap();
-                if changing.iter().any(|(k, f, t)| *k == key && *f < to && from < *t) {
-                    world.overlaps.fetch_add(1, Ordering::Relaxed);
+                for met in changing.iter().filter(|(k, f, t, _)| *k == key && *f < to && from < *t) {
+                    eprintln!("{run:?} meets {met:?}");
+                    world.overlaps.fetch_add(usize::from(met.3 != writer), Ordering::Relaxed);
                 }
-                changing.push((key, from, to));
+                changing.push((key, from, to, writer));
                 drop(changing);
                 let now = world.changing_bytes.fetch_add(payload.len() as u64, Ordering::SeqCst)
                     + payload.len() as u64;
