@@ -186,6 +186,8 @@ fn records_in_files(
         Ok(std::fs::read_to_string(cluster.brick_dir(1).join("hints"))?.lines().count() as u64 >= files)
     })?;
     cluster.bricks[1].host().cut()?;
+    // What is sent to it before would wait in TCP, and pass the link beside the resync.
+    wait::until_true("it is missed", LIMIT, || Ok(!status::all_whole(&cluster.status()?)?))?;
     let changed = write(&mut cluster, 1, every, record)?;
     then(&mut cluster.bricks[0])?;
     let moved = on_the_link_until_whole(&cluster)?;
