@@ -141,8 +141,9 @@ pub struct World {
     pub fault: Mutex<Option<FaultRule>>,
     /// Changes being carried out: chunk, start, end, and whose.
     pub changing: Mutex<Vec<(ChunkKey, u32, u32, WriterId)>>,
-    /// How often one met another over the same bytes. A further attempt at the same one is none: bricks know it again.
+    /// How often one met another over the same bytes. Also itself, unless a brick was restarted: who hears of that tries again at once.
     pub overlaps: AtomicUsize,
+    restarts: AtomicUsize,
     pub changing_bytes: AtomicU64,
     pub most_changing_bytes: AtomicU64,
     pub changes: AtomicU64,
@@ -161,6 +162,7 @@ impl World {
 
     /// A brick loses what it had not committed and comes back with a new life.
     pub fn restart(&self, brick: BrickId) {
+        self.restarts.fetch_add(1, Ordering::SeqCst);
         let boot = {
             let mut bricks = self.bricks.lock().unwrap();
             let brick = bricks.get_mut(&brick).unwrap();
@@ -357,7 +359,8 @@ impl TypedHandler<BrickProtocol> for BrickService {
                 let mut changing = world.changing.lock().unwrap();
                 for met in changing.iter().filter(|(k, f, t, _)| *k == key && *f < to && from < *t) {
                     eprintln!("{run:?} meets {met:?}");
-                    world.overlaps.fetch_add(usize::from(met.3 != writer), Ordering::Relaxed);
+                    let is_excused = met.3 == writer && world.restarts.load(Ordering::SeqCst) > 0;
+                    world.overlaps.fetch_add(usize::from(!is_excused), Ordering::Relaxed);
                 }
                 changing.push((key, from, to, writer));
                 drop(changing);
@@ -446,6 +449,7 @@ impl Cluster {
             fault: Mutex::default(),
             changing: Mutex::default(),
             overlaps: AtomicUsize::new(0),
+            restarts: AtomicUsize::new(0),
             changing_bytes: AtomicU64::new(0),
             most_changing_bytes: AtomicU64::new(0),
             changes: AtomicU64::new(0),

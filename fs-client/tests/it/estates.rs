@@ -223,9 +223,9 @@ async fn who_is_far_ahead_with_attributes_waits() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
     m.run(|root| fs::create_dir(root.join("dir")).unwrap()).await;
     until_owned(&m, "dir").await;
-    // It stays open. The kernel tells of a close when it likes, and a change that meets one is asked for.
-    let file = m.run(|root| File::create_new(root.join("dir/new")).unwrap()).await;
-    let ino = m.client.resolve(b"dir/new", true).await.unwrap().ino;
+    // Not through the kernel: that tells of a close when it likes, and a change that meets one is asked for.
+    let file = m.client.create_path(b"dir/new", 0o644, read_write()).await.unwrap();
+    let ino = file.ino();
     m.cluster.namespace.no_steps.store(true, Ordering::SeqCst);
     let done = AtomicU64::new(0);
     let program = async {
@@ -239,7 +239,7 @@ async fn who_is_far_ahead_with_attributes_waits() {
     assert!((MAX_UNTOLD as u64 / 2..=MAX_UNTOLD as u64).contains(&ahead), "it waited after {ahead} changes");
     m.client.sync_all().await.unwrap();
     assert_eq!(m.cluster.namespace.attr_of(ino).mode, 5999 % 512);
-    m.run(move |_| drop(file)).await;
+    m.client.release(file).await.unwrap();
     m.end().await;
 }
 
