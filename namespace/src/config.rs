@@ -40,8 +40,6 @@ pub const TRIM_QUEUE: usize = 65536;
 pub const COLLECT_PAGE: u32 = 1024;
 /// Most chunks told by one command that are of no use.
 pub const COLLECT_CHUNKS: usize = 256;
-/// Orphans looked at in one pass of the loop that frees them.
-pub const RECLAIM_PASS: usize = 4096;
 /// Problems a check tells at most.
 pub const CHECK_PROBLEMS: usize = 1000;
 /// Flaws of a phase that are mended after one look at everything, at most.
@@ -135,8 +133,8 @@ pub struct Config {
     pub call_back: Duration,
     /// Longest time one trim may take on a brick. Default 5 s.
     pub trim_timeout: Duration,
-    /// Removed files wait so long for a brick that is to enter chains, and comes no further with the cuts that it owes.
-    pub entry_patience: Duration,
+    /// Removed files wait so long for a brick that is far behind with its cuts or is to enter chains, and comes no further. Default 13 s.
+    pub freeing_patience: Duration,
     /// Longest time a call waits for trims before it is told to try again, shorter than clients wait for an answer. Default 8 s.
     pub trim_wait: Duration,
     /// How often orphans and trims nobody spoke of are looked for. Default 2 s.
@@ -212,7 +210,7 @@ impl Config {
             stall: Duration::from_secs(1),
             call_back: Duration::from_secs(1),
             trim_timeout: Duration::from_secs(5),
-            entry_patience: crate::cuts::lull::HAD_WITHIN,
+            freeing_patience: crate::cuts::lull::HAD_WITHIN,
             trim_wait: Duration::from_secs(8),
             sweep: Duration::from_secs(2),
             collect: Duration::from_secs(3600),

@@ -14,7 +14,7 @@ use wire::id::Ino;
 use wire::meta::Timestamp;
 
 use crate::background::{Stop, stopped};
-use crate::config::{RECLAIM_INODES, RECLAIM_PASS};
+use crate::config::RECLAIM_INODES;
 use crate::cuts::pace::Pace;
 use crate::error::Error;
 use crate::machine::command::Op;
@@ -65,14 +65,15 @@ fn waits_for_sessions(namespace: &Namespace) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Looks at all orphans once.
+/// Looks at all orphans once. Not at files that are made meanwhile: older ones would wait as long as those come and go
+/// (`an_old_file_is_freed_among_steady_removals`).
 async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result<(), Error> {
-    let mut from = keys::orphan(Ino(0));
+    let (mut from, end) = (Ino(0), Ino(namespace.counters()?.next_ino));
     loop {
-        let orphans = page(namespace, &from)?;
+        let orphans = page(namespace, from)?;
         let Some(last) = orphans.last() else { return Ok(()) };
-        from = keys::orphan(Ino(last.0.saturating_add(1)));
-        let full = orphans.len() == RECLAIM_PASS;
+        from = Ino(last.0.saturating_add(1));
+        let is_last = orphans.len() < RECLAIM_INODES || from >= end;
         tokio::select! {
             () = stopped(stop) => return Ok(()),
             waited = pace.before_freeing(namespace, orphans.len()) => waited?,
@@ -84,15 +85,15 @@ async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result
             }
         }
         let free = lock(&namespace.watchers.opens).free(&unwritten);
-        for some in free.chunks(RECLAIM_INODES) {
-            let freed = namespace.propose(Op::Reclaim(some.to_vec())).await;
-            lock(&namespace.watchers.opens).freed(some);
+        if !free.is_empty() {
+            let freed = namespace.propose(Op::Reclaim(free.clone())).await;
+            lock(&namespace.watchers.opens).freed(&free);
             match freed {
-                Ok(_) => namespace.metrics.reclaim(some.len() as u64),
+                Ok(_) => namespace.metrics.reclaim(free.len() as u64),
                 Err(status) => warn!(%status, "could not free removed files; trying again"),
             }
         }
-        if !full {
+        if is_last {
             return Ok(());
         }
     }
@@ -107,11 +108,11 @@ fn is_young(namespace: &Namespace, ino: Ino) -> Result<bool, Error> {
     Ok(inode.is_some_and(|inode| young.contains(&inode.ctime)))
 }
 
-fn page(namespace: &Namespace, from: &[u8]) -> Result<Vec<Ino>, Error> {
+fn page(namespace: &Namespace, from: Ino) -> Result<Vec<Ino>, Error> {
     let mut orphans = Vec::new();
-    namespace.db.scan(from, &keys::after(b"O"), &mut |key, _| {
+    namespace.db.scan(&keys::orphan(from), &keys::after(b"O"), &mut |key, _| {
         orphans.extend(keys::first(key).map(Ino));
-        Ok(if orphans.len() < RECLAIM_PASS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if orphans.len() < RECLAIM_INODES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     Ok(orphans)
 }

@@ -1,16 +1,21 @@
-//! How fast removed files are freed while a brick is kept out of chains by the cuts that it owes. Nobody waits for them to be freed, so
-//! they could come faster than it catches up.
+//! How fast removed files are freed while a brick is far behind with its cuts, or kept out of chains by them. Nobody waits for them to be
+//! freed, so they could come faster than it catches up.
 //!
 //! 1. They are held to half its pace, and at the end until it is in (`steady_removals_keep_no_chain_from_moving`).
-//! 2. One that comes no further is waited for [a while](crate::Config::entry_patience), and then not for ten times as long
+//! 2. One that comes no further is waited for [a while](crate::Config::freeing_patience), and then not for ten times as long
 //!    (`removed_files_wait_a_while_for_a_brick_that_comes_back`).
+//! 3. So the members of a chain are never far apart (`no_brick_frees_far_ahead_of_its_fellow`). What one has freed and another has not is
+//!    levelled when they compare their copies, and for that writers and cuts wait.
 
 use tokio::time::{Instant, sleep_until};
 
+use crate::config::TRIMS_A_BRICK;
 use crate::error::Error;
 use crate::machine::bricks::is_coming_back;
 use crate::namespace::Namespace;
 
+/// A brick that owes more cuts is far behind. Enough to keep it busy until the next are recorded.
+const FAR_BEHIND: u64 = 4 * TRIMS_A_BRICK as u64;
 const REST: u32 = 10;
 
 /// See the module's head.
@@ -27,14 +32,14 @@ impl Pace {
     pub async fn before_freeing(&mut self, namespace: &Namespace, files: usize) -> Result<(), Error> {
         let is_due = self.free_until.is_none_or(|then| then <= Instant::now());
         if is_due && !catches_up(namespace, 2 * files as u64).await? {
-            self.free_until = Some(Instant::now() + namespace.config.entry_patience * REST);
+            self.free_until = Some(Instant::now() + namespace.config.freeing_patience * REST);
         }
         namespace.watchers.after_lull().await;
         Ok(())
     }
 }
 
-/// Waits until nobody is kept out, or who is owes so many cuts fewer. `false`: it comes no further.
+/// Waits until nobody is far behind or kept out, or who is owes so many cuts fewer. `false`: it comes no further.
 async fn catches_up(namespace: &Namespace, cuts: u64) -> Result<bool, Error> {
     let (mut trimmed, mut awaited) =
         (namespace.watchers.trimmed.subscribe(), namespace.watchers.awaited.subscribe());
@@ -44,7 +49,7 @@ async fn catches_up(namespace: &Namespace, cuts: u64) -> Result<bool, Error> {
         tokio::select! {
             Ok(()) = trimmed.changed() => {}
             Ok(()) = awaited.changed() => {}
-            () = sleep_until(since + namespace.config.entry_patience) => return Ok(false),
+            () = sleep_until(since + namespace.config.freeing_patience) => return Ok(false),
         }
         let Some(owed) = most_owed(namespace)? else { break };
         if owed < least {
@@ -54,10 +59,11 @@ async fn catches_up(namespace: &Namespace, cuts: u64) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// By one of the bricks that are kept out, if there is any.
+/// By one of the bricks that are far behind or kept out, if there is any.
 fn most_owed(namespace: &Namespace) -> Result<Option<u64>, Error> {
     let (map, owed) = (namespace.map(), namespace.counters()?.owed);
     let mut bricks = namespace.watchers.awaited.borrow().clone();
-    bricks.extend(owed.keys().filter(|brick| is_coming_back(&map, **brick)));
+    let lags = |brick, cuts| (cuts > FAR_BEHIND && map.is_alive(brick)) || is_coming_back(&map, brick);
+    bricks.extend(owed.iter().filter(|(brick, cuts)| lags(**brick, **cuts)).map(|(brick, _)| brick));
     Ok(bricks.iter().map(|brick| owed.get(brick).copied().unwrap_or(0)).max())
 }

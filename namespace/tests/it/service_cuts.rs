@@ -234,7 +234,7 @@ async fn a_file_that_cannot_be_freed_keeps_no_other() {
 
 /// Brick 1 is away, and so many files of which it has a second chunk are cut to 10 bytes.
 async fn missed_cuts(count: usize) -> (Cluster, Client, Vec<Ino>) {
-    let cluster = Cluster::new(2, |config| config.entry_patience = Duration::from_secs(1)).await;
+    let cluster = Cluster::new(2, |config| config.freeing_patience = Duration::from_secs(1)).await;
     let client = cluster.client(1).await;
     let mut files = Vec::new();
     for number in 0..count {
@@ -376,35 +376,79 @@ async fn steady_cuts_keep_no_chain_from_moving() {
     syncs_among_steady_cuts(&cluster, async { drop(cluster.ask(drain).await.unwrap()) }).await;
 }
 
-/// Files are removed faster than bricks free them, and those are further behind than a lull makes up for.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn steady_removals_keep_no_chain_from_moving() {
-    let cluster = Cluster::new(3, |config| config.brick_grace = Duration::from_secs(1)).await;
+/// Makes and removes 500 files a second, until it is dropped.
+async fn steady_removals(cluster: &Cluster) {
+    let remover = async |node| {
+        let (client, name) = (cluster.client(node).await, format!("{node}"));
+        let mut pace = tokio::time::interval(Duration::from_millis(32));
+        loop {
+            pace.tick().await;
+            client.file(&name, 100 << 20).await;
+            client.unlink(&name).await;
+        }
+    };
+    futures_util::future::join_all((10..26).map(remover)).await;
+}
+
+/// Runs `test` while files are removed twice as fast as bricks free them, once these are further behind than a lull makes up for.
+async fn among_steady_removals(cluster: &Cluster, test: impl Future<Output = ()>) {
     for brick in &cluster.bricks {
         *brick.disk.lock().await = Some(Duration::from_millis(3));
         brick.gate.send_replace(false);
     }
-    let (mut removers, removes) = (tokio::task::JoinSet::new(), tokio::sync::watch::Sender::new(true));
-    for node in 10..26 {
-        let (client, removes) = (cluster.client(node).await, removes.clone());
-        removers.spawn(async move {
-            // 500 a second by all of them, twice what a brick can do.
-            let mut pace = tokio::time::interval(Duration::from_millis(32));
-            while *removes.borrow() {
-                pace.tick().await;
-                client.file(&node.to_string(), 100 << 20).await;
-                client.unlink(&node.to_string()).await;
-            }
-        });
+    let when_behind = async {
+        until("they are behind", async || (cluster.status().await.orphans > 512).then_some(())).await;
+        for brick in &cluster.bricks {
+            brick.gate.send_replace(true);
+        }
+        test.await;
+    };
+    tokio::select! {
+        () = steady_removals(cluster) => unreachable!("they have no end"),
+        () = when_behind => {}
     }
-    until("they are behind", async || (cluster.status().await.trims > 400).then_some(())).await;
-    cluster.ask(ClusterRequest::DrainBrick { brick: BrickId(0), drain: true }).await.unwrap();
-    for brick in &cluster.bricks {
-        brick.gate.send_replace(true);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steady_removals_keep_no_chain_from_moving() {
+    let cluster = Cluster::new(3, |config| config.brick_grace = Duration::from_secs(1)).await;
+    let drain = async {
+        cluster.ask(ClusterRequest::DrainBrick { brick: BrickId(0), drain: true }).await.unwrap();
+        until_one_is_synced(&cluster).await;
+    };
+    among_steady_removals(&cluster, drain).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_file_is_freed_among_steady_removals() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    let old = client.file("old", 100).await;
+    let remove = async {
+        let freed = || cluster.bricks[0].cuts.lock().unwrap().len();
+        until("a long pass has begun", async || (freed() > 300).then_some(())).await;
+        client.unlink("old").await;
+        gone(&client, old).await;
+    };
+    among_steady_removals(&cluster, remove).await;
+}
+
+/// Until that one is dead.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_brick_frees_far_ahead_of_its_fellow() {
+    let cluster = Cluster::new(2, |config| config.freeing_patience = 10 * LONG).await;
+    cluster.bricks[1].gate.send_replace(false);
+    let freed = || cluster.bricks[0].cuts.lock().unwrap().len();
+    let many_wait = async || {
+        assert!(freed() <= 512, "{} are freed", freed());
+        (cluster.status().await.orphans > 600).then_some(())
+    };
+    tokio::select! {
+        () = steady_removals(&cluster) => unreachable!("they have no end"),
+        () = until("many wait", many_wait) => {}
     }
-    until_one_is_synced(&cluster).await;
-    removes.send_replace(false);
-    removers.join_all().await;
+    cluster.bricks[1].beats.store(false, Ordering::SeqCst);
+    until("they are freed", async || (freed() > 256 + 600).then_some(())).await;
 }
 
 async fn gone_for_good(client: &Client, cluster: &Cluster, ino: Ino) {
