@@ -2,13 +2,13 @@
 //!
 //! A [survey] finds which chunks differ in version, length or digest, page by page: thousands a second. Only those are looked
 //! at, under their gates; where a member lacks little of them it gets [many in a call](crate::ops::bundle). Those that have gone or changed
-//! meanwhile are asked about side by side: no round trip for each is waited for (`files_that_come_and_go_do_not_hold_up_a_resync`). So does a member
-//! ask for what takes little or no data: until it is through it cuts no file (`a_member_that_lags_with_its_trims_is_soon_sure`).
+//! meanwhile are asked about side by side: no round trip for each is waited for (`files_that_come_and_go_do_not_hold_up_a_resync`). Serving members
+//! level so all that takes little or no data: until they are through, cuts and writers wait (`members_that_are_apart_with_their_trims_are_soon_sure`).
 //!
 //! A member that is brought up to date and has no room for a chunk gets all the same what takes no more room; after a second refusal, only
 //! word of what is gone. That may be enough for the next pass (`tests`: `a_full_brick_catches_up`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::future::join_all;
 use wire::brick::ChunkSummary;
@@ -24,9 +24,9 @@ use crate::ops::bundle::{Bundles, Dealt};
 use crate::ops::pull::pull;
 use crate::ops::{copy, dropping, inspect, settle, survey};
 
-/// A member asks for so many chunks side by side,
+/// Serving members level so many chunks side by side,
 const SIDE_BY_SIDE: usize = 64;
-/// of those of which its head has no more bytes than this.
+/// of those of which no more bytes than this may have to travel.
 const LITTLE_BYTES: u64 = 16 << 10;
 
 /// Whose copy counts where they differ.
@@ -70,8 +70,8 @@ pub async fn compare(
         done.chunks += pairs.len() as u64;
         let (equal, mut different): (VecDeque<_>, VecDeque<_>) = pairs.into_iter().partition(Pair::is_equal);
         passed(equal.iter().map(|pair| bytes(pair.ours)).sum());
-        if rule == Rule::Theirs {
-            let given = ask_for_little_ones(brick, place, &mut different).await;
+        if rule != Rule::Ours {
+            let given = level_little_ones(brick, place, other, rule, &mut different).await;
             done.different += given.len() as u64;
             passed(given.iter().map(|pair| bytes(pair.ours)).sum());
         }
@@ -122,21 +122,36 @@ fn is_worth_a_try(pair: &Pair, refusals: u32) -> bool {
     }
 }
 
-/// Has the head level the chunks of which it has little or nothing, and takes them out of `different`. After a failure the rest stays
-/// there: one at a time may still be taken, and an error comes again.
-async fn ask_for_little_ones(brick: &Brick, place: &Place, different: &mut VecDeque<Pair>) -> Vec<Pair> {
-    let (little, large): (Vec<_>, Vec<_>) =
-        different.drain(..).partition(|pair| bytes(pair.theirs) <= LITTLE_BYTES);
-    let mut given = Vec::new();
+/// Levels the chunks that take little or no data, and takes them out of `different`. Those that fail stay there, and so does the rest if all
+/// of a turn fail: one at a time may still be taken, and an error comes again.
+async fn level_little_ones(
+    brick: &Brick,
+    place: &Place,
+    other: BrickId,
+    rule: Rule,
+    different: &mut VecDeque<Pair>,
+) -> Vec<Pair> {
+    let is_little = |pair: &&Pair| {
+        bytes(pair.theirs) <= LITTLE_BYTES && (rule == Rule::Theirs || bytes(pair.ours) <= LITTLE_BYTES)
+    };
+    let little: Vec<Pair> = different.iter().filter(is_little).copied().collect();
+    let mut levelled = BTreeMap::new();
     for some in little.chunks(SIDE_BY_SIDE) {
-        let answers = join_all(some.iter().map(|pair| settle::ask_to_level(brick, place, pair.key))).await;
-        if answers.iter().any(Result::is_err) {
+        let answers = join_all(some.iter().map(|pair| level(brick, place, other, rule, pair))).await;
+        for (pair, answer) in some.iter().zip(&answers) {
+            match answer {
+                Ok(_) => drop(levelled.insert(pair.key, *pair)),
+                Err(status) => {
+                    tracing::debug!(brick = %brick.id, chunk = %pair.key, %status, "is tried alone")
+                }
+            }
+        }
+        if answers.iter().all(Result::is_err) {
             break;
         }
-        given.extend(some);
     }
-    different.extend(little.into_iter().skip(given.len()).chain(large));
-    given
+    different.retain(|pair| !levelled.contains_key(&pair.key));
+    levelled.into_values().collect()
 }
 
 /// What a second look at a member's copy has found.
@@ -181,17 +196,19 @@ async fn level(
     rule: Rule,
     listed: &Pair,
 ) -> Result<bool, Status> {
-    if rule == Rule::Theirs {
+    match rule {
         // Under its gate, since changes of the chunk may be on their way here.
-        settle::ask_to_level(brick, place, listed.key).await?;
-        return Ok(true);
+        Rule::Theirs => settle::ask_to_level(brick, place, listed.key).await.map(|()| true),
+        // A new head waits for no turn and keeps no pace: writers wait for it. What is equal by now may have been taken by an attempt that failed.
+        Rule::Higher => level_gated(brick, place, other, rule, listed).await.map(|_| true),
+        Rule::Ours => {
+            let turn = brick.syncs.turn(other, Lane::Chunks).await;
+            let sent = level_gated(brick, place, other, rule, listed).await?;
+            drop(turn);
+            brick.copying.passed(sent.unwrap_or(0)).await;
+            Ok(sent.is_some())
+        }
     }
-    // A new head waits for no turn: writers wait for it.
-    let turn = if rule == Rule::Ours { Some(brick.syncs.turn(other, Lane::Chunks).await) } else { None };
-    let sent = level_gated(brick, place, other, rule, listed).await?;
-    drop(turn);
-    brick.copying.passed(sent.unwrap_or(0)).await;
-    Ok(sent.is_some())
 }
 
 /// Returns the bytes of data that were sent, unless the copies were equal.

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::{try_join, try_join_all};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use wire::brick::{BrickRequest, ChainRef};
@@ -82,6 +83,12 @@ async fn one(brick: &Brick, chain: ChainRef) -> Result<(), Status> {
     // What is taken from a later one the earlier ones have to be given, too.
     let several = others.len() > 1;
     while pass(brick, &place, &others, rule).await? && several {}
+    if rule == Rule::Higher {
+        // A copy that is newer and does not count may have given way (see `compare`), also in an attempt that failed afterwards: who
+        // looked for it and did not find it must not see it when a member loses its memory.
+        let there = try_join_all(others.iter().map(|other| commit_there(brick, &place, *other)));
+        try_join(brick.commit(), there).await?;
+    }
     brick.maps.set_sure(chain);
     tracing::debug!(brick = %brick.id, chain = %chain.id, "copies are those of the chain");
     Ok(())
@@ -94,12 +101,6 @@ async fn pass(brick: &Brick, place: &Place, others: &[BrickId], rule: Rule) -> R
         let done = compare(brick, place, other, rule, |_| {}).await?;
         if done.different > 0 {
             differed = true;
-            if rule == Rule::Higher {
-                // A copy that is newer and does not count may have given way (see `compare`): who
-                // looked for it and did not find it must not see it when a member loses its memory.
-                brick.commit().await?;
-                commit_there(brick, place, other).await?;
-            }
             tracing::info!(brick = %brick.id, chain = %place.chain.id, %other, chunks = done.chunks,
                 different = done.different, "levelled copies");
         }

@@ -415,21 +415,28 @@ async fn files_that_come_and_go_do_not_hold_up_a_resync() {
     assert_eq!(cluster.holds(1).await.len(), 1);
 }
 
-/// It begins to serve, far away, with files that only the head has freed yet.
+/// One begins to serve, far away, with files that only the other has freed yet: behind a head that is sure, or one that has missed an epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lags_with_its_trims_is_soon_sure() {
+async fn members_that_are_apart_with_their_trims_are_soon_sure() {
     const WAY_MS: u64 = 200;
-    let (cluster, link) = pair_with_a_link(200).await;
-    for ino in 2..=200 {
-        cluster.trim(0, ino, 0).await;
+    for (epochs, chunks_left) in [(1, 1), (2, 200)] {
+        let (cluster, link) = pair_with_a_link(200).await;
+        for ino in 2..=200 {
+            cluster.trim(0, ino, 0).await;
+        }
+        cluster.write(key(1, 0), 0, &[2; 100_000]).await;
+        link.way_ms.store(WAY_MS, SeqCst);
+        let begun = std::time::Instant::now();
+        cluster.namespace.change(|map| {
+            let chain = map.chains.get_mut(&CHAIN).unwrap();
+            chain.members[1].state = Serving;
+            chain.epoch.0 += epochs;
+        });
+        cluster.until_readable(&[0, 1]).await;
+        assert!(begun.elapsed() < Duration::from_millis(100 * WAY_MS), "it took {:?}", begun.elapsed());
+        cluster.until_equal(0, 1).await;
+        assert_eq!(cluster.holds(1).await.len(), chunks_left);
     }
-    cluster.write(key(1, 0), 0, &[2; 100_000]).await;
-    link.way_ms.store(WAY_MS, SeqCst);
-    let begun = std::time::Instant::now();
-    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving)]);
-    until("they are equal", || async { cluster.holds(0).await == cluster.holds(1).await }).await;
-    assert!(begun.elapsed() < Duration::from_millis(100 * WAY_MS), "it took {:?}", begun.elapsed());
-    assert_eq!(cluster.holds(1).await.len(), 1);
 }
 
 /// The head has more than a page, and within its first one the member has more than it tells of at once.
