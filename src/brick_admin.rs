@@ -195,7 +195,7 @@ async fn drain(options: &DrainOptions) -> Result<ExitCode> {
         let mut emptying = Emptying::default();
         let mut hindered = None;
         watch(&admin, &options.cluster, |status| empty(status, brick, &mut emptying, &mut hindered)).await?;
-        let is_down = !is_alive(&admin.status().await?, brick);
+        let is_down = !admin.status().await?.map.is_alive(brick);
         let text = match is_down {
             false => format!("brick {brick} is empty: `brickyard brick remove {brick}` forgets it"),
             true => format!(
@@ -248,13 +248,9 @@ fn empty(
     Ok(Some(Left { steps: chains, bytes: Some(done) }))
 }
 
-fn is_alive(status: &ClusterStatus, brick: BrickId) -> bool {
-    status.map.is_alive(brick)
-}
-
 /// Chunks that a brick in no chain is still to hand over and free: none if it is down, and not known before it has said so.
 fn leftovers(status: &ClusterStatus, brick: BrickId) -> Option<u64> {
-    if !is_alive(status, brick) {
+    if !status.map.is_alive(brick) {
         return Some(0);
     }
     let report = status.bricks.iter().find(|(id, _)| *id == brick && !status.unheard.contains(id));
