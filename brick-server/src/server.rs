@@ -106,6 +106,7 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::Patch { .. }
         | R::Drop { .. }
         | R::Spent { .. }
+        | R::IsBuried { .. }
         | R::ReadCopy { .. }
         | R::ReadLeft { .. }
         | R::Pieces { .. }
@@ -221,6 +222,7 @@ async fn dispatch(
         }
         R::Drop { chain, key, version } => dropping::drop_chunk(brick, map, chain, key, version).await,
         R::Spent { chain, key, version } => dropping::spent(brick, map, chain, key, version).await,
+        R::IsBuried { chain, key, version } => dropping::buried(brick, map, chain, key, version).await,
         R::Trim { cuts, order } => trim::trim(brick, map, order, &cuts).await,
         R::Survey { chain, after, spans, salt } => {
             survey::answer(brick, map, chain, after, spans, salt).await

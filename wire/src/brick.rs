@@ -527,6 +527,15 @@ pub enum BrickRequest {
         /// Most chunks to be looked at; at most 4,096 are.
         max: u32,
     },
+    /// From a new head, about a chunk that the member lacks: whether it has removed that a moment ago. -> `Buried`
+    IsBuried {
+        /// The chain.
+        chain: ChainRef,
+        /// The chunk.
+        key: ChunkKey,
+        /// Of the head's copy.
+        version: ChunkVersion,
+    },
 }
 
 impl BrickRequest {
@@ -685,6 +694,8 @@ pub enum BrickReply {
         /// None comes after.
         end: bool,
     },
+    /// Whether the chunk is known to have been removed, at that version or a later one.
+    Buried(bool),
 }
 
 /// The bricks' protocol.

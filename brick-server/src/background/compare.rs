@@ -8,7 +8,7 @@
 //! A member that is brought up to date and has no room for a chunk gets all the same what takes no more room; after a second refusal, only
 //! word of what is gone. That may be enough for the next pass (`tests`: `a_full_brick_catches_up`).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use futures_util::future::join_all;
 use wire::brick::ChunkSummary;
@@ -33,7 +33,7 @@ const LITTLE_BYTES: u64 = 16 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// The one with the higher version; of equal versions, and if only one has the chunk, the
-    /// one that is there, this brick's before the other's.
+    /// one that is there, this brick's before the other's. But none that the other has [just removed](dropping).
     Higher,
     /// The other's, which is the head: it is asked to level this copy.
     Theirs,
@@ -71,7 +71,7 @@ pub async fn compare(
         let (equal, mut different): (VecDeque<_>, VecDeque<_>) = pairs.into_iter().partition(Pair::is_equal);
         passed(equal.iter().map(|pair| bytes(pair.ours)).sum());
         if rule != Rule::Ours {
-            let given = level_little_ones(brick, place, other, rule, &mut different).await;
+            let given = level_side_by_side(brick, place, other, rule, &mut different).await;
             done.different += given.len() as u64;
             passed(given.iter().map(|pair| bytes(pair.ours)).sum());
         }
@@ -122,36 +122,41 @@ fn is_worth_a_try(pair: &Pair, refusals: u32) -> bool {
     }
 }
 
-/// Levels the chunks that take little or no data, and takes them out of `different`. Those that fail stay there, and so does the rest if all
-/// of a turn fail: one at a time may still be taken, and an error comes again.
-async fn level_little_ones(
+/// Levels the chunks that take little or no data, and takes them out of `different`. Those that fail stay there, and so does the rest after a
+/// turn with nothing but failures: one at a time may still be taken, and an error comes again.
+async fn level_side_by_side(
     brick: &Brick,
     place: &Place,
     other: BrickId,
     rule: Rule,
     different: &mut VecDeque<Pair>,
 ) -> Vec<Pair> {
-    let is_little = |pair: &&Pair| {
-        bytes(pair.theirs) <= LITTLE_BYTES && (rule == Rule::Theirs || bytes(pair.ours) <= LITTLE_BYTES)
-    };
-    let little: Vec<Pair> = different.iter().filter(is_little).copied().collect();
-    let mut levelled = BTreeMap::new();
-    for some in little.chunks(SIDE_BY_SIDE) {
-        let answers = join_all(some.iter().map(|pair| level(brick, place, other, rule, pair))).await;
-        for (pair, answer) in some.iter().zip(&answers) {
-            match answer {
-                Ok(_) => drop(levelled.insert(pair.key, *pair)),
-                Err(status) => {
-                    tracing::debug!(brick = %brick.id, chunk = %pair.key, %status, "is tried alone")
-                }
-            }
+    let one = |pair: Pair| async move {
+        if rule == Rule::Higher && dropping::drop_if_buried(brick, place, other, &pair).await? {
+            return Ok(true);
         }
-        if answers.iter().all(Result::is_err) {
+        let ours = if rule == Rule::Higher { bytes(pair.ours) } else { 0 };
+        if ours.max(bytes(pair.theirs)) > LITTLE_BYTES {
+            return Ok(false);
+        }
+        level(brick, place, other, rule, &pair).await
+    };
+    let (mut levelled, mut left) = (Vec::new(), Vec::new());
+    while !different.is_empty() {
+        let some: Vec<Pair> = different.drain(..SIDE_BY_SIDE.min(different.len())).collect();
+        let answers = join_all(some.iter().copied().map(one)).await;
+        for (pair, answer) in some.into_iter().zip(&answers) {
+            if let Err(status) = answer {
+                tracing::debug!(brick = %brick.id, chunk = %pair.key, %status, "is tried alone");
+            }
+            if *answer == Ok(true) { levelled.push(pair) } else { left.push(pair) }
+        }
+        if answers.iter().any(Result::is_err) && !answers.contains(&Ok(true)) {
             break;
         }
     }
-    different.retain(|pair| !levelled.contains_key(&pair.key));
-    levelled.into_values().collect()
+    different.extend(left);
+    levelled
 }
 
 /// What a second look at a member's copy has found.

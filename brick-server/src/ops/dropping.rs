@@ -5,6 +5,9 @@
 //!    `late_word_of_a_failed_write_takes_nothing_new`). Another head has another epoch of the chain, in which it is not heard.
 //! 2. Any member may tell the others, and holds its gate meanwhile. Who holds the gate here may be waiting for that one, so it is
 //!    waited for only a moment (`brick-server/tests`: `members_that_tell_each_other_of_a_trim_hold_up_nobody`).
+//! 3. A new head copies nothing back that is [buried](crate::chain::tombstones) on a member: writers would wait for all that one has freed
+//!    before the other. What was acknowledged all serving members took, so such a copy is being trimmed or was never acknowledged
+//!    (`brick-server/tests`: `a_new_head_copies_nothing_back_that_was_freed`).
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
@@ -16,6 +19,7 @@ use wire::status::Status;
 use crate::brick::{Brick, Place, lock};
 use crate::chain::gates::Passage;
 use crate::chain::rules::Wish;
+use crate::chain::spans::Pair;
 use crate::config::PEER_PATIENCE;
 use crate::ops::copy::status_of_call;
 use crate::store::{ChunkStore, Shrunk};
@@ -87,20 +91,90 @@ pub async fn drop_chunk(
 ) -> Result<BrickReply, Status> {
     check(version)?;
     let _gate = gate_soon(brick, map, chain, key).await?;
+    // Only a trim has another member take a chunk from the head.
+    let is_head = brick.admit_now(chain, Wish::Look)?.chain()?.head() == Some(brick.id);
+    drop_here(brick, chain, key, version, if is_head { Changes::StayDone } else { Changes::TakenBack })
+        .await?;
+    Ok(BrickReply::Done)
+}
+
+/// Rule 3, at the head: drops a chunk that only it or only `member` has, if it is buried on the other. Says whether it was.
+///
+/// # Errors
+/// As a status.
+pub async fn drop_if_buried(
+    brick: &Brick,
+    place: &Place,
+    member: BrickId,
+    listed: &Pair,
+) -> Result<bool, Status> {
+    let (chain, key) = (place.chain, listed.key);
+    let _gate = brick.alone(key).await?;
+    match (listed.ours.map(|copy| copy.version), listed.theirs.map(|copy| copy.version)) {
+        (None, Some(version)) if is_buried(brick, key, version).await? => {
+            drop_there(brick, place, key, member, version).await.map(|()| true)
+        }
+        (Some(version), None) => {
+            let request = BrickRequest::IsBuried { chain, key, version };
+            match brick.ask(place, member, request, Bytes::new()).await {
+                Ok((BrickReply::Buried(true), _)) => {
+                    drop_here(brick, chain, key, version, Changes::TakenBack).await.map(|()| true)
+                }
+                Ok(_) => Ok(false),
+                Err(error) => Err(status_of_call(&error)),
+            }
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Rule 3, at the member. With the gate: a trim sets its tombstone after it has removed the chunk.
+///
+/// # Errors
+/// As a status. [`Status::Busy`] if the gate is not had soon.
+pub async fn buried(
+    brick: &Brick,
+    map: MapEpoch,
+    chain: ChainRef,
+    key: ChunkKey,
+    version: ChunkVersion,
+) -> Result<BrickReply, Status> {
+    let _gate = gate_soon(brick, map, chain, key).await?;
+    is_buried(brick, key, version).await.map(BrickReply::Buried)
+}
+
+async fn is_buried(brick: &Brick, key: ChunkKey, version: ChunkVersion) -> Result<bool, Status> {
+    Ok(brick.chunk(key).await?.is_none()
+        && lock(&brick.tombstones).over(key, version, Instant::now()).is_some())
+}
+
+/// What becomes of the changes of a chunk that is dropped, should one of them come once more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Changes {
+    StayDone,
+    TakenBack,
+}
+
+/// Removes this copy, unless it is newer. The caller holds its gate.
+async fn drop_here(
+    brick: &Brick,
+    chain: ChainRef,
+    key: ChunkKey,
+    version: ChunkVersion,
+    changes: Changes,
+) -> Result<(), Status> {
     lock(&brick.tombstones).set(key, version, Instant::now());
     if brick.chunk(key).await?.is_none_or(|header| header.version > version) {
-        return Ok(BrickReply::Done);
+        return Ok(());
     }
-    // Only a trim takes a chunk from the head: what was done to it stays done. From a member, changes may be taken back.
-    let is_trim = brick.admit_now(chain, Wish::Look)?.chain()?.head() == Some(brick.id);
-    if !is_trim {
+    if changes == Changes::TakenBack {
         lock(&brick.writers).forget(key);
     }
     let lineages = brick.lineages.clone();
     let remove = move |store: &dyn ChunkStore| {
         let Some(Shrunk { before, .. }) = store.remove(key, version)? else { return Ok(0) };
         let mut lineages = lock(&lineages);
-        if is_trim {
+        if changes == Changes::StayDone {
             lineages.cut(key, 0, before.version, Instant::now());
         } else {
             lineages.removed(before.version);
@@ -109,7 +183,7 @@ pub async fn drop_chunk(
         Ok(1)
     };
     brick.metrics.dropped_chunks.add(brick.disk_in(chain, None, remove).await?);
-    Ok(BrickReply::Done)
+    Ok(())
 }
 
 /// No chunk gets to 2^63, and above a version that is spent there must be room for all changes to come.

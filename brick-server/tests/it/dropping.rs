@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use wire::brick::BrickRequest;
 use wire::id::ChunkVersion;
+use wire::map::MemberState::{Offline, Serving};
 use wire::net::{Fate, Identity, MemoryHub, Role, Weather};
 use wire::status::Status;
 
@@ -99,4 +100,35 @@ async fn nobody_can_spend_all_versions() {
         assert_eq!(status(cluster.raw(&net, 0, map, all, Bytes::new()).await), Status::Malformed);
     }
     assert_eq!(cluster.write(key(1, 0), 0, b"first").await, ChunkVersion(1));
+}
+
+/// Each has freed a file that the other has not yet. A third was freed by both, and made anew on one alone: that is above the tombstone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_head_copies_nothing_back_that_was_freed() {
+    for ahead in [0, 1] {
+        let cluster = Cluster::pair().await;
+        for ino in 1..=3 {
+            cluster.write(key(ino, 0), 0, &[1; 100_000]).await;
+        }
+        // A member that still doubts a chunk would have it levelled by the old head.
+        for ino in 1..=3 {
+            cluster.read(1, key(ino, 0), 0, 1).await;
+        }
+        for (brick, ino) in [(0, 1), (1, 2), (0, 3), (1, 3)] {
+            cluster.trim(brick, ino, 0).await;
+        }
+        cluster.namespace.set_chain(CHAIN, &[(ahead, Serving), (1 - ahead, Offline)]);
+        cluster.write(key(3, 0), 0, &[2; 50]).await;
+        cluster.namespace.change(|map| {
+            let chain = map.chains.get_mut(&CHAIN).unwrap();
+            chain.members.sort_by_key(|member| member.brick);
+            chain.members.iter_mut().for_each(|member| member.state = Serving);
+            chain.epoch.0 += 2;
+        });
+        cluster.until_readable(&[0, 1]).await;
+        for brick in [0, 1] {
+            assert_eq!(cluster.holds(brick).await.len(), 1);
+            assert_eq!(cluster.read(brick, key(3, 0), 0, 100).await[..], [2; 50]);
+        }
+    }
 }

@@ -419,7 +419,7 @@ async fn files_that_come_and_go_do_not_hold_up_a_resync() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_are_apart_with_their_trims_are_soon_sure() {
     const WAY_MS: u64 = 200;
-    for (epochs, chunks_left) in [(1, 1), (2, 200)] {
+    for epochs in [1, 2] {
         let (cluster, link) = pair_with_a_link(200).await;
         for ino in 2..=200 {
             cluster.trim(0, ino, 0).await;
@@ -435,7 +435,7 @@ async fn members_that_are_apart_with_their_trims_are_soon_sure() {
         cluster.until_readable(&[0, 1]).await;
         assert!(begun.elapsed() < Duration::from_millis(100 * WAY_MS), "it took {:?}", begun.elapsed());
         cluster.until_equal(0, 1).await;
-        assert_eq!(cluster.holds(1).await.len(), chunks_left);
+        assert_eq!(cluster.holds(1).await.len(), 1);
     }
 }
 
