@@ -4,7 +4,7 @@
 //!    written anew, as if it came after the cut (`what_others_cut_meanwhile_is_written_again`).
 //! 2. A newer change of the same bytes that is under way comes first: it cuts this one when it is acknowledged.
 //! 3. Nothing is made anew that was rightly cut or deleted: what the namespace had been told of before
-//!    (`a_cut_that_comes_late_takes_nothing_that_is_durable`).
+//!    (`a_cut_that_comes_late_takes_nothing_that_is_durable`), also if the file has grown again (`tests`: `what_was_cut_stays_away_in_a_file_that_has_grown`).
 //! 4. What the namespace had been told of stays when a session ends, and is kept until it is durable
 //!    (`what_was_told_before_a_session_ended_is_still_kept`).
 //! 5. What is too old for bricks to know would be written as if it were new. If others may have written to the file since they could see it,
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use wire::brick::AGAIN_WITHIN;
 use wire::id::BrickId;
 use wire::map::ClusterMap;
-use wire::meta::{Access, FsReply, FsRequest};
+use wire::meta::{Access, FsReply, FsRequest, Timestamp};
 
 use super::Shared;
 use super::held::Held;
@@ -210,6 +210,9 @@ impl Shared {
     /// they were told what was written there. If the last write that the namespace knows of is one of this mount: when it was told.
     pub(super) async fn forget_gone(self: &Arc<Self>, inode: &Arc<OpenInode>) -> Option<Instant> {
         let answer = self.fs(FsRequest::GetAttr { ino: inode.ino }).await;
+        if let Ok(FsReply::Attr(attr)) = &answer {
+            self.forget_cut(inode, attr.ctime).await;
+        }
         let mut state = locked(&inode.state);
         let (kept, reported) = (state.held.cost(), state.reported);
         let is_own = matches!(&answer, Ok(FsReply::Attr(attr)) if state.own_mtime == Some(attr.mtime));
@@ -230,6 +233,22 @@ impl Shared {
         }
         self.account_held(kept, state.held.cost());
         state.last_told.filter(|_| is_own && !self.is_leaderless())
+    }
+
+    /// Forgets what was cut off a file that is at `ctime`, however long that is by now. Bricks may have no trace of such a cut.
+    async fn forget_cut(self: &Arc<Self>, inode: &OpenInode, ctime: Timestamp) {
+        if !locked(&inode.state).held.any_told_before(ctime) {
+            return;
+        }
+        match self.fs(FsRequest::GetCuts { ino: inode.ino }).await {
+            Ok(FsReply::Cuts(cuts)) => {
+                let held = &mut locked(&inode.state).held;
+                let kept = held.cost();
+                held.follow(&cuts);
+                self.account_held(kept, held.cost());
+            }
+            answer => tracing::warn!(inode = %inode.ino, ?answer, "it is not known whether the file was cut"),
+        }
     }
 
     /// Sends what was held, and counts it.

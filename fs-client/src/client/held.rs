@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use wire::durability::Holders;
 use wire::id::ChunkVersion;
+use wire::meta::{PastCuts, Timestamp};
 
 /// What a change puts into the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +65,8 @@ pub(crate) struct Held {
     pub(crate) since: Instant,
     /// The namespace knew of it before that.
     pub(crate) told: bool,
+    /// The `ctime` in the first answer to a report since: a cut with a later one came after it.
+    pub(crate) told_at: Option<Timestamp>,
     /// It can't be lost any more, and is kept until the namespace knows of it: somebody may have cut the file behind its back.
     pub(crate) durable: bool,
 }
@@ -115,7 +118,7 @@ impl HeldMap {
         for (at, held) in touched {
             let (from, to) = (at.max(range.start), (at + held.content.len()).min(range.end));
             let content = held.content.part(from - at, to - at);
-            self.insert(from, Held { content, told: false, ..held });
+            self.insert(from, Held { content, told: false, told_at: None, ..held });
         }
     }
 
@@ -144,6 +147,28 @@ impl HeldMap {
             self.iter().filter(|(_, held)| held.durable && held.is_told(stamp)).map(|(at, _)| at).collect();
         for at in done {
             self.remove(at);
+        }
+    }
+
+    /// The report of all up to a stamp was answered with this `ctime`.
+    pub(crate) fn date(&mut self, stamp: u64, ctime: Timestamp) {
+        for held in self.map.values_mut().filter(|held| held.stamp <= stamp) {
+            held.told_at.get_or_insert(ctime);
+        }
+    }
+
+    /// Whether some was told before the file got this `ctime`.
+    pub(crate) fn any_told_before(&self, ctime: Timestamp) -> bool {
+        self.map.values().any(|held| held.told_at.is_some_and(|at| at < ctime))
+    }
+
+    /// Forgets what was cut after it was told.
+    pub(crate) fn follow(&mut self, cuts: &PastCuts) {
+        let gone = |(at, held): (u64, &Held)| {
+            Some(at.max(cuts.least_since(held.told_at?)?)..at + held.content.len())
+        };
+        for range in self.iter().filter_map(gone).collect::<Vec<_>>() {
+            self.cut(range.start, range.end);
         }
     }
 
@@ -247,7 +272,7 @@ mod tests {
                     first: ChunkVersion(1),
                     holders: Holders { chain: ChainId(1), epoch: ChainEpoch(1), members: Arc::new([]) },
                     since: Instant::now(),
-                    told: true,
+                    told: true, told_at: None,
                     durable: false,
                 });
             }

@@ -709,6 +709,7 @@ impl Shared {
                     FsReply::Attr(attr) | FsReply::Full(attr) => {
                         state.absorb_own(&attr);
                         state.own_mtime = Some(attr.mtime);
+                        state.held.date(upto, attr.ctime);
                         Answer::Attr(attr)
                     }
                     _ => Answer::Nothing,

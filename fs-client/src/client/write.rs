@@ -512,6 +512,7 @@ impl Shared {
                         holders: changed.holders.clone(),
                         since,
                         told: again.as_ref().map_or(is_hole, |again| again.told),
+                        told_at: again.as_ref().and_then(|again| again.held.told_at),
                         durable: false,
                     };
                     state.held.insert(offset + at, held);

@@ -7,7 +7,8 @@ use wire::id::{CallSeq, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
     Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FsReply, FsRequest, LockHeld, LockKind, LockWish,
-    Name, NewInode, Numbers, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, WriteReport, XattrMode,
+    Name, NewInode, Numbers, PastCuts, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, WriteReport,
+    XattrMode,
 };
 use wire::status::{FsError, Status};
 
@@ -58,6 +59,7 @@ pub struct Inner {
     next_generation: u64,
     /// Files cut that were open for writing.
     cuts: HashMap<Ino, Cut>,
+    past_cuts: HashMap<Ino, PastCuts>,
     /// Open files that are to give up their locks.
     pub recalls: BTreeSet<(SessionId, Recall)>,
     /// Who has the ends of files, and the numbers of these turns.
@@ -292,6 +294,8 @@ impl Inner {
         attr.atime = set(changes.atime, attr.atime);
         attr.mtime = set(changes.mtime, attr.mtime);
         if let Some(size) = changes.size {
+            let ctime = attr.ctime;
+            self.past_cuts.entry(ino).or_default().note(ctime, size);
             let node = self.node(ino)?;
             match &mut node.content {
                 Some((_, None)) if size == 0 => (node.content, node.attr.kept) = (None, false),
@@ -586,6 +590,9 @@ impl Inner {
                     self.ends.remove(ino);
                 }
                 Ok(FsReply::Done)
+            }
+            FsRequest::GetCuts { ino } => {
+                Ok(FsReply::Cuts(self.past_cuts.get(ino).cloned().unwrap_or_default()))
             }
             FsRequest::GetContent { ino } => self.content(*ino),
             FsRequest::Readlink { ino } => Ok(FsReply::Target(self.node(*ino)?.target.clone())),

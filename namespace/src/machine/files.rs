@@ -3,7 +3,7 @@
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, SetTime, Timestamp, What,
+    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, PastCuts, SetTime, Timestamp, What,
     WriteReport,
 };
 use wire::status::FsError;
@@ -119,8 +119,13 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     Ok(())
 }
 
-/// The file is about to be cut, at its `ctime`. Who writes to it may not know that yet.
+/// The file is about to be cut, at its `ctime`. Who writes to it may not know that yet, nor who has written and may send that again.
 fn note_cut(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, size: u64) -> Do<()> {
+    if inode.written {
+        let mut past: PastCuts = txn.load(&keys::past_cuts(ino))?.unwrap_or_default();
+        past.note(inode.ctime, size);
+        txn.put(keys::past_cuts(ino), &past)?;
+    }
     let before = txn.load::<Cut>(&keys::cut(ino))?;
     if before.is_some() || txn.any(&keys::writers(ino))? {
         let size = before.map_or(size, |cut| cut.size.min(size));

@@ -39,6 +39,9 @@ pub fn look(state: &dyn Read, request: &FsRequest) -> Do<FsReply> {
         FsRequest::GetQuota(of) => Ok(FsReply::Quotas(vec![usage::get(state, *of)?])),
         FsRequest::ListQuotas => list_quotas(state),
         FsRequest::GetContent { ino } => content::get(state, *ino),
+        FsRequest::GetCuts { ino } => {
+            Ok(FsReply::Cuts(load(state, &keys::past_cuts(*ino))?.unwrap_or_default()))
+        }
         FsRequest::ListTrashes { of } => trash::list(state, *of),
         _ => Err(Status::Malformed.into()),
     }

@@ -437,6 +437,7 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         | F::GetQuota(_)
         | F::ListQuotas
         | F::GetContent { .. }
+        | F::GetCuts { .. }
         | F::AwaitRecall { .. }
         | F::TakeEnd { .. }
         | F::GiveEnd { .. }

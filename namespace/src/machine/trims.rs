@@ -343,6 +343,9 @@ pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     if inode.is_kept() {
         txn.delete(keys::content(ino));
     }
+    if inode.written {
+        txn.delete(keys::past_cuts(ino));
+    }
     locks::drop_inode(txn, ino)?;
     txn.delete(keys::inode(ino));
     txn.delete(keys::cut(ino));

@@ -245,6 +245,11 @@ pub fn cut(ino: Ino) -> Vec<u8> {
     numbered(b'Q', ino.0, &[])
 }
 
+/// `q ino`: how short a file has been.
+pub fn past_cuts(ino: Ino) -> Vec<u8> {
+    numbered(b'q', ino.0, &[])
+}
+
 /// `F ino`: what bricks are to tell of a cut.
 pub fn freeing(ino: Ino) -> Vec<u8> {
     numbered(b'F', ino.0, &[])

@@ -70,6 +70,7 @@ fn of_a_mount(dir: Ino, file: Ino) -> Vec<FsRequest> {
         },
         FsRequest::GetXattr { ino: file, name: b"user.a"[..].into() },
         FsRequest::ListXattr { ino: file },
+        FsRequest::GetCuts { ino: file },
         FsRequest::StatFs,
         FsRequest::Open { ino: file, access: Access::Write },
         FsRequest::Close { ino: file, access: Access::Write },

@@ -8,8 +8,8 @@ use crate::id::{
 };
 use crate::layout::FileLayout;
 use crate::meta::{
-    Attr, Changes, FileKind, Limits, LockHeld, LockKind, LockPlace, LockRange, LockWish, Name, Quota,
-    QuotaOf, SetTime, Step, Timestamp, TrashRule, TrashSetting,
+    Attr, Changes, FileKind, Limits, LockHeld, LockKind, LockPlace, LockRange, LockWish, Name, PastCuts,
+    Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule, TrashSetting,
 };
 use crate::status::FsError;
 
@@ -529,6 +529,11 @@ pub enum FsRequest {
         /// The open file.
         handle: LockHandle,
     },
+    /// How short a file has been. -> `Cuts`
+    GetCuts {
+        /// The file.
+        ino: Ino,
+    },
 }
 
 /// Numbers for inodes that are to be made, in this order.
@@ -661,6 +666,8 @@ pub enum FsReply {
         /// Somebody who made something is near a limit: from now on it is to be asked each time.
         is_scarce: bool,
     },
+    /// Of a file.
+    Cuts(PastCuts),
 }
 
 impl FsRequest {
@@ -681,6 +688,7 @@ impl FsRequest {
                 | GetQuota(_)
                 | ListQuotas
                 | GetContent { .. }
+                | GetCuts { .. }
                 | ListTrashes { .. }
         )
     }
@@ -707,6 +715,7 @@ impl FsRequest {
             | ListQuotas
             | Room { .. }
             | GetContent { .. }
+            | GetCuts { .. }
             | ListTrashes { .. }
             | AwaitRecall { .. }
             | TakeEnd { .. }
@@ -786,6 +795,7 @@ impl FsRequest {
             | Room { ino }
             | KeepContent { ino, .. }
             | GetContent { ino }
+            | GetCuts { ino }
             | TakeContent { ino }
             | DropContent { ino, .. }
             | TakeEnd { ino, .. } => Some(*ino),

@@ -6,6 +6,7 @@
 mod attr;
 mod check;
 mod cluster;
+mod cuts;
 mod estate;
 mod fs;
 mod lease;
@@ -28,6 +29,7 @@ pub use cluster::{
     ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MapMemory, MemberInfo, MemberRefusal, NewBrick,
     RefusedBrick, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
 };
+pub use cuts::PastCuts;
 pub use estate::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
 pub use fs::{
     Access, AttrChanges, DirEntry, FsReply, FsRequest, LateChanges, MAX_CLOSES, NewInode, Numbers,
