@@ -168,6 +168,11 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Brick {
     pub(crate) fn new(parts: Parts) -> Brick {
         let lineages = Lineages::new(parts.config.brick, parts.beginning, Instant::now());
+        let lineages = Arc::new(Mutex::new(lineages));
+        let on_entry = {
+            let lineages = lineages.clone();
+            move |chain| lock(&lineages).enter(chain, Instant::now())
+        };
         Brick {
             id: parts.config.brick,
             boot: parts.boot,
@@ -187,7 +192,7 @@ impl Brick {
             feeds: Mutex::default(),
             cleared: Mutex::default(),
             lost: Mutex::default(),
-            lineages: Arc::new(Mutex::new(lineages)),
+            lineages,
             trails: Mutex::new(parts.trails),
             syncs: Syncs::default(),
             reach: Reach::default(),
@@ -198,7 +203,7 @@ impl Brick {
             progress: Progress::default(),
             net: parts.net,
             namespaces: parts.namespaces,
-            maps: Arc::new(Maps::new(parts.config.cluster, parts.config.brick)),
+            maps: Arc::new(Maps::new(parts.config.cluster, parts.config.brick, on_entry)),
             config: parts.config,
             memory: Memory::new(parts.seen),
             store_id: parts.store_id,

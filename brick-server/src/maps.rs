@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use tokio::sync::{Notify, watch};
 use wire::brick::ChainRef;
 use wire::id::{BrickId, ChainId, ClusterId, MapEpoch};
-use wire::map::{Chain, ClusterMap};
+use wire::map::{Chain, ClusterMap, MemberState};
 use wire::mark::MapMark;
 
 use crate::chain::rules::{self, Standings};
@@ -31,6 +31,7 @@ pub(crate) struct Maps {
     /// Waits for nothing.
     view: Mutex<View>,
     epoch: watch::Sender<MapEpoch>,
+    on_entry: Box<dyn Fn(ChainId) + Send + Sync>,
     /// Another map was taken.
     pub(crate) changed: Notify,
     /// Something in the background may have to be done.
@@ -38,8 +39,13 @@ pub(crate) struct Maps {
 }
 
 impl Maps {
-    /// Of a brick that has heard of none yet.
-    pub(crate) fn new(cluster: ClusterId, brick: BrickId) -> Maps {
+    /// Of a brick that has heard of none yet. `on_entry` hears of each epoch of a chain in which it is to be brought up to date, before anything
+    /// is done in that.
+    pub(crate) fn new(
+        cluster: ClusterId,
+        brick: BrickId,
+        on_entry: impl Fn(ChainId) + Send + Sync + 'static,
+    ) -> Maps {
         let mut map = ClusterMap::new(cluster, 0);
         map.epoch = MapEpoch(0);
         Maps {
@@ -47,6 +53,7 @@ impl Maps {
             stands: RwLock::new(()),
             view: Mutex::new(View { map: Arc::new(map), mark: None, standings: Standings::new() }),
             epoch: watch::Sender::new(MapEpoch(0)),
+            on_entry: Box::new(on_entry),
             changed: Notify::new(),
             stir: Notify::new(),
         }
@@ -116,6 +123,13 @@ impl Maps {
         if map.epoch <= view.map.epoch {
             return;
         }
+        for chain in
+            map.chains.values().filter(|chain| chain.state_of(self.brick) == Some(MemberState::Syncing))
+        {
+            if view.map.chains.get(&chain.id).is_none_or(|before| before.epoch != chain.epoch) {
+                (self.on_entry)(chain.id);
+            }
+        }
         let epoch = map.epoch;
         view.standings = rules::next_standings(&view.standings, &map, self.brick);
         view.mark = Some(MapMark::of(&map));
@@ -176,7 +190,7 @@ mod tests {
     /// On the one thread of this runtime: who waits for a job that hangs leaves it to others, who see the map of before.
     #[tokio::test]
     async fn a_job_that_hangs_holds_up_no_other_brick() {
-        let maps = Arc::new(Maps::new(ClusterId([1; 16]), BrickId(1)));
+        let maps = Arc::new(Maps::new(ClusterId([1; 16]), BrickId(1), drop));
         maps.take(map(1)).await;
         let (begun, has_begun) = tokio::sync::oneshot::channel();
         let (go_on, may_go_on) = mpsc::channel();

@@ -123,7 +123,7 @@ fn is_worth_a_try(pair: &Pair, refusals: u32) -> bool {
 }
 
 /// Levels the chunks that take little or no data, and takes them out of `different`. Those that fail stay there, and so does the rest after a
-/// turn with nothing but failures: one at a time may still be taken, and an error comes again.
+/// turn with failures and no success: one at a time may still be taken, and an error comes again.
 async fn level_side_by_side(
     brick: &Brick,
     place: &Place,
@@ -132,12 +132,9 @@ async fn level_side_by_side(
     different: &mut VecDeque<Pair>,
 ) -> Vec<Pair> {
     let one = |pair: Pair| async move {
-        if rule == Rule::Higher && dropping::drop_if_buried(brick, place, other, &pair).await? {
-            return Ok(true);
-        }
         let ours = if rule == Rule::Higher { bytes(pair.ours) } else { 0 };
         if ours.max(bytes(pair.theirs)) > LITTLE_BYTES {
-            return Ok(false);
+            return Ok(rule == Rule::Higher && dropping::drop_if_buried(brick, place, other, &pair).await?);
         }
         level(brick, place, other, rule, &pair).await
     };
@@ -204,6 +201,7 @@ async fn level(
     match rule {
         // Under its gate, since changes of the chunk may be on their way here.
         Rule::Theirs => settle::ask_to_level(brick, place, listed.key).await.map(|()| true),
+        Rule::Higher if dropping::drop_if_buried(brick, place, other, listed).await? => Ok(true),
         // A new head waits for no turn and keeps no pace: writers wait for it. What is equal by now may have been taken by an attempt that failed.
         Rule::Higher => level_gated(brick, place, other, rule, listed).await.map(|_| true),
         Rule::Ours => {

@@ -27,7 +27,7 @@ use wire::net::{CallError, Delivery};
 use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, Place, lock, version_of};
-use crate::chain::lineages::InDoubt;
+use crate::chain::lineages::{Chunk, InDoubt};
 use crate::chain::rules::{self, Wish};
 use crate::chain::runs::{Changed, Part};
 use crate::chain::trails::{Stamp, Step};
@@ -141,7 +141,7 @@ pub async fn publish(brick: &Brick, prepared: Prepared, shown: Shown) -> Result<
     let (lineages, bytes) = (brick.lineages.clone(), changed.range.clone());
     let publish = move |store: &dyn ChunkStore| {
         let header = store.publish(prepared, chain.id, Some(writer), changed.made)?;
-        lock(&lineages).changed(key, &changed, floor, Instant::now());
+        lock(&lineages).changed(Chunk::of(chain.id, key), &changed, floor, Instant::now());
         Ok(header)
     };
     let after = brick.disk_in(chain, Some(writer.session), publish).await?;
@@ -243,7 +243,13 @@ async fn do_again(
     check_wanted(brick, &call)?;
     let whole = range_of(&call.change, &payload);
     let now_at = version_of(brick.chunk(key).await?.as_ref());
-    let judged = lock(&brick.lineages).judge(key, again, whole.clone(), now_at, Instant::now());
+    let judged = lock(&brick.lineages).judge(
+        Chunk::of(place.chain.id, key),
+        again,
+        whole.clone(),
+        now_at,
+        Instant::now(),
+    );
     let parts = judged.map_err(|InDoubt| Status::Overtaken)?;
     let (mut there, mut members) = (Vec::with_capacity(parts.len()), None);
     for Part { range, there_at } in parts {
@@ -360,7 +366,7 @@ async fn carry_out(
     }
     // Where something may have been sent and lost before it leaves a trace all the same.
     let is_void = is_void(&change, header.as_ref());
-    if is_void && !lock(&brick.lineages).keeps_traces(key, Instant::now()) {
+    if is_void && !lock(&brick.lineages).keeps_traces(Chunk::of(place.chain.id, key), Instant::now()) {
         // Remembered like any other: should it come once more, there may be something to take by then.
         return Ok(finish(
             brick,
@@ -383,9 +389,10 @@ async fn carry_out_at(
 ) -> Result<Done, Status> {
     let Call { chain, key, writer, change, .. } = call;
     let base = version_of(header.as_ref());
+    let chunk = Chunk::of(chain.id, key);
     let (to, floor) = {
         let lineages = lock(&brick.lineages);
-        (lineages.next(key, base, Instant::now()), lineages.floor(key, base, Instant::now()))
+        (lineages.next(chunk, base, Instant::now()), lineages.floor(chunk, base, Instant::now()))
     };
     let forward =
         |fed| BrickRequest::Forward { chain: place.chain, key, writer, base, to, change, again, floor, fed };
@@ -421,7 +428,7 @@ async fn carry_out_at(
     }
     // The members may have taken long: the map may have blocked the session meanwhile, or this
     // process may have stood still until others took over. Or a hole was made over what is sent again.
-    let vacated = || again.is_some() && lock(&brick.lineages).is_vacated(key, base, Instant::now());
+    let vacated = || again.is_some() && lock(&brick.lineages).is_vacated(chunk, base, Instant::now());
     if let Err(status) = brick
         .admit_now(chain, Wish::Change)
         .and_then(|now| brick.check_session(&now, writer.session))

@@ -10,6 +10,7 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
+use crate::chain::lineages::Chunk;
 use crate::chain::pieces::{self, Digest};
 use crate::chain::runs;
 use crate::chain::trails::Stamp;
@@ -207,10 +208,10 @@ async fn raise(
     above: ChunkVersion,
 ) -> Result<(), Status> {
     let chain = place.chain.id;
-    let next = lock(&brick.lineages).next(key, above.max(version), Instant::now());
+    let next = lock(&brick.lineages).next(Chunk::of(chain, key), above.max(version), Instant::now());
     let lineages = brick.lineages.clone();
     let raise = move |store: &dyn ChunkStore| {
-        lock(&lineages).raised(key, version, Instant::now());
+        lock(&lineages).raised(Chunk::of(chain, key), version, Instant::now());
         store.set_version(key, chain, next)
     };
     brick.disk_in(place.chain, None, raise).await?;

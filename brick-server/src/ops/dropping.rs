@@ -18,6 +18,7 @@ use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
 use crate::chain::gates::Passage;
+use crate::chain::lineages::Chunk;
 use crate::chain::rules::Wish;
 use crate::chain::spans::Pair;
 use crate::config::PEER_PATIENCE;
@@ -175,10 +176,15 @@ async fn drop_here(
         let Some(Shrunk { before, .. }) = store.remove(key, version)? else { return Ok(0) };
         let mut lineages = lock(&lineages);
         if changes == Changes::StayDone {
-            lineages.cut(key, 0, before.version, Instant::now());
+            lineages.cut(Chunk::of(chain.id, key), 0, before.version, Instant::now());
         } else {
             lineages.removed(before.version);
-            lineages.taken(key, Some(Lineage::default()), ChunkVersion(0), Instant::now());
+            lineages.taken(
+                Chunk::of(chain.id, key),
+                Some(Lineage::default()),
+                ChunkVersion(0),
+                Instant::now(),
+            );
         }
         Ok(1)
     };

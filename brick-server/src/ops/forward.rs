@@ -9,6 +9,7 @@ use wire::map::MemberState;
 use wire::status::Status;
 
 use crate::brick::{Brick, lock, version_of};
+use crate::chain::lineages::Chunk;
 use crate::chain::rules::Wish;
 use crate::chain::writers::Answer;
 use crate::ops::change::{Shown, changed_by, check_range, prepare_with_repair, publish};
@@ -71,7 +72,9 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
     }
     let serving = place.chain()?.state_of(brick.id) == Some(MemberState::Serving);
     // A lineage that the head keeps and this brick does not comes with a copy.
-    let knows = floor.is_none_or(|floor| lock(&brick.lineages).can_follow(key, base, floor, Instant::now()));
+    let knows = floor.is_none_or(|floor| {
+        lock(&brick.lineages).can_follow(Chunk::of(chain.id, key), base, floor, Instant::now())
+    });
     let is_buried = header.is_none() && lock(&brick.tombstones).over(key, to, Instant::now()).is_some();
     if version != base || !knows || is_buried {
         if serving {

@@ -9,6 +9,7 @@ use wire::status::Status;
 
 use crate::background::scrub;
 use crate::brick::{Brick, lock, version_of};
+use crate::chain::lineages::Chunk;
 use crate::chain::pieces::Digest;
 use crate::chain::rules::Wish;
 use crate::chain::sectors::{self, Window};
@@ -68,7 +69,7 @@ pub async fn pieces(
         Err(status) => return Err(status),
     };
     let version = version_of(header.as_ref());
-    let lineage = lock(&brick.lineages).of(key, version, Instant::now());
+    let lineage = lock(&brick.lineages).of(Chunk::of(chain.id, key), version, Instant::now());
     // What is published is noted in the same breath.
     let (now, extents) = brick.disk(move |store| store.extents(key)).await?;
     if version_of(now.as_ref()) != version {

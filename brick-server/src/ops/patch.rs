@@ -17,6 +17,7 @@ use wire::map::MemberState;
 use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, lock, version_of};
+use crate::chain::lineages::Chunk;
 use crate::chain::rules::Wish;
 use crate::chain::{runs, sectors};
 use crate::config::{PATCHING_FOR, STAGED_CHUNKS, STAGED_FOR};
@@ -143,7 +144,7 @@ async fn take(brick: &Brick, chain: ChainRef, mut part: PatchPart, payload: Byte
         let lineages = brick.lineages.clone();
         let number = move |store: &dyn ChunkStore| {
             store.set_version(key, chain.id, version)?;
-            lock(&lineages).taken(key, lineage, version, Instant::now());
+            lock(&lineages).taken(Chunk::of(chain.id, key), lineage, version, Instant::now());
             Ok(())
         };
         brick.disk_in(chain, None, number).await?;
@@ -187,7 +188,7 @@ async fn take(brick: &Brick, chain: ChainRef, mut part: PatchPart, payload: Byte
     let lineages = brick.lineages.clone();
     let switch = move |store: &dyn ChunkStore| {
         store.switch(key, chain.id, to.version, to.len, staged)?;
-        lock(&lineages).taken(key, lineage, to.version, Instant::now());
+        lock(&lineages).taken(Chunk::of(chain.id, key), lineage, to.version, Instant::now());
         Ok(())
     };
     brick.disk_in(chain, None, switch).await?;

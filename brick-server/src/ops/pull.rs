@@ -14,6 +14,7 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
+use crate::chain::lineages::Chunk;
 use crate::chain::pieces::Digest;
 use crate::ops::assembly::Assembly;
 use crate::ops::copy::{ATTEMPTS, Theirs, differing, everything, status_of_call, their_pieces, unlike};
@@ -37,9 +38,9 @@ pub async fn pull(
             their_pieces(brick, place, key, from).await?;
         let digests = digests.filter(|_| !has_met_rot);
         brick.given(lineage.as_ref()).await?;
-        let lineages = brick.lineages.clone();
+        let (lineages, chain) = (brick.lineages.clone(), place.chain.id);
         let version = summary.map_or(ChunkVersion(0), |summary| summary.version);
-        let note = move || lock(&lineages).taken(key, lineage, version, Instant::now());
+        let note = move || lock(&lineages).taken(Chunk::of(chain, key), lineage, version, Instant::now());
         let Some(summary) = summary else {
             let remove = move |store: &dyn ChunkStore| {
                 store.remove(key, ChunkVersion(u64::MAX))?;

@@ -18,6 +18,7 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
+use crate::chain::lineages::Chunk;
 use crate::chain::sectors::{self, Window};
 use crate::chain::trails::Stamp;
 use crate::ops::copy::{
@@ -186,7 +187,7 @@ impl<'a> Push<'a> {
         };
         // A copy that is taken over has no writer.
         let mine = ChunkSummary { writer: None, ..inspect::summary(key, &header) };
-        let lineage = lock(&brick.lineages).of(key, mine.version, Instant::now());
+        let lineage = lock(&brick.lineages).of(Chunk::of(place.chain.id, key), mine.version, Instant::now());
         Ok(Push { brick, place, to, mine, extents, lineage, theirs })
     }
 

@@ -23,6 +23,7 @@ use wire::map::Chain;
 use wire::status::{Advice, Status};
 
 use crate::brick::{Brick, Place, lock};
+use crate::chain::lineages::Chunk;
 use crate::config::TRIM_PAGE;
 use crate::error::status_of;
 use crate::ops::repair::Unanswered;
@@ -196,9 +197,9 @@ async fn cut_what_is_lost(wish: &Wish<'_>, key: ChunkKey, len: u32) -> Result<()
     let _gate = brick.alone(key).await?;
     wish.is_due()?;
     if brick.chunk(key).await?.is_none() {
-        let mut lineages = lock(&brick.lineages);
-        if lineages.keeps_traces(key, Instant::now()) {
-            lineages.cut(key, len, ChunkVersion(0), Instant::now());
+        let (mut lineages, chunk) = (lock(&brick.lineages), Chunk { chain: None, key });
+        if lineages.keeps_traces(chunk, Instant::now()) {
+            lineages.cut(chunk, len, ChunkVersion(0), Instant::now());
         }
     }
     Ok(())
@@ -215,7 +216,7 @@ async fn one(wish: &Wish<'_>, key: ChunkKey, cut: Option<u32>) -> Result<Option<
         None => brick.disk(move |store| store.remove(key, ChunkVersion(u64::MAX))).await?,
     };
     let Some(Shrunk { before, freed_blocks }) = shrunk else { return Ok(None) };
-    lock(&brick.lineages).cut(key, cut.unwrap_or(0), before.version, Instant::now());
+    lock(&brick.lineages).cut(Chunk::of(before.chain, key), cut.unwrap_or(0), before.version, Instant::now());
     if cut.is_none() {
         lock(&brick.tombstones).set(key, before.version, Instant::now());
     }

@@ -45,6 +45,7 @@ pub struct Shared {
     pub namespace: Endpoint,
     pub sessions: Arc<AtomicU64>,
     pub stop: AtomicBool,
+    pub naps: bool,
     /// Who may write the cell of all, of each chunk.
     pub turns: Vec<tokio::sync::Mutex<()>>,
 }
@@ -105,6 +106,13 @@ impl Client {
             && map.epoch > self.map.epoch
         {
             self.map = map;
+        }
+    }
+
+    /// Stands still now and then, if the work is such.
+    pub async fn nap(&self) {
+        if self.shared.naps && self.world().dice.one_in(2) {
+            sleep(self.world().dice.ms(1000, 25_000)).await;
         }
     }
 
@@ -364,6 +372,7 @@ impl Client {
                     self.read(cell).await;
                 }
                 _ => {
+                    self.nap().await;
                     self.commit().await;
                 }
             }

@@ -48,6 +48,10 @@ pub enum Work {
     Cells,
     /// Each cuts a file ([`crate::sim::cutter`]). Many calls come late, and there is time for them to do harm: another epoch would end that.
     Cuts,
+    /// As `Cells`, but clients stand still with what is not durable, while bricks come and go.
+    CellsWithNaps,
+    /// As `Cuts`, in the same way.
+    CutsWithNaps,
 }
 
 /// What a run is to be.
@@ -383,6 +387,7 @@ async fn story(plan: Plan) -> Done {
     let (late_one_in, calm_ms) = match plan.work {
         Work::Cells => (400, 1500),
         Work::Cuts => (15, 8000),
+        Work::CellsWithNaps | Work::CutsWithNaps => (400, 4000),
     };
     let world = World::new(plan.seed, late_one_in);
     let hub = MemoryHub::with_weather(Arc::new(Sky(world.clone())));
@@ -424,6 +429,7 @@ async fn story(plan: Plan) -> Done {
         namespace: cluster.namespace_at,
         sessions: cluster.shared_sessions.clone(),
         stop: AtomicBool::new(false),
+        naps: matches!(plan.work, Work::CellsWithNaps | Work::CutsWithNaps),
         turns: (0..CHUNKS).map(|_| tokio::sync::Mutex::default()).collect(),
     });
     let mut clients = JoinSet::new();
@@ -438,8 +444,8 @@ async fn story(plan: Plan) -> Done {
     };
     for number in 0..CLIENTS {
         match plan.work {
-            Work::Cells => clients.spawn(client(number, u64::from(number) + 1).run()),
-            Work::Cuts => {
+            Work::Cells | Work::CellsWithNaps => clients.spawn(client(number, u64::from(number) + 1).run()),
+            Work::Cuts | Work::CutsWithNaps => {
                 let cutter = Cutter {
                     ino: Ino(u64::from(number) + 1),
                     clients: [0, 1].map(|which| client(number, u64::MAX - u64::from(2 * number + which))),

@@ -103,7 +103,9 @@ async fn durably(client: &mut Client, key: ChunkKey, change: Change, payload: By
     loop {
         match client.change(key, change, &payload, value, again.clone()).await {
             Wrote::Done(acked) => loop {
-                was_taken = true;
+                if !std::mem::replace(&mut was_taken, true) {
+                    client.nap().await;
+                }
                 let committed = client.commit_at([&acked]).await;
                 match client.judge(&acked, &committed) {
                     Verdict::Durable => return true,

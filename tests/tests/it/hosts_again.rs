@@ -230,3 +230,69 @@ fn who_was_away_while_bricks_lost_twice_undoes_nothing() -> Result<()> {
 fn who_was_away_while_bricks_lost_and_restarted_in_turn_undoes_nothing() -> Result<()> {
     who_was_away_undoes_nothing(Second::OneByOne)
 }
+
+/// No brick has a trace of the cut, and the size tells nothing. What was written after the cut is not taken with it.
+#[test]
+fn what_was_cut_stays_away_in_a_file_that_has_grown() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 2 })?;
+    let there = cluster.add_mount()?;
+    let here = cluster.mountpoint().to_owned();
+    cluster.allow_log("");
+    let mut expected = Vec::new();
+    for (number, left) in (0..FILES).zip([0, 0, 5000].into_iter().cycle()) {
+        let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join(number.to_string()));
+        let mut bytes = seed::bytes(number, 0, LENGTH);
+        std::fs::write(here.join(number.to_string()), &bytes)?;
+        let file = open(&there)?;
+        file.set_len(left as u64)?;
+        file.set_len(LENGTH as u64)?;
+        file.sync_all()?;
+        bytes[left..].fill(0);
+        if number % 2 == 1 {
+            bytes[20_000..30_000].fill(7);
+            open(&here)?.write_all_at(&bytes[20_000..30_000], 20_000)?;
+        }
+        expected.push((number.to_string(), bytes));
+    }
+    lose_all(&mut cluster)?;
+    for (name, bytes) in expected {
+        File::open(here.join(&name))?.sync_all()?;
+        ensure!(std::fs::read(there.join(&name))? == bytes, "file {name} has other bytes");
+    }
+    cluster.finish()
+}
+
+/// A brick is away while its fellow takes writes and loses them. Their copies are equal then, and it is head when the writes come again.
+#[test]
+fn a_brick_that_was_away_takes_what_its_fellow_has_lost() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let there = cluster.add_mount()?;
+    let here = cluster.mountpoint().to_owned();
+    cluster.allow_log("");
+    let create = |number: u64| File::create(here.join(number.to_string()));
+    let files = (0..FILES).map(create).collect::<Result<Vec<_>, _>>()?;
+    let write_durably = |file: &File| file.write_all_at(&[1; LENGTH], 0).and_then(|()| file.sync_all());
+    files.iter().try_for_each(write_durably)?;
+    cluster.bricks[1].host().cut()?;
+    // That ends when the brick is missed.
+    write_durably(&create(FILES)?)?;
+    files.iter().step_by(2).try_for_each(|file| file.set_len(0))?;
+    for (number, file) in (0..).zip(files) {
+        file.write_all_at(&seed::bytes(number, 0, LENGTH), 0)?;
+    }
+    cluster.mount.signal(Signal::STOP)?;
+    cluster.bricks[0].kill9()?;
+    cluster.bricks[0].start()?;
+    cluster.bricks[1].host().heal()?;
+    cluster.wait_whole(LIMIT)?;
+    cluster.bricks[0].kill9()?;
+    cluster.mount.signal(Signal::CONT)?;
+    for number in 0..FILES {
+        File::open(here.join(number.to_string()))?.sync_all()?;
+        let read = std::fs::read(there.join(number.to_string()))?;
+        ensure!(read == seed::bytes(number, 0, LENGTH), "file {number} has other bytes");
+    }
+    cluster.bricks[0].start()?;
+    cluster.wait_whole(LIMIT)?;
+    cluster.finish()
+}
