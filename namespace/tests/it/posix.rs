@@ -264,6 +264,22 @@ fn who_wrote_during_a_cut_writes_again() {
     world.sound();
 }
 
+/// They outlast its writers and its growth.
+#[test]
+fn past_cuts_are_kept_as_long_as_their_file() {
+    let mut world = World::new();
+    let ino = world.file(ROOT, "f");
+    world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
+    let times = [9000, 10, 9000, 5000, 9000].map(|size| world.set_size(ino, size).ctime);
+    world.fs(FsRequest::Close { ino, access: Access::Write }).unwrap();
+    let Ok(FsReply::Cuts(cuts)) = world.fs(FsRequest::GetCuts { ino }) else { panic!("no cuts") };
+    assert_eq!(times.map(|ctime| cuts.least_since(ctime)), [Some(10), Some(5000), Some(5000), None, None]);
+    world.unlink(ROOT, "f").unwrap();
+    world.op(Op::Reclaim(vec![ino])).unwrap();
+    assert_eq!(world.fs(FsRequest::GetCuts { ino }), Ok(FsReply::Cuts(PastCuts::default())));
+    world.sound();
+}
+
 /// A report is no change of its own: what it tells of was seen when it was written, and `ctime` says so. A file
 /// that was only closed does not look changed.
 #[test]

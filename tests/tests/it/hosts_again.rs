@@ -4,7 +4,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -71,6 +71,15 @@ fn change(path: &Path, number: u64, old: Vec<u8>) -> Result<Expected> {
     Ok(Expected { old, durable })
 }
 
+/// A cluster with two copies, the client's mount, and another one.
+fn with_two_mounts(bricks: usize) -> Result<(HostCluster, PathBuf, PathBuf)> {
+    let mut cluster = HostCluster::start(Shape { bricks, replicas: 2 })?;
+    let there = cluster.add_mount()?;
+    let here = cluster.mountpoint().to_owned();
+    cluster.allow_log("");
+    Ok((cluster, here, there))
+}
+
 fn lose_all(cluster: &mut HostCluster) -> Result<()> {
     for brick in &mut cluster.bricks {
         brick.kill9()?;
@@ -91,10 +100,7 @@ fn lose_one_by_one(cluster: &mut HostCluster) -> Result<()> {
 }
 
 fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 2 })?;
-    let there = cluster.add_mount()?;
-    let here = cluster.mountpoint().to_owned();
-    cluster.allow_log("");
+    let (mut cluster, here, there) = with_two_mounts(3)?;
     let mut written = Vec::new();
     for number in 0..FILES {
         let old = seed::bytes(number, 0, LENGTH);
@@ -163,10 +169,7 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
 fn what_was_lost_whole_fills_no_hole() -> Result<()> {
     const LONG: u64 = 400 << 20;
     const AT: u64 = 200 << 20;
-    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 2 })?;
-    let there = cluster.add_mount()?;
-    let here = cluster.mountpoint().to_owned();
-    cluster.allow_log("");
+    let (mut cluster, here, there) = with_two_mounts(3)?;
     let open = |mount: &Path, name: &str| OpenOptions::new().read(true).write(true).open(mount.join(name));
     for name in ["hole", "cut"] {
         let file = File::create(here.join(name))?;
@@ -234,10 +237,7 @@ fn who_was_away_while_bricks_lost_and_restarted_in_turn_undoes_nothing() -> Resu
 /// No brick has a trace of the cut, and the size tells nothing. What was written after the cut is not taken with it.
 #[test]
 fn what_was_cut_stays_away_in_a_file_that_has_grown() -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 2 })?;
-    let there = cluster.add_mount()?;
-    let here = cluster.mountpoint().to_owned();
-    cluster.allow_log("");
+    let (mut cluster, here, there) = with_two_mounts(3)?;
     let mut expected = Vec::new();
     for (number, left) in (0..FILES).zip([0, 0, 5000].into_iter().cycle()) {
         let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join(number.to_string()));
@@ -265,10 +265,7 @@ fn what_was_cut_stays_away_in_a_file_that_has_grown() -> Result<()> {
 /// A brick is away while its fellow takes writes and loses them. Their copies are equal then, and it is head when the writes come again.
 #[test]
 fn a_brick_that_was_away_takes_what_its_fellow_has_lost() -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    let there = cluster.add_mount()?;
-    let here = cluster.mountpoint().to_owned();
-    cluster.allow_log("");
+    let (mut cluster, here, there) = with_two_mounts(2)?;
     let create = |number: u64| File::create(here.join(number.to_string()));
     let files = (0..FILES).map(create).collect::<Result<Vec<_>, _>>()?;
     let write_durably = |file: &File| file.write_all_at(&[1; LENGTH], 0).and_then(|()| file.sync_all());
