@@ -126,7 +126,7 @@ impl Maps {
         for chain in
             map.chains.values().filter(|chain| chain.state_of(self.brick) == Some(MemberState::Syncing))
         {
-            if view.map.chains.get(&chain.id).is_none_or(|before| before.epoch != chain.epoch) {
+            if view.map.epoch_of(chain.id) != Some(chain.epoch) {
                 (self.on_entry)(chain.id);
             }
         }
@@ -165,7 +165,7 @@ impl Maps {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if self.map().chains.get(&chain.id).is_none_or(|c| c.epoch != chain.epoch) {
+            if self.map().epoch_of(chain.id) != Some(chain.epoch) {
                 return;
             }
             changed.await;

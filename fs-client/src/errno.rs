@@ -32,6 +32,8 @@ impl Error {
             | Error::Protocol { .. }
             | Error::LockLost
             | Error::SessionOver
+            | Error::ChainChanged
+            | Error::Overtaken
             | Error::InDoubt
             | Error::Stopping => Errno::IO,
         }

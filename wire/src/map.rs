@@ -184,6 +184,11 @@ impl ClusterMap {
         self.chains.values().filter(move |c| c.state_of(brick).is_some())
     }
 
+    /// The epoch of a chain, if that is known.
+    pub fn epoch_of(&self, chain: ChainId) -> Option<ChainEpoch> {
+        self.chains.get(&chain).map(|chain| chain.epoch)
+    }
+
     /// Whether a brick is known, and not declared dead.
     pub fn is_alive(&self, brick: BrickId) -> bool {
         self.bricks.get(&brick).is_some_and(|info| info.alive)

@@ -246,7 +246,7 @@ async fn left(brick: &Brick, key: ChunkKey, offset: u32, len: u32) -> Result<u64
 /// The chain of a chunk as it is now.
 fn place(brick: &Brick, chain: ChainId) -> Option<Place> {
     let map = brick.map();
-    let epoch = map.chains.get(&chain)?.epoch;
+    let epoch = map.epoch_of(chain)?;
     Some(Place { map, chain: ChainRef { id: chain, epoch } })
 }
 

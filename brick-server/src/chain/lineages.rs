@@ -43,8 +43,7 @@
 //!    (`runs_that_are_forgotten_are_not_undone`).
 //! 9. While a brick was not in a chain, others may have taken something over and lost it, which leaves the copies equal. So to *enter* a chain
 //!    is like a start for its chunks: lineages and voids of before are outdated (`what_was_known_before_an_absence_hides_nothing`), and an era
-//!    begins, with new ones (`who_has_entered_a_chain_keeps_lineages_at_any_age`). What may lie beneath an outdated hole is refused
-//!    (`an_outdated_hole_is_not_filled`).
+//!    begins, with new ones (`who_has_entered_a_chain_keeps_lineages_at_any_age`).
 //!
 //! A life in which copies were taken from others that may have lost something does not vouch for its changes after its end, for as long
 //! as lineages are kept: that is noted on the disk ([`crate::store::lives`]).
@@ -147,8 +146,6 @@ pub struct Lineages {
     began_ms: u64,
     kept: BTreeMap<ChunkKey, Kept>,
     voids: Voids,
-    /// Those of them that are holes: of cuts the namespace tells mounts, of these nobody.
-    holes: Voids,
     /// When it last entered each chain.
     entered: HashMap<ChainId, Instant>,
     /// The latest of those.
@@ -175,7 +172,6 @@ impl Lineages {
             began_ms: life.began_ms,
             kept: BTreeMap::new(),
             voids: Voids::default(),
-            holes: Voids::default(),
             entered: HashMap::new(),
             last_entered: None,
             removed: ChunkVersion(0),
@@ -275,9 +271,6 @@ impl Lineages {
         if self.is_vacated(chunk, now_at, now) {
             return Ok(vec![Part { range, there_at: Some(BENEATH) }]);
         }
-        if self.may_be_in_a_hole(chunk, now_at, now) {
-            return unknown(range);
-        }
         // A copy that is at `at`, and has all up to there that `of` took over.
         let has =
             |at: ChunkVersion, of: Option<(BrickId, BootId)>| match era_of(at).cmp(&era_of(again.version)) {
@@ -328,22 +321,6 @@ impl Lineages {
         if self.is_new_in(None, now) {
             self.voids.add(ino, chunks, now, now + REMEMBERED_FOR);
         }
-    }
-
-    /// The same, for a hole.
-    pub fn punch(&mut self, ino: Ino, chunks: Range<u64>, now: Instant) {
-        if self.is_new_in(None, now) {
-            self.holes.add(ino, chunks.clone(), now, now + REMEMBERED_FOR);
-        }
-        self.vacate(ino, chunks, now);
-    }
-
-    /// Whether a chunk is not there and has an outdated hole over it: what is sent again may be older than that, or younger.
-    fn may_be_in_a_hole(&self, chunk: Chunk, now_at: ChunkVersion, now: Instant) -> bool {
-        now_at.0 == 0
-            && self.find(chunk, now).is_none()
-            && self.holes.has(chunk.key, now)
-            && !self.is_vacated(chunk, now_at, now)
     }
 
     /// Whether a chunk is not there, and nothing is to be made of it that is sent again; `now_at`: its version.
@@ -441,7 +418,7 @@ impl Lineages {
 
     /// A copy that has no lineage gets one. What is unknown of it stays so.
     fn begin(&mut self, chunk: Chunk, floor: Floor, written: Vec<Run>, now: Instant) {
-        let lineage = if self.is_unknown(chunk, now) || self.may_be_in_a_hole(chunk, floor.version, now) {
+        let lineage = if self.is_unknown(chunk, now) {
             all_forgotten()
         } else {
             Lineage { floor, written, forgotten: None }

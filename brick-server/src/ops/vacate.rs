@@ -38,7 +38,7 @@ pub async fn vacate(brick: &Brick, map: MapEpoch, call: Call) -> Result<BrickRep
     let wish = if passed_on { Wish::Follow } else { Wish::Change };
     let place = brick.admit(map, chain, wish).await?;
     brick.check_session(&place, session)?;
-    lock(&brick.lineages).punch(ino, chunks.clone(), Instant::now());
+    lock(&brick.lineages).vacate(ino, chunks.clone(), Instant::now());
     if passed_on {
         return Ok(BrickReply::Done);
     }

@@ -1,24 +1,29 @@
 //! Sending again what bricks have acknowledged: what they have lost with a life of theirs, and what others have cut before it was reported.
 //!
 //! 1. What bricks may have lost is sent as what it was, so that it undoes nothing that came later (see [`wire::brick::Again`]); what was cut is
-//!    written anew, as if it came after the cut (`what_others_cut_meanwhile_is_written_again`).
+//!    written anew, as if it came after the cut (`what_others_cut_meanwhile_is_written_again`), also if it is being sent again just then
+//!    (`what_is_found_cut_while_it_is_sent_again_is_written_anew`).
 //! 2. A newer change of the same bytes that is under way comes first: it cuts this one when it is acknowledged.
 //! 3. Nothing is made anew that was rightly cut or deleted: what the namespace had been told of before
-//!    (`a_cut_that_comes_late_takes_nothing_that_is_durable`), also if the file has grown again (`tests`: `what_was_cut_stays_away_in_a_file_that_has_grown`).
+//!    (`a_cut_that_comes_late_takes_nothing_that_is_durable`), also if the file has grown again (`tests`: `what_was_cut_stays_away_in_a_file_that_has_grown`);
+//!    nor what a long hole was made over (`tests`: `a_long_hole_outlasts_two_restarts`).
 //! 4. What the namespace had been told of stays when a session ends, and is kept until it is durable
 //!    (`what_was_told_before_a_session_ended_is_still_kept`).
 //! 5. What is too old for bricks to know would be written as if it were new. If others may have written to the file since they could see it,
-//!    it is given up (`what_is_sent_again_too_late_undoes_nothing`).
+//!    it is given up (`what_is_sent_again_too_late_undoes_nothing`). So is what is older than the cuts that the namespace remembers
+//!    (`what_is_older_than_the_known_cuts_is_given_up`).
+//! 6. Nothing is sent again before whoever leads the namespace has told of those (`nothing_is_sent_again_unless_the_cuts_are_known`). Later ones
+//!    bricks know of for as long as their chain stays as it is: so it goes to no other chain than that of before the question
+//!    (`what_was_held_up_is_asked_about_anew`).
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
 use wire::brick::AGAIN_WITHIN;
-use wire::id::BrickId;
+use wire::id::{BrickId, SessionId};
 use wire::map::ClusterMap;
-use wire::meta::{Access, FsReply, FsRequest, Timestamp};
+use wire::meta::{Access, Attr, FsReply, FsRequest, PastCuts};
 
 use super::Shared;
 use super::held::Held;
@@ -37,6 +42,45 @@ pub(super) enum Order {
     /// Not yet: it is to be shared.
     Shared,
     Alone,
+}
+
+/// What has become of a file of which something is to be sent again.
+pub(super) struct Past {
+    /// As it was before the namespace was asked.
+    map: Arc<ClusterMap>,
+    /// Who asked: what it has cut itself is not held any more.
+    session: SessionId,
+    /// None: it is deleted for good.
+    attr: Option<Attr>,
+    cuts: PastCuts,
+}
+
+impl Past {
+    /// Forgets what must not be made anew.
+    fn forget_gone(&self, state: &mut State) {
+        state.held.follow(&self.cuts);
+        match &self.attr {
+            // Else the file may have grown since.
+            Some(attr) if attr.ctime >= state.attr.ctime => {
+                // What was told has a time to be held against cuts only once a report was answered.
+                for (offset, held) in state.held.behind(attr.size) {
+                    if !held.is_told(state.reported) {
+                        state.held.insert(offset, held);
+                    }
+                }
+            }
+            None if state.readers + state.writers == 0 => state.held.cut(0, u64::MAX),
+            Some(_) | None => {}
+        }
+    }
+
+    /// Whether it could undo what others have done, with nobody there who knows of that: rule 5.
+    fn may_undo(&self, state: &State, again: &Again) -> bool {
+        let is_own = self.attr.as_ref().is_some_and(|attr| state.own_mtime == Some(attr.mtime));
+        let is_last = is_own && state.last_told.is_some_and(|told| told <= again.held.since + TOLD_SOON);
+        let is_too_late = again.said.is_none() && again.held.is_told(state.reported) && !is_last;
+        is_too_late || again.held.told_at.is_some_and(|at| !self.cuts.are_known_since(at, self.session))
+    }
 }
 
 /// Whether none of those who serve its chain by the map can have a held change any more.
@@ -92,15 +136,15 @@ impl Shared {
         Ok(())
     }
 
-    /// Sends what was cut; whether some of it can't be sent yet, since something newer is on its way there.
+    /// Sends what was cut; whether some of it can't be sent yet, since it is on its way again, or something newer is.
     fn launch_cut(self: &Arc<Self>, inode: &Arc<OpenInode>) -> bool {
         let mut state = locked(&inode.state);
         let Some(cut) = state.been_cut.take() else { return false };
         let BeenCut { size, stamp, session_over } = cut;
         let (kept, reported) = (state.held.cost(), state.reported);
-        let mut left = false;
+        let mut left = state.sends_untold_again(size);
         for (offset, held) in state.held.behind(size) {
-            let is_newer = held.stamp > stamp;
+            let is_newer = held.first_stamp > stamp;
             let in_the_way = state.in_flight(offset, offset + held.content.len());
             if held.is_told(reported) {
                 // Reported before the cut: it was cut rightly. The end of a session cuts only what was not.
@@ -108,6 +152,7 @@ impl Shared {
                     state.held.insert(offset, held);
                 } else if session_over && !held.durable {
                     // Sent so late it would lie above what others have written since.
+                    self.outside.metrics.lost(held.content.len());
                     state.fail(Error::SessionOver);
                 }
             } else if is_newer || in_the_way {
@@ -124,45 +169,49 @@ impl Shared {
         left
     }
 
-    /// Sends again what is held at these offsets and was acknowledged by `stamp`; whether some of it can't be sent now. Nobody has the
-    /// inode's order alone. `last_writer`: what [`Shared::forget_gone`] has found.
+    /// Sends again what is held in a range and wanted, as far as it is still of use; whether some of it can't be sent now. Nobody has the
+    /// inode's order alone.
     pub(super) fn launch_again(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
-        offsets: &[u64],
-        stamp: u64,
-        last_writer: Option<Instant>,
+        past: &Past,
+        range: &Range<u64>,
+        is_wanted: impl Fn(&Held) -> bool,
     ) -> bool {
-        tracing::info!(inode = %inode.ino, pieces = offsets.len(),
-            "a brick restarted or was replaced before it committed; sending data again");
         let mut state = locked(&inode.state);
         let kept = state.held.cost();
+        past.forget_gone(&mut state);
+        let wanted = state.held.within(range).filter(|(_, held)| !held.durable && is_wanted(held));
+        let offsets: Vec<u64> = wanted.map(|(offset, _)| offset).collect();
+        if !offsets.is_empty() {
+            tracing::info!(inode = %inode.ino, pieces = offsets.len(),
+                "a brick restarted or was replaced before it committed; sending data again");
+        }
         let mut left = false;
         for offset in offsets {
-            let Some(held) = state.held.remove(*offset) else { continue };
+            let Some(held) = state.held.remove(offset) else { continue };
             let end = offset + held.content.len();
             // A newer change of the same bytes is under way: when it is acknowledged it cuts
             // this one, and the next round sees to the rest.
-            let is_outrun = state.in_flight(*offset, end) || held.stamp > stamp;
+            let is_outrun = state.in_flight(offset, end);
             // Whether it stays where it is has to be known first.
             let is_adrift = state.end.is_adrift() && state.end.appended_from().is_some_and(|from| end > from);
             if is_adrift {
                 self.seek_places(inode, &mut state);
             }
             if is_outrun || is_adrift {
-                state.held.insert(*offset, held);
+                state.held.insert(offset, held);
                 left = true;
                 continue;
             }
-            let again = Again::of(&held, state.reported);
-            let is_last = last_writer.is_some_and(|told| told <= held.since + TOLD_SOON);
-            if again.said.is_none() && again.told && !is_last && self.outside.config.sharing != Sharing::Sole
-            {
+            let again = Again::of(&held, past.map.clone());
+            if self.outside.config.sharing != Sharing::Sole && past.may_undo(&state, &again) {
                 tracing::error!(inode = %inode.ino, offset, "written data may be lost, and it is too late to send it again; its writers will be told");
-                state.fail(Error::SessionOver);
+                self.outside.metrics.lost(held.content.len());
+                state.fail(Error::Overtaken);
                 continue;
             }
-            self.relaunch(inode, &mut state, *offset, held, Some(again));
+            self.relaunch(inode, &mut state, offset, held, Some(again));
         }
         self.account_held(kept, state.held.cost());
         left
@@ -178,76 +227,44 @@ impl Shared {
 
     /// Sends again what of a range no brick can have any more, so that nobody here misses it. Whether there was any, or was since
     /// `resends` were counted: what bricks said of the range in between does not count then.
+    ///
+    /// # Errors
+    /// As [`Shared::ask_past`].
     pub(crate) async fn send_lost_again(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
         range: &Range<u64>,
         resends: u64,
-    ) -> bool {
+    ) -> Result<bool, Error> {
         {
             let state = locked(&inode.state);
             if !self.has_lost(&state, range) {
-                return state.resends != resends;
+                return Ok(state.resends != resends);
             }
         }
-        let last_writer = self.forget_gone(inode).await;
+        let past = self.ask_past(inode).await?;
         let order = inode.order.read().await;
         let changed = inode.changed.notified();
         let map = self.map();
-        let lost: Vec<u64> = {
-            let state = locked(&inode.state);
-            state.held.within(range).filter(|(_, held)| is_lost(&map, held)).map(|(at, _)| at).collect()
-        };
-        if !lost.is_empty() && self.launch_again(inode, &lost, u64::MAX, last_writer) {
+        if self.launch_again(inode, &past, range, |held| is_lost(&map, held)) {
             // What is newer and on its way comes first.
             drop(order);
             changed.await;
         }
-        true
+        Ok(true)
     }
 
-    /// Forgets what must not be made anew: of an inode that was deleted for good, and behind an end that others have cut the file to after
-    /// they were told what was written there. If the last write that the namespace knows of is one of this mount: when it was told.
-    pub(super) async fn forget_gone(self: &Arc<Self>, inode: &Arc<OpenInode>) -> Option<Instant> {
-        let answer = self.fs(FsRequest::GetAttr { ino: inode.ino }).await;
-        if let Ok(FsReply::Attr(attr)) = &answer {
-            self.forget_cut(inode, attr.ctime).await;
-        }
-        let mut state = locked(&inode.state);
-        let (kept, reported) = (state.held.cost(), state.reported);
-        let is_own = matches!(&answer, Ok(FsReply::Attr(attr)) if state.own_mtime == Some(attr.mtime));
-        match answer {
-            // Without a leader it may be older than what is known here.
-            Ok(FsReply::Attr(attr)) if attr.ctime >= state.attr.ctime => {
-                for (offset, held) in state.held.behind(attr.size) {
-                    if !held.is_told(reported) {
-                        state.held.insert(offset, held);
-                    }
-                }
-            }
-            Err(error) if error.is_gone() && !self.is_leaderless() && state.readers + state.writers == 0 => {
-                state.held.cut(0, u64::MAX)
-            }
-            // Nothing is known then: what is sent again is never lost.
-            Ok(_) | Err(_) => {}
-        }
-        self.account_held(kept, state.held.cost());
-        state.last_told.filter(|_| is_own && !self.is_leaderless())
-    }
-
-    /// Forgets what was cut off a file that is at `ctime`, however long that is by now. Bricks may have no trace of such a cut.
-    async fn forget_cut(self: &Arc<Self>, inode: &OpenInode, ctime: Timestamp) {
-        if !locked(&inode.state).held.any_told_before(ctime) {
-            return;
-        }
+    /// What has become of a file: rule 6.
+    ///
+    /// # Errors
+    /// If nobody who leads the namespace says it in time. All stays held.
+    pub(super) async fn ask_past(&self, inode: &OpenInode) -> Result<Past, Error> {
+        let (map, session) = (self.map(), self.session.id());
         match self.fs(FsRequest::GetCuts { ino: inode.ino }).await {
-            Ok(FsReply::Cuts(cuts)) => {
-                let held = &mut locked(&inode.state).held;
-                let kept = held.cost();
-                held.follow(&cuts);
-                self.account_held(kept, held.cost());
-            }
-            answer => tracing::warn!(inode = %inode.ino, ?answer, "it is not known whether the file was cut"),
+            Ok(FsReply::Cuts { attr, cuts }) => Ok(Past { map, session, attr: Some(attr), cuts }),
+            Ok(_) => Err(Error::unexpected("the namespace", "the cuts of a file")),
+            Err(error) if error.is_gone() => Ok(Past { map, session, attr: None, cuts: PastCuts::default() }),
+            Err(error) => Err(error),
         }
     }
 

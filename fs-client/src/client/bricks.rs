@@ -18,8 +18,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::brick::{
-    Again, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Extent,
-    WriterId,
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Extent, WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
@@ -33,7 +32,7 @@ use wire::status::{Advice, Status};
 use super::Shared;
 use super::detours::Contact;
 use super::held::Content;
-use super::inode::OpenInode;
+use super::inode::{Again, OpenInode};
 use super::retry::Retry;
 use super::throttle::{Standing, Turn};
 use crate::error::Error;
@@ -234,8 +233,7 @@ impl Shared {
     /// Returns, not before `after`, the epoch of a map in which this chain is another one: somebody else may have to be asked.
     async fn outdated(&self, chain: &Chain, after: Duration) -> MapEpoch {
         tokio::time::sleep(after).await;
-        let differs =
-            |map: &Arc<ClusterMap>| map.chains.get(&chain.id).is_none_or(|c| c.epoch != chain.epoch);
+        let differs = |map: &Arc<ClusterMap>| map.epoch_of(chain.id) != Some(chain.epoch);
         // The sender lives in `self`.
         let _ = self.session.map_changes().wait_for(differs).await;
         self.map().epoch
@@ -454,13 +452,13 @@ impl Shared {
     }
 
     /// Changes bytes of one chunk through the head of its chain; `begun`: in which session; `only_in`: it must not arrive in another one;
-    /// `again`: when it was acknowledged before.
+    /// `again`: it was acknowledged before.
     pub(crate) async fn change(
         &self,
         (inode, begun, only_in): (&OpenInode, SessionId, Option<SessionId>),
         layout: &FileLayout,
         offset: u64,
-        (content, again): (&Content, Option<Again>),
+        (content, again): (&Content, Option<&Again>),
         deadline: Instant,
     ) -> Result<Changed, Error> {
         let chunk_bytes = u64::from(layout.chunk_bytes.max(1));
@@ -472,18 +470,22 @@ impl Shared {
             Content::Zeros(len) => (Change::Punch { offset: inside, len: *len as u32 }, Bytes::new()),
         };
         let number = self.loads.number();
-        let request = |chain, session: SessionId| {
+        let said = again.and_then(|again| again.said.as_ref());
+        let request = |chain: ChainRef, session: SessionId| {
             // After the number of the session was read: it is replaced after this was noted.
             inode.not_forsaken(begun)?;
             if only_in.is_some_and(|only_in| only_in != session) {
                 return Err(Error::SessionOver);
             }
+            if again.is_some_and(|again| again.asked_by.epoch_of(chain.id) != Some(chain.epoch)) {
+                return Err(Error::ChainChanged);
+            }
             let writer = WriterId { session, seq: CallSeq(number.seq) };
             let answered_below = number.answered_below();
-            Ok(BrickRequest::Change { chain, key, writer, answered_below, change, again: again.clone() })
+            Ok(BrickRequest::Change { chain, key, writer, answered_below, change, again: said.cloned() })
         };
         // Bricks remember what it has to be held against for one deadline more than `AGAIN_WITHIN`, and no longer.
-        let standing = if again.is_some() { Standing::Again } else { Standing::New };
+        let standing = if said.is_some() { Standing::Again } else { Standing::New };
         let (chain, reply) = self.ask_head(layout, key, request, payload, (deadline, standing)).await?;
         match reply {
             BrickReply::Changed { version, allocated_delta_bytes, members } if !members.is_empty() => {

@@ -21,6 +21,7 @@ use wire::map::ClusterMap;
 use wire::meta::Attr;
 use wire::status::FsError;
 
+use super::held::Held;
 use super::inode::OpenInode;
 use super::open::File;
 use super::retry::Retry;
@@ -355,19 +356,20 @@ impl Shared {
         map: &ClusterMap,
         outcomes: &Outcomes,
     ) -> Result<bool, Error> {
-        let mut unknown = false;
-        let mut again = Vec::new();
+        // What was acknowledged later is not covered by these commits.
+        let verdict = |held: &Held| (held.stamp <= stamp).then(|| judge(map, &held.holders, outcomes));
+        let (mut unknown, mut any_again) = (false, false);
         {
             let mut state = locked(&inode.state);
             let kept = state.held.cost();
             let mut done = Vec::new();
             // Younger generations that this commit covers are let go of, too.
-            for (offset, held) in state.held.undurable().filter(|(_, held)| held.stamp <= stamp) {
-                match judge(map, &held.holders, outcomes) {
-                    Verdict::Durable => done.push(offset),
-                    Verdict::Again if held.generation <= generation => again.push(offset),
-                    Verdict::Unknown if held.generation <= generation => unknown = true,
-                    Verdict::Again | Verdict::Unknown => {}
+            for (offset, held) in state.held.undurable() {
+                match verdict(held) {
+                    Some(Verdict::Durable) => done.push(offset),
+                    Some(Verdict::Again) => any_again |= held.generation <= generation,
+                    Some(Verdict::Unknown) => unknown |= held.generation <= generation,
+                    None => {}
                 }
             }
             let reported = state.reported;
@@ -376,13 +378,14 @@ impl Shared {
             }
             self.account_held(kept, state.held.cost());
         }
-        if again.is_empty() {
+        if !any_again {
             return Ok(unknown);
         }
-        let last_writer = self.forget_gone(inode).await;
+        let past = self.ask_past(inode).await?;
         // Who has the file alone has waited for all that is under way, and cuts it: nothing may be sent behind its back.
         let Ok(_order) = inode.order.try_read() else { return Ok(true) };
-        Ok(self.launch_again(inode, &again, stamp, last_writer) | unknown)
+        let is_wanted = |held: &Held| held.generation <= generation && verdict(held) == Some(Verdict::Again);
+        Ok(self.launch_again(inode, &past, &(0..u64::MAX), is_wanted) | unknown)
     }
 
     /// Commits in the background: when asked to, and what is old.
@@ -458,7 +461,7 @@ impl Shared {
                         .get(&holder.brick)
                         .is_some_and(|info| info.boot.0 != 0 && info.boot != holder.boot)
                 });
-                restarted || map.chains.get(&holders.chain).is_none_or(|chain| chain.epoch != holders.epoch)
+                restarted || map.epoch_of(holders.chain) != Some(holders.epoch)
             };
             let in_doubt = self
                 .dirty_inodes()

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use wire::id::{Ino, SessionId};
-use wire::meta::{Access, Attr, FsReply, FsRequest};
+use wire::meta::{Access, Attr, FsReply, FsRequest, Timestamp};
 use wire::status::FsError;
 
 use super::Shared;
@@ -89,8 +89,8 @@ struct Sent {
 pub(crate) enum Telling {
     /// By all that a small file has.
     Content,
-    /// By a report of all that was acknowledged up to this stamp.
-    Report { upto: u64 },
+    /// By a report of all that was acknowledged up to this stamp, while the file was known to have this `ctime`.
+    Report { upto: u64, knew: Timestamp },
 }
 
 /// What came back from the bricks.
@@ -275,7 +275,7 @@ impl State {
     fn untold_end(&self) -> u64 {
         let acknowledged = self.held.untold(&(0..u64::MAX), self.reported).last().map_or(0, |last| last.end);
         let sent = self.flights.iter().filter(|(_, flight)| {
-            let is_told = flight.again.as_ref().is_some_and(|again| again.told);
+            let is_told = flight.again.as_ref().is_some_and(|again| again.held.is_told(self.reported));
             !is_told && matches!(flight.content, Content::Data(_))
         });
         let sent = sent.map(|(at, flight)| at + flight.content.len()).max();
@@ -481,17 +481,19 @@ impl Shared {
         known: Option<u64>,
         left_at: Option<u64>,
     ) -> Option<u64> {
-        let (Some(how), Some(from), Some(end)) =
+        let (Some(how), Some(appended_from), Some(end)) =
             (state.end.taken(left_at), state.end.appended_from(), left_at)
         else {
             return known;
         };
-        let from = known.map_or(from, |known| known.max(from));
+        let from = known.map_or(appended_from, |known| known.max(appended_from));
         let (kept, gathered) = (state.held.cost(), state.gather.total());
         match how {
-            Telling::Report { upto } => {
+            Telling::Report { upto, knew } => {
                 state.reported = state.reported.max(upto);
-                state.held.reported(upto);
+                // Nobody cuts a file while the end is ours.
+                state.held.date_appended(appended_from, upto, knew);
+                state.held.reported(upto, None);
             }
             Telling::Content => {
                 state.gather.give_up(end, |at, _| at >= from);
@@ -729,7 +731,7 @@ mod tests {
     fn each_report_without_an_answer_counts() {
         let mut end = appended();
         for told in [110, 130, 120] {
-            end.tells(told, Telling::Report { upto: 0 });
+            end.tells(told, Telling::Report { upto: 0, knew: Timestamp::default() });
         }
         let parts = |end: &End, size| -> Vec<(u64, u64)> {
             end.doubtful_parts(size).into_iter().map(|part| (part.start, part.end)).collect()

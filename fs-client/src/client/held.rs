@@ -56,6 +56,8 @@ pub(crate) struct Held {
     pub(crate) generation: u64,
     /// Number of the acknowledgement.
     pub(crate) stamp: u64,
+    /// That of when it was sent first: so it was put into a report.
+    pub(crate) first_stamp: u64,
     /// Version of the chunk that it made.
     pub(crate) version: ChunkVersion,
     /// The one that it made when it was sent first.
@@ -63,7 +65,7 @@ pub(crate) struct Held {
     /// Who has it in memory.
     pub(crate) holders: Holders,
     pub(crate) since: Instant,
-    /// The namespace knew of it before that.
+    /// The namespace need not hear of it: it is a hole in what was told.
     pub(crate) told: bool,
     /// The `ctime` in the first answer to a report since: a cut with a later one came after it.
     pub(crate) told_at: Option<Timestamp>,
@@ -74,7 +76,14 @@ pub(crate) struct Held {
 impl Held {
     /// Whether the namespace knows of it, which was told of all up to the stamp `reported`.
     pub(crate) fn is_told(&self, reported: u64) -> bool {
-        self.told || self.stamp <= reported
+        self.told || self.first_stamp <= reported
+    }
+
+    /// The report of all up to the stamp `reported` was answered with this `ctime`.
+    pub(crate) fn date(&mut self, reported: u64, ctime: Option<Timestamp>) {
+        if self.first_stamp <= reported {
+            self.told_at = self.told_at.or(ctime);
+        }
     }
 }
 
@@ -141,34 +150,43 @@ impl HeldMap {
         }
     }
 
-    /// All up to a stamp were reported: those that are durable go.
-    pub(crate) fn reported(&mut self, stamp: u64) {
-        let done: Vec<u64> =
-            self.iter().filter(|(_, held)| held.durable && held.is_told(stamp)).map(|(at, _)| at).collect();
-        for at in done {
-            self.remove(at);
-        }
+    /// All up to a stamp were reported: those that are durable go. `ctime`: what that was answered with.
+    pub(crate) fn reported(&mut self, stamp: u64, ctime: Option<Timestamp>) {
+        self.map.retain(|_, held| {
+            held.date(stamp, ctime);
+            let is_done = held.durable && held.is_told(stamp);
+            if is_done {
+                self.cost -= held.content.cost();
+            }
+            !is_done
+        });
     }
 
-    /// The report of all up to a stamp was answered with this `ctime`.
-    pub(crate) fn date(&mut self, stamp: u64, ctime: Timestamp) {
-        for held in self.map.values_mut().filter(|held| held.stamp <= stamp) {
-            held.told_at.get_or_insert(ctime);
-        }
+    /// What was appended from `offset` on, up to a stamp, came after all cuts up to this `ctime`, and before the others.
+    pub(crate) fn date_appended(&mut self, offset: u64, stamp: u64, ctime: Timestamp) {
+        self.map.range_mut(offset..).for_each(|(_, held)| held.date(stamp, Some(ctime)));
     }
 
-    /// Whether some was told before the file got this `ctime`.
-    pub(crate) fn any_told_before(&self, ctime: Timestamp) -> bool {
-        self.map.values().any(|held| held.told_at.is_some_and(|at| at < ctime))
-    }
-
-    /// Forgets what was cut after it was told.
+    /// Forgets what was cut off after it was told. What a hole was made over becomes zeros: bricks may have lost that hole, too, and what
+    /// lay beneath both must not show (`a_hole_that_is_lost_too_shows_nothing_older`).
     pub(crate) fn follow(&mut self, cuts: &PastCuts) {
-        let gone = |(at, held): (u64, &Held)| {
-            Some(at.max(cuts.least_since(held.told_at?)?)..at + held.content.len())
-        };
-        for range in self.iter().filter_map(gone).collect::<Vec<_>>() {
-            self.cut(range.start, range.end);
+        let mut met = Vec::new();
+        for (at, held) in self.iter() {
+            for cut in held.told_at.into_iter().flat_map(|told_at| cuts.since(told_at)) {
+                let range = at.max(cut.bytes.start)..cut.bytes.end.min(at + held.content.len());
+                if !range.is_empty() {
+                    let zeros = || Held { content: Content::Zeros(range.end - range.start), ..held.clone() };
+                    met.push((range.clone(), cut.is_hole().then(zeros)));
+                }
+            }
+        }
+        // No hole is made where the file was cut off.
+        met.sort_by_key(|(_, zeros)| zeros.is_none());
+        for (range, zeros) in met {
+            match zeros {
+                Some(zeros) => self.insert(range.start, zeros),
+                None => self.cut(range.start, range.end),
+            }
         }
     }
 
@@ -268,11 +286,13 @@ mod tests {
                     content,
                     generation: 0,
                     stamp: stamp as u64 + 1,
+                    first_stamp: stamp as u64 + 1,
                     version: ChunkVersion(1),
                     first: ChunkVersion(1),
                     holders: Holders { chain: ChainId(1), epoch: ChainEpoch(1), members: Arc::new([]) },
                     since: Instant::now(),
-                    told: true, told_at: None,
+                    told: true,
+                    told_at: None,
                     durable: false,
                 });
             }

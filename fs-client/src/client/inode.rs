@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -11,6 +11,7 @@ use wire::brick::AGAIN_WITHIN;
 use wire::chunk::BLOCK_BYTES;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
+use wire::map::ClusterMap;
 use wire::meta::{Access, Attr, AttrChanges, FileKind, SetTime, Timestamp, WriteReport};
 
 use super::content::Kept;
@@ -37,20 +38,20 @@ pub(crate) struct Flight {
 pub(crate) struct Again {
     /// What bricks are told of that; nothing if it was too long ago for them to know.
     pub(crate) said: Option<wire::brick::Again>,
-    /// The namespace was told of it.
-    pub(crate) told: bool,
     /// As it was held: so it is again if it can't be sent in this session.
     pub(crate) held: Held,
+    /// The map before the namespace was asked what became of it: it is sent to its chain as that was then, or not at all.
+    pub(crate) asked_by: Arc<ClusterMap>,
 }
 
 impl Again {
-    /// Of what is held, with what the namespace was told of last.
-    pub(crate) fn of(held: &Held, reported: u64) -> Again {
+    /// Of what is held.
+    pub(crate) fn of(held: &Held, asked_by: Arc<ClusterMap>) -> Again {
         let took = || held.holders.members.iter().map(|holder| (holder.brick, holder.boot)).collect();
         let recent = held.since.elapsed() < AGAIN_WITHIN;
         let said =
             recent.then(|| wire::brick::Again { version: held.version, first: held.first, took: took() });
-        Again { said, told: held.is_told(reported), held: held.clone() }
+        Again { said, held: held.clone(), asked_by }
     }
 }
 
@@ -454,6 +455,13 @@ impl State {
         self.flights.range(..end).next_back().is_some_and(|(at, f)| at + f.content.len() > start)
     }
 
+    /// Whether something behind `size` is on its way again of which the namespace was not told.
+    pub(crate) fn sends_untold_again(&self, size: u64) -> bool {
+        let is_untold =
+            |flight: &Flight| flight.again.as_ref().is_some_and(|again| !again.held.is_told(self.reported));
+        self.flights.iter().any(|(at, flight)| at + flight.content.len() > size && is_untold(flight))
+    }
+
     /// Forgets what is not on the bricks and what the namespace was not told; the bytes that were gathered.
     pub(crate) fn forsake(&mut self) -> u64 {
         let gathered = std::mem::take(&mut self.gather).total();
@@ -517,6 +525,15 @@ impl State {
         self.unreported = Some(self.unreported.map_or(new, |old| old.and(new)));
         if self.unreported_since.is_none() {
             self.unreported_since = Some(Instant::now());
+        }
+    }
+
+    /// All that was acknowledged up to a stamp was reported, also what is on its way again; `ctime`: what that was answered with.
+    pub(crate) fn has_reported(&mut self, stamp: u64, ctime: Option<Timestamp>) {
+        self.reported = stamp;
+        self.held.reported(stamp, ctime);
+        for again in self.flights.values_mut().filter_map(|flight| flight.again.as_mut()) {
+            again.held.date(stamp, ctime);
         }
     }
 

@@ -638,7 +638,8 @@ impl Shared {
             // What is acknowledged is in the report, or was in an earlier one.
             let upto = self.stamps.load(Ordering::SeqCst);
             let end = report.map_or(0, |report| report.end);
-            state.end.tells(end, Telling::Report { upto });
+            let knew = state.attr.ctime;
+            state.end.tells(end, Telling::Report { upto, knew });
             (Untold { inode, report }, state.late, state.writes, (session, begun), upto, end)
         };
         let then = occasion.then(late);
@@ -672,10 +673,9 @@ impl Shared {
         }
         // What was changed meanwhile is told the next time.
         let tells_all = |state: &State| state.late.map(|late| late.number) == late.map(|late| late.number);
-        let reported = |state: &mut State| {
-            state.reported = upto;
+        let reported = |state: &mut State, ctime| {
             let kept = state.held.cost();
-            state.held.reported(upto);
+            state.has_reported(upto, ctime);
             self.account_held(kept, state.held.cost());
         };
         match answer {
@@ -698,7 +698,6 @@ impl Shared {
             }
             Ok(reply) => {
                 untold.report = None;
-                reported(&mut state);
                 if tells_all(&state) {
                     state.late = None;
                 }
@@ -709,10 +708,13 @@ impl Shared {
                     FsReply::Attr(attr) | FsReply::Full(attr) => {
                         state.absorb_own(&attr);
                         state.own_mtime = Some(attr.mtime);
-                        state.held.date(upto, attr.ctime);
+                        reported(&mut state, Some(attr.ctime));
                         Answer::Attr(attr)
                     }
-                    _ => Answer::Nothing,
+                    _ => {
+                        reported(&mut state, None);
+                        Answer::Nothing
+                    }
                 };
                 state.settle_pending(writes);
                 state.has_told_end(end);
@@ -725,7 +727,7 @@ impl Shared {
             // An inode that is gone has no size to be told.
             Err(error) if error.is_gone() => {
                 untold.report = None;
-                reported(&mut state);
+                reported(&mut state, None);
                 state.late = None;
                 told.write &= !closes;
                 state.settle_pending(writes);

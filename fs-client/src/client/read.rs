@@ -308,7 +308,7 @@ impl Shared {
             let resends = locked(&file.inode.state).resends;
             let bytes = self.read_once(file, offset, len, reader).await?;
             let range = offset..offset + bytes.len() as u64;
-            if !self.send_lost_again(&file.inode, &range, resends).await {
+            if !self.send_lost_again(&file.inode, &range, resends).await? {
                 self.count_read(&bytes);
                 return Ok(bytes);
             }

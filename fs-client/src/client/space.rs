@@ -1,5 +1,6 @@
 //! Space of files: holes made, found and kept when copying.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use wire::brick::Extent;
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::Ino;
 use wire::layout::FileLayout;
-use wire::meta::{Attr, Timestamp, WriteReport};
+use wire::meta::{Attr, FsReply, FsRequest, Timestamp, WriteReport};
 use wire::status::FsError;
 
 use super::held::Content;
@@ -27,7 +28,7 @@ use crate::stuck::part_of_operation;
 /// Chunks changed at the same time.
 const BATCH: usize = 32;
 /// A hole of at most so many chunks is made also in those that do not exist: bricks may have lost one that somebody sends again, beneath the hole.
-/// Of longer ones bricks are told once for all that do not.
+/// Of longer ones bricks are told once for all that do not, and the namespace, for when they have forgotten that.
 const FEW_CHUNKS: u64 = 64;
 /// Bytes read at once when copying; with what writing behind keeps, all the memory it takes.
 const COPY_BYTES: u64 = 4 << 20;
@@ -105,6 +106,12 @@ impl Client {
         let work = self.shared.copy_range(from, from_offset, to, to_offset, len);
         self.shared.operations.run("copy", from.ino(), work).await
     }
+}
+
+/// Whether a hole over these bytes touches more than [`FEW_CHUNKS`].
+fn is_long(layout: &FileLayout, bytes: Range<u64>) -> bool {
+    let chunk_bytes = u64::from(layout.chunk_bytes.max(1));
+    bytes.end.div_ceil(chunk_bytes) - bytes.start / chunk_bytes > FEW_CHUNKS
 }
 
 /// The first place at or after `at` in a chunk that begins at `start` which is what is sought;
@@ -242,7 +249,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes a hole, as far as the file goes: in the chunks that exist, however long the range is.
+    /// Makes a hole, as far as the file goes.
     async fn punch(self: &Arc<Self>, file: &Arc<File>, start: u64, end: u64) -> Result<(), Error> {
         let inode = &file.inode;
         let _alone = inode.order.write().await;
@@ -254,7 +261,35 @@ impl Shared {
             return Ok(());
         }
         self.until_on_bricks(inode).await?;
-        let layout = locked(&inode.state).attr.layout;
+        let Attr { layout, ctime: knew, .. } = locked(&inode.state).attr;
+        let (before, mut punched) = (self.map(), BTreeSet::new());
+        self.make_hole(file, layout, start..end, &mut punched).await?;
+        if !is_long(&layout, start..end) {
+            return Ok(());
+        }
+        // Not before it is made: a hole that fails takes nothing that others have yet to send again.
+        match self.fs(FsRequest::NoteHole { ino: inode.ino, bytes: start..end, knew }).await? {
+            FsReply::Noted(map) => self.reach_map(map).await?,
+            _ => return Err(Error::unexpected("the namespace", "that a hole is noted")),
+        }
+        let map = self.map();
+        if layout.chains_of(&map, start..end).any(|chain| map.epoch_of(chain) != before.epoch_of(chain)) {
+            // Bricks may have forgotten it before the namespace knew (`a_hole_is_made_anew_if_bricks_restart_before_it_is_noted`).
+            self.make_hole(file, layout, start..end, &mut punched).await?;
+        }
+        Ok(())
+    }
+
+    /// Has bricks make a hole; a long one in the chunks that exist. The caller has the inode's order alone. No chunk is `punched` twice:
+    /// others may have seen the hole there, and written into it.
+    async fn make_hole(
+        self: &Arc<Self>,
+        file: &Arc<File>,
+        layout: FileLayout,
+        Range { start, end }: Range<u64>,
+        punched: &mut BTreeSet<u64>,
+    ) -> Result<(), Error> {
+        let inode = &file.inode;
         let chunk_bytes = u64::from(layout.chunk_bytes.max(1));
         let until = end.div_ceil(chunk_bytes);
         // The first chunk that was not looked at.
@@ -263,14 +298,12 @@ impl Shared {
         let whole = start.div_ceil(chunk_bytes)..end / chunk_bytes;
         let mut first = (next < whole.start).then_some(next);
         let mut last = (whole.end < until).then_some(whole.end);
-        let mut survey = match until - next {
-            ..=FEW_CHUNKS => None,
-            _ => {
-                // Before it is looked which there are: one that appears later is found.
-                self.vacate_all(inode.ino, layout, &whole).await?;
-                Some(Survey::begin(self, inode.ino, layout, whole.start, whole.end).await?)
-            }
-        };
+        let mut survey = None;
+        if is_long(&layout, start..end) {
+            // Before it is looked which there are: one that appears later is found.
+            self.vacate_all(inode.ino, layout, &whole).await?;
+            survey = Some(Survey::begin(self, inode.ino, layout, whole.start, whole.end).await?);
+        }
         {
             // A hole where there was none before is a change all the same.
             let mut state = locked(&inode.state);
@@ -302,7 +335,9 @@ impl Shared {
             {
                 forget(next * chunk_bytes, index * chunk_bytes);
                 next = index + 1;
-                chunks.push(index);
+                if punched.insert(index) {
+                    chunks.push(index);
+                }
             }
             if chunks.is_empty() {
                 forget(next.saturating_mul(chunk_bytes), end);
@@ -310,6 +345,8 @@ impl Shared {
             }
             let generation = {
                 let mut state = locked(&inode.state);
+                // Under the lock, as for a write.
+                file.not_lost()?;
                 state.version += 1;
                 let generation = state.generation;
                 for index in chunks {
@@ -332,7 +369,7 @@ impl Shared {
         loop {
             let resends = locked(&file.inode.state).resends;
             let found = self.seek_once(file, offset, sought).await;
-            if !self.send_lost_again(&file.inode, &(offset..u64::MAX), resends).await {
+            if !self.send_lost_again(&file.inode, &(offset..u64::MAX), resends).await? {
                 return found;
             }
         }

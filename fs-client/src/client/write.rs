@@ -437,7 +437,7 @@ impl Shared {
         state.kept.is_new = false;
         let content = flight.content.clone();
         let only_in = state.end.sends(offset, content.len());
-        let again = flight.again.as_ref().and_then(|again| again.said.clone());
+        let again = flight.again.clone();
         state.flying_bytes += flight.window as u64;
         state.flights.insert(offset, flight);
         let (shared, inode, layout) = (self.clone(), inode.clone(), state.attr.layout);
@@ -451,7 +451,7 @@ impl Shared {
                 // Without a slot before the deadline the change fails there at once.
                 let slot = timeout_at(deadline, shared.flight_slots.acquire()).await;
                 add(&metrics.flights_now, 1);
-                let (by, what) = ((&*inode, begun, only_in), (&content, again));
+                let (by, what) = ((&*inode, begun, only_in), (&content, again.as_ref()));
                 let result = shared.change(by, &layout, offset, what, deadline).await;
                 subtract(&metrics.flights_now, 1);
                 // Those that it waits for may need it.
@@ -501,18 +501,20 @@ impl Shared {
                 let stamp = self.stamps.fetch_add(1, Ordering::SeqCst) + 1;
                 let since = Instant::now();
                 let said = again.as_ref().and_then(|again| again.said.as_ref());
+                let before = again.as_ref().map(|again| &again.held);
                 let mut at = 0;
                 for (len, version) in changed.parts {
                     let held = Held {
                         content: content.part(at, at + len),
                         generation,
                         stamp,
+                        first_stamp: before.map_or(stamp, |before| before.first_stamp),
                         version,
                         first: said.map_or(version, |said| said.first),
                         holders: changed.holders.clone(),
                         since,
-                        told: again.as_ref().map_or(is_hole, |again| again.told),
-                        told_at: again.as_ref().and_then(|again| again.held.told_at),
+                        told: before.map_or(is_hole, |before| before.told),
+                        told_at: before.and_then(|before| before.told_at),
                         durable: false,
                     };
                     state.held.insert(offset + at, held);
@@ -534,6 +536,15 @@ impl Shared {
                     // It has lost its place with the session, and gets another one.
                     state.end.lose();
                 }
+            }
+            // The next commit finds that it is still lost, and asks anew what became of it.
+            Err(error @ (Error::ChainChanged | Error::Deadline { .. }))
+                if again.is_some()
+                    && (matches!(error, Error::ChainChanged) || self.is_namespace_silent())
+                    && inode.not_forsaken(begun).is_ok() =>
+            {
+                again.into_iter().for_each(|again| state.held.insert(offset, again.held));
+                self.commit_wanted.notify_one();
             }
             // Rule 5. What belongs to a lost lock is not sent any more.
             Err(Error::Deadline { .. })

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use tokio::sync::Barrier;
 use wire::brick::BrickRequest;
 use wire::chunk::ChunkKey;
-use wire::id::{BrickId, Ino, SessionId};
+use wire::id::{Ino, SessionId};
 use wire::meta::{Access, AttrChanges, FsRequest, MAX_KEPT_BYTES};
 use wire::status::Status;
 
@@ -163,14 +163,6 @@ async fn what_was_told_before_a_session_ended_is_there_once() {
     lose_a_session(true).await;
 }
 
-/// Nothing is told or committed for being old.
-async fn patient_client(cluster: &Cluster, kept_bytes: usize) -> Client {
-    let long = Duration::from_secs(30);
-    cluster
-        .client_with(ClientConfig { flush_age: long, commit_age: long, kept_bytes, ..cluster.config() })
-        .await
-}
-
 async fn write_over(client: &Client, ino: Ino, bytes: &[u8]) {
     let file = client.open(ino, read_write()).await.unwrap();
     client.write_at(&file, 0, bytes).await.unwrap();
@@ -185,15 +177,11 @@ async fn text_of(client: &Client, ino: Ino) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-fn restart_bricks(cluster: &Cluster) {
-    (0..3).for_each(|brick| cluster.world.restart(BrickId(brick)));
-}
-
 /// Rule 5. Bricks lose a line while it is being told of, and the session ends before they have it again.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_sent_again_stays_beneath_in_the_next_session() {
     let cluster = Cluster::start().await;
-    let (one, other) = (patient_client(&cluster, 0).await, cluster.client().await);
+    let (one, other) = (cluster.patient_client(0).await, cluster.client().await);
     let (namespace, first) = (&cluster.namespace, SessionId(1));
     let file = one.create_path(b"journal", 0o600, to_append()).await.unwrap();
     one.write_at(&file, 0, b"a 1\n").await.unwrap();
@@ -205,7 +193,7 @@ async fn what_is_sent_again_stays_beneath_in_the_next_session() {
                 matches!(request, BrickRequest::Change { writer, .. } if writer.session == first);
             is_cut_off.then_some(Fault::Refuse(Status::Busy))
         });
-        restart_bricks(&cluster);
+        cluster.world.restart_all();
         until("it to be sent again", || one.metrics().resends > 0).await;
         drop(held);
     });
@@ -226,6 +214,7 @@ enum Since {
     WrittenOver,
     LostAndWrittenOver,
     Cut,
+    CutAndGrownAndLost,
 }
 
 /// Rule 4: it is neither appended once more, nor written where it was. Nobody knows that it ever was there, so its writer is told.
@@ -235,6 +224,7 @@ async fn what_was_told_and_changed_since_is_not_appended_again() {
         (0, Fate::Done, Since::WrittenOver, "B 1\na 2\n"),
         (0, Fate::Done, Since::LostAndWrittenOver, "B 1\na 2\n"),
         (0, Fate::Done, Since::Cut, "a 2\n"),
+        (0, Fate::Done, Since::CutAndGrownAndLost, "\0\0\0\0a 2\n"),
         (0, Fate::Lost, Since::Cut, "a 1\na 2\n"),
         (MAX_KEPT_BYTES, Fate::Done, Since::WrittenOver, "B 1\na 2\n"),
         (MAX_KEPT_BYTES, Fate::Done, Since::Cut, "a 2\n"),
@@ -245,7 +235,7 @@ async fn what_was_told_and_changed_since_is_not_appended_again() {
             // As many as the namespace has members.
             cluster.world.map.send_modify(|map| map.replicas = 1);
         }
-        let (one, other) = (patient_client(&cluster, kept_bytes).await, cluster.client().await);
+        let (one, other) = (cluster.patient_client(kept_bytes).await, cluster.client().await);
         let file = one.create_path(b"journal", 0o600, to_append()).await.unwrap();
         let ino = file.ino();
         one.write_at(&file, 0, b"a 1\n").await.unwrap();
@@ -253,13 +243,20 @@ async fn what_was_told_and_changed_since_is_not_appended_again() {
             |call: &FsRequest| matches!(call, FsRequest::ReportWrite { .. } | FsRequest::KeepContent { .. });
         cluster.namespace.end_session_at(tells, fate);
         let meanwhile = cluster.namespace.between_sessions(async {
-            if since == Since::LostAndWrittenOver {
-                restart_bricks(&cluster);
-            }
-            if since == Since::Cut {
-                other.setattr(ino, AttrChanges { size: Some(0), ..AttrChanges::default() }).await.unwrap();
-            } else {
-                write_over(&other, ino, b"B").await;
+            let resize =
+                |size| other.setattr(ino, AttrChanges { size: Some(size), ..AttrChanges::default() });
+            match since {
+                Since::WrittenOver => write_over(&other, ino, b"B").await,
+                Since::LostAndWrittenOver => {
+                    cluster.world.restart_all();
+                    write_over(&other, ino, b"B").await;
+                }
+                Since::Cut => drop(resize(0).await.unwrap()),
+                Since::CutAndGrownAndLost => {
+                    resize(0).await.unwrap();
+                    resize(4).await.unwrap();
+                    cluster.world.restart_all();
+                }
             }
         });
         let flushed = tokio::join!(one.flush(&file), meanwhile).0;
@@ -282,7 +279,7 @@ async fn what_was_told_and_changed_since_is_not_appended_again() {
 async fn reach_the_same_size(kept_bytes: usize, fate: Fate) {
     let cluster = Cluster::start().await;
     cluster.world.map.send_modify(|map| map.replicas = if kept_bytes > 0 { 1 } else { 2 });
-    let (one, other) = (patient_client(&cluster, kept_bytes).await, cluster.client().await);
+    let (one, other) = (cluster.patient_client(kept_bytes).await, cluster.client().await);
     // Bricks have at once what the namespace is not to keep.
     let options = OpenOptions { direct: kept_bytes == 0, ..to_append() };
     let file = one.create_path(b"journal", 0o600, options).await.unwrap();

@@ -162,18 +162,37 @@ impl World {
 
     /// A brick loses what it had not committed and comes back with a new life.
     pub fn restart(&self, brick: BrickId) {
+        self.restart_together(&[brick]);
+    }
+
+    pub fn restart_all(&self) {
+        self.restart_together(&[0, 1, 2].map(BrickId));
+    }
+
+    fn restart_together(&self, these: &[BrickId]) {
         self.restarts.fetch_add(1, Ordering::SeqCst);
-        let boot = {
-            let mut bricks = self.bricks.lock().unwrap();
-            let brick = bricks.get_mut(&brick).unwrap();
+        let mut boots = Vec::new();
+        for (id, brick) in self.bricks.lock().unwrap().iter_mut().filter(|(id, _)| these.contains(id)) {
             brick.boot += 1;
             brick.memory = brick.durable.clone();
             brick.since.clear();
-            brick.boot
-        };
+            boots.push((*id, BootId(brick.boot)));
+        }
         self.map.send_modify(|map| {
             map.epoch.0 += 1;
-            map.bricks.get_mut(&brick).unwrap().boot = BootId(boot);
+            for (brick, boot) in boots {
+                map.bricks.get_mut(&brick).unwrap().boot = boot;
+                for chain in map.chains.values_mut().filter(|chain| chain.state_of(brick).is_some()) {
+                    chain.epoch.0 += 1;
+                }
+            }
+        });
+    }
+
+    /// From now on nothing becomes durable, and nobody finds out by a commit what is lost.
+    pub fn refuse_commits(&self) {
+        self.fault(|_, request| {
+            matches!(request, BrickRequest::Commit).then_some(Fault::Refuse(Status::Busy))
         });
     }
 
@@ -493,6 +512,13 @@ impl Cluster {
         let server = net(&self.authority, &self.hub, Role::Admin, 2);
         let serving = server.serve(&Endpoint::Memory(0), Service::Namespace, handler).await.unwrap();
         (follower, serving)
+    }
+
+    /// Nothing is told or committed for being old.
+    pub async fn patient_client(&self, kept_bytes: usize) -> Client {
+        let long = Duration::from_secs(30);
+        self.client_with(ClientConfig { flush_age: long, commit_age: long, kept_bytes, ..self.config() })
+            .await
     }
 
     pub async fn client(&self) -> Client {

@@ -264,9 +264,7 @@ async fn data_lost_by_a_restarted_brick_is_sent_again() {
     cluster.world.restart(BrickId(0));
     client.write_at(&file, 500_000, &[9; 50_000]).await.unwrap();
     data[500_000..550_000].fill(9);
-    for brick in 0..3 {
-        cluster.world.restart(BrickId(brick));
-    }
+    cluster.world.restart_all();
     client.fsync(&file).await.unwrap();
     assert!(client.metrics().resends > 0);
     let attr = cluster.namespace.attr_of(file.ino());
@@ -295,9 +293,7 @@ async fn what_is_sent_again_does_not_come_back_after_a_cut() {
     until("the cut to be asked for", || cluster.namespace.cuts_under_way.load(Ordering::SeqCst) == 1).await;
     cluster.world.fault(|_, request| is_change(request).then_some(Fault::Slow(Duration::from_millis(200))));
     let commits = cluster.world.commits.load(Ordering::SeqCst);
-    for brick in 0..3 {
-        cluster.world.restart(BrickId(brick));
-    }
+    cluster.world.restart_all();
     until("the loss to be found", || cluster.world.commits.load(Ordering::SeqCst) > commits).await;
     drop(held);
     cut.await.unwrap().unwrap();
@@ -347,12 +343,8 @@ async fn what_restarted_bricks_have_lost_is_read() {
     client.write_at(&file, 170 * 4096, &new).await.unwrap();
     client.flush(&file).await.unwrap();
     // Commits tell nothing: what was lost is not found by them.
-    cluster
-        .world
-        .fault(|_, request| matches!(request, BrickRequest::Commit).then_some(Fault::Refuse(Status::Busy)));
-    for brick in 0..3 {
-        cluster.world.restart(BrickId(brick));
-    }
+    cluster.world.refuse_commits();
+    cluster.world.restart_all();
     let newest = cluster.world.map.borrow().epoch;
     until("the map to be known", || client.map().epoch >= newest).await;
     assert_eq!(client.seek_data(&file, 400_000).await.unwrap(), 170 * 4096);
@@ -383,9 +375,7 @@ async fn a_read_waits_for_what_is_sent_again() {
     client.flush(&file).await.unwrap();
     let is_again = |request: &BrickRequest| matches!(request, BrickRequest::Change { again: Some(_), .. });
     cluster.world.fault(move |_, r| is_again(r).then_some(Fault::Slow(Duration::from_secs(1))));
-    for brick in 0..3 {
-        cluster.world.restart(BrickId(brick));
-    }
+    cluster.world.restart_all();
     until("it to be sent again", || client.metrics().resends > 0).await;
     let theirs = other.open(file.ino(), read_write()).await.unwrap();
     other.write_at(&theirs, 50, b"newer").await.unwrap();
@@ -509,10 +499,7 @@ async fn what_was_told_before_a_session_ended_is_still_kept() {
     cluster.namespace.expire_sessions();
     client.flush(&file).await.unwrap();
     assert_eq!(client.metrics().sessions, 2);
-    let bricks: Vec<BrickId> = cluster.world.bricks.lock().unwrap().keys().copied().collect();
-    for brick in bricks {
-        cluster.world.restart(brick);
-    }
+    cluster.world.restart_all();
     client.fsync(&file).await.unwrap();
     let layout = client.getattr(ino).await.unwrap().layout;
     assert!(cluster.world.durable_file(ino, &layout, 200_000) == model, "acknowledged by fsync, and gone");
@@ -528,9 +515,7 @@ async fn what_is_sent_again_too_late_undoes_nothing() {
         let cluster = Cluster::start().await;
         let client = cluster.client().await;
         let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-        cluster.world.fault(|_, request| {
-            matches!(request, BrickRequest::Commit).then_some(Fault::Refuse(Status::Busy))
-        });
+        cluster.world.refuse_commits();
         client.write_at(&file, 0, b"old").await.unwrap();
         client.flush(&file).await.unwrap();
         cluster.namespace.deaf.store(u64::MAX, Ordering::SeqCst);
@@ -543,7 +528,7 @@ async fn what_is_sent_again_too_late_undoes_nothing() {
             other.write_at(&same, 0, b"new").await.unwrap();
             other.release(same).await.unwrap();
         }
-        (0..3).for_each(|brick| cluster.world.restart(BrickId(brick)));
+        cluster.world.restart_all();
         cluster.world.heal();
         let synced = client.fsync(&file).await.map_err(|error| error.errno());
         let expected = if another_writes { (Err(Errno::IO), 0) } else { (Ok(()), 1) };
@@ -609,12 +594,8 @@ async fn what_is_sent_again_does_not_fill_a_hole() {
     let data = pattern(1, 300_000);
     client.write_at(&file, 0, &data).await.unwrap();
     client.flush(&file).await.unwrap();
-    cluster
-        .world
-        .fault(|_, request| matches!(request, BrickRequest::Commit).then_some(Fault::Refuse(Status::Busy)));
-    for brick in 0..3 {
-        cluster.world.restart(BrickId(brick));
-    }
+    cluster.world.refuse_commits();
+    cluster.world.restart_all();
     client.fallocate(&file, FallocateMode::PunchHole, 100_000, 100_000).await.unwrap();
     cluster.world.heal();
     client.fsync(&file).await.unwrap();
@@ -648,9 +629,7 @@ async fn a_hole_that_fails_forgets_nothing() {
         (commits || lists).then_some(Fault::Refuse(Status::Busy))
     });
     assert!(client.fallocate(&file, FallocateMode::PunchHole, 100_000, long).await.is_err());
-    for brick in 0..3 {
-        cluster.world.restart(BrickId(brick));
-    }
+    cluster.world.restart_all();
     cluster.world.heal();
     client.fsync(&file).await.unwrap();
     let layout = cluster.namespace.attr_of(file.ino()).layout;
@@ -674,9 +653,7 @@ async fn restarts_are_noticed_without_fsync() {
         client.release(file).await.unwrap();
     }
     client.unlink(Ino::ROOT, Name::new(&b"gone"[..]).unwrap()).await.unwrap();
-    for brick in 0..3 {
-        cluster.world.restart(BrickId(brick));
-    }
+    cluster.world.restart_all();
     let layout = cluster.namespace.attr_of(kept_ino).layout;
     // First: what is on its way again does not count as uncommitted.
     let is_durable = || cluster.world.durable_alike(kept_ino, &layout, 100_000).as_ref() == Ok(&data);

@@ -13,4 +13,5 @@ mod locks;
 mod model;
 mod namespace;
 mod namespace_state;
+mod past_cuts;
 mod sessions;

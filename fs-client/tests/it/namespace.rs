@@ -55,6 +55,8 @@ pub struct FakeNamespace {
     last_call: Mutex<Option<(IsCall, Fate)>>,
     /// All directories that are to be made.
     pub no_dirs: AtomicBool,
+    /// All questions for the cuts of files.
+    pub no_cuts: AtomicBool,
     /// So many ends of sessions are answered as by a member that does not lead.
     pub refused_ends: AtomicU64,
     /// Files of this size use up a quota.
@@ -67,7 +69,7 @@ pub struct FakeNamespace {
     pub held_looks: tokio::sync::RwLock<()>,
     /// The same of lists of names.
     pub held_lists: tokio::sync::RwLock<()>,
-    /// Changes of sizes that have come.
+    /// Changes of sizes, and notes of holes, that have come.
     pub cuts_under_way: AtomicU64,
     /// Reports of what was written that have come.
     pub reports_under_way: AtomicU64,
@@ -105,6 +107,7 @@ impl FakeNamespace {
             no_keeping: Mutex::default(),
             last_call: Mutex::default(),
             no_dirs: AtomicBool::new(false),
+            no_cuts: AtomicBool::new(false),
             refused_ends: AtomicU64::new(0),
             most_bytes: AtomicU64::new(u64::MAX),
             tell_open: AtomicU64::new(0),
@@ -336,8 +339,10 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
                     let asks_for_name = matches!(request, FsRequest::Lookup { .. });
                     let tells_steps = matches!(request, FsRequest::FollowOnce { .. });
                     let makes_dir = matches!(request, FsRequest::Mkdir { .. });
+                    let asks_for_cuts = matches!(request, FsRequest::GetCuts { .. });
                     let is_refused = asks_for_name && self.no_names.load(Ordering::SeqCst)
                         || makes_dir && self.no_dirs.load(Ordering::SeqCst)
+                        || asks_for_cuts && self.no_cuts.load(Ordering::SeqCst)
                         || tells_steps && self.no_steps.load(Ordering::SeqCst);
                     if take_one(&self.busy) || is_refused {
                         return (Err(Status::Busy), Bytes::new());
@@ -347,7 +352,9 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
                     if let Some(status) = refusal.or_else(|| self.end_session(&call, request)) {
                         return (Err(status), Bytes::new());
                     }
-                    if matches!(request, FsRequest::SetAttr { changes, .. } if changes.size.is_some()) {
+                    let resizes =
+                        matches!(request, FsRequest::SetAttr { changes, .. } if changes.size.is_some());
+                    if resizes || matches!(request, FsRequest::NoteHole { .. }) {
                         self.cuts_under_way.fetch_add(1, Ordering::SeqCst);
                         drop(self.held_cuts.read().await);
                     }

@@ -7,8 +7,8 @@ use wire::id::{CallSeq, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
     Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FsReply, FsRequest, LockHeld, LockKind, LockWish,
-    Name, NewInode, Numbers, PastCuts, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, WriteReport,
-    XattrMode,
+    Name, NewInode, Numbers, PastCut, PastCuts, Recall, RenameMode, SetTime, StatFs, Step, Timestamp,
+    WriteReport, XattrMode,
 };
 use wire::status::{FsError, Status};
 
@@ -276,7 +276,14 @@ impl Inner {
         Ok(())
     }
 
-    fn set(&mut self, world: &World, ino: Ino, changes: &AttrChanges, at: Timestamp) -> Result<(), Status> {
+    fn set(
+        &mut self,
+        world: &World,
+        by: SessionId,
+        ino: Ino,
+        changes: &AttrChanges,
+        at: Timestamp,
+    ) -> Result<(), Status> {
         let attr = &mut self.node(ino)?.attr;
         attr.mode = changes.mode.unwrap_or(attr.mode);
         attr.uid = changes.uid.unwrap_or(attr.uid);
@@ -295,7 +302,7 @@ impl Inner {
         attr.mtime = set(changes.mtime, attr.mtime);
         if let Some(size) = changes.size {
             let ctime = attr.ctime;
-            self.past_cuts.entry(ino).or_default().note(ctime, size);
+            self.past_cuts.entry(ino).or_default().note(PastCut { at: ctime, bytes: size..u64::MAX, by });
             let node = self.node(ino)?;
             match &mut node.content {
                 Some((_, None)) if size == 0 => (node.content, node.attr.kept) = (None, false),
@@ -310,7 +317,7 @@ impl Inner {
         match request {
             FsRequest::SetAttr { ino, changes } => {
                 let now = self.now();
-                self.set(world, *ino, changes, now)?;
+                self.set(world, session, *ino, changes, now)?;
                 let writes = |open: &&(SessionId, Ino, Access)| (open.1, open.2) == (*ino, Access::Write);
                 if let Some(size) = changes.size
                     && self.open.iter().any(|open| writes(&open))
@@ -459,7 +466,7 @@ impl Inner {
                 attr.allocated_bytes =
                     attr.allocated_bytes.saturating_add_signed(report.allocated_delta_bytes);
                 if let Some(late) = then {
-                    self.set(world, *ino, &late.changes, late.at)?;
+                    self.set(world, session, *ino, &late.changes, late.at)?;
                 }
                 let attr = self.node(*ino)?.attr.clone();
                 if *closes {
@@ -498,6 +505,14 @@ impl Inner {
                     taken_by.get_or_insert(session);
                 }
                 self.content(*ino)
+            }
+            FsRequest::NoteHole { ino, bytes, knew } => {
+                self.past_cuts.entry(*ino).or_default().note(PastCut {
+                    at: knew.next(),
+                    bytes: bytes.clone(),
+                    by: session,
+                });
+                Ok(FsReply::Noted(world.map.borrow().epoch))
             }
             FsRequest::DropContent { ino, of } => {
                 let node = self.node(*ino)?;
@@ -592,7 +607,8 @@ impl Inner {
                 Ok(FsReply::Done)
             }
             FsRequest::GetCuts { ino } => {
-                Ok(FsReply::Cuts(self.past_cuts.get(ino).cloned().unwrap_or_default()))
+                let cuts = self.past_cuts.get(ino).cloned().unwrap_or_default();
+                Ok(FsReply::Cuts { attr: self.node(*ino)?.attr.clone(), cuts })
             }
             FsRequest::GetContent { ino } => self.content(*ino),
             FsRequest::Readlink { ino } => Ok(FsReply::Target(self.node(*ino)?.target.clone())),

@@ -1,10 +1,12 @@
 //! Attributes, and files being written.
 
+use std::ops::Range;
+
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, PastCuts, SetTime, Timestamp, What,
-    WriteReport,
+    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, PastCut, PastCuts, SetTime,
+    Timestamp, What, WriteReport,
 };
 use wire::status::FsError;
 
@@ -121,17 +123,40 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
 
 /// The file is about to be cut, at its `ctime`. Who writes to it may not know that yet, nor who has written and may send that again.
 fn note_cut(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, size: u64) -> Do<()> {
-    if inode.written {
-        let mut past: PastCuts = txn.load(&keys::past_cuts(ino))?.unwrap_or_default();
-        past.note(inode.ctime, size);
-        txn.put(keys::past_cuts(ino), &past)?;
-    }
+    keep_cut(txn, ino, inode, PastCut { at: inode.ctime, bytes: size..u64::MAX, by: session })?;
     let before = txn.load::<Cut>(&keys::cut(ino))?;
     if before.is_some() || txn.any(&keys::writers(ino))? {
         let size = before.map_or(size, |cut| cut.size.min(size));
         txn.put(keys::cut(ino), &Cut { size, by: session, at: inode.ctime, over: None })?;
     }
     Ok(())
+}
+
+/// A hole was made over what had been reported when the file had the `ctime` that its maker `knew`.
+pub fn note_hole(
+    txn: &mut Txn<'_>,
+    by: SessionId,
+    ino: Ino,
+    bytes: &Range<u64>,
+    knew: Timestamp,
+) -> Do<FsReply> {
+    let inode = txn.inode(ino)?;
+    if inode.kind != FileKind::File || bytes.is_empty() || bytes.end > MAX_FILE_BYTES {
+        return Err(FsError::Invalid.into());
+    }
+    // No later report is answered with less than this, whatever the mount's clock says.
+    let at = valid(knew)?.min(inode.ctime).next();
+    keep_cut(txn, ino, &inode, PastCut { at, bytes: bytes.clone(), by })?;
+    Ok(FsReply::Noted(txn.map.epoch))
+}
+
+fn keep_cut(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, cut: PastCut) -> Do<()> {
+    if !inode.written {
+        return Ok(());
+    }
+    let mut past: PastCuts = txn.load(&keys::past_cuts(ino))?.unwrap_or_default();
+    past.note(cut);
+    txn.put(keys::past_cuts(ino), &past)
 }
 
 /// Whether what was written may have been cut behind the back of who reports it, and behind which size. Nobody can tell its bytes from those

@@ -40,7 +40,8 @@ pub fn look(state: &dyn Read, request: &FsRequest) -> Do<FsReply> {
         FsRequest::ListQuotas => list_quotas(state),
         FsRequest::GetContent { ino } => content::get(state, *ino),
         FsRequest::GetCuts { ino } => {
-            Ok(FsReply::Cuts(load(state, &keys::past_cuts(*ino))?.unwrap_or_default()))
+            let attr = inode(state, *ino)?.attr(*ino);
+            Ok(FsReply::Cuts { attr, cuts: load(state, &keys::past_cuts(*ino))?.unwrap_or_default() })
         }
         FsRequest::ListTrashes { of } => trash::list(state, *of),
         _ => Err(Status::Malformed.into()),

@@ -401,6 +401,7 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         F::ReportWrite { ino, report, then, closes } => {
             files::report(txn, session, *ino, report, then.as_ref(), *closes)
         }
+        F::NoteHole { ino, bytes, knew } => files::note_hole(txn, session, *ino, bytes, *knew),
         F::Lock(wish) => locks::lock(txn, session, wish),
         F::Unlock { ino, kind, owner, range } => locks::unlock(txn, (session, *owner), *ino, *kind, *range),
         F::BreakLock { ino, generation } => locks::break_lock(txn, *ino, *generation),

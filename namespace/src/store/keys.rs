@@ -245,9 +245,9 @@ pub fn cut(ino: Ino) -> Vec<u8> {
     numbered(b'Q', ino.0, &[])
 }
 
-/// `q ino`: how short a file has been.
+/// `p ino`: what was cut out of a file. (`q ino` had sizes only, and is not read any more.)
 pub fn past_cuts(ino: Ino) -> Vec<u8> {
-    numbered(b'q', ino.0, &[])
+    numbered(b'p', ino.0, &[])
 }
 
 /// `F ino`: what bricks are to tell of a cut.

@@ -27,6 +27,8 @@
 //!   B session ino     -> [handle]     open files of which a lock was broken, and that hold it still
 //!   J index           -> Ino          the change journal: the directory of each entry
 //!   E dir index       -> Change       the entry, with those of its directory
+//!   Q ino             -> Cut          it was cut while it is open for writing
+//!   p ino             -> PastCuts     truncations and long holes, for who sends again what bricks have lost
 //!   T ino             -> Trim         bricks that still have to cut chunks of it
 //!   F ino             -> Freeing      they are to tell how much that frees
 //!   n ino             -> (Ino, SessionId)  numbers that a mount was given ahead, by the last: the next one that it uses

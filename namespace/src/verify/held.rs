@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
-use wire::meta::{FileKind, LockHeld};
+use wire::meta::{FileKind, LockHeld, PastCuts};
 
 use super::names::Nodes;
 use super::{Report, each, record};
@@ -41,6 +41,14 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
         let is_written = state.any(&keys::writers(ino))?;
         report.should(is_written, || {
             (format!("a cut of inode {ino} is kept, and nobody has it open for writing"), Flaw::Cut(ino))
+        });
+        Ok(())
+    })?;
+    each(state, b"p", |key, value| {
+        let ino = Ino(keys::first(key).unwrap_or_default());
+        record::<PastCuts>(report, key, value);
+        report.should(nodes.exists(ino), || {
+            (format!("past cuts of inode {ino}, which does not exist"), Flaw::Cut(ino))
         });
         Ok(())
     })?;

@@ -71,6 +71,7 @@ fn of_a_mount(dir: Ino, file: Ino) -> Vec<FsRequest> {
         FsRequest::GetXattr { ino: file, name: b"user.a"[..].into() },
         FsRequest::ListXattr { ino: file },
         FsRequest::GetCuts { ino: file },
+        FsRequest::NoteHole { ino: file, bytes: 5..9000, knew: Timestamp::default() },
         FsRequest::StatFs,
         FsRequest::Open { ino: file, access: Access::Write },
         FsRequest::Close { ino: file, access: Access::Write },

@@ -264,6 +264,12 @@ fn who_wrote_during_a_cut_writes_again() {
     world.sound();
 }
 
+/// What was cut out of a file since it had a `ctime`.
+fn cut_since(world: &mut World, ino: Ino, ctime: Timestamp) -> Vec<(u64, u64)> {
+    let Ok(FsReply::Cuts { cuts, .. }) = world.fs(FsRequest::GetCuts { ino }) else { panic!("no cuts") };
+    cuts.since(ctime).map(|cut| (cut.bytes.start, cut.bytes.end)).collect()
+}
+
 /// They outlast its writers and its growth.
 #[test]
 fn past_cuts_are_kept_as_long_as_their_file() {
@@ -272,11 +278,34 @@ fn past_cuts_are_kept_as_long_as_their_file() {
     world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
     let times = [9000, 10, 9000, 5000, 9000].map(|size| world.set_size(ino, size).ctime);
     world.fs(FsRequest::Close { ino, access: Access::Write }).unwrap();
-    let Ok(FsReply::Cuts(cuts)) = world.fs(FsRequest::GetCuts { ino }) else { panic!("no cuts") };
-    assert_eq!(times.map(|ctime| cuts.least_since(ctime)), [Some(10), Some(5000), Some(5000), None, None]);
+    let least = times.map(|ctime| cut_since(&mut world, ino, ctime).iter().map(|cut| cut.0).min());
+    assert_eq!(least, [Some(10), Some(5000), Some(5000), None, None]);
     world.unlink(ROOT, "f").unwrap();
     world.op(Op::Reclaim(vec![ino])).unwrap();
-    assert_eq!(world.fs(FsRequest::GetCuts { ino }), Ok(FsReply::Cuts(PastCuts::default())));
+    world.sound();
+}
+
+/// A hole takes nothing that was reported while it was being made, nor later, whatever its maker says of the time.
+#[test]
+fn a_hole_comes_after_what_was_reported_before_it_was_begun() {
+    let mut world = World::new();
+    let ino = world.file(ROOT, "f");
+    world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
+    let report = |world: &mut World| {
+        let report = WriteReport { end: 9000, ..WriteReport::NOTHING };
+        world.attr_of(FsRequest::ReportWrite { ino, report, then: None, closes: false }).ctime
+    };
+    let (before, meanwhile) = (report(&mut world), report(&mut world));
+    let hole = |bytes, knew| FsRequest::NoteHole { ino, bytes, knew };
+    world.fs(hole(10..20, before)).unwrap();
+    world.fs(hole(30..40, Timestamp { secs: i64::MAX, nanos: 0 })).unwrap();
+    let later = report(&mut world);
+    assert_eq!(cut_since(&mut world, ino, before), [(10, 20), (30, 40)]);
+    assert_eq!(cut_since(&mut world, ino, meanwhile), [(30, 40)]);
+    assert_eq!(cut_since(&mut world, ino, later), []);
+    for no_hole in [7..7, 7..u64::MAX] {
+        assert_eq!(world.fs(hole(no_hole, later)), Err(FsError::Invalid.into()));
+    }
     world.sound();
 }
 

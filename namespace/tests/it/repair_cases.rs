@@ -338,6 +338,13 @@ pub const HELD: &[Case] = &[
         "is not kept any more",
         paths_are_as_before,
     ),
+    (
+        "past cuts of no file",
+        |world, _| world.spoil(keys::past_cuts(Ino(9999)), &PastCuts::default()),
+        "past cuts of inode 9999",
+        "are gone",
+        paths_are_as_before,
+    ),
 ];
 
 pub const NUMBERS: &[Case] = &[

@@ -99,6 +99,16 @@ fn lose_one_by_one(cluster: &mut HostCluster) -> Result<()> {
     Ok(())
 }
 
+impl Second {
+    fn lose(self, cluster: &mut HostCluster) -> Result<()> {
+        match self {
+            Second::Never => Ok(()),
+            Second::AllAtOnce => lose_all(cluster),
+            Second::OneByOne => lose_one_by_one(cluster),
+        }
+    }
+}
+
 fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
     let (mut cluster, here, there) = with_two_mounts(3)?;
     let mut written = Vec::new();
@@ -114,11 +124,7 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
     for (number, old) in (0..FILES).zip(written) {
         expected.push(change(&there.join(number.to_string()), number, old)?);
     }
-    match second {
-        Second::Never => {}
-        Second::AllAtOnce => lose_all(&mut cluster)?,
-        Second::OneByOne => lose_one_by_one(&mut cluster)?,
-    }
+    second.lose(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
     let mut said_yes = Vec::new();
     for number in 0..FILES {
@@ -149,7 +155,7 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
         // It is known what the one life in between has done.
         Second::Never => ensure!(refused == 0, "{refused} of {FILES} fsyncs failed"),
         _ => ensure!(
-            (refused > 0) == cluster.mount.log().warned("bricks have started more than once"),
+            (refused > 0) == cluster.mount.log().warned("bricks have restarted or been away more than once"),
             "{refused} refused"
         ),
     }
@@ -165,8 +171,7 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
 
 /// Bricks lose a chunk whole, another machine makes a hole of a hundred chunks over it, or cuts the file and makes it longer again; then
 /// comes back who wrote it. The hole stays one.
-#[test]
-fn what_was_lost_whole_fills_no_hole() -> Result<()> {
+fn what_was_lost_whole_stays_away(second: Second) -> Result<()> {
     const LONG: u64 = 400 << 20;
     const AT: u64 = 200 << 20;
     let (mut cluster, here, there) = with_two_mounts(3)?;
@@ -204,6 +209,7 @@ fn what_was_lost_whole_fills_no_hole() -> Result<()> {
     for file in [hole, cut] {
         file.sync_all()?;
     }
+    second.lose(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
     for name in ["hole", "cut"] {
         File::open(here.join(name))?.sync_all()?;
@@ -217,6 +223,21 @@ fn what_was_lost_whole_fills_no_hole() -> Result<()> {
     }
     cluster.check(true)?;
     cluster.finish()
+}
+
+#[test]
+fn what_was_lost_whole_fills_no_hole() -> Result<()> {
+    what_was_lost_whole_stays_away(Second::Never)
+}
+
+#[test]
+fn a_long_hole_outlasts_two_restarts() -> Result<()> {
+    what_was_lost_whole_stays_away(Second::AllAtOnce)
+}
+
+#[test]
+fn a_long_hole_outlasts_restarts_in_turn() -> Result<()> {
+    what_was_lost_whole_stays_away(Second::OneByOne)
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The verbs of a POSIX filesystem.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -529,10 +531,19 @@ pub enum FsRequest {
         /// The open file.
         handle: LockHandle,
     },
-    /// How short a file has been. -> `Cuts`
+    /// What was cut out of a file. Only who leads says that: see [`PastCuts`]. -> `Cuts`
     GetCuts {
         /// The file.
         ino: Ino,
+    },
+    /// A hole was made that bricks may keep no trace of. -> `Noted`
+    NoteHole {
+        /// The file.
+        ino: Ino,
+        /// Where.
+        bytes: Range<u64>,
+        /// The `ctime` that the file had before the hole was begun.
+        knew: Timestamp,
     },
 }
 
@@ -667,7 +678,14 @@ pub enum FsReply {
         is_scarce: bool,
     },
     /// Of a file.
-    Cuts(PastCuts),
+    Cuts {
+        /// Attributes.
+        attr: Attr,
+        /// At least those up to their `ctime`.
+        cuts: PastCuts,
+    },
+    /// A hole is among the cuts of its file, since the time of this map.
+    Noted(MapEpoch),
 }
 
 impl FsRequest {
@@ -688,7 +706,6 @@ impl FsRequest {
                 | GetQuota(_)
                 | ListQuotas
                 | GetContent { .. }
-                | GetCuts { .. }
                 | ListTrashes { .. }
         )
     }
@@ -743,6 +760,7 @@ impl FsRequest {
             | KeepContent { .. }
             | TakeContent { .. }
             | DropContent { .. }
+            | NoteHole { .. }
             | TakeEstate { .. }
             | GiveEstate { .. }
             | Follow { .. }
@@ -796,6 +814,7 @@ impl FsRequest {
             | KeepContent { ino, .. }
             | GetContent { ino }
             | GetCuts { ino }
+            | NoteHole { ino, .. }
             | TakeContent { ino }
             | DropContent { ino, .. }
             | TakeEnd { ino, .. } => Some(*ino),

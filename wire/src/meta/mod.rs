@@ -29,7 +29,7 @@ pub use cluster::{
     ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MapMemory, MemberInfo, MemberRefusal, NewBrick,
     RefusedBrick, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
 };
-pub use cuts::PastCuts;
+pub use cuts::{PastCut, PastCuts};
 pub use estate::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
 pub use fs::{
     Access, AttrChanges, DirEntry, FsReply, FsRequest, LateChanges, MAX_CLOSES, NewInode, Numbers,

@@ -397,17 +397,3 @@ fn the_life_before_does_not_vouch_for_an_outdated_lineage() {
     let again = Again { version: at(7), first: at(7), took: vec![BEFORE] };
     assert_eq!(lineages.judge(CHUNK, &again, ALL, at((5 << ERA_BITS) + 1), now), Err(InDoubt));
 }
-
-#[test]
-fn an_outdated_hole_is_not_filled() {
-    let start = Instant::now();
-    let [back, now] = [1, 2].map(|secs| start + Duration::from_secs(secs));
-    let mut lineages = lineages(start);
-    lineages.punch(CHUNK.key.ino, 0..100, start);
-    assert_eq!(lacks(&lineages, 7, &[BEFORE], 0, start), NOTHING);
-    lineages.enter(CHAIN, back);
-    let again = Again { version: at(7), first: at(7), took: vec![BEFORE] };
-    assert_eq!(lineages.judge(CHUNK, &again, ALL, at(0), now), Err(InDoubt));
-    change(&mut lineages, 0..4, 0, now);
-    assert!(is_refused(&lineages, 7, BEFORE, now));
-}

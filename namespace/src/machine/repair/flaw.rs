@@ -94,7 +94,7 @@ pub enum Flaw {
         /// The session.
         session: SessionId,
     },
-    /// A cut is kept of a file that nobody writes to.
+    /// A cut is kept of a file that nobody writes to, or past ones of none.
     Cut(Ino),
     /// Chunks are to be cut, and nobody owes it.
     Trim(Ino),
