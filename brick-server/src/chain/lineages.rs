@@ -55,6 +55,9 @@
 //! change, or of an earlier one, say by their version whether they have it (`an_era_says_whether_somebody_wrote_since`). If somebody has
 //! written to the chunk in a later era, nobody knows where: it is refused, and its writer is told that it may be lost. What was never
 //! made durable may be lost; what was may not be undone.
+//!
+//! Members cut a chunk each by itself, and must come to the same version. So a cut makes the era after the one that it finds: with the next
+//! version it would pass for a write that was lost before it (`tests`: `a_cut_does_not_pass_for_a_lost_write`).
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
@@ -68,6 +71,7 @@ use wire::id::{BootId, BrickId, ChainId, ChunkVersion, Ino};
 
 use crate::chain::runs::{self, Changed, Part};
 use crate::chain::voids::Voids;
+use crate::config::ERA_BITS;
 
 /// How long lineages are kept.
 pub const REMEMBERED_FOR: Duration = Duration::from_secs(600);
@@ -77,10 +81,6 @@ const MOST: usize = 1 << 22;
 const OF_A_LINEAGE: usize = 8;
 
 const _: () = assert!(AGAIN_WITHIN.as_secs() < REMEMBERED_FOR.as_secs());
-
-/// Versions that a life makes are above the time at which it began, in milliseconds, with so many bits for their number: no brick makes a
-/// million changes of a chunk in one, so those of a later life are higher.
-const ERA_BITS: u32 = 20;
 
 /// Since when something is there that lies beneath a hole over a chunk that is not.
 const BENEATH: ChunkVersion = ChunkVersion(0);

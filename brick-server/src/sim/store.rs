@@ -9,6 +9,7 @@ use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
 use crate::brick::lock;
+use crate::config::VERSIONS_A_CUT;
 use crate::sim::world::World;
 use crate::store::{
     ChunkStore, Header, PIECE_BYTES, PieceDigest, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged,
@@ -332,7 +333,7 @@ impl ChunkStore for SimStore {
             return Ok(None);
         };
         let freed_blocks = blocks.split_off(&(len / BLOCK_BYTES)).len() as u32;
-        let version = ChunkVersion(before.version.0 + 1);
+        let version = ChunkVersion(before.version.0 + VERSIONS_A_CUT);
         let header = Header {
             version,
             len,

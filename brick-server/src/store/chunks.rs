@@ -20,6 +20,7 @@ use super::record::{BLOCK, Header};
 use super::{
     ChunkStore, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged, StoreCounters, StoreError, Usage,
 };
+use crate::config::VERSIONS_A_CUT;
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
@@ -185,7 +186,12 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         for (block, _) in self.all_slots(key)?.into_iter().filter(|(block, _)| *block >= kept) {
             blocks.slots.push((block, None));
         }
-        let header = Header { version: ChunkVersion(before.version.0 + 1), len, delta_blocks: 0, ..before };
+        let header = Header {
+            version: ChunkVersion(before.version.0 + VERSIONS_A_CUT),
+            len,
+            delta_blocks: 0,
+            ..before
+        };
         let after = self.edit(key, header, blocks, false)?;
         if let Some(lease) = lease {
             lease.keep();

@@ -169,6 +169,15 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
     cluster.finish()
 }
 
+/// Bricks commit by themselves two seconds after they did last: that is now, for all of them.
+fn commit_everywhere(mount: &Path) -> Result<()> {
+    let everywhere = File::create(mount.join("everywhere"))?;
+    for chunk in 0..16 {
+        everywhere.write_all_at(&seed::bytes(2, 0, 8192), chunk * (4 << 20))?;
+    }
+    Ok(everywhere.sync_all()?)
+}
+
 /// Bricks lose a chunk whole, another machine makes a hole of a hundred chunks over it, or cuts the file and makes it longer again; then
 /// comes back who wrote it. The hole stays one.
 fn what_was_lost_whole_stays_away(second: Second) -> Result<()> {
@@ -181,13 +190,7 @@ fn what_was_lost_whole_stays_away(second: Second) -> Result<()> {
         file.set_len(LONG)?;
         file.sync_all()?;
     }
-    // Bricks commit by themselves two seconds after they did last: that is now, for all of them.
-    let everywhere = File::create(here.join("everywhere"))?;
-    for at in (0..LONG).step_by(4 << 20).take(16) {
-        everywhere.write_all_at(&seed::bytes(2, 0, 8192), at)?;
-    }
-    everywhere.sync_all()?;
-    drop(everywhere);
+    commit_everywhere(&here)?;
     for name in ["hole", "cut"] {
         open(&here, name)?.write_all_at(&seed::bytes(1, 0, LENGTH), AT)?;
     }
@@ -279,6 +282,34 @@ fn what_was_cut_stays_away_in_a_file_that_has_grown() -> Result<()> {
     for (name, bytes) in expected {
         File::open(here.join(&name))?.sync_all()?;
         ensure!(std::fs::read(there.join(&name))? == bytes, "file {name} has other bytes");
+    }
+    cluster.finish()
+}
+
+/// Bricks lose a write, cut its chunk behind it, and restart once more.
+#[test]
+fn a_cut_does_not_pass_for_a_lost_write() -> Result<()> {
+    const LEFT: usize = 40_000;
+    let (mut cluster, here, there) = with_two_mounts(3)?;
+    let open = |mount: &Path| OpenOptions::new().write(true).open(mount.join("file"));
+    let (old, new) = (seed::bytes(1, 0, LENGTH), seed::bytes(2, 0, LEFT));
+    std::fs::write(here.join("file"), &old)?;
+    open(&here)?.sync_all()?;
+    commit_everywhere(&here)?;
+    open(&here)?.write_all_at(&new, 0)?;
+    cluster.mount.signal(Signal::STOP)?;
+    lose_all(&mut cluster)?;
+    open(&there)?.set_len(LEFT as u64)?;
+    lose_all(&mut cluster)?;
+    cluster.mount.signal(Signal::CONT)?;
+    let synced = open(&here)?.sync_all();
+    let read = std::fs::read(there.join("file"))?;
+    match synced {
+        Ok(()) => ensure!(read == new, "fsync said yes, and it is not there"),
+        Err(error) => {
+            ensure!(error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()), "{error}");
+            ensure!(read == new || read == old[..LEFT], "neither what was written nor what was there");
+        }
     }
     cluster.finish()
 }

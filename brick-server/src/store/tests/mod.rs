@@ -25,6 +25,7 @@ use super::faulty::{FaultyDisk, Machine, MemIndex, Random};
 use super::index::IndexError;
 use super::record::{BLOCK, GROUP_BLOCKS, Group, Slot};
 use super::{ChunkStore, Engine, Header, Io, Limits, PIECE_BYTES, PieceDigest, Staged, StoreError};
+use crate::config::VERSIONS_A_CUT;
 
 type TestStore = Engine<FaultyDisk, MemIndex>;
 
@@ -124,7 +125,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
             assert_eq!(done.is_some(), bytes.len() > len);
             if done.is_some() {
                 bytes.truncate(len);
-                model.insert(key, (version + 1, bytes));
+                model.insert(key, (version + VERSIONS_A_CUT, bytes));
             }
         }
         9 => {
