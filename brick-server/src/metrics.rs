@@ -60,6 +60,8 @@ counters! {
     forwards,
     /// Bytes that came along the chain ahead of their changes.
     fed_bytes,
+    /// Segments in which they came.
+    fed_segments,
     /// Changes from a head that found their bytes here.
     fed_forwards,
     /// Calls handed on for clients that can't reach another brick.

@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut, RangeInclusive};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
+use bytes::{Bytes, BytesMut};
 use memmap2::{Advice, MmapMut};
 
 use crate::chunk::{BLOCK_BYTES, MAX_IO_BYTES};
@@ -48,6 +49,19 @@ fn arena() -> Vec<&'static mut [u8]> {
 fn spare() -> MutexGuard<'static, Spare> {
     static SPARE: Mutex<Spare> = Mutex::new(Spare::new());
     SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// At least `len` bytes of whatever was in the memory.
+fn heap(len: usize) -> Vec<u8> {
+    let used = REUSED.contains(&len).then(|| spare().take(len));
+    used.flatten().unwrap_or_else(|| vec![0; len])
+}
+
+/// As [`Buffer::any`], for bytes that are handed on in pieces while they are filled in. Joined again they make a [`Buffer`], without a copy.
+pub(crate) fn divisible(len: usize) -> BytesMut {
+    let mut bytes = BytesMut::from(Bytes::from(heap(len)));
+    bytes.truncate(len);
+    bytes
 }
 
 /// What nobody uses, the longest unused first.
@@ -102,11 +116,7 @@ impl Buffer {
     /// `len` bytes of whatever was in the memory: all are to be written before they are shown to anybody.
     pub fn any(len: usize) -> Self {
         let slot = (SLOT_BYTES / 2..=SLOT_BYTES).contains(&len).then(|| free_slots().pop());
-        if let Some(slot) = slot.flatten() {
-            return Self { memory: Memory::Slot(slot), len };
-        }
-        let used = REUSED.contains(&len).then(|| spare().take(len));
-        Self { memory: Memory::Heap(used.flatten().unwrap_or_else(|| vec![0; len])), len }
+        Self { memory: slot.flatten().map_or_else(|| Memory::Heap(heap(len)), Memory::Slot), len }
     }
 
     /// `len` zeros.
@@ -116,6 +126,15 @@ impl Buffer {
             this.fill(0);
         }
         this
+    }
+}
+
+impl From<BytesMut> for Buffer {
+    fn from(bytes: BytesMut) -> Self {
+        let (len, mut memory) = (bytes.len(), Vec::from(bytes));
+        // What is kept is counted by its length.
+        memory.resize(memory.capacity(), 0);
+        Self { memory: Memory::Heap(memory), len }
     }
 }
 
@@ -181,6 +200,20 @@ mod tests {
         for (used, len) in [(100_000, 60_000), (MIB, 600_000)] {
             Buffer::any(used).fill(7);
             assert_eq!(*Buffer::zeros(len), vec![0; len]);
+        }
+    }
+
+    /// Of a size that no other test asks for.
+    #[test]
+    fn what_was_divided_is_used_again_at_its_full_size() {
+        let mut rest = divisible(4 * MIB);
+        let address = rest.as_ptr();
+        for len in [3 * MIB, 4 * MIB] {
+            let mut whole = rest.split_to(MIB);
+            whole.unsplit(rest);
+            drop(Buffer::from(whole));
+            rest = divisible(len);
+            assert_eq!((rest.as_ptr(), rest.len(), rest.capacity()), (address, len, 4 * MIB));
         }
     }
 

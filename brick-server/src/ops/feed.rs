@@ -11,6 +11,8 @@
 //! 1. Feeding changes no chunk and holds none: to [`super::change`] it is as if the request had been longer on its way. A client that
 //!    stops halfway holds up no reader or writer, and leaves nothing (`half_a_write_is_passed_on_and_changes_nothing`).
 //! 2. Whoever was not fed, or has forgotten it, gets the bytes with the change (`who_was_not_fed_gets_the_bytes_from_the_head`).
+//! 3. Writes of a session that has several under way are fed whole: they overlap each other, and segments cost calls and copies
+//!    (`writes_that_overlap_each_other_are_fed_whole`).
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -24,7 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Change, Feed};
 use wire::chunk::MAX_IO_BYTES;
-use wire::id::BrickId;
+use wire::id::{BrickId, SessionId};
 use wire::net::{Arriving, Endpoint};
 use wire::status::Status;
 
@@ -34,7 +36,9 @@ use crate::config::PEER_PATIENCE;
 
 /// A payload goes in so many segments at most. Each member adds the time of one to a write, and each costs a call.
 const SEGMENTS: usize = 8;
-/// Bytes on their way along one route: changes, which hold their chunks meanwhile, stand in line behind them.
+/// A session that has so many writes under way at a head keeps the links of a chain busy without segments.
+const OVERLAPPING_WRITES: usize = 3;
+/// Bytes on their way for each link of a route: changes, which hold their chunks meanwhile, stand in line behind them.
 const WINDOW_BYTES: usize = 2 * MAX_IO_BYTES as usize;
 /// Bytes of writes that a head feeds, or has fed and not made changes of yet. Members would have to forget more, so further ones fan out.
 const AHEAD_BYTES: usize = 32 << 20;
@@ -44,12 +48,25 @@ const AHEAD_BYTES: usize = 32 << 20;
 pub struct Feeder {
     numbers: AtomicU64,
     ahead: Arc<Semaphore>,
+    /// Each large write of a session that is under way holds a reference.
+    writes: Mutex<BTreeMap<SessionId, Arc<()>>>,
 }
 
 impl Default for Feeder {
     fn default() -> Feeder {
-        Feeder { numbers: AtomicU64::new(0), ahead: Arc::new(Semaphore::new(AHEAD_BYTES)) }
+        Feeder {
+            numbers: AtomicU64::new(0),
+            ahead: Arc::new(Semaphore::new(AHEAD_BYTES)),
+            writes: Mutex::default(),
+        }
     }
+}
+
+/// What all who come with this key have in common, for as long as one of them holds it.
+fn shared<K: Ord, V>(table: &Mutex<BTreeMap<K, Arc<V>>>, key: K, new: impl FnOnce() -> V) -> Arc<V> {
+    let mut table = lock(table);
+    table.retain(|_, value| Arc::strong_count(value) > 1);
+    table.entry(key).or_insert_with(|| Arc::new(new())).clone()
 }
 
 /// Room on the routes that the heads of one process feed along. By the whole route, so that a slow member holds up no chain it is not in.
@@ -60,9 +77,7 @@ pub struct Windows(Mutex<BTreeMap<Vec<Endpoint>, Arc<Semaphore>>>);
 impl Windows {
     fn along(&self, place: &Place, members: &[BrickId]) -> Arc<Semaphore> {
         let route = members.iter().filter_map(|member| place.map.endpoint_of(*member).copied()).collect();
-        let mut windows = lock(&self.0);
-        windows.retain(|_, window| Arc::strong_count(window) > 1);
-        windows.entry(route).or_insert_with(|| Arc::new(Semaphore::new(WINDOW_BYTES))).clone()
+        shared(&self.0, route, || Semaphore::new(WINDOW_BYTES * members.len()))
     }
 }
 
@@ -72,6 +87,7 @@ pub struct Fed {
     feed: Feed,
     members: Vec<BrickId>,
     _ahead: OwnedSemaphorePermit,
+    _write: Arc<()>,
 }
 
 impl Fed {
@@ -108,7 +124,10 @@ pub async fn lead(brick: &Brick, windows: &Windows, call: &BrickCall, payload: &
     let ahead = brick.feeder.ahead.clone().try_acquire_many_owned(len as u32).ok()?;
     let number = brick.feeder.numbers.fetch_add(1, Ordering::Relaxed);
     let feed = Feed { head: (brick.id, brick.boot), number, len: len as u32 };
-    let segments = segments(payload, segment_bytes, further.is_empty());
+    let write = shared(&brick.feeder.writes, writer.session, || ());
+    // One reference is the table's.
+    let overlaps = Arc::strong_count(&write) > OVERLAPPING_WRITES;
+    let segments = segments(payload, if overlaps { len } else { segment_bytes }, further.is_empty());
     let window = windows.along(&place, &members);
     // Where it takes long the head finds out for itself whom it reaches, at the same time as the members do.
     let doubts = join_all(further.iter().map(|member| brick.wait_in_doubt(*member)));
@@ -118,7 +137,7 @@ pub async fn lead(brick: &Brick, windows: &Windows, call: &BrickCall, payload: &
         _ = doubts, if !further.is_empty() => return None,
     };
     members.truncate(reached.into());
-    Some(Fed { feed, members, _ahead: ahead })
+    Some(Fed { feed, members, _ahead: ahead, _write: write })
 }
 
 /// A payload as it comes, with offsets; it ends early if that does. `joined`: what has piled up goes as one.
@@ -199,6 +218,7 @@ pub async fn follow(
     let next = behind(&place, brick.id)?.first().copied();
     lock(&brick.feeds).put(feed, offset, segment.clone(), Instant::now());
     brick.metrics.fed_bytes.add(segment.len() as u64);
+    brick.metrics.fed_segments.add(1);
     let further = match next {
         Some(next) => pass(brick, &place, next, feed, offset, segment).await.unwrap_or(0),
         None => 0,

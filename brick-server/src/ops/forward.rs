@@ -48,7 +48,7 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
         Some(None) => return Ok(BrickReply::NotFed),
         Some(Some(segments)) => {
             brick.metrics.fed_forwards.add(1);
-            segments.concat().into()
+            if let [whole] = &segments[..] { whole.clone() } else { segments.concat().into() }
         }
     };
     check_range(&change, &payload)?;

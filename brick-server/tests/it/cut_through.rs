@@ -149,6 +149,18 @@ async fn a_write_is_judged_when_it_is_whole() {
     }
 }
 
+/// Two writes of a session stand halfway. A third one goes along the chain in one segment.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_overlap_each_other_are_fed_whole() {
+    let cluster = chain_of(3).await;
+    let _slow = [HalfWrite::begin(&cluster, 2).await, HalfWrite::begin(&cluster, 2).await];
+    let segments = cluster.metrics(2).fed_segments;
+    cluster.write(key(2, 0), 0, &data()).await;
+    assert!(cluster.read(2, key(2, 0), 0, MIB).await == data());
+    let last = cluster.metrics(2);
+    assert_eq!((last.fed_segments - segments, last.fed_forwards), (1, 1));
+}
+
 /// Below 64 KiB the head sends to each member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_writes_fan_out() {

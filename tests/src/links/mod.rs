@@ -240,6 +240,8 @@ fn source(cluster: &HostCluster, plan: Plan) -> Result<PathBuf> {
     for part in 0..plan.mib as u64 {
         file.write_all(&seed::bytes(3, part << 20, 1 << 20))?;
     }
+    // Or the kernel writes it out in the middle of a measurement, to the disk of the bricks.
+    file.sync_all()?;
     Ok(path)
 }
 

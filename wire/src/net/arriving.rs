@@ -9,6 +9,8 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::mpsc;
 
+use crate::buffer::Buffer;
+
 /// Payloads from this size on are handed to their service as they come, in bytes. Over TLS, which carries the data between machines.
 pub const CUT_THROUGH_BYTES: usize = 64 << 10;
 
@@ -62,7 +64,7 @@ impl Arriving {
         }
         let arrived = here.len();
         if arrived == *total_bytes {
-            self.0 = State::Whole(std::mem::take(here).freeze());
+            self.0 = State::Whole(Bytes::from_owner(Buffer::from(std::mem::take(here))));
         }
         Ok(arrived)
     }

@@ -12,12 +12,12 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::buffer::Buffer;
+use crate::buffer::{self, Buffer};
 use crate::frame::{Frame, FrameKind, HEAD_BYTES, Head};
 use crate::handshake::MAX_HANDSHAKE_BYTES;
 use crate::net::records::Sealer;
@@ -168,11 +168,16 @@ async fn read_payload<R: AsyncRead + Unpin>(
         return Ok(Bytes::new());
     }
     let mut payload = Buffer::any(length);
-    let mut filled = 0;
-    while filled < length {
-        filled += more(reader.read(&mut payload[filled..]).await?, alive)?;
-    }
+    fill(reader, &mut payload, alive).await?;
     Ok(Bytes::from_owner(payload))
+}
+
+async fn fill<R: AsyncRead + Unpin>(reader: &mut R, part: &mut [u8], alive: &Liveness) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < part.len() {
+        filled += more(reader.read(&mut part[filled..]).await?, alive)?;
+    }
+    Ok(())
 }
 
 /// Takes note of a read of so many bytes within a frame.
@@ -190,22 +195,28 @@ pub(crate) async fn read_header<R: AsyncRead + Unpin>(
     length: usize,
     alive: &Liveness,
 ) -> io::Result<Bytes> {
-    Ok(read_watched(reader, length, alive, |_| {}).await?.freeze())
+    let mut header = vec![0; length];
+    fill(reader, &mut header, alive).await?;
+    Ok(header.into())
 }
 
-/// Reads so many bytes, and shows what is there each time more has come. Returns what was not taken away then.
-pub(crate) async fn read_watched<R: AsyncRead + Unpin>(
+/// Reads a payload that is not empty, and hands on each piece as it comes. The pieces lie side by side in memory.
+pub(crate) async fn read_in_pieces<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
     alive: &Liveness,
-    mut show: impl FnMut(&mut BytesMut),
-) -> io::Result<BytesMut> {
-    let mut part = BytesMut::with_capacity(length).limit(length);
-    while part.has_remaining_mut() {
-        more(reader.read_buf(&mut part).await?, alive)?;
-        show(part.get_mut());
+    mut hand_on: impl FnMut(BytesMut),
+) -> io::Result<()> {
+    let mut rest = buffer::divisible(length);
+    loop {
+        let read = more(reader.read(&mut rest).await?, alive)?;
+        if read == rest.len() {
+            // With an empty rest left here, who joins them would not have the memory for himself.
+            hand_on(rest);
+            return Ok(());
+        }
+        hand_on(rest.split_to(read));
     }
-    Ok(part.into_inner())
 }
 
 /// How far a request has come, agreed between its caller and the writer: once the writer has

@@ -26,7 +26,7 @@ use crate::net::serving::{
     Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, Share, Work, reached,
 };
 use crate::net::stream::{
-    Liveness, Outgoing, read_body, read_head, read_header, read_message, read_message_up_to, read_watched,
+    Liveness, Outgoing, read_body, read_head, read_header, read_in_pieces, read_message, read_message_up_to,
     write_frames, write_message,
 };
 use crate::net::tcp::tune;
@@ -333,7 +333,7 @@ async fn read_requests<R: AsyncRead + Unpin>(
             let run = async move { service.run_arriving(peer, header, payload).await };
             tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
             // Nobody takes what comes of a call that was declined.
-            read_watched(&mut reader, head.payload_bytes, alive, |come| _ = inlet.send(come.split())).await?;
+            read_in_pieces(&mut reader, head.payload_bytes, alive, |piece| _ = inlet.send(piece)).await?;
         }
     }
     Ok(())
