@@ -118,7 +118,7 @@ pub enum Status {
     /// What is sent again may have been lost by bricks that have started or been away several times since, or not, and somebody has written to that part of the
     /// file in between: doing it could undo that.
     #[error(
-        "bricks have restarted or been away more than once since this was written, and others have written there meanwhile: it may be lost, and is not written \
+        "bricks have restarted or been away more than once since this was written, and the file was changed there meanwhile: it may be lost, and is not written \
          again over what came later; compare the file with what you have"
     )]
     Overtaken,

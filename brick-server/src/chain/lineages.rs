@@ -57,7 +57,9 @@
 //! made durable may be lost; what was may not be undone.
 //!
 //! Members cut a chunk each by itself, and must come to the same version. So a cut makes the era after the one that it finds: with the next
-//! version it would pass for a write that was lost before it (`tests`: `a_cut_does_not_pass_for_a_lost_write`).
+//! version it would pass for a write that was lost before it (`brick-server/tests`: `a_cut_between_two_losses_passes_for_no_write`). And a cut
+//! begins or renews a lineage at any age: a fellow may take a write and lose it while this brick is away, and come to the same version by the
+//! same cut (`a_cut_is_remembered_at_any_age`).
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
@@ -155,7 +157,7 @@ pub struct Lineages {
     /// Of those in `kept`.
     cost: usize,
     blind_until: Option<Instant>,
-    /// When a copy was last replaced by that of another member, by its [`bucket`].
+    /// When a copy was last replaced by that of another member, or cut while no lineages were kept; by its [`bucket`].
     last_taken: HashMap<u16, Instant>,
     /// Until when copies matter that were taken from others which may have lost something.
     doubtful_until: Option<Instant>,
@@ -451,10 +453,17 @@ impl Lineages {
 
     /// A chunk was cut to `len` bytes, 0: removed, by the namespace; it was at version `base`.
     pub fn cut(&mut self, chunk: Chunk, len: u32, base: ChunkVersion, now: Instant) {
+        let change = Changed { range: len..u32::MAX, made: base, first: None };
         let floor = self.floor(chunk, base, now);
-        self.changed(chunk, &Changed { range: len..u32::MAX, made: base, first: None }, floor, now);
         if len == 0 {
-            self.removed(base);
+            self.changed(chunk, &change, floor, now);
+            return self.removed(base);
+        }
+        // Its new version says nothing of writes before it, for as long as those may be sent again.
+        self.changed(chunk, &change, floor.or(Some(Floor { version: base, of: None })), now);
+        match self.kept.get_mut(&chunk.key) {
+            Some(kept) => kept.until = now + REMEMBERED_FOR,
+            None => _ = self.last_taken.insert(bucket(chunk.key), now),
         }
     }
 

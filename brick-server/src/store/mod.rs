@@ -330,7 +330,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Failed`].
     fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Shrunk>, StoreError>;
 
-    /// Shortens a chunk to `len`, if it is longer; its version grows by an era then, which no write makes.
+    /// Shortens a chunk to `len`, if it is longer; its version grows by an era then, and not by one as with a write.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::NoSpace`], [`StoreError::Failed`].

@@ -1,5 +1,7 @@
 //! What is sent again after bricks have restarted: nothing is lost by that, and nothing undone.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use proptest::test_runner::{Config, TestRunner};
 use proptest::{prelude::*, sample::subsequence};
@@ -9,7 +11,7 @@ use wire::map::MemberState::{Offline, Serving, Syncing};
 use wire::net::CallError;
 use wire::status::Status;
 
-use crate::support::{CHAIN, Cluster, flip, key};
+use crate::support::{CHAIN, Cluster, flip, key, until};
 
 const K: fn() -> ChunkKey = || key(1, 0);
 
@@ -62,6 +64,28 @@ impl Cluster {
         }
         self.until_equal(0, 1).await;
     }
+
+    /// A durable chunk, and a write after it that was lost for sure: it has the next number, and no brick has seen it.
+    async fn with_a_lost_write() -> (Cluster, Sent) {
+        let cluster = Cluster::pair().await;
+        let mut lost = Sent::write(&cluster, 0, b"----------").await;
+        cluster.commit_all().await;
+        lost.again.version.0 += 1;
+        lost.again.first = lost.again.version;
+        lost.data = b"lost".to_vec();
+        (cluster, lost)
+    }
+
+    async fn cut_both(&self, size: u64) {
+        for brick in [0, 1] {
+            self.trim(brick, K().ino.0, size).await;
+        }
+    }
+
+    async fn expect_refused(&self, sent: Sent) {
+        let late = self.try_change_again(K(), self.writer(), sent.change, &sent.data, Some(sent.again)).await;
+        assert!(matches!(late, Err(CallError::Status(Status::Overtaken))), "{late:?}");
+    }
 }
 
 /// So many records were written since that bricks do not know of all where they are.
@@ -76,9 +100,7 @@ async fn what_is_durable_is_not_undone_after_thousands_of_other_writes() {
         cluster.write(K(), 10 * record, b"newer").await;
     }
     cluster.commit_all().await;
-    let sent =
-        cluster.try_change_again(K(), cluster.writer(), older.change, &older.data, Some(older.again)).await;
-    assert!(matches!(sent, Err(CallError::Status(Status::Overtaken))), "{sent:?}");
+    cluster.expect_refused(older).await;
     cluster.expect(b"newer").await;
 }
 
@@ -278,15 +300,45 @@ async fn what_comes_after_two_losses_undoes_nothing() {
         cluster.commit_all().await;
         cluster.restart(&[0, 1]).await;
         if others_wrote {
-            let (writer, again) = (cluster.writer(), Some(older.again.clone()));
-            let late = cluster.try_change_again(K(), writer, older.change, &older.data, again).await;
-            assert!(matches!(late, Err(CallError::Status(Status::Overtaken))), "{late:?}");
+            cluster.expect_refused(older).await;
             cluster.expect(b"newer-----").await;
         } else {
             older.again(&cluster).await;
             cluster.expect(b"--older---").await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cut_between_two_losses_passes_for_no_write() {
+    let (mut cluster, lost) = Cluster::with_a_lost_write().await;
+    cluster.restart(&[0, 1]).await;
+    cluster.cut_both(6).await;
+    cluster.restart(&[0, 1]).await;
+    cluster.expect_refused(lost).await;
+    cluster.expect(b"------").await;
+}
+
+/// A brick that has lived for an hour is away while its fellow takes a write and loses it. It makes a cut before it comes back, and is head then.
+#[tokio::test]
+async fn a_cut_that_is_made_while_away_passes_for_no_write() {
+    let (mut cluster, mut lost) = Cluster::with_a_lost_write().await;
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(3600)).await;
+    tokio::time::resume();
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+    lost.again.took.retain(|(brick, _)| brick.0 == 0);
+    cluster.crash(0).await;
+    cluster.up(0).await;
+    cluster.until_readable(&[0]).await;
+    cluster.cut_both(6).await;
+    let cluster = &cluster;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+    until("it has entered", || async move { cluster.epoch_of(1) == cluster.namespace.map().epoch }).await;
+    cluster.namespace.set_chain(CHAIN, &[(1, Serving), (0, Serving)]);
+    cluster.until_readable(&[0, 1]).await;
+    cluster.expect_refused(lost).await;
+    cluster.expect(b"------").await;
 }
 
 /// Bricks are killed, it is found to be there, and they are killed again: that it was found does not make it younger.

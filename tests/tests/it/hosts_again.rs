@@ -299,6 +299,7 @@ fn a_cut_does_not_pass_for_a_lost_write() -> Result<()> {
     open(&here)?.write_all_at(&new, 0)?;
     cluster.mount.signal(Signal::STOP)?;
     lose_all(&mut cluster)?;
+    ensure!(std::fs::read(there.join("file"))? == old, "bricks have not lost it: nothing is shown by this");
     open(&there)?.set_len(LEFT as u64)?;
     lose_all(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
@@ -308,7 +309,7 @@ fn a_cut_does_not_pass_for_a_lost_write() -> Result<()> {
         Ok(()) => ensure!(read == new, "fsync said yes, and it is not there"),
         Err(error) => {
             ensure!(error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()), "{error}");
-            ensure!(read == new || read == old[..LEFT], "neither what was written nor what was there");
+            ensure!(read == old[..LEFT], "it was refused, and what was there is not");
         }
     }
     cluster.finish()

@@ -387,6 +387,25 @@ fn who_has_entered_a_chain_keeps_lineages_at_any_age() {
     assert_eq!(lineages.floor(CHUNK, at(8), now + REMEMBERED_FOR), None);
 }
 
+/// A fellow has lost version 7, and both have cut the chunk since. This brick was away, and had cut it once before, or not.
+#[test]
+fn a_cut_is_remembered_at_any_age() {
+    let start = Instant::now();
+    let [earlier, cut, now] = [2.0, 2.9, 3.1].map(|times| start + REMEMBERED_FOR.mul_f64(times));
+    let again = Again { version: at(7), first: at(7), took: vec![OTHER] };
+    for (was_cut, is_blind) in [(false, false), (true, false), (false, true)] {
+        let mut lineages = lineages(start);
+        if was_cut {
+            lineages.cut(CHUNK, 30, at(5), earlier);
+        }
+        lineages.blind_until = is_blind.then_some(earlier + REMEMBERED_FOR);
+        lineages.cut(CHUNK, 20, at(6), cut);
+        lineages.enter(CHAIN, cut);
+        let judged = lineages.judge(CHUNK, &again, ALL, at(6 + (1 << ERA_BITS)), now);
+        assert_eq!(judged, Err(InDoubt), "cut before: {was_cut}, blind: {is_blind}");
+    }
+}
+
 /// What it had noted may have been made durable over what is sent again.
 #[test]
 fn the_life_before_does_not_vouch_for_an_outdated_lineage() {
