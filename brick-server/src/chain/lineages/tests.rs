@@ -406,6 +406,20 @@ fn a_cut_is_remembered_at_any_age() {
     }
 }
 
+/// The lineage that a cut begins refuses nothing that this life took over, before the cut or after it; and it is forgotten as others are.
+#[test]
+fn a_cut_takes_nothing_from_who_was_never_away() {
+    let start = Instant::now();
+    let (mut lineages, now, cut_to) = (lineages(start), start + 2 * REMEMBERED_FOR, 6 + (1 << ERA_BITS));
+    lineages.cut(CHUNK, 20, at(6), now);
+    change(&mut lineages, ALL, cut_to, now);
+    for version in [6, cut_to + 1] {
+        assert_eq!(lacks(&lineages, version, &[NOW], cut_to + 1, now), NOTHING);
+    }
+    assert!(lineages.floor(CHUNK, at(cut_to + 1), now).is_some());
+    assert_eq!(lineages.floor(CHUNK, at(cut_to + 1), now + REMEMBERED_FOR), None);
+}
+
 /// What it had noted may have been made durable over what is sent again.
 #[test]
 fn the_life_before_does_not_vouch_for_an_outdated_lineage() {
