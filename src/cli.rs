@@ -10,11 +10,12 @@ use anyhow::Result;
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use wire::handshake::PROTOCOL_VERSION;
 
+use crate::admin::{bricks, check, members, salvage, sessions, status, stuck};
+use crate::roles::scheduler;
 use crate::roles::{brick, listen_address, member, token};
-use crate::{
-    brick_admin, check, logging, member_admin, quota, refusal, salvage, scheduler, session_admin, status,
-    stuck, trash, up, watch,
-};
+use crate::term::{errors, logging};
+use crate::up;
+use crate::user::{quota, trash, watch};
 
 /// What `--version` says: programs of the same protocol work together, whatever else is new in one.
 static VERSION: LazyLock<String> =
@@ -92,7 +93,7 @@ enum Command {
     Stuck(StuckOptions),
     /// Show the mounts of a running cluster, and end the session of one that is gone
     #[command(subcommand)]
-    Session(session_admin::Order),
+    Session(sessions::Order),
     /// Show and limit what directories hold in all and users have
     #[command(subcommand)]
     Quota(quota::Order),
@@ -231,7 +232,7 @@ pub struct CheckOptions {
 pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
-        Err(error) => return Ok(refusal::of_command_line(&error, &Cli::command(), &args)?),
+        Err(error) => return Ok(errors::of_command_line(&error, &Cli::command(), &args)?),
     };
     match cli.command {
         Command::Up(options) => {
@@ -244,7 +245,7 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         }
         Command::Token(options) => token::run(&options),
         Command::Namespace(mut options) => match options.verb.take() {
-            Some(member::Verb::Order(order)) => member_admin::run(order),
+            Some(member::Verb::Order(order)) => members::run(order),
             Some(member::Verb::Add(member)) => {
                 logging::start(&cli.log)?;
                 member::add(&member)
@@ -256,7 +257,7 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         },
         Command::Brick(mut options) => {
             match options.verb.take() {
-                Some(brick::Verb::Order(order)) => return brick_admin::run(order),
+                Some(brick::Verb::Order(order)) => return bricks::run(order),
                 Some(brick::Verb::Add(bricks)) => (options.bricks, options.prepare) = (bricks, true),
                 None => {}
             }
@@ -265,7 +266,7 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         }
         Command::Status(options) => status::run(&options),
         Command::Stuck(options) => stuck::run(&options),
-        Command::Session(order) => session_admin::run(order),
+        Command::Session(order) => sessions::run(order),
         Command::Quota(order) => quota::run(order),
         Command::Check(options) => check::run(&options),
         Command::Salvage(options) => salvage::run(&options),
@@ -306,11 +307,44 @@ mod tests {
         Cli::command().debug_assert();
     }
 
+    /// One line for each subcommand, flag and value of an enumerated flag.
+    fn surface(command: &clap::Command, path: &str, lines: &mut Vec<String>) {
+        lines.push(path.to_owned());
+        for arg in command.get_arguments() {
+            let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+            let mut names: Vec<_> = longs.map(|long| format!("--{long}")).collect();
+            names.extend(arg.get_short().map(|short| format!("-{short}")));
+            names.extend(arg.get_index().map(|index| format!("ARG{index}")));
+            for name in names {
+                lines.push(format!("{path} {name}"));
+                lines.extend(
+                    arg.get_possible_values().iter().map(|v| format!("{path} {name} {}", v.get_name())),
+                );
+            }
+        }
+        for sub in command.get_subcommands().filter(|sub| sub.get_name() != "help") {
+            surface(sub, &format!("{path} {}", sub.get_name()), lines);
+        }
+    }
+
+    #[test]
+    fn every_released_subcommand_and_flag_exists() {
+        let (mut command, mut lines) = (Cli::command(), Vec::new());
+        command.build();
+        surface(&command, "brickyard", &mut lines);
+        if let Some(f) = std::env::var_os("DUMP") {
+            std::fs::write(f, lines.join("\n") + "\n").ok();
+        }
+        let released = include_str!("../tests/released/commands.txt").lines();
+        let missing: Vec<_> = released.filter(|line| !lines.iter().any(|now| now == line)).collect();
+        assert_eq!(missing, [""; 0]);
+    }
+
     /// Who reads the help or the page for users learns of every command of the scheduler, there with an example.
     #[test]
     fn every_tool_is_named() {
         let help = Cli::command().render_help().to_string();
-        let page = include_str!("../docs/user.md");
+        let page = include_str!("../docs/user/jobs.md");
         for (name, _) in scheduler::TOOLS {
             assert!(help.contains(name), "{name} is not in the help");
             assert!(page.contains(&format!("`{name}`")), "{name} is not on the page");

@@ -1,33 +1,23 @@
-//! The door: by what name and with which arguments was the program called; run that, and give
-//! back its exit code. Nothing is decided here that belongs to a room.
+//! The entry point: picks the command from the program's name and arguments, runs it and returns its exit code.
+//!
+//! - [`cli`]: every subcommand and flag
+//! - [`roles`]: the long-running processes of a cluster of several machines; [`up`]: all of them on one machine
+//! - [`admin`]: commands that need the administrator's credential; [`user`]: commands that work through a mount
+//! - [`term`]: output, errors, logs and the parsing of sizes and durations
 
 #[macro_use]
-mod out;
+mod term;
 mod admin;
-mod brick_admin;
-mod census;
-mod check;
 mod cli;
-mod logging;
-mod member_admin;
-mod progress;
-mod quota;
-mod refusal;
 mod roles;
-mod salvage;
-mod scheduler;
-mod session_admin;
-mod show;
-mod sizes;
-mod status;
-mod stuck;
-mod times;
-mod trash;
 mod up;
-mod watch;
+mod user;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
+
+use roles::scheduler;
+use term::errors;
 
 fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();
@@ -49,7 +39,7 @@ fn main() -> ExitCode {
     match cli::run(args) {
         Ok(code) => code,
         Err(error) => {
-            refusal::say(&error);
+            errors::say(&error);
             ExitCode::FAILURE
         }
     }

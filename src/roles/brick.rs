@@ -20,8 +20,9 @@ use super::exporter::{self, Exporter};
 use super::life::{self, Ending};
 use super::server::{self, Looked, Place, Server};
 use super::{addresses, is_ours, joining, listen_address, place, reachable};
-use crate::admin::Admin;
-use crate::{brick_admin, refusal, sizes};
+use crate::admin::bricks;
+use crate::admin::connection::Admin;
+use crate::term::{errors, sizes};
 use serve::Prepared;
 
 /// Longest wait for a namespace to show whose it is.
@@ -55,7 +56,7 @@ pub enum Verb {
     #[command(mut_arg("join", |join| join.required(true)))]
     Add(Bricks),
     #[command(flatten)]
-    Order(brick_admin::Order),
+    Order(bricks::Order),
 }
 
 /// Which bricks, and how new ones join.
@@ -120,7 +121,7 @@ fn first_good<T>(found: impl Iterator<Item = Result<Option<T>>>) -> Result<Optio
         match one {
             Ok(Some(good)) => {
                 if let Some(wrong) = &wrong {
-                    tracing::warn!("{}; taken from another directory", refusal::one_line(wrong));
+                    tracing::warn!("{}; taken from another directory", errors::one_line(wrong));
                 }
                 return Ok(Some(good));
             }
@@ -308,7 +309,7 @@ async fn refuse_strangers(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
 /// The words for a refusal after the token was used.
 fn joined_all_the_same(error: &anyhow::Error, place: &Place) -> String {
     let file = place.credential_file();
-    format!("{}; the token is used up, and {} does instead of it", refusal::one_line(error), file.display())
+    format!("{}; the token is used up, and {} does instead of it", errors::one_line(error), file.display())
 }
 
 /// Makes the directory of a brick that has its number.
@@ -357,7 +358,7 @@ async fn replaced(admin: &Admin, brick: BrickId, store: StoreId, lose_data: bool
         ClusterReply::Refused(BrickRefusal::OnlyCopy(only)) => bail!(
             "--replace {brick}: nobody else has all data of {}: bring the old disk back (`brickyard salvage` gets files \
              off it), or add --lose-data to give that data up",
-            brick_admin::named(&only)
+            bricks::named(&only)
         ),
         ClusterReply::Refused(_) => Err(unknown()),
         other => bail!("the namespace answered something else than was asked: {other:?}"),

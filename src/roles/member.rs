@@ -34,9 +34,10 @@ use super::exporter::{self, Exporter};
 use super::life::{self, Ending, OVER};
 use super::place::{self, Kind};
 use super::{addresses, is_ours, joining, listen_address, reachable};
-use crate::admin::Admin;
-use crate::show::counted;
-use crate::{member_admin, refusal};
+use crate::admin::connection::Admin;
+use crate::admin::members;
+use crate::term::errors;
+use crate::term::show::counted;
 
 const KIND: Kind = Kind {
     magic: "brickyard namespace member",
@@ -91,7 +92,7 @@ pub enum Verb {
     #[command(mut_arg("join", |join| join.required(true)), mut_arg("listen", |listen| listen.required(true)))]
     Add(Member),
     #[command(flatten)]
-    Order(member_admin::Order),
+    Order(members::Order),
 }
 
 /// Which member, and how a new one joins.
@@ -149,7 +150,7 @@ impl Identity {
 
     /// Says that this member was removed, and what to do.
     fn say_removed(&self, dir: &Path) -> ExitCode {
-        refusal::say(&anyhow!(
+        errors::say(&anyhow!(
             "removed from the namespace: member {} in {dir}, which is never counted again; the others have what it held. To have a \
              member here again, empty {dir} and join anew with --listen {}, --join and --token",
             self.member.as_deref().unwrap_or_default(),
@@ -417,7 +418,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
             other => bail!("the namespace answered something else than its members: {other:?}"),
         };
         if let Some(there) = members.iter().find(|member| member.endpoint == Endpoint::Tls(listen)) {
-            bail!("{}", member_admin::why(&MemberRefusal::Contradicts(*there)));
+            bail!("{}", members::why(&MemberRefusal::Contradicts(*there)));
         }
         let credential = knowing(credential, members.iter().map(|member| member.endpoint));
         credential.save(&file)?;
@@ -448,10 +449,10 @@ async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Id
             Ok(ClusterReply::MemberRefused(MemberRefusal::TimedOut)) => {
                 tracing::info!("the others are bringing this member up to date");
             }
-            Ok(ClusterReply::MemberRefused(why)) => bail!("{}", member_admin::why(&why)),
+            Ok(ClusterReply::MemberRefused(why)) => bail!("{}", members::why(&why)),
             Ok(other) => bail!("the namespace answered something else than was asked: {other:?}"),
             Err(error) => {
-                let error = refusal::one_line(&error);
+                let error = errors::one_line(&error);
                 tracing::info!("the others do not count this member yet: {error}; trying again");
             }
         }

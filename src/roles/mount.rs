@@ -32,7 +32,7 @@ use super::life::{self, Ending};
 use super::options::{TOKEN_VARIABLE, USAGE, Wanted, without_token};
 use super::{joining, place};
 use crate::cli::{LogFormat, LogOptions};
-use crate::{logging, refusal};
+use crate::term::{errors, logging};
 
 /// The name it is called by.
 pub const PROGRAM: &str = "mount.brickyard";
@@ -83,7 +83,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Ok(code) => code,
         Err(error) if background => {
             // The one who waits says it to the user; if nobody waits any more, the log has it.
-            let why = refusal::one_line(&error);
+            let why = errors::one_line(&error);
             tracing::error!("{why}");
             let _ = writeln!(std::io::stdout(), "failed: {why}");
             ExitCode::FAILURE
@@ -103,7 +103,7 @@ fn with_token(mut wanted: Wanted) -> Result<Wanted> {
 }
 
 fn refused(error: &anyhow::Error) -> ExitCode {
-    refusal::say(error);
+    errors::say(error);
     // What mount(8) calls a failed mount.
     ExitCode::from(32)
 }

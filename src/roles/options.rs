@@ -450,4 +450,13 @@ mod tests {
         let error = parse("10.0.0.1:/ /mnt -o tokn=by1-77").unwrap_err().to_string();
         assert!(!error.contains("by1"), "{error}");
     }
+
+    #[test]
+    fn every_released_option_is_accepted() {
+        for option in include_str!("../../tests/released/mount-options.txt").lines() {
+            let args: Vec<String> =
+                format!("127.0.0.1:/ /mnt {option}").split(' ').map(str::to_owned).collect();
+            assert!(Wanted::parse(&args).is_ok(), "{option}: {:?}", Wanted::parse(&args));
+        }
+    }
 }

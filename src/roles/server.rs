@@ -234,7 +234,7 @@ impl Unfit {
 pub fn refusal(unfit: Vec<Unfit>) -> anyhow::Error {
     let mut reasons: Vec<anyhow::Error> = unfit.into_iter().map(|unfit| unfit.why).collect();
     if reasons.len() > 1 {
-        let texts: Vec<String> = reasons.iter().map(crate::refusal::one_line).collect();
+        let texts: Vec<String> = reasons.iter().map(crate::term::errors::one_line).collect();
         return anyhow!("{}", texts.join("; and "));
     }
     reasons.pop().unwrap_or_else(|| anyhow!("give at least one --dir"))

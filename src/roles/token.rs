@@ -11,8 +11,8 @@ use wire::meta::{ClusterReply, ClusterRequest};
 use wire::net::Role;
 use wire::net::pki::random_id;
 
-use crate::admin::{self, Admin};
-use crate::times;
+use crate::admin::connection::{self, Admin};
+use crate::term::times;
 
 /// Options of `brickyard token`.
 #[derive(Debug, Clone, Args)]
@@ -44,7 +44,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             options.cred.display()
         );
     }
-    let credential = admin::credential(&options.cred)?;
+    let credential = connection::credential(&options.cred)?;
     let Ok(ttl_s) = u32::try_from(options.ttl.as_secs()) else { bail!("--ttl: at most a year (365d)") };
     let token = Token {
         cluster: credential.identity().cluster,
@@ -57,7 +57,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         ttl_s,
         uses: options.uses,
     };
-    let reply = admin::runtime()?.block_on(async {
+    let reply = connection::runtime()?.block_on(async {
         Admin::new(&credential, options.join.as_deref())
             .with_context(|| format!("{}", options.cred.display()))?
             .cluster(request)

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use super::reserve::Reserve;
 use crate::roles::place::{self, Kind};
-use crate::show::counted;
+use crate::term::show::counted;
 
 /// Bricks of a new cluster, if nothing else is said.
 pub const DEFAULT_BRICKS: u32 = 6;

@@ -3,7 +3,7 @@
 //! Storage (namespace, bricks, mount) runs in this process, each role with a certificate of its
 //! own and over the real transports on loopback. The scheduler's master and agent run as child
 //! processes: they are users of the mount, and a process that holds files open on a mount it
-//! serves itself cannot be ended by kill -9 (`docs/design/2026-11-22-up.md`).
+//! serves itself cannot be ended by kill -9 (`docs/architecture.md`).
 //!
 //! Started in this order, stopped in the reverse one: data directory, namespace, bricks, client,
 //! mount, master and agent. Nothing is changed on disk before the mount point was found usable and the
@@ -24,12 +24,12 @@ use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::{LogOptions, TransportKind, UpOptions};
-use crate::{out, refusal};
+use crate::term::{errors, output};
 use children::Children;
 use home::{Home, Wanted};
 use storage::Storage;
 
-/// Longest time stopping may take, however slow the disks are: below the 60 s of the service in `docs/admin.md`.
+/// Longest time stopping may take, however slow the disks are: below the 60 s of the service in `docs/admin/single-machine.md`.
 const STOP_LIMIT: Duration = Duration::from_secs(50);
 /// How long threads that hang are waited for after that.
 const LINGER: Duration = Duration::from_secs(3);
@@ -102,7 +102,7 @@ async fn serve(options: UpOptions, log: &LogOptions, home: Home) -> Result<ExitC
         Ok(false) => tracing::debug!("there is too little room to set some aside for a full disk"),
         Err(error) => {
             tracing::warn!(
-                error = refusal::one_line(&error),
+                error = errors::one_line(&error),
                 "a full disk would keep the next start from working"
             )
         }
@@ -119,7 +119,7 @@ async fn serve(options: UpOptions, log: &LogOptions, home: Home) -> Result<ExitC
         if !options.no_scheduler {
             children.try_start(&options, log, &storage).await;
         }
-        out::announce(format_args!("ready: {}\n", options.mount.display()));
+        output::announce(format_args!("ready: {}\n", options.mount.display()));
         match options.no_scheduler {
             true => std::future::pending().await,
             false => children.look_after(&options, log, &storage).await,

@@ -93,7 +93,7 @@ impl Storage {
             let mut configs = Vec::new();
             for number in 0..home.identity.bricks {
                 let dir = home.brick(number);
-                if known.as_ref().is_some_and(|known| crate::status::is_removed(known, BrickId(number))) {
+                if known.as_ref().is_some_and(|known| crate::admin::status::is_removed(known, BrickId(number))) {
                     tracing::info!(brick = number, dir = %dir.display(), "was removed from the cluster: not opened");
                     continue;
                 }
@@ -394,7 +394,7 @@ async fn catch_up(admin: &Net, namespace: &Endpoint, home: &Home) -> Result<()> 
     loop {
         let status = status(admin, namespace).await?;
         let Some(behind) = &status.behind else { return Ok(()) };
-        let text = crate::status::behind_as_text(status.map.epoch, behind);
+        let text = crate::admin::status::behind_as_text(status.map.epoch, behind);
         if begun.elapsed() >= CATCH_UP && text != told {
             home.publish_endpoints(&[namespace.to_string()])?;
             tracing::error!("{text} (with --data {}). This start waits for that", home.join("").display());

@@ -28,12 +28,13 @@ use wire::meta::{BrickReport, ClusterRequest};
 use wire::net::{Credential, Endpoint, Net};
 use wire::status::Status;
 
-use crate::admin::Admin;
+use crate::admin::connection::Admin;
+use crate::admin::status;
 use crate::roles::exporter::{self, Exporter};
 use crate::roles::life::{self, Ending};
 use crate::roles::notify;
 use crate::roles::server::{self, Place, Server, Unfit};
-use crate::{refusal, status};
+use crate::term::errors;
 
 /// Wait between two looks whether the namespace has let the bricks in.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -116,7 +117,7 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -
         () = exporter.serve(|| exporter::bricks(&crew.running, &net)) => Ok(ExitCode::SUCCESS),
         () = ending.asked() => Ok(ExitCode::SUCCESS),
         why = crew.all_over(&admin) => {
-            refusal::say(&anyhow!("{}", why.join("; and ")));
+            errors::say(&anyhow!("{}", why.join("; and ")));
             // All of its bricks were removed from the cluster or replaced.
             Ok(ExitCode::from(life::OVER))
         }
@@ -197,7 +198,7 @@ impl Crew {
     /// What is remembered is wanted by the next start: this one goes on without.
     fn remember(&self, place: &Place) {
         if let Err(error) = place.remember_server(&self.prepared.server) {
-            tracing::warn!("{}; the next start may need --listen and --host", refusal::one_line(&error));
+            tracing::warn!("{}; the next start may need --listen and --host", errors::one_line(&error));
         }
     }
 
@@ -218,7 +219,7 @@ impl Crew {
 
     /// A directory can't be served: said once for each reason.
     fn set_unfit(&self, brick: Option<BrickId>, unfit: Unfit) {
-        let why = refusal::one_line(&unfit.why);
+        let why = errors::one_line(&unfit.why);
         let before = self.standing(&unfit.dir);
         if unfit.lasts {
             tracing::error!(
@@ -313,7 +314,7 @@ impl Crew {
                 let tell = ClusterRequest::Heartbeat { brick, boot, map, mark: None, report };
                 if let Err(error) = admin.cluster(tell).await {
                     tracing::debug!(
-                        %brick, "cannot tell why it is not served: {}", refusal::one_line(&error)
+                        %brick, "cannot tell why it is not served: {}", errors::one_line(&error)
                     );
                 }
             }
@@ -345,7 +346,7 @@ impl Crew {
                     Err(error) => {
                         tracing::debug!(
                             "cannot ask whether bricks were removed: {}",
-                            refusal::one_line(&error)
+                            errors::one_line(&error)
                         );
                     }
                 }

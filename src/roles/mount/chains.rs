@@ -12,7 +12,7 @@ use wire::map::{Chain, ClusterMap};
 use wire::net::{CallError, Net, NetError};
 use wire::ping::ping;
 
-use crate::show::counted;
+use crate::term::show::counted;
 
 /// Wait between two looks whether the cluster has chains that are served.
 const PAUSE: Duration = Duration::from_millis(100);

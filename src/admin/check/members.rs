@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 use wire::meta::{CheckReply, CheckRequest, ClusterReply, ClusterRequest, MemberInfo};
 
 use super::findings::{Findings, Problem};
-use crate::admin::Admin;
-use crate::refusal;
+use crate::admin::connection::Admin;
+use crate::term::errors;
 
 /// Compares what other members find with what the leader found.
 pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Findings) -> Result<()> {
@@ -27,7 +27,7 @@ pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Fin
                     "member {:016x} of the namespace at {} was not looked at, so nothing of the namespace is repaired: {}",
                     member.id,
                     member.endpoint,
-                    refusal::one_line(&error)
+                    errors::one_line(&error)
                 ));
             }
         }

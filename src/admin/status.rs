@@ -12,12 +12,12 @@ use wire::id::{BootId, BrickId, ChainId, MapEpoch};
 use wire::map::{BrickInfo, Chain, MemberState};
 use wire::meta::{Behind, BrickReport, ClusterStatus, Stuck};
 
-use crate::admin::{self, Admin};
-use crate::census;
+use crate::admin::census;
+use crate::admin::connection::{self, Admin};
+use crate::admin::sessions::{as_json as sessions_as_json, table};
 use crate::cli::StatusOptions;
-use crate::progress::Progress;
-use crate::session_admin::{as_json as sessions_as_json, table};
-use crate::show::{Table, bytes, counted};
+use crate::term::progress::Progress;
+use crate::term::show::{Table, bytes, counted};
 use note::brick_note;
 
 /// Shows the cluster that runs on a data directory.
@@ -25,7 +25,7 @@ use note::brick_note;
 /// # Errors
 /// If none runs or it does not answer.
 pub fn run(options: &StatusOptions) -> Result<ExitCode> {
-    let runtime = admin::runtime()?;
+    let runtime = connection::runtime()?;
     let status = runtime.block_on(async { Admin::of(&options.cluster)?.status().await })?;
     if options.cluster.json {
         println!("{:#}", as_json(&status));
@@ -464,8 +464,8 @@ pub(crate) mod tests {
     /// The administrators' page has one row for each summary, and no other rows.
     #[test]
     fn the_page_explains_every_summary() {
-        let page = include_str!("../docs/admin.md");
-        let (_, table) = page.split_once("| it says | it means | do |\n").unwrap_or_default();
+        let page = include_str!("../../docs/admin/status.md");
+        let (_, table) = page.split_once("| Summary | Meaning | Action |\n").unwrap_or_default();
         let rows = table.lines().take_while(|line| line.starts_with('|'));
         let rows: BTreeSet<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
 

@@ -34,10 +34,10 @@ use wire::id::{BrickId, Ino};
 use wire::map::ClusterMap;
 use wire::meta::{CheckReply, CheckRequest, InodeSummary};
 
-use crate::admin::{self, Admin};
+use crate::admin::connection::{self, Admin};
 use crate::cli::CheckOptions;
-use crate::refusal;
-use crate::show::counted;
+use crate::term::errors;
+use crate::term::show::counted;
 
 use findings::{Findings, Problem, Uneven};
 
@@ -57,7 +57,7 @@ const PAGE: u32 = 4096;
 /// # Errors
 /// Never for problems found (they are an exit code): only for output that fails.
 pub fn run(options: &CheckOptions) -> Result<ExitCode> {
-    let looked: Result<_> = admin::runtime()?.block_on(async {
+    let looked: Result<_> = connection::runtime()?.block_on(async {
         let admin = Admin::of(&options.cluster)?;
         let mut findings = look_until_stable(&admin, options.data_too).await?;
         if options.repair && findings.can_repair() {
@@ -74,7 +74,7 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
     let (findings, paths) = match looked {
         Ok(told) => told,
         Err(error) => {
-            eprintln!("brickyard: could not check: {}", refusal::one_line(&error));
+            eprintln!("brickyard: could not check: {}", errors::one_line(&error));
             return Ok(ExitCode::from(2));
         }
     };

@@ -1,5 +1,5 @@
 //! `brickyard quota`: what directories hold in all and users have, and how much that may be. It asks the mount by extended attributes, as
-//! anybody can (`docs/user.md`).
+//! anybody can (`docs/user/quotas.md`).
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use wire::meta::MAX_XATTR_VALUE_BYTES;
 
-use crate::show::{self, Table};
-use crate::sizes;
+use crate::term::show::{self, Table};
+use crate::term::sizes;
 
 /// What can be asked.
 #[derive(Debug, Clone, Subcommand)]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use wire::meta::{Away, MemberInfo};
 use wire::net::Endpoint;
 
-use crate::show::{self, Table, counted};
+use crate::term::show::{self, Table, counted};
 
 /// Entries of the log that a member may lack before it is worth a word: so many are kept for those that are a little behind.
 const FAR_BEHIND: u64 = 10_000;

@@ -20,11 +20,11 @@ use wire::net::{
 };
 use wire::status::Status;
 
-use crate::census::Census;
+use crate::admin::census::Census;
 use crate::cli::ClusterOptions;
-use crate::refusal;
 use crate::roles::{addresses, member, place};
-use crate::show;
+use crate::term::errors;
+use crate::term::show;
 use crate::up::home;
 
 /// Longest wait for one answer. Verifying a whole namespace takes longest.
@@ -54,7 +54,7 @@ impl Admin {
             if is_denied(&error) {
                 anyhow!(
                     "{}: run it as root, or give --cred FILE with a credential that you may read",
-                    refusal::one_line(&error)
+                    errors::one_line(&error)
                 )
             } else {
                 error

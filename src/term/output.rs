@@ -15,12 +15,12 @@ const GONE: i32 = 141;
 
 /// Says a line.
 macro_rules! println {
-    ($($what:tt)*) => { $crate::out::say(format_args!("{}\n", format_args!($($what)*))) };
+    ($($what:tt)*) => { $crate::term::output::say(format_args!("{}\n", format_args!($($what)*))) };
 }
 
 /// Says something that is no line, or more than one.
 macro_rules! print {
-    ($($what:tt)*) => { $crate::out::say(format_args!($($what)*)) };
+    ($($what:tt)*) => { $crate::term::output::say(format_args!($($what)*)) };
 }
 
 /// Writes to standard output, or ends the program.

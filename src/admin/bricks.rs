@@ -15,11 +15,12 @@ use wire::id::{BrickId, ChainId};
 use wire::map::ClusterMap;
 use wire::meta::{BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, SettingsChange, Stuck};
 
-use crate::admin::{self, Admin};
+use crate::admin::connection::{self, Admin};
+use crate::admin::status;
 use crate::cli::ClusterOptions;
-use crate::progress::{Emptying, Progress};
-use crate::show::{self, counted};
-use crate::{status, times};
+use crate::term::progress::{Emptying, Progress};
+use crate::term::show::{self, counted};
+use crate::term::times;
 
 /// Wait between two looks at what is under way.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -148,7 +149,7 @@ fn repair_after(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// Why the cluster did not, in one line.
 pub fn run(order: Order) -> Result<ExitCode> {
-    admin::runtime()?.block_on(async {
+    connection::runtime()?.block_on(async {
         match order {
             Order::List(cluster) => list(&cluster).await,
             Order::Drain(options) => drain(&options).await,
@@ -660,7 +661,7 @@ mod tests {
     /// A brick that has left all chains is waited for until it says that it has nothing, while it frees something now and then.
     #[test]
     fn who_frees_nothing_for_long_is_not_called_empty() {
-        let mut status = crate::status::tests::of(three_bricks());
+        let mut status = crate::admin::status::tests::of(three_bricks());
         let says = |chunks| vec![(BrickId(0), wire::meta::BrickReport { chunks, ..Default::default() })];
         let is_waited_for = |status: &ClusterStatus, brick| {
             let mut emptying = Emptying::default();
@@ -718,7 +719,7 @@ mod tests {
         map.chains.insert(ChainId(4), Chain { id: ChainId(4), epoch: ChainEpoch(1), members });
         let report = |free_bytes| BrickReport { total_bytes: 1 << 40, free_bytes, ..BrickReport::default() };
         let bricks = vec![(BrickId(0), report(0)), (BrickId(2), report(1 << 39))];
-        let mut status = ClusterStatus { bricks, ..crate::status::tests::of(map) };
+        let mut status = ClusterStatus { bricks, ..crate::admin::status::tests::of(map) };
         let full_targets =
             |status: &ClusterStatus, brick| status::full_targets(status, status.map.chains_of(brick));
         assert!(full_targets(&status, BrickId(0)).is_empty());

@@ -11,13 +11,13 @@ use serde_json::json;
 use wire::id::BrickId;
 use wire::meta::{AdoptRefusal, ClusterReply, ClusterRequest, JournalChange, MemberInfo, MemberRefusal};
 
-use crate::admin::{self, Admin};
-use crate::census::{self, Census};
+use crate::admin::census::{self, Census};
+use crate::admin::connection::{self, Admin};
+use crate::admin::status::numbers;
 use crate::cli::ClusterOptions;
 use crate::roles::member;
-use crate::show::counted;
-use crate::status::numbers;
-use crate::times;
+use crate::term::show::counted;
+use crate::term::times;
 
 /// What can be asked of a running cluster's namespace.
 #[derive(Debug, Clone, Subcommand)]
@@ -97,7 +97,7 @@ pub struct MemberOptions {
 /// # Errors
 /// Why it was refused, or the namespace could not be asked, in one line.
 pub fn run(order: Order) -> Result<ExitCode> {
-    admin::runtime()?.block_on(async {
+    connection::runtime()?.block_on(async {
         match order {
             Order::Recover(options) => {
                 let applied = member::recover(&options.dir).await?;

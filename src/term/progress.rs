@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::show::{bytes, time};
+use crate::term::show::{bytes, time};
 
 /// A rate is not said before so long.
 const SETTLED: Duration = Duration::from_secs(1);

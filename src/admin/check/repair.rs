@@ -13,8 +13,8 @@ use wire::map::ClusterMap;
 use wire::meta::{CheckReply, CheckRequest};
 
 use super::findings::{Findings, Uneven};
-use crate::admin::Admin;
-use crate::{refusal, show};
+use crate::admin::connection::Admin;
+use crate::term::{errors, show};
 
 /// Calls that have the namespace mend itself: each mends 4,096 things of a kind at most.
 const CALLS: u32 = 10_000;
@@ -34,9 +34,7 @@ pub(super) async fn run(admin: &Admin, findings: &Findings) -> Result<Mended> {
         && let Err(error) = namespace(admin, &mut mended).await
     {
         // What was done until then is done, and told.
-        mended
-            .notes
-            .push(format!("the namespace was not repaired to the end: {}", refusal::one_line(&error)));
+        mended.notes.push(format!("the namespace was not repaired to the end: {}", errors::one_line(&error)));
     }
     if !findings.uneven.is_empty() {
         let map = admin.map().await?;
@@ -95,7 +93,7 @@ async fn copy(admin: &Admin, map: &ClusterMap, uneven: &Uneven, mended: &mut Men
             .push(format!("chunk {key} on brick {member} was made equal to the one on brick {head}")),
         Err(error) => mended.notes.push(format!(
             "chunk {key} on brick {member} was not made equal to the one on brick {head}: {}",
-            refusal::one_line(&error)
+            errors::one_line(&error)
         )),
     }
 }

@@ -9,7 +9,7 @@ use brick_server::store::salvage::{Partial, Report, salvage};
 use clap::Args;
 
 use crate::roles::place;
-use crate::show::counted;
+use crate::term::show::counted;
 
 /// Options of `brickyard salvage`.
 #[derive(Debug, Clone, Args)]

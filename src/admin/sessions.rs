@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use wire::id::SessionId;
 use wire::meta::{ClusterReply, ClusterRequest, SessionClass, SessionStatus};
 
-use crate::admin::{self, Admin};
+use crate::admin::connection::{self, Admin};
 use crate::cli::ClusterOptions;
-use crate::show::{self, Table};
+use crate::term::show::{self, Table};
 
 /// What can be asked.
 #[derive(Debug, Clone, Subcommand)]
@@ -43,14 +43,14 @@ pub struct EndOptions {
 /// If the namespace does not answer, or it is refused.
 pub fn run(order: Order) -> Result<ExitCode> {
     let done = match order {
-        Order::List(cluster) => admin::runtime()?.block_on(async {
+        Order::List(cluster) => connection::runtime()?.block_on(async {
             let sessions = Admin::of(&cluster)?.status().await?.sessions;
             Ok::<_, anyhow::Error>(match cluster.json {
                 true => format!("{}\n", json!({ "sessions": as_json(&sessions) })),
                 false => table(&sessions).to_string(),
             })
         })?,
-        Order::End(options) => admin::runtime()?.block_on(end(options))?,
+        Order::End(options) => connection::runtime()?.block_on(end(options))?,
     };
     print!("{done}");
     Ok(ExitCode::SUCCESS)

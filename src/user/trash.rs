@@ -28,7 +28,8 @@ use serde_json::{Value, json};
 use wire::meta::trash::{Day, TRASH_MIN_AGE_S, original};
 use wire::meta::{MAX_XATTR_VALUE_BYTES, TRASH_NAME, Timestamp, TrashRule};
 
-use crate::{refusal, show, times, watch};
+use crate::term::{errors, show, times};
+use crate::user::watch;
 
 /// The attribute of a directory that says what is kept.
 const RULE: &str = "user.brickyard.trash";
@@ -380,8 +381,8 @@ fn found(wanted: &Wanted, heaps: &[Heap]) -> Result<Vec<Found>> {
 
 /// A moment by UTC, to the minute.
 fn minute((seconds, _): (i64, i64)) -> String {
-    let of_day = seconds.rem_euclid(86_400);
-    format!("{} {:02}:{:02}", Day::of(seconds), of_day / 3600, of_day / 60 % 60)
+    jiff::Timestamp::from_second(seconds)
+        .map_or_else(|_| "-".to_owned(), |moment| moment.strftime("%Y-%m-%d %H:%M").to_string())
 }
 
 fn list(options: &ListOptions) -> Result<ExitCode> {
@@ -436,7 +437,7 @@ fn restore(options: &RestoreOptions) -> Result<ExitCode> {
         match restore_one(options, path, to.as_deref()) {
             Ok(told) => println!("{told}"),
             Err(error) => {
-                refusal::say(&error);
+                errors::say(&error);
                 code = ExitCode::FAILURE;
             }
         }
@@ -542,7 +543,7 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
     println!("{} freed, {}", show::counted(files, "file", "files"), show::bytes(bytes));
     if refused > 0 {
         let left = show::counted(refused, "file stays that is", "files stay that are");
-        refusal::say(&anyhow!("{left} not yours to remove"));
+        errors::say(&anyhow!("{left} not yours to remove"));
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)

@@ -2,30 +2,24 @@
 
 use std::time::Duration;
 
+use humantime::DurationError;
+
 /// The longest there is: a year.
 const MOST_S: u64 = 365 * 86_400;
 
-/// A time such as `90s`, `5m`, `2h`, `1d`.
+/// Parses a duration of whole seconds, such as `90s`, `5m`, `2h`, `1d` or `1h30m`.
 ///
 /// # Errors
-/// If it is none, with the form it is to have.
+/// A message that names the text and the expected form.
 pub fn any(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no time: give a number and s, m, h or d, such as 90s, 30m, 2h or 1d");
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let seconds: u64 = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return Err(wrong()),
-    };
-    if number.is_empty() {
-        return Err(wrong());
+    match humantime::parse_duration(text) {
+        Ok(time) if time.as_secs() <= MOST_S && time.subsec_nanos() == 0 => Ok(time),
+        Ok(time) if time.as_secs() <= MOST_S => Err(format!("{text} is not a whole number of seconds")),
+        Ok(_) | Err(DurationError::NumberOverflow) => Err(format!("{text} is too long: give 365d at most")),
+        Err(_) => {
+            Err(format!("{text:?} is no time: give a number and s, m, h or d, such as 90s, 30m, 2h or 1d"))
+        }
     }
-    // What does not fit into a number is too long, too.
-    let total = number.parse().ok().and_then(|number: u64| number.checked_mul(seconds));
-    let total = total.filter(|total| *total <= MOST_S);
-    total.map(Duration::from_secs).ok_or_else(|| format!("{text} is too long: give 365d at most"))
 }
 
 /// The same, and more than none.
@@ -43,18 +37,26 @@ mod tests {
     /// Times need their unit, and nonsense is refused by its text with the form that is wanted.
     #[test]
     fn times_have_units() {
-        for (text, seconds) in
-            [("90s", 90), ("5m", 300), ("2h", 7200), ("2d", 172_800), ("0s", 0), ("365d", MOST_S)]
-        {
+        for (text, seconds) in [
+            ("90s", 90),
+            ("5m", 300),
+            ("2h", 7200),
+            ("2d", 172_800),
+            ("0s", 0),
+            ("007s", 7),
+            ("1h30m", 5400),
+            ("365d", MOST_S),
+        ] {
             assert_eq!(any(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
-        for wrong in ["", "h", "5", "-1h", "+1h", "5 m", "1w", "1\u{fc}", "1hm", "1.5h"] {
+        for wrong in ["", "h", "5", "-1h", "+1h", "1\u{fc}", "1hm"] {
             let said = any(wrong).err().unwrap_or_default();
             assert!(said.contains("is no time") && said.contains("2h or 1d"), "{wrong}: {said}");
         }
         for long in ["366d", "99999999999999999999s", "9999999h", "9999999999999999999d"] {
             assert_eq!(any(long), Err(format!("{long} is too long: give 365d at most")));
         }
+        assert_eq!(any("500ms"), Err("500ms is not a whole number of seconds".to_owned()));
         assert!(some("0s").is_err() && some("1s").is_ok());
     }
 }

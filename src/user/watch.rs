@@ -17,7 +17,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use wire::id::JournalIndex;
 
-use crate::{admin, refusal};
+use crate::admin::connection;
+use crate::term::errors;
 
 /// The file of every directory that tells what changes there.
 const FILE: &str = ".brickyard.watch";
@@ -72,14 +73,14 @@ pub fn run(options: &WatchOptions) -> Result<ExitCode> {
     if let Some(since) = options.since {
         fs_client::watch_from(&file, JournalIndex(since))?;
     }
-    match admin::runtime()?.block_on(until_signal(file))? {
+    match connection::runtime()?.block_on(until_signal(file))? {
         None | Some(Ended::Unheard) => Ok(ExitCode::SUCCESS),
         Some(Ended::Removed) => {
-            refusal::say(&anyhow!("{} was removed", dir.display()));
+            errors::say(&anyhow!("{} was removed", dir.display()));
             Ok(ExitCode::SUCCESS)
         }
         Some(Ended::Lost { index }) => {
-            refusal::say(&anyhow!(
+            errors::say(&anyhow!(
                 "changes are missing: those asked for are not kept any more. Look at all of {0}, then go on with \
                  `brickyard watch --since {index} {0}`",
                 dir.display()

@@ -10,8 +10,8 @@ use wire::meta::{ClusterStatus, RefusedBrick, Stuck};
 use wire::status::Status;
 
 use super::{left_of, report_of, stuck_of, sync_of};
-use crate::brick_admin::named;
-use crate::show::{bytes, counted};
+use crate::admin::bricks::named;
+use crate::term::show::{bytes, counted};
 
 /// A disk that has not answered for so long is worth a note: longer than most need for anything.
 const SILENT_MS: u32 = 5000;

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use wire::id::{Ino, SessionId};
 use wire::meta::{ClusterReply, ClusterRequest, LockKind, LockMode, LockRange, LockWaiter, SessionStatus};
 
-use crate::admin::{self, Admin};
+use crate::admin::connection::{self, Admin};
 use crate::cli::StuckOptions;
-use crate::show::{Table, age};
+use crate::term::show::{Table, age};
 
 /// What is known, with what makes it readable.
 struct Stuck {
@@ -24,7 +24,7 @@ struct Stuck {
 /// # Errors
 /// If the namespace does not answer.
 pub fn run(options: &StuckOptions) -> Result<ExitCode> {
-    let stuck = admin::runtime()?.block_on(async {
+    let stuck = connection::runtime()?.block_on(async {
         let admin = Admin::of(&options.cluster)?;
         let ClusterReply::LockWaiters(waiters) = admin.cluster(ClusterRequest::LockWaiters).await? else {
             bail!("the namespace is of another version: it does not say who waits for locks");

@@ -6,7 +6,7 @@ use wire::brick::ChainRef;
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChainEpoch, ChainId, Ino};
 
-use crate::show::{self, counted};
+use crate::term::show::{self, counted};
 
 /// Exit code: consistent now, after something was put right or mended.
 pub(super) const REPAIRED: u8 = 3;

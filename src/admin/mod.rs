@@ -1,0 +1,11 @@
+//! Commands for administrators. All but [`salvage`] talk to a running cluster through a [`connection`].
+
+pub mod bricks;
+pub mod census;
+pub mod check;
+pub mod connection;
+pub mod members;
+pub mod salvage;
+pub mod sessions;
+pub mod status;
+pub mod stuck;

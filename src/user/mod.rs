@@ -1,0 +1,5 @@
+//! Commands that work through a mount and need no credential.
+
+pub mod quota;
+pub mod trash;
+pub mod watch;
