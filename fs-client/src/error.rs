@@ -139,8 +139,8 @@ pub enum MountProblem {
          SYS_ADMIN"
     )]
     NoFuse,
-    /// Mounting is root's.
-    #[error("mounting needs root; run it with sudo")]
+    /// The caller is not root, and `fusermount3` is not installed.
+    #[error("mounting needs root or fusermount3; install the package fuse3, or run this with sudo")]
     NotRoot,
     /// The system said no.
     #[error("can't mount: {0}")]

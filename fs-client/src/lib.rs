@@ -8,8 +8,7 @@
 //! - [`Metrics`], [`Stuck`]: what it does and why it hangs
 //!
 //! Not here: any decision about names (the namespace's) or about copies of data (the
-//! bricks'). Permissions are the kernel's (`default_permissions`). Advisory locks are left to
-//! the kernel, so they hold within one mount.
+//! bricks'). Permissions are the kernel's (`default_permissions`).
 
 mod client;
 mod config;

@@ -4,7 +4,7 @@
 //! 2. A read tries every serving member before it waits (`reads_survive_a_dead_member`); a
 //!    chunk is damaged only if every one of them says so (`a_damaged_copy_is_read_elsewhere`).
 //! 3. Nobody waits for a brick that the map has given up
-//!    (`tests`: `a_silent_cut_stalls_no_longer_than_four_seconds`), nor in line for one
+//!    (`tests`: `io_goes_on_when_a_brick_is_partitioned`), nor in line for one
 //!    (`writes_in_line_for_a_head_that_hangs_go_to_the_next_one`).
 //! 4. What is only slow is waited for, not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see [`super::throttle`].
 

@@ -1,4 +1,4 @@
-//! The end of a file that several machines append to (`O_APPEND`): one of them has it at a time (`docs/design/2026-12-20-appends.md`).
+//! The end of a file that several machines append to (`O_APPEND`): one of them has it at a time (`docs/internals/caching.md`).
 //!
 //! ```text
 //!                TakeEnd                  another machine wants it

@@ -1,5 +1,5 @@
 //! Streams: large files that are read past the kernel's cache, on mounts that ask for it. Filling and emptying that takes a fifth of the processor
-//! time of a read, and most of them are read once, in order. Some of what it does for other readers is done here. Why, and the price: `docs/design/2026-12-26-streams.md`.
+//! time of a read, and most of them are read once, in order. Some of what it does for other readers is done here. Why, and the price: `docs/internals/fuse.md`.
 //!
 //! 1. A handle is a stream only if nobody else here has the file open: many readers share the kernel's pages (`tests`: `readers_share_pages`).
 //! 2. What a stream keeps is used only in the version of the inode that it was read in (`what_is_kept_is_what_the_file_had`).

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::{SharedPath, c_path};
+use super::{SharedPath, unprivileged};
 use crate::error::{Error, MountProblem};
 
 /// The type in the list of mounts.
@@ -107,7 +107,7 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
         return Err(failed(MountProblem::NoFuse));
     }
     if !rustix::process::geteuid().is_root() {
-        return Err(failed(MountProblem::NotRoot));
+        unprivileged::check().map_err(failed)?;
     }
     let system = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => failed(MountProblem::Missing),
@@ -152,7 +152,10 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
 }
 
 fn unmount(path: &Path, flags: UnmountFlags) -> io::Result<()> {
-    Ok(rustix::mount::unmount(c_path(path)?.as_c_str(), flags | UnmountFlags::NOFOLLOW)?)
+    if !rustix::process::geteuid().is_root() {
+        return unprivileged::unmount(path, flags.contains(UnmountFlags::DETACH));
+    }
+    Ok(rustix::mount::unmount(path, flags | UnmountFlags::NOFOLLOW)?)
 }
 
 impl Place {
@@ -180,6 +183,10 @@ impl Place {
         use rustix::fs::{Mode, OFlags};
         use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
         let minor = self.device.rsplit(':').next().unwrap_or_default();
+        if !rustix::process::geteuid().is_root() {
+            // Only root can mount the control files, but those of a connection belong to its user.
+            return std::fs::write(format!("/sys/fs/fuse/connections/{minor}/abort"), "1");
+        }
         let context = rustix::mount::fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
         rustix::mount::fsconfig_create(context.as_fd())?;
         let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NOEXEC;

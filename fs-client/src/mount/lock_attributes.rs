@@ -8,14 +8,12 @@
 //!
 //! The kernel does not say through which open file somebody asks, only which thread it is: a token is that of its process.
 
-use std::fmt::Write;
-
 use bytes::Bytes;
 use wire::id::{Ino, LockGeneration};
 use wire::meta::{LockHeld, LockKind, LockMode, LockPlace, OWN_XATTRS};
 use wire::status::FsError;
 
-use super::json::{add_text, fitting};
+use super::json::{Object, fitting};
 use crate::client::{Client, LockList};
 use crate::error::Error;
 
@@ -70,7 +68,7 @@ fn process_of(thread: u32) -> u32 {
     process.unwrap_or(thread)
 }
 
-fn line(kind: LockKind, lock: &LockHeld, place: Option<&LockPlace>) -> String {
+fn line(kind: LockKind, lock: &LockHeld, place: Option<&LockPlace>) -> Object {
     let kind = match kind {
         LockKind::Flock => "flock",
         LockKind::Range => "range",
@@ -79,22 +77,17 @@ fn line(kind: LockKind, lock: &LockHeld, place: Option<&LockPlace>) -> String {
         LockMode::Shared => "shared",
         LockMode::Exclusive => "exclusive",
     };
-    // Writing to a string cannot fail.
-    let mut line = format!("{{\"generation\":{},\"kind\":\"{kind}\",\"mode\":\"{mode}\"", lock.generation.0);
-    let _ = write!(line, ",\"start\":{}", lock.range.start);
-    match lock.range.end {
-        u64::MAX => line.push_str(",\"end\":null"),
-        end => {
-            let _ = write!(line, ",\"end\":{end}");
-        }
-    }
+    let mut line = Object::default()
+        .with("generation", lock.generation.0)
+        .with("kind", kind)
+        .with("mode", mode)
+        .with("start", lock.range.start)
+        .with("end", Some(lock.range.end).filter(|end| *end != u64::MAX));
     if let Some(place) = place {
-        add_text(&mut line, "host", place.host.as_bytes());
-        add_text(&mut line, "mount", place.mount.as_bytes());
+        line = line.with("host", place.host.as_str()).with("mount", place.mount.as_str());
     }
     let since = lock.since.secs.saturating_mul(1000).saturating_add(i64::from(lock.since.nanos / 1_000_000));
-    let _ = writeln!(line, ",\"pid\":{},\"since_ms\":{since}}}", lock.pid);
-    line
+    line.with("pid", lock.pid).with("since_ms", since)
 }
 
 /// One line a lock, as many as an attribute may have.

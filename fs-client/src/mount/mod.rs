@@ -23,9 +23,9 @@ mod quota_attributes;
 mod removed;
 mod same_call;
 mod trash;
+mod unprivileged;
 mod xattrs;
 
-use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +41,6 @@ use wire::status::FsError;
 
 use self::check::Place;
 pub use self::check::mount_that_has;
-use self::kernel::Device;
 pub use self::kernel::{watch_from, watch_position};
 use crate::client::Client;
 use crate::config::MountConfig;
@@ -249,14 +248,14 @@ fn begin(
 ) -> Result<Place, Error> {
     let failed =
         |detail: String| Error::MountPoint { path: path.to_owned(), problem: MountProblem::System(detail) };
-    let device = Device::mount(path, options(config)).map_err(|e| failed(refusal(&e)))?;
+    let wanted = adapter.wanted(config.threads, config.max_background);
+    let connection = kernel::attach(path, options(config), wanted).map_err(|e| failed(refusal(&e)))?;
     let place = Place::of_mount(path).ok_or_else(|| failed("it is not in the list of mounts".to_owned()))?;
-    let (wanted, interrupts) =
-        (adapter.wanted(config.threads, config.max_background), adapter.interrupts().clone());
+    let interrupts = adapter.interrupts().clone();
     let done = move || {
         done.send_replace(true);
     };
-    kernel::serve(device, wanted, Arc::new(adapter), &interrupts, done).map_err(|error| {
+    kernel::serve(connection, Arc::new(adapter), &interrupts, done).map_err(|error| {
         if let Err(error) = place.unmount(UnmountFlags::DETACH) {
             tracing::warn!(%error, "what could not be served could not be unmounted either");
         }
@@ -265,19 +264,14 @@ fn begin(
     Ok(place)
 }
 
-/// Why the system does not mount. This is root, so what it has no right to was withheld from its container.
+/// Explains a failed mount. Root is denied only inside a container.
 fn refusal(error: &std::io::Error) -> String {
-    match error.kind() {
-        std::io::ErrorKind::PermissionDenied => format!(
+    if error.kind() == std::io::ErrorKind::PermissionDenied && rustix::process::geteuid().is_root() {
+        return format!(
             "{error}; in a container it takes --device /dev/fuse --cap-add SYS_ADMIN, and nothing that forbids mount(2)"
-        ),
-        _ => error.to_string(),
+        );
     }
-}
-
-/// A path for system calls that want it so; one with a NUL inside names nothing.
-fn c_path(path: &Path) -> std::io::Result<CString> {
-    CString::new(path.as_os_str().as_bytes()).map_err(std::io::Error::other)
+    error.to_string().trim_end().to_owned()
 }
 
 /// Paths are shared between the mount and its blocking helpers.

@@ -11,14 +11,12 @@
 //!
 //! Limits are set as they are told, or shorter: `bytes=N files=N`; what is not named has none, and `none` is no limit at all.
 
-use std::fmt::Write;
-
 use bytes::Bytes;
 use wire::id::Ino;
 use wire::meta::{Limits, Quota, QuotaOf};
 use wire::status::FsError;
 
-use super::json::{add_text, fitting};
+use super::json::{Object, fitting};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -140,37 +138,34 @@ enum Shown {
     Both,
 }
 
-fn line(quota: &Quota, shown: Shown) -> String {
+fn with_figures(object: Object, quota: &Quota, shown: Shown) -> Object {
     let Quota { usage, limits, .. } = quota;
-    let limit = |limit: Option<u64>| limit.map_or("null".to_owned(), |limit| limit.to_string());
-    let (bytes, files) = (limit(limits.bytes), limit(limits.files));
+    let with_usage = |object: Object| {
+        object.with("bytes", usage.bytes).with("files", usage.files).with("directories", usage.dirs)
+    };
     match shown {
-        Shown::Usage => format!(
-            "{{\"bytes\":{},\"files\":{},\"directories\":{}}}\n",
-            usage.bytes, usage.files, usage.dirs
-        ),
-        Shown::Limits => format!("{{\"bytes\":{bytes},\"files\":{files}}}\n"),
-        Shown::Both => format!(
-            "{{\"bytes\":{},\"files\":{},\"directories\":{},\"most_bytes\":{bytes},\"most_files\":{files}}}\n",
-            usage.bytes, usage.files, usage.dirs
-        ),
+        Shown::Usage => with_usage(object),
+        Shown::Limits => object.with("bytes", limits.bytes).with("files", limits.files),
+        Shown::Both => with_usage(object).with("most_bytes", limits.bytes).with("most_files", limits.files),
     }
+}
+
+fn line(quota: &Quota, shown: Shown) -> String {
+    with_figures(Object::default(), quota, shown).line()
 }
 
 /// One line a quota, as many as an attribute may have.
 fn lines(quotas: &[Quota], after: usize) -> String {
     fitting(quotas.iter().skip(after).map(|quota| {
-        let mut whose = "{".to_owned();
-        // Writing to a string cannot fail.
-        let _ = match quota.of {
-            QuotaOf::Dir(ino) => write!(whose, "\"directory\":{ino}"),
-            QuotaOf::User(uid) => write!(whose, "\"uid\":{uid}"),
-            QuotaOf::EachUser => write!(whose, "\"each_user\":true"),
+        let mut owner = match quota.of {
+            QuotaOf::Dir(ino) => Object::default().with("directory", ino.0),
+            QuotaOf::User(uid) => Object::default().with("uid", uid),
+            QuotaOf::EachUser => Object::default().with("each_user", true),
         };
         if let Some(path) = &quota.path {
-            add_text(&mut whose, "path", if path.is_empty() { b"/" } else { path });
+            owner = owner.with_name("path", if path.is_empty() { b"/" } else { path });
         }
-        line(quota, Shown::Both).replacen('{', &format!("{whose},"), 1)
+        with_figures(owner, quota, Shown::Both)
     }))
 }
 

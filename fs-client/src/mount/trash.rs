@@ -9,7 +9,6 @@
 //!    namespace does, so there it asks each time (`names_in_a_trash_are_not_remembered`).
 
 use std::collections::HashSet;
-use std::fmt::Write;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,7 +17,7 @@ use wire::id::Ino;
 use wire::meta::{TRASH_NAME, TrashRule, TrashSetting};
 use wire::status::FsError;
 
-use super::json::{add_text, fitting};
+use super::json::{Object, fitting};
 use crate::client::Client;
 use crate::error::Error;
 use crate::locked;
@@ -73,12 +72,8 @@ fn rule(value: &[u8]) -> Option<TrashRule> {
 /// One line a directory, as many as an attribute may have.
 fn lines(trashes: &[TrashSetting]) -> String {
     fitting(trashes.iter().map(|TrashSetting { dir, path, rule }| {
-        let mut line = format!("{{\"inode\":{dir}");
         let path: &[u8] = if path.is_empty() { b"/" } else { path };
-        add_text(&mut line, "path", path);
-        // Writing to a string cannot fail.
-        let _ = writeln!(line, ",\"trash\":\"{rule}\"}}");
-        line
+        Object::default().with("inode", dir.0).with_name("path", path).with("trash", rule.to_string())
     }))
 }
 

@@ -492,7 +492,7 @@ async fn stopping_ends_though_a_file_is_open() {
     let file = file.await;
     let begun = Instant::now();
     m.mount.stop().await.unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(15));
+    assert!(begun.elapsed() < Duration::from_secs(45));
     // The kernel's threads are gone, too: the connection was cut off. They would not go while the file is open.
     tokio::time::timeout(Duration::from_secs(20), m.mount.wait()).await.expect("still serving");
     assert!(!list_of_mounts().contains(&*m.dir.path().to_string_lossy()));

@@ -12,6 +12,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use jiff::SignedDuration;
+use jiff::civil::Date;
 use serde::{Deserialize, Serialize};
 
 use super::Name;
@@ -67,13 +69,10 @@ fn span(seconds: u32) -> String {
     format!("{}{name}", seconds / unit)
 }
 
+/// Parses a duration of whole seconds.
 fn seconds(text: &str) -> Result<u32, NoRule> {
-    let (name, unit) = UNITS.into_iter().find(|(name, _)| text.ends_with(*name)).ok_or(NoRule)?;
-    let number = text.strip_suffix(name).unwrap_or_default();
-    if number.is_empty() || !number.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(NoRule);
-    }
-    number.parse().ok().and_then(|number: u32| number.checked_mul(unit)).ok_or(NoRule)
+    let duration = humantime::parse_duration(text).ok().filter(|duration| duration.subsec_nanos() == 0);
+    duration.and_then(|duration| duration.as_secs().try_into().ok()).ok_or(NoRule)
 }
 
 impl fmt::Display for TrashRule {
@@ -150,18 +149,13 @@ impl Day {
     }
 }
 
+const EPOCH: Date = Date::constant(1970, 1, 1);
+
 impl fmt::Display for Day {
-    /// After "chrono-Compatible Low-Level Date Algorithms" by Howard Hinnant, as is what reads it.
+    /// A day outside the years -9999 to 9999 is shown as the nearest day inside them.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let days = self.0.saturating_add(719_468);
-        let (era, of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-        let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-        let of_year = of_era - (365 * year + year / 4 - year / 100);
-        // Years begin in March.
-        let month = (5 * of_year + 2) / 153;
-        let day = of_year - (153 * month + 2) / 5 + 1;
-        let year = year + era * 400 + i64::from(month >= 10);
-        write!(f, "{year:04}-{:02}-{day:02}", if month < 10 { month + 3 } else { month - 9 })
+        let since_epoch = SignedDuration::from_secs(self.0.saturating_mul(i64::from(DAY_S)));
+        EPOCH.saturating_add(since_epoch).fmt(f)
     }
 }
 
@@ -169,18 +163,9 @@ impl FromStr for Day {
     type Err = NoDay;
 
     fn from_str(text: &str) -> Result<Self, NoDay> {
-        let number = |part: Option<&str>| part.and_then(|part| part.parse::<u16>().ok()).ok_or(NoDay);
-        let mut parts = text.splitn(3, '-');
-        let (year, month, day) = (number(parts.next())?, number(parts.next())?, number(parts.next())?);
-        if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-            return Err(NoDay);
-        }
-        let (year, month, day) = (i64::from(year) - i64::from(month <= 2), i64::from(month), i64::from(day));
-        let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
-        let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-        let found = Self(era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468);
-        // Neither the 30th of February nor another way to write a date.
-        if found.to_string() == text { Ok(found) } else { Err(NoDay) }
+        // A directory of the trash has exactly one spelling, so the other ISO 8601 forms are not days.
+        let date = text.parse().ok().filter(|date: &Date| date.year() >= 0 && date.to_string() == text);
+        Ok(Self::of(date.ok_or(NoDay)?.duration_since(EPOCH).as_secs()))
     }
 }
 
@@ -228,9 +213,19 @@ mod tests {
             assert_eq!((text.parse(), rule.to_string()), (Ok(rule), text.to_owned()));
         }
         assert_eq!(("0".parse(), "0d\n".parse()), (Ok(TrashRule::Free), Ok(TrashRule::Free)));
-        for wrong in
-            ["", "30", "d", "-1d", "+1d", "1w", "1d 2d", "1d min-age", "99999999999d", "9999999d", "1\u{fc}"]
-        {
+        for wrong in [
+            "",
+            "30",
+            "d",
+            "-1d",
+            "+1d",
+            "500ms",
+            "1d 2d",
+            "1d min-age",
+            "99999999999d",
+            "9999999d",
+            "1\u{fc}",
+        ] {
             assert_eq!(wrong.parse::<TrashRule>(), Err(NoRule), "{wrong}");
         }
     }

@@ -1,5 +1,5 @@
 //! Estates: directories that belong to this mount for a while, with all that is made in them. Names are made, changed and removed there without
-//! waiting for the namespace, which is told a little later, many steps at a time (`docs/design/2026-12-20-estates.md`).
+//! waiting for the namespace, which is told a little later, many steps at a time (`docs/internals/caching.md`).
 //!
 //! ```text
 //!              three changes of names                      another machine looks, or nothing is made there for IDLE

@@ -3,12 +3,10 @@
 //! 1. A line is one line, whatever the names are: control characters are escaped (`names_of_all_kinds`).
 //! 2. A name that is not UTF-8 is given in hexadecimal, too, and only such a name is (`names_of_all_kinds`).
 
-use std::fmt::Write;
-
 use wire::id::JournalIndex;
-use wire::meta::{Change, Changes, FileKind, Name, What};
+use wire::meta::{Change, Changes, FileKind, What};
 
-use crate::mount::json::add_text;
+use crate::mount::json::Object;
 
 fn kind(kind: FileKind) -> &'static str {
     match kind {
@@ -40,47 +38,35 @@ fn what(what: &What) -> &'static str {
     }
 }
 
-fn add_name(line: &mut String, field: &str, name: &Name) {
-    add_text(line, field, name.as_bytes());
-}
-
-fn add_change(text: &mut String, index: JournalIndex, change: &Change) {
-    let _ = write!(text, "{{\"index\":{index},\"what\":\"{}\"", what(&change.what));
-    add_name(text, "name", &change.name);
-    let _ = write!(text, ",\"inode\":{},\"kind\":\"{}\"", change.ino, kind(change.kind));
-    match &change.what {
-        What::RenameFrom { dir, name } => {
-            add_name(text, "to", name);
-            let _ = write!(text, ",\"to_dir\":{dir}");
-        }
-        What::RenameTo { dir, name } => {
-            add_name(text, "from", name);
-            let _ = write!(text, ",\"from_dir\":{dir}");
-        }
-        _ => {}
-    }
+fn event(index: JournalIndex, change: &Change) -> Object {
+    let event = Object::default()
+        .with("index", index.0)
+        .with("what", what(&change.what))
+        .with_name("name", change.name.as_bytes())
+        .with("inode", change.ino.0)
+        .with("kind", kind(change.kind));
+    let event = match &change.what {
+        What::RenameFrom { dir, name } => event.with_name("to", name.as_bytes()).with("to_dir", dir.0),
+        What::RenameTo { dir, name } => event.with_name("from", name.as_bytes()).with("from_dir", dir.0),
+        _ => event,
+    };
     let time_ms = change.at.secs.saturating_mul(1000).saturating_add(i64::from(change.at.nanos / 1_000_000));
-    let _ = writeln!(text, ",\"time_ms\":{time_ms}}}");
+    event.with("time_ms", time_ms)
 }
 
-/// The lines of what was told.
-pub(super) fn lines(told: &Changes) -> String {
-    let mut text = String::new();
-    if told.lost {
-        let _ = writeln!(text, "{{\"lost\":true,\"index\":{}}}", told.until);
-    }
-    told.changes.iter().for_each(|(index, change)| add_change(&mut text, *index, change));
-    if told.gone {
-        text.push_str("{\"gone\":true}\n");
-    }
-    text
+/// One line for each change event, after a line for lost events and before one for a deleted directory.
+pub(super) fn lines(batch: &Changes) -> String {
+    let lost = batch.lost.then(|| Object::default().with("lost", true).with("index", batch.until.0));
+    let events = batch.changes.iter().map(|(index, change)| event(*index, change));
+    let gone = batch.gone.then(|| Object::default().with("gone", true));
+    lost.into_iter().chain(events).chain(gone).map(|object| object.line()).collect()
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use wire::id::Ino;
-    use wire::meta::Timestamp;
+    use wire::meta::{Name, Timestamp};
 
     use super::*;
 
@@ -125,7 +111,7 @@ mod tests {
         };
         assert_eq!(shown(b"a b"), r#""a b""#);
         assert_eq!(shown(br#"a"b\c"#), r#""a\"b\\c""#);
-        assert_eq!(shown(b"a\nb\r\x01\x7f"), r#""a\nb\u000d\u0001\u007f""#);
+        assert_eq!(shown(b"a\nb\r\x01\x7f"), r#""a\nb\r\u0001\u007f""#);
         assert_eq!(shown("ü€𝄞".as_bytes()), "\"ü€𝄞\"");
         assert_eq!(shown("\u{85}\u{2028}".as_bytes()), r#""\u0085\u2028""#);
         assert_eq!(shown(b"\xff\xfea"), "\"\u{fffd}\u{fffd}a\",\"name_hex\":\"fffe61\"");

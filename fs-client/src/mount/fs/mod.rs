@@ -413,7 +413,7 @@ impl Handler for Adapter {
                 reply.error(Errno::NOSYS);
             }
             // These are not for a handler.
-            O::Forget | O::Interrupt { .. } | O::Init(_) => reply.error(Errno::INVAL),
+            O::Forget | O::Interrupt { .. } => reply.error(Errno::INVAL),
         }
     }
 }

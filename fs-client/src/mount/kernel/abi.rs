@@ -9,15 +9,6 @@ use std::time::Duration;
 
 use wire::meta::{Attr, FileKind, Timestamp};
 
-/// The version that is spoken.
-pub(super) const MAJOR: u32 = 7;
-/// The youngest minor version that is known here.
-pub(super) const MINOR: u32 = 45;
-/// The oldest that is enough: Linux 5.4.
-pub(super) const OLDEST_MINOR: u32 = 31;
-/// From this one on, Linux 5.10, [`NOTIFY_INVAL_INODE`] also voids answers that the kernel has not looked at yet.
-pub(super) const FORGETS_MINOR: u32 = 32;
-
 /// Length of the head of a request, in bytes.
 pub(super) const IN_HEAD: usize = 40;
 /// Length of the head of an answer, in bytes.
@@ -36,7 +27,7 @@ numbers! {
     LOOKUP = 1, FORGET = 2, GETATTR = 3, SETATTR = 4, READLINK = 5, SYMLINK = 6, MKNOD = 8, MKDIR = 9,
     UNLINK = 10, RMDIR = 11, RENAME = 12, LINK = 13, OPEN = 14, READ = 15, WRITE = 16, STATFS = 17,
     RELEASE = 18, FSYNC = 20, SETXATTR = 21, GETXATTR = 22, LISTXATTR = 23, REMOVEXATTR = 24, FLUSH = 25,
-    INIT = 26, OPENDIR = 27, READDIR = 28, RELEASEDIR = 29, FSYNCDIR = 30, GETLK = 31,
+    OPENDIR = 27, READDIR = 28, RELEASEDIR = 29, FSYNCDIR = 30, GETLK = 31,
     SETLK = 32, SETLKW = 33, CREATE = 35, INTERRUPT = 36,
     DESTROY = 38, IOCTL = 39, POLL = 40, BATCH_FORGET = 42, FALLOCATE = 43, READDIRPLUS = 44, RENAME2 = 45, LSEEK = 46,
     COPY_FILE_RANGE = 47, SYNCFS = 50, TMPFILE = 51, STATX = 52, COPY_FILE_RANGE_64 = 53,
@@ -77,43 +68,6 @@ numbers! {
 
 /// What `statx` is told: everything of `stat`, and the time of birth.
 pub(super) const STATX_ALL: u32 = 0xfff;
-
-/// Flags of the first handshake.
-pub(super) mod init {
-    /// Reads may be under way side by side.
-    pub const ASYNC_READ: u64 = 1;
-    /// Locks of `fcntl` are asked for.
-    pub const POSIX_LOCKS: u64 = 1 << 1;
-    /// Inodes can be found again by number.
-    pub const EXPORT_SUPPORT: u64 = 1 << 4;
-    /// Writes of more than a page.
-    pub const BIG_WRITES: u64 = 1 << 5;
-    /// The umask is left to us.
-    pub const DONT_MASK: u64 = 1 << 6;
-    /// Locks of `flock` are asked for.
-    pub const FLOCK_LOCKS: u64 = 1 << 10;
-    /// Pages go when the modification time or the size are new ones.
-    pub const AUTO_INVAL_DATA: u64 = 1 << 12;
-    /// Listings with attributes.
-    pub const DO_READDIRPLUS: u64 = 1 << 13;
-    /// ... where they seem to be of use.
-    pub const READDIRPLUS_AUTO: u64 = 1 << 14;
-    /// Direct reads and writes may be under way side by side.
-    pub const ASYNC_DIO: u64 = 1 << 15;
-    /// Calls in one directory, too.
-    pub const PARALLEL_DIROPS: u64 = 1 << 18;
-    /// The kernel judges by access control lists.
-    pub const POSIX_ACL: u64 = 1 << 20;
-    /// Requests of more than 32 pages.
-    pub const MAX_PAGES: u64 = 1 << 22;
-    /// Who sets an access list may be somebody who loses the set-group-id bit by that.
-    pub const SETXATTR_EXT: u64 = 1 << 29;
-    /// There are more than 32 flags.
-    pub const INIT_EXT: u64 = 1 << 30;
-    /// What is open past the kernel's pages may be mapped into memory and shared all the same. Known to kernels that also drop their pages when somebody
-    /// writes past them: since 6.6.
-    pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
-}
 
 /// The kernel writes what was stored in its pages through a mapping: by any handle that may write, also one that appends, and to the place that it says.
 pub(in crate::mount) const WRITE_OF_PAGES: u32 = 1 << 0;

@@ -1,23 +1,17 @@
-//! The device the kernel is spoken with, and mounting it. The one file of this crate with `unsafe`.
+//! `/dev/fuse`: reading requests and writing replies. The one file of this crate with `unsafe`.
 #![allow(unsafe_code)]
 
-use std::ffi::CString;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, Opcode, Setter, ioctl, opcode};
-use rustix::mount::MountFlags;
 use wire::id::JournalIndex;
 
-use super::super::c_path;
 use super::abi;
 
 const PATH: &str = "/dev/fuse";
-/// What a mount is called in the list of mounts.
-const NAME: &str = "brickyard";
 /// `FUSE_DEV_IOC_CLONE`.
 const CLONE: Opcode = opcode::read::<u32>(229, 0);
 
@@ -44,15 +38,9 @@ pub fn watch_position(watch: impl AsFd) -> io::Result<JournalIndex> {
     Ok(JournalIndex(unsafe { ioctl(watch, Getter::<WATCH_POSITION, u64>::new()) }?))
 }
 
-/// What is asked of `mount`.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::mount) struct Options<'a> {
-    /// What is mounted, as `/proc/mounts` is to say it.
-    pub(in crate::mount) source: &'a str,
-    /// See `mount(8)`.
-    pub(in crate::mount) flags: MountFlags,
-    /// Other users than the one who mounts may come in.
-    pub(in crate::mount) allow_other: bool,
+/// Opens `/dev/fuse`.
+pub(in crate::mount) fn open() -> io::Result<OwnedFd> {
+    Ok(rustix::fs::open(PATH, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 /// One end of a connection with the kernel. An answer goes to the end its request came from.
@@ -60,28 +48,9 @@ pub(in crate::mount) struct Options<'a> {
 pub(in crate::mount) struct Device(OwnedFd);
 
 impl Device {
-    /// Mounts at a path. The kernel's first request is its introduction.
-    ///
-    /// # Errors
-    /// What the system says.
-    pub(in crate::mount) fn mount(path: &Path, options: Options<'_>) -> io::Result<Device> {
-        let device = rustix::fs::open(PATH, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
-        let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        // The mode is a directory's. What a process may do the kernel judges by owner, mode and access list.
-        let data = format!(
-            "fd={},rootmode=40000,user_id={uid},group_id={gid},default_permissions{},subtype={NAME}",
-            device.as_raw_fd(),
-            if options.allow_other { ",allow_other" } else { "" }
-        );
-        let data = CString::new(data)?;
-        rustix::mount::mount(
-            options.source,
-            c_path(path)?.as_c_str(),
-            "fuse",
-            options.flags,
-            data.as_c_str(),
-        )?;
-        Ok(Device(device))
+    /// Wraps a descriptor of a mounted connection.
+    pub(super) fn of(fd: OwnedFd) -> Device {
+        Device(fd)
     }
 
     /// Another end of the same connection, for a thread of its own.
@@ -89,7 +58,7 @@ impl Device {
     /// # Errors
     /// What the system says.
     pub(super) fn another(&self) -> io::Result<Device> {
-        let device = rustix::fs::open(PATH, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+        let device = open()?;
         // A descriptor is not below zero.
         let ours = self.0.as_raw_fd() as u32;
         // SAFETY: the kernel reads four bytes where it is pointed to, and `Setter` points it to a `u32`.
@@ -124,13 +93,5 @@ impl Device {
                 false
             }
         }
-    }
-}
-
-#[cfg(test)]
-impl Device {
-    /// One that writes to somewhere else.
-    pub(super) fn of(fd: OwnedFd) -> Device {
-        Device(fd)
     }
 }

@@ -1,14 +1,15 @@
 //! The kernel's side of a mount: its protocol (`linux/fuse.h`), the device it is spoken over, and the threads
 //! that listen.
 //!
-//! The protocol is spoken here and not by a library, since interrupts, kinds of locks and the calls of younger
-//! kernels are needed, which the libraries there are leave out.
+//! `fuser` mounts and negotiates (`attach`). The request loop is this crate's own, because it needs interrupts,
+//! the lock flags and the requests of recent kernels.
 //!
 //! 1. Whatever the kernel sends, it is answered: what is not understood with an error, what a task forgot
 //!    with `EIO` (`what_is_forgotten_is_answered`).
 //! 2. A process that is killed while it waits for an answer ends at once (`a_killed_process_ends_during_an_outage`).
 
 mod abi;
+mod attach;
 mod device;
 mod interrupts;
 mod notifier;
@@ -20,10 +21,11 @@ pub(super) use abi::{
     OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, WATCH_FROM,
     WATCH_POSITION,
 };
-pub(super) use device::{Device, Options};
+pub(super) use attach::{Options, Wanted, attach};
+pub(super) use device::open as open_device;
 pub use device::{watch_from, watch_position};
 pub(super) use interrupts::Interrupts;
 pub(super) use notifier::Notifier;
 pub(super) use reply::{Listing, Reply};
 pub(super) use request::{HowToWrite, Lock, Operation, Request, SetAttr, When};
-pub(super) use serve::{Handler, Wanted, serve};
+pub(super) use serve::{Handler, serve};

@@ -200,10 +200,6 @@ impl Reply {
     pub(in crate::mount) fn listing(self, listing: &Listing) {
         self.give(&listing.output);
     }
-
-    pub(super) fn raw(self, output: &Output) {
-        self.give(output);
-    }
 }
 
 impl Drop for Reply {

@@ -1,5 +1,6 @@
 //! Requests, understood.
 
+use fuser::InitFlags;
 use rustix::fs::OFlags;
 use wire::id::LockOwner;
 use wire::meta::{LockKind, LockMode, LockRange, Timestamp};
@@ -226,7 +227,6 @@ pub(in crate::mount) enum Operation<'a> {
         /// What is to be told when there is, if there is nothing now.
         waits: Option<u64>,
     },
-    Init(Init),
     /// Whoever waits for that request has been sent a signal.
     Interrupt {
         unique: u64,
@@ -235,15 +235,6 @@ pub(in crate::mount) enum Operation<'a> {
     Destroy,
     /// One that is not known here.
     Unknown(u32),
-}
-
-/// The kernel introduces itself.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(in crate::mount) struct Init {
-    pub(super) major: u32,
-    pub(super) minor: u32,
-    pub(super) max_readahead: u32,
-    pub(super) flags: u64,
 }
 
 /// Why bytes are no request.
@@ -261,8 +252,8 @@ pub(super) enum Malformed {
 }
 
 impl<'a> Request<'a> {
-    /// Understands what was read from the device; `agreed`: which of [`abi::init`] hold, for some requests are longer by them.
-    pub(super) fn parse(bytes: &'a [u8], agreed: u64) -> Result<Request<'a>, Malformed> {
+    /// Understands what was read from the device; `agreed`: the negotiated flags, which make some requests longer.
+    pub(super) fn parse(bytes: &'a [u8], agreed: InitFlags) -> Result<Request<'a>, Malformed> {
         let mut head = Input(bytes.get(..abi::IN_HEAD).ok_or(Malformed::Head)?);
         let mut field = || head.u32().ok_or(Malformed::Head);
         let (len, opcode) = (field()? as usize, field()?);
@@ -279,7 +270,7 @@ impl<'a> Request<'a> {
     }
 }
 
-fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: u64) -> Option<Operation<'a>> {
+fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: InitFlags) -> Option<Operation<'a>> {
     use Operation as O;
     Some(match opcode {
         abi::LOOKUP => O::Lookup { name: input.name()? },
@@ -358,7 +349,7 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: u64) -> Option<Opera
         abi::SETLK | abi::SETLKW => O::SetLock { lock: lock(input)?, wait: opcode == abi::SETLKW },
         abi::SETXATTR => {
             let (size, flags) = (input.u32()?, input.u32()?);
-            let more = if agreed & abi::init::SETXATTR_EXT == 0 { 0 } else { input.u64()? as u32 };
+            let more = if agreed.contains(InitFlags::FUSE_SETXATTR_EXT) { input.u64()? as u32 } else { 0 };
             let drops_group_id = more & abi::SETXATTR_DROPS_GROUP_ID != 0;
             let name = input.name()?;
             O::SetXattr { name, value: input.bytes(size as usize)?, flags, drops_group_id }
@@ -398,19 +389,10 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: u64) -> Option<Opera
             let (handle, asker, flags) = (input.u64()?, input.u64()?, input.u32()?);
             O::Poll { handle, waits: (flags & abi::POLL_WAITS != 0).then_some(asker) }
         }
-        abi::INIT => O::Init(init(input)?),
         abi::INTERRUPT => O::Interrupt { unique: input.u64()? },
         abi::DESTROY => O::Destroy,
         other => O::Unknown(other),
     })
-}
-
-fn init(mut input: Input<'_>) -> Option<Init> {
-    let (major, minor, max_readahead) = (input.u32()?, input.u32()?, input.u32()?);
-    let low = u64::from(input.u32()?);
-    // Kernels before 5.17 have no more than these.
-    let high = if low & abi::init::INIT_EXT != 0 { u64::from(input.u32()?) } else { 0 };
-    Some(Init { major, minor, max_readahead, flags: high << 32 | low })
 }
 
 fn lock(mut input: Input<'_>) -> Option<Lock> {
@@ -493,10 +475,10 @@ mod tests {
     }
 
     fn parsed(opcode: u32, arguments: Sent, expected: Operation<'_>) {
-        parsed_as(0, opcode, arguments, expected);
+        parsed_as(InitFlags::empty(), opcode, arguments, expected);
     }
 
-    fn parsed_as(agreed: u64, opcode: u32, arguments: Sent, expected: Operation<'_>) {
+    fn parsed_as(agreed: InitFlags, opcode: u32, arguments: Sent, expected: Operation<'_>) {
         let whole = arguments.with_head(opcode);
         let request = Request { unique: 0x77, node: 5, uid: 10, gid: 20, pid: 30, operation: expected };
         assert_eq!(Request::parse(&whole, agreed), Ok(request));
@@ -568,7 +550,7 @@ mod tests {
         parsed(abi::SETXATTR, set, expected(false));
         for drops in [false, true] {
             let set = sent().n32(&[3, 1, u32::from(drops), 0]).bytes(b"user.a\0xyz");
-            parsed_as(abi::init::SETXATTR_EXT, abi::SETXATTR, set, expected(drops));
+            parsed_as(InitFlags::FUSE_SETXATTR_EXT, abi::SETXATTR, set, expected(drops));
         }
         let get = sent().n32(&[64, 0]).bytes(b"user.a\0");
         parsed(abi::GETXATTR, get, O::GetXattr { name: b"user.a", size: 64 });
@@ -576,9 +558,9 @@ mod tests {
         let copy = O::CopyRange { from: 1, from_offset: 2, to: 4, to_offset: 5, len: 6 };
         for opcode in [abi::COPY_FILE_RANGE, abi::COPY_FILE_RANGE_64] {
             let mut whole = sent().n64(&[1, 2, 3, 4, 5, 6, 0]).with_head(opcode);
-            assert_eq!(Request::parse(&whole, 0).unwrap().operation, copy);
+            assert_eq!(Request::parse(&whole, InitFlags::empty()).unwrap().operation, copy);
             whole.truncate(80);
-            assert!(Request::parse(&whole, 0).is_err());
+            assert!(Request::parse(&whole, InitFlags::empty()).is_err());
         }
         parsed(abi::FLUSH, sent().n64(&[1, 0, 3]), O::Flush { handle: 1, owner: LockOwner(3) });
         let part = LockRange { start: 5, end: 9 };
@@ -592,9 +574,12 @@ mod tests {
         };
         let sent_lock =
             |end: u64, mode: u32, flags: u32| sent().n64(&[1, 2, 5, end]).n32(&[mode, 30, flags, 0]);
-        let asked = |opcode: u32, arguments: Sent| match Request::parse(&arguments.with_head(opcode), 0)
-            .unwrap()
-            .operation
+        let asked = |opcode: u32, arguments: Sent| match Request::parse(
+            &arguments.with_head(opcode),
+            InitFlags::empty(),
+        )
+        .unwrap()
+        .operation
         {
             O::GetLock(lock) => (lock, None),
             O::SetLock { lock, wait } => (lock, Some(wait)),
@@ -609,7 +594,13 @@ mod tests {
         let flock =
             Lock { kind: LockKind::Flock, range: LockRange::ALL, mode: Some(LockMode::Shared), ..range };
         assert_eq!(asked(abi::SETLKW, sent_lock(9, 0, 1)), (flock, Some(true)));
-        assert!(Request::parse(&sent().n64(&[1, 2, 5, 9]).n32(&[1, 30]).with_head(abi::SETLK), 0).is_err());
+        assert!(
+            Request::parse(
+                &sent().n64(&[1, 2, 5, 9]).n32(&[1, 30]).with_head(abi::SETLK),
+                InitFlags::empty()
+            )
+            .is_err()
+        );
         let order = sent().n64(&[1]).n32(&[0, 0x4008_4201]).n64(&[7]).n32(&[8, 0]).bytes(b"12345678");
         parsed(abi::IOCTL, order, O::IoCtl { handle: 1, command: abi::WATCH_FROM, data: b"12345678" });
         parsed(abi::INTERRUPT, sent().n64(&[0x76]), O::Interrupt { unique: 0x76 });
@@ -657,18 +648,8 @@ mod tests {
             (abi::LSEEK, sent().n64(&[1, 2]).n32(&[3, 0]), O::LSeek { handle: 1, offset: 2, whence: 3 }),
         ] {
             let whole = arguments.with_head(opcode);
-            assert_eq!(Request::parse(&whole, 0).unwrap().operation, expected);
+            assert_eq!(Request::parse(&whole, InitFlags::empty()).unwrap().operation, expected);
         }
-        let old = sent().n32(&[7, 31, 100, 1 << 20]).with_head(abi::INIT);
-        let introduced = |bytes: &[u8]| match Request::parse(bytes, 0).unwrap().operation {
-            O::Init(init) => init,
-            other => panic!("{other:?}"),
-        };
-        let expected = Init { major: 7, minor: 31, max_readahead: 100, flags: 1 << 20 };
-        assert_eq!(introduced(&old), expected);
-        let new = sent().n32(&[7, 45, 100, 1 << 30 | 1, 2]).bytes(&[0; 44]).with_head(abi::INIT);
-        let expected = Init { major: 7, minor: 45, max_readahead: 100, flags: 1 << 33 | 1 << 30 | 1 };
-        assert_eq!(introduced(&new), expected);
     }
 
     /// Whatever the bytes are, they are understood or refused.
@@ -679,7 +660,7 @@ mod tests {
         let mut campaign = wire::fuzz::Campaign::of(200_000);
         while campaign.goes_on() {
             let bytes = campaign.spoil(&messages);
-            match Request::parse(&bytes, u64::MAX) {
+            match Request::parse(&bytes, InitFlags::all()) {
                 Ok(request) => assert_eq!(request.unique.to_ne_bytes(), bytes[8..16]),
                 Err(Malformed::Body { unique, .. }) => assert_eq!(unique.to_ne_bytes(), bytes[8..16]),
                 Err(Malformed::Head) => {}

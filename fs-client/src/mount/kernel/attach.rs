@@ -1,0 +1,182 @@
+//! Mounts the filesystem and negotiates the FUSE features, both through `fuser`.
+//!
+//! The resulting descriptor goes to this crate's own request loop ([`super::serve`]).
+//!
+//! | caller | mount | negotiation |
+//! |---|---|---|
+//! | root | `mount(2)`, called here because `fuser` cannot pass `nodiratime` and `nosymfollow` | `fuser` |
+//! | other users | `fuser`, through `fusermount3` | `fuser` |
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::path::Path;
+use std::sync::mpsc;
+
+use fuser::{InitFlags, KernelConfig, MountOption, Session, SessionACL};
+use rustix::mount::MountFlags;
+
+use super::device::{self, Device};
+
+/// The subtype in the mount table: `fuse.brickyard`.
+const SUBTYPE: &str = "brickyard";
+/// The oldest minor version of FUSE 7 that is supported: Linux 5.4.
+const OLDEST_MINOR: u32 = 31;
+/// From this minor version on (Linux 5.10), an invalidation also voids replies that the kernel has not processed yet.
+const RELIABLE_INVALIDATION_MINOR: u32 = 32;
+
+/// The mount flags that `fusermount3` accepts, with its name for each. It always sets `nodev` and `nosuid`.
+const USER_FLAGS: [(MountFlags, &str); 9] = [
+    (MountFlags::NODEV, "nodev"),
+    (MountFlags::NOSUID, "nosuid"),
+    (MountFlags::NOEXEC, "noexec"),
+    (MountFlags::SYNCHRONOUS, "sync"),
+    (MountFlags::DIRSYNC, "dirsync"),
+    (MountFlags::NOSYMFOLLOW, "nosymfollow"),
+    (MountFlags::NOATIME, "noatime"),
+    (MountFlags::NODIRATIME, "nodiratime"),
+    (MountFlags::RDONLY, "ro"),
+];
+
+/// How to mount.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::mount) struct Options<'a> {
+    /// The source that `/proc/mounts` shows.
+    pub(in crate::mount) source: &'a str,
+    /// See `mount(8)`.
+    pub(in crate::mount) flags: MountFlags,
+    /// Whether other users than the mounting one have access. Only root may set it.
+    pub(in crate::mount) allow_other: bool,
+}
+
+/// The features and limits to request from the kernel.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::mount) struct Wanted {
+    /// Largest payload of one request, in bytes.
+    pub(in crate::mount) max_write: u32,
+    /// Most background requests in flight.
+    pub(in crate::mount) max_background: u16,
+    /// The kernel drops a file's pages when its mtime or size changes.
+    pub(in crate::mount) drops_pages: bool,
+    /// The kernel forwards lock requests instead of handling them locally.
+    pub(in crate::mount) asks_for_locks: bool,
+    /// Threads that read requests.
+    pub(in crate::mount) threads: usize,
+}
+
+impl Wanted {
+    fn flags(self) -> InitFlags {
+        // Without ATOMIC_O_TRUNC the kernel truncates in a request of its own, and clears the set-user-ID bit
+        // as on other filesystems.
+        let mut flags = InitFlags::FUSE_ASYNC_READ
+            | InitFlags::FUSE_EXPORT_SUPPORT
+            | InitFlags::FUSE_BIG_WRITES
+            // The umask does not apply in a directory with a default ACL.
+            | InitFlags::FUSE_DONT_MASK
+            | InitFlags::FUSE_DO_READDIRPLUS
+            | InitFlags::FUSE_READDIRPLUS_AUTO
+            | InitFlags::FUSE_ASYNC_DIO
+            | InitFlags::FUSE_PARALLEL_DIROPS
+            | InitFlags::FUSE_POSIX_ACL
+            | InitFlags::FUSE_MAX_PAGES
+            | InitFlags::FUSE_SETXATTR_EXT
+            | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
+        flags.set(InitFlags::FUSE_AUTO_INVAL_DATA, self.drops_pages);
+        flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, self.asks_for_locks);
+        flags
+    }
+
+    fn negotiate(self, kernel: &mut KernelConfig) -> io::Result<Agreed> {
+        let fuser::Version(major, minor) = kernel.kernel_abi();
+        if (major, minor) < (7, OLDEST_MINOR) {
+            return Err(io::Error::other(format!(
+                "the kernel speaks version {major}.{minor} of FUSE, and 7.{OLDEST_MINOR} is needed: use Linux 5.4 or a later one"
+            )));
+        }
+        let flags = self.flags() & kernel.capabilities();
+        let refused = |what: String| io::Error::other(format!("FUSE negotiation failed: {what}"));
+        kernel.add_capabilities(flags).map_err(|flags| refused(format!("{flags:?} not available")))?;
+        kernel.set_max_write(self.max_write).map_err(|most| refused(format!("max_write must be {most}")))?;
+        kernel
+            .set_max_background(self.max_background.max(1))
+            .map_err(|_| refused("max_background".into()))?;
+        tracing::debug!(minor, ?flags, "negotiated with the kernel");
+        Ok(Agreed { flags, reliable_invalidation: minor >= RELIABLE_INVALIDATION_MINOR })
+    }
+}
+
+/// The result of the negotiation.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Agreed {
+    pub(super) flags: InitFlags,
+    /// See [`RELIABLE_INVALIDATION_MINOR`].
+    pub(super) reliable_invalidation: bool,
+}
+
+/// A `fuser` filesystem that handles `INIT` and nothing else.
+#[derive(Debug)]
+pub(super) struct Handshake {
+    wanted: Wanted,
+    outcome: mpsc::Sender<Agreed>,
+}
+
+impl fuser::Filesystem for Handshake {
+    fn init(&mut self, _: &fuser::Request, kernel: &mut KernelConfig) -> io::Result<()> {
+        self.outcome.send(self.wanted.negotiate(kernel)?).map_err(io::Error::other)
+    }
+}
+
+/// A mount whose requests nobody reads yet.
+#[derive(Debug)]
+pub(in crate::mount) struct Connection {
+    pub(super) device: Device,
+    pub(super) wanted: Wanted,
+    pub(super) agreed: Agreed,
+    /// Must outlive the request loop: dropping it removes a live mount that `fusermount3` made.
+    pub(super) session: Session<Handshake>,
+}
+
+/// Mounts at `path` and answers the kernel's `INIT`.
+///
+/// # Errors
+/// The system refuses the mount, or the kernel is too old. Nothing stays mounted then.
+pub(in crate::mount) fn attach(path: &Path, options: Options<'_>, wanted: Wanted) -> io::Result<Connection> {
+    let (outcome, agreed) = mpsc::channel();
+    let handshake = Handshake { wanted, outcome };
+    let session = if rustix::process::geteuid().is_root() {
+        mount_as_root(path, options, handshake)?
+    } else {
+        mount_as_user(path, options, handshake)?
+    };
+    let agreed = agreed.try_recv().map_err(io::Error::other)?;
+    Ok(Connection { device: Device::of(session.as_fd().try_clone_to_owned()?), wanted, agreed, session })
+}
+
+fn mount_as_root(path: &Path, options: Options<'_>, handshake: Handshake) -> io::Result<Session<Handshake>> {
+    let device = device::open()?;
+    let (gid, others) =
+        (rustix::process::getegid().as_raw(), if options.allow_other { ",allow_other" } else { "" });
+    // With `default_permissions` the kernel checks owner, mode and ACL.
+    let data = CString::new(format!(
+        "fd={},rootmode=40000,user_id=0,group_id={gid},default_permissions{others},subtype={SUBTYPE}",
+        device.as_raw_fd()
+    ))?;
+    rustix::mount::mount(options.source, path, "fuse", options.flags, data.as_c_str())?;
+    Session::from_fd(handshake, device, SessionACL::All, fuser::Config::default()).inspect_err(|_| {
+        if let Err(error) = rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH) {
+            tracing::warn!(%error, "could not remove a mount whose negotiation failed");
+        }
+    })
+}
+
+fn mount_as_user(path: &Path, options: Options<'_>, handshake: Handshake) -> io::Result<Session<Handshake>> {
+    let flags = USER_FLAGS.iter().filter(|(flag, _)| options.flags.contains(*flag));
+    let mut config = fuser::Config::default();
+    config.mount_options = flags.map(|(_, name)| MountOption::CUSTOM((*name).to_owned())).collect();
+    config.mount_options.extend([
+        MountOption::FSName(options.source.to_owned()),
+        MountOption::Subtype(SUBTYPE.to_owned()),
+        MountOption::DefaultPermissions,
+    ]);
+    Session::new(handshake, path, &config)
+}
