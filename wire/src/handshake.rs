@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId, ParseIdError};
 
-/// The version of everything that travels. A peer of another one is refused, so that programs of one number can be relied upon to
-/// understand each other: a release in which any message is another one than in the release before has the next number.
+/// The version of all messages. A peer with another number is refused, so programs with equal numbers work together.
+/// Any changed message raises it: `pinned::every_message_is_pinned` fails until then.
 ///
 /// | version | since | why |
 /// |---|---|---|
@@ -211,7 +211,7 @@ pub enum HandshakeError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct HelloBody {
+pub(crate) struct HelloBody {
     cluster: ClusterId,
     service: Service,
     node: NodeId,
@@ -219,7 +219,7 @@ struct HelloBody {
 }
 
 #[derive(Serialize, Deserialize)]
-enum AnswerBody {
+pub(crate) enum AnswerBody {
     Welcome(Identity),
     Refused(Refusal),
 }

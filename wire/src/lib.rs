@@ -8,8 +8,8 @@
 //!
 //! Not here: any decision about files or bricks. This crate knows no file, no disk and no clock but for how long to wait for an answer.
 //!
-//! What travels is versioned by [`handshake::PROTOCOL_VERSION`]: headers are postcard, so enum
-//! variants and fields are only added at the end, and golden bytes in the tests hold that still.
+//! Headers are encoded with postcard. [`handshake::PROTOCOL_VERSION`] versions them, and `pinned/protocol.txt`
+//! records the encoding of every message ([`schema`]). A changed message fails a test until the number is raised.
 
 pub mod brick;
 pub mod buffer;
@@ -29,6 +29,9 @@ pub mod mark;
 pub mod meta;
 pub mod net;
 pub mod ping;
+#[cfg(test)]
+mod pinned;
 pub mod reached;
+pub mod schema;
 pub mod status;
 pub mod timing;

@@ -2,7 +2,7 @@
 //!
 //! It has to notice damage, and also to tell a block from an older or another one: replay, repair and the comparison of copies rely on
 //! that. No CRC does, since all data that ends in its own CRC has the same one, as an ext4 superblock does with CRC32C. See
-//! docs/design/2026-12-27-checksums.md.
+//! docs/internals/chunk-store.md.
 //!
 //! 1. Blocks that carry their own CRC32C are told apart (`blocks_with_their_own_crc_differ`; the store's tests write such blocks).
 //! 2. Its values never change (`checksums_are_golden`).

@@ -16,7 +16,7 @@
 //! Nothing is ever written in place: a change goes to fresh blocks, is then pointed to by an
 //! index entry in memory (*unstable*), and becomes durable with the next commit: data, then one
 //! record in the journal. The index is a cache of the journal. Why it is built so, and what it
-//! costs: docs/design/2026-11-25-chunk-store.md.
+//! costs: docs/internals/chunk-store.md.
 //!
 //! | to understand | read |
 //! |---|---|

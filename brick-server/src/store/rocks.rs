@@ -31,6 +31,8 @@ use super::record::{
 };
 use super::silence::Silence;
 
+/// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
+const TABLE_FORMAT: i32 = 7;
 /// Cache of index blocks shared by all bricks of a process, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
 /// More bytes than a batch takes in memory: it is never flushed by itself.
@@ -102,6 +104,7 @@ fn unreadable(error: RecordError) -> IndexError {
 fn options() -> Options {
     static CACHE: OnceLock<Cache> = OnceLock::new();
     let mut table = BlockBasedOptions::default();
+    table.set_format_version(TABLE_FORMAT);
     table.set_block_cache(CACHE.get_or_init(|| Cache::new_lru_cache(CACHE_BYTES)));
     table.set_cache_index_and_filter_blocks(true);
     table.set_bloom_filter(10.0, false);

@@ -8,9 +8,9 @@
 //!
 //! | version | since | why |
 //! |---|---|---|
-//! | 1 | 0.2.0 | the first |
+//! | 1 | 0.1.0 | the first |
 //! | 2 | 0.1.0 | how far numbers of inodes go, and the last reign; version 1 ends before that |
-//! | 3 | 0.2.0 | zeros behind it: room to grow in on a full disk |
+//! | 3 | 0.1.0 | zeros behind it: room to grow in on a full disk |
 //!
 //! 1. It is written whole beside the old one and changes places with it when it is durable, so a crash leaves one of the two
 //!    (`the_newest_map_is_there_after_a_crash`).

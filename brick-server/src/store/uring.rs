@@ -3,7 +3,7 @@
 //! A ring belongs to one call at a time: the caller takes one that is idle, submits everything,
 //! waits until all of it is done, and puts it back. The calls come from threads that may block
 //! anyway (a brick's pool, its committer), so a thread of its own for the ring would only add two
-//! hand-overs, measured at 20 to 25 us a call (see docs/design/2026-11-25-chunk-store.md).
+//! hand-overs, measured at 20 to 25 us a call (see docs/internals/chunk-store.md).
 //!
 //! 1. A call does not return while the kernel may still use its memory.
 #![allow(unsafe_code)]

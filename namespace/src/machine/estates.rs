@@ -1,4 +1,4 @@
-//! Estates: directories that belong to one session for a while, with all that it makes in them (`docs/design/2026-12-20-estates.md`).
+//! Estates: directories that belong to one session for a while, with all that it makes in them (`docs/internals/caching.md`).
 //!
 //! 1. Nobody but its session changes an estate or a name in it (`an_estate_is_changed_by_its_session_only`).
 //! 2. What was done there is told later and in order. Each step is taken wholly or not at all, and one that was taken is not taken again, in whatever

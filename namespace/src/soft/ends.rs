@@ -1,4 +1,4 @@
-//! Who has the end of which file, where it is appended to (`docs/design/2026-12-20-appends.md`).
+//! Who has the end of which file, where it is appended to (`docs/internals/caching.md`).
 //!
 //! 1. One session has it at a time: from when it was given it until it gives it up, or does not have the file open for writing any more
 //!    (`one_has_the_end_at_a_time`).

@@ -1,4 +1,4 @@
-//! Who has which directory for itself, as who leads knows it, and what is asked of whom (`docs/design/2026-12-20-estates.md`).
+//! Who has which directory for itself, as who leads knows it, and what is asked of whom (`docs/internals/caching.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -51,6 +51,8 @@ pub struct Db {
     _hold: Hold,
 }
 
+/// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
+const TABLE_FORMAT: i32 = 7;
 /// Where it is noted how far the log of the database has come.
 const REACHED: &str = "db.reached";
 
@@ -77,6 +79,7 @@ fn is_db_name(name: &str) -> bool {
 
 fn options(cache: &Cache, create: bool, durability: Durability) -> Options {
     let mut table = BlockBasedOptions::default();
+    table.set_format_version(TABLE_FORMAT);
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);

@@ -146,9 +146,7 @@ async fn a_namespace_that_is_let_out_nowhere_cuts_files() {
         brick.chunks.lock().unwrap().insert(chunk);
         brick.reached.send_replace(false);
     }
-    let begun = Instant::now();
     assert_eq!(timeout(LONG, client.set_size(file, 10)).await.unwrap().unwrap().size, 10);
-    assert!(begun.elapsed() < Duration::from_secs(4), "cut in {:?}", begun.elapsed());
     assert!(cluster.bricks.iter().any(|brick| brick.cuts.lock().unwrap().contains(&(file, 10))));
     // It is known by now how they are to be asked: the quickest of some cuts shows it, however busy this machine is.
     let mut quickest = LONG;

@@ -1,4 +1,4 @@
-//! What was cut out of a file: for who is about to send again what it wrote before (`docs/design/2026-12-29-past-cuts.md`).
+//! What was cut out of a file: for who is about to send again what it wrote before (`docs/internals/durability.md`).
 //!
 //! 1. Of all that was cut out since any moment either every byte is told, and no other, or it is said that this is not known
 //!    (`what_was_cut_since_is_told_or_said_to_be_forgotten`).

@@ -1,5 +1,5 @@
 //! Estates: a directory belongs to one mount for a while, with all that is made in it. What the mount does there it tells a little later, many
-//! things at a time (`docs/design/2026-12-20-estates.md`).
+//! things at a time (`docs/internals/caching.md`).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

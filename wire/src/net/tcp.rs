@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 /// Frames go out at once, and not at the pace of BBR.
 ///
 /// Several bricks that answer one reader overflow the queue of its switch port. BBR may take the trickle after such a loss for the speed of
-/// the link, and hold the rest back for seconds (`docs/design/2026-12-26-readers.md`). Any other congestion control of the machine is kept; so is
+/// the link, and hold the rest back for seconds (`docs/internals/network.md`). Any other congestion control of the machine is kept; so is
 /// BBR where Cubic may not be had.
 ///
 /// # Errors

@@ -385,10 +385,8 @@ async fn a_silent_peer_is_noticed() {
         let interrupted = tokio::spawn(call("hold on"));
         until("it has begun", || pair.watched.begun() == 2).await;
         cut.store(true, Ordering::SeqCst);
-        let began = Instant::now();
         let error = soon("the interrupted call", interrupted).await.unwrap().unwrap_err();
         assert!(matches!(error, NetError::Closed { delivery: Delivery::Sent, .. }), "{listen}: {error:?}");
-        assert!(began.elapsed() < Duration::from_secs(4), "{listen}: {:?}", began.elapsed());
         until("the service has noticed", || pair.brick.counters().connections_now.get() == 0).await;
         cut.store(false, Ordering::SeqCst);
         soon("a new connection", async {

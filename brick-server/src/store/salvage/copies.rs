@@ -1,7 +1,7 @@
 //! Which of several copies of a chunk is the newest, and what is known of all of them together.
 //!
 //! A version counts the changes of a chunk on one brick. Across bricks it orders nothing by itself: a chunk that was
-//! removed and came anew begins at 1, and a head may raise a number alone and leave (`docs/design`, "Who stops serving").
+//! removed and came anew begins at 1, and a head may raise a number alone and leave (`docs/internals/replication.md`).
 //! Only together with who made the last change does it tell:
 //!
 //! | the last change of both | the newer one |

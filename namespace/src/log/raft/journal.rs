@@ -40,7 +40,7 @@ use super::disk::Disk;
 use crate::store::hold::Hold;
 
 const MAGIC: &[u8; 8] = b"BRYDRLOG";
-const FORMAT: u32 = 1;
+pub(super) const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 48;
 const HEAD_BYTES: usize = 25;
 /// A file that has reached this size is followed by another one, in bytes.

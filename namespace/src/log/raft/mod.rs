@@ -16,6 +16,8 @@ pub mod journal;
 pub mod member;
 mod pace;
 mod peers;
+#[cfg(test)]
+mod pinned;
 pub mod replica;
 pub mod snapshot;
 pub mod store;

@@ -64,7 +64,7 @@ enum Call {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
-enum Answer {
+pub(super) enum Answer {
     Append(AppendEntriesResponse<Types>),
     Vote(VoteResponse<Types>),
     Transfer(Result<(), TransferLeaderError<Types>>),

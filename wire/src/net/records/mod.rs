@@ -1,7 +1,7 @@
 //! The records of TLS 1.3 (RFC 8446, section 5) once the handshake is done, as the kernel's TLS takes them over where there is one.
 //!
 //! rustls shakes hands and judges certificates, AWS-LC has the ciphers; here records are only cut and numbered. They are encrypted out of the
-//! sender's memory and decrypted into the receiver's, many to a system call. Why: `docs/design/2026-12-26-records.md`.
+//! sender's memory and decrypted into the receiver's, many to a system call. Why: `docs/internals/network.md`.
 //!
 //! 1. What is on the wire is TLS 1.3: rustls at the other end can't tell (`rustls_understands_and_is_understood`).
 //! 2. No byte is handed out of a record that is not the next one the peer has sealed, and none after such a record
