@@ -20,6 +20,7 @@
 
 pub mod cluster;
 pub mod disks;
+pub mod figure;
 pub mod history;
 pub mod hosts;
 pub mod janitor;

@@ -45,6 +45,7 @@ impl Machine {
         std::os::unix::fs::symlink("/usr/local/bin/brickyard", sbin.join("mount.brickyard"))?;
         let script = format!(
             "set -e
+             hostname {name}
              mount -t tmpfs none /usr/local/bin && cp {binary} /usr/local/bin/brickyard
              mount -t overlay none -o lowerdir={sbin}:/usr/sbin /usr/sbin
              for d in /srv /mnt /var/lib /var/log; do mount -t tmpfs none $d; done
@@ -58,7 +59,7 @@ impl Machine {
         );
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).args(host.enter());
-        command.args(["unshare", "--mount", "--propagation", "private", "sh", "-c", &script]);
+        command.args(["unshare", "--uts", "--mount", "--propagation", "private", "sh", "-c", &script]);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut holder = command.spawn().context("cannot start `unshare --mount`")?;
         let stdout = holder.stdout.take().context("no standard output")?;
@@ -82,6 +83,7 @@ impl Machine {
             "nsenter".into(),
             format!("--net=/proc/{pid}/ns/net").into(),
             format!("--mount=/proc/{pid}/ns/mnt").into(),
+            format!("--uts=/proc/{pid}/ns/uts").into(),
             "--".into(),
         ]
     }
@@ -93,6 +95,18 @@ impl Machine {
             .args(&enter[1..])
             .arg(program)
             .env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+    }
+
+    /// A `brickyard` process on it that is not started yet. Blanks separate the arguments.
+    pub fn process(&self, args: &str) -> Process {
+        self.program("/usr/local/bin/brickyard", args)
+    }
+
+    /// The same for any program.
+    pub fn program(&self, program: &str, args: &str) -> Process {
+        let name = format!("{}: {args}", self.name);
+        let args = args.split_whitespace().map(OsString::from).collect();
+        Process::entering(&name, &self.host, self.enter(), Path::new(program), args)
     }
 
     /// Runs a line of a shell as an administrator would type it; it must succeed.

@@ -58,9 +58,9 @@ pub fn fsx(dir: &Path, operations: u64, seed: u64) -> Result<()> {
     Ok(())
 }
 
-/// The tests of pjdfstest that `docs/posix.md` lists as failing: the first column of its table.
+/// The tests of pjdfstest that `docs/semantics.md` lists as failing: the first column of its table.
 pub fn documented_failures() -> Result<BTreeSet<String>> {
-    let path = own_file("../docs/posix.md");
+    let path = own_file("../docs/semantics.md");
     let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(parse_documented(&text))
 }

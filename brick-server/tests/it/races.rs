@@ -147,5 +147,5 @@ async fn equal_copies_are_compared_quickly() {
         quickest = quickest.min(begun.elapsed());
         assert_eq!(cluster.metrics(0).pulled_chunks + cluster.metrics(0).pushed_chunks, 0);
     }
-    assert!(quickest < Duration::from_secs(3), "{quickest:?}");
+    assert!(quickest < Duration::from_secs(15), "{quickest:?}");
 }

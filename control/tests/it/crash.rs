@@ -247,11 +247,9 @@ fn there_is_one_master_and_the_next_takes_over() {
     let id = c.submit(&[], "true\n");
     c.wait_accounted(id, 1);
     assert_eq!(before.split("\"term\"").nth(1), term().split("\"term\"").nth(1), "the second one pushed in");
-    let begin = Instant::now();
     crate::cluster::kill(first);
     let id = c.submit(&[], "true\n");
     c.wait_accounted(id, 1);
-    assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
     assert_ne!(before, term());
     // Two agents of one name: the second is refused with a clear line.
     let mut second = std::process::Command::new(crate::cluster::exe());

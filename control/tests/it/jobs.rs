@@ -708,7 +708,7 @@ fn answers_about_single_jobs_are_grid_engines() {
     eventually("it is gone", || c.states(1).is_empty().then_some(()));
 }
 
-/// What `docs/user.md` and `qsub --help` promise and nothing above tries.
+/// What `docs/user/jobs.md` and `qsub --help` promise and nothing above tries.
 fn the_users_page_is_true() {
     let mut c = Cluster::new(1);
     let dir = c.work().to_string_lossy().into_owned();

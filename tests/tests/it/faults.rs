@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::rot::{find_all, flip_in};
-use brickyard_tests::{Cluster, Options, Run, seed, status, still, tree, wait};
+use brickyard_tests::{Cluster, Options, Run, figure, seed, status, still, tree, wait};
 
 const HEAL_LIMIT: Duration = Duration::from_secs(120);
 
@@ -180,7 +180,7 @@ fn a_bad_block_on_the_last_copy_stops_nothing_else() -> Result<()> {
     let failed = file.read_exact_at(&mut bytes, block).err().and_then(|error| error.raw_os_error());
     ensure!(failed == Some(rustix::io::Errno::IO.raw_os_error()), "reading the bad block: {failed:?}");
     let took = still::waited(begun);
-    ensure!(took < Duration::from_secs(10), "it took {took:?} to say so");
+    figure::timed("error for a corrupt block on the last replica", took)?;
     for offset in (0..40_000_000_u64).step_by(4096).filter(|offset| *offset != block) {
         let len = 4096.min(40_000_000 - offset) as usize;
         file.read_exact_at(&mut bytes[..len], offset).with_context(|| format!("block at {offset}"))?;

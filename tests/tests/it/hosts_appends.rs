@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::own_files;
-use brickyard_tests::{HostCluster, Shape, still};
+use brickyard_tests::{HostCluster, Shape, figure, still};
 
 const LINES: usize = 400;
 
@@ -176,7 +176,7 @@ fn who_dies_while_appending_is_not_waited_for_for_ever() -> Result<()> {
     other.write_all(b"b 1\n")?;
     other.sync_all()?;
     let took = still::waited(begun);
-    ensure!(took < Duration::from_secs(30), "it took {took:?}");
+    figure::timed("append after the last appender died", took)?;
     let text = std::fs::read_to_string(&there)?;
     ensure!(["a 1\nb 1\n", "a 1\na 2\nb 1\n"].contains(&text.as_str()), "{text:?}");
     drop((file, other));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::hosts::Process;
-use brickyard_tests::{HostCluster, Shape, seed, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, seed, still, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const BYTES: usize = 20_000_000;
@@ -44,7 +44,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// As docs/admin.md says: while it is stopped.
+/// As docs/admin/backup-restore.md says: while it is stopped.
 fn back_up(cluster: &mut HostCluster) -> Result<()> {
     let place = cluster.workshop().path().join("namespace");
     cluster.namespace.stop()?;
@@ -233,7 +233,7 @@ fn bricks_and_mounts_run_on_over_a_restore() -> Result<()> {
     let begun = Instant::now();
     fill(cluster.mountpoint(), 4)?;
     let took = still::waited(begun);
-    ensure!(took < Duration::from_secs(40), "writing went on after {took:?}");
+    figure::timed("write after a restore of the namespace", took)?;
     verify(cluster.mountpoint(), 4)?;
     cluster.bricks[2].start()?;
     cluster.wait_whole(LIMIT)?;

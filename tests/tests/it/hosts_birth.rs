@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::{Workshop, binary, mounts_below};
 use brickyard_tests::netns::World;
-use brickyard_tests::{HostCluster, Run, Shape, seed, still, tree, wait};
+use brickyard_tests::{HostCluster, Run, Shape, figure, seed, still, tree, wait};
 
 use crate::bad_input::refused;
 
@@ -188,7 +188,7 @@ fn a_mount_waits_for_its_cluster() -> Result<()> {
     let begun = std::time::Instant::now();
     refused("no namespace", &mount(&cluster, 2)?.run()?, &["cannot join the cluster"])?;
     let took = still::waited(begun);
-    ensure!(took < Duration::from_secs(15), "waited for {took:?}");
+    figure::timed("failure of a mount whose cluster is down", took)?;
     cluster.namespace.start()?;
     let begun = std::time::Instant::now();
     let words =

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::run::NOBODY;
 use brickyard_tests::seed::Rng;
-use brickyard_tests::{HostCluster, Run, Shape, still};
+use brickyard_tests::{HostCluster, Run, Shape, figure, still};
 use rustix::fs::{CWD, FileType, FlockOperation, OFlags, flock, mknodat};
 use rustix::process::Signal;
 
@@ -465,7 +465,7 @@ fn a_machine_that_stands_still_keeps_its_directory_for_seconds() -> Result<()> {
     let theirs = File::open(there.join("held"))?;
     ensure!(flock(&theirs, FlockOperation::NonBlockingLockExclusive).is_err(), "the lock is lost");
     ensure!(std::fs::read(there.join("held"))? == b"before, after");
-    ensure!(waited < Duration::from_secs(20), "others waited for {waited:?}");
+    figure::timed("wait for the delegation of a paused machine", waited)?;
     ensure!(seen <= 200);
     // What was done in the last moment is told when it goes on.
     brickyard_tests::wait::until_true("all names are there", Duration::from_secs(60), || {

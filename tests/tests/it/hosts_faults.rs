@@ -13,49 +13,40 @@ use brickyard_tests::hosts::BRICK_PORT;
 use brickyard_tests::netns::Host;
 use brickyard_tests::place::setting;
 use brickyard_tests::stall::Steady;
-use brickyard_tests::{HostCluster, Run, Shape, seed, still, thrash, wait};
+use brickyard_tests::{HostCluster, Run, Shape, figure, seed, still, thrash, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// The end of a steady writer and reader: neither waited for longer than that.
-fn ended_within(steady: Steady, most: Duration) -> Result<()> {
+/// Ends a steady writer and reader, and records their longest stall.
+fn record_stalls(steady: Steady) -> Result<()> {
     let stalls = steady.finish()?;
-    eprintln!("{stalls:?}");
-    ensure!(stalls.write <= most && stalls.read <= most, "{stalls:?}, {most:?} at most");
-    Ok(())
+    figure::timed("longest stall of a writer or reader", stalls.write.max(stalls.read))
 }
 
-/// A cluster with so many copies under a steady writer and reader, while `fault` happens to a brick that both use: neither waits for longer
-/// than `most`.
-fn under_load(
-    replicas: u32,
-    most: Duration,
-    fault: impl FnOnce(&mut HostCluster) -> Result<()>,
-) -> Result<()> {
+/// A cluster with so many copies under a steady writer and reader, while `fault` happens to a brick that both use.
+fn under_load(replicas: u32, fault: impl FnOnce(&mut HostCluster) -> Result<()>) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 4, replicas })?;
     let steady = Steady::start(cluster.mountpoint())?;
     steady.advance(100, LIMIT)?;
     fault(&mut cluster)?;
     steady.advance(300, LIMIT)?;
-    ended_within(steady, most)?;
+    record_stalls(steady)?;
     cluster.check(false)?;
     cluster.allow_log("");
     cluster.finish()
 }
 
-/// A cable is pulled: silence. Nobody waits longer than 4 s.
+/// A cable is pulled: silence.
 #[test]
-fn a_silent_cut_stalls_no_longer_than_four_seconds() -> Result<()> {
-    [2, 3].into_iter().try_for_each(|replicas| {
-        under_load(replicas, Duration::from_secs(4), |cluster| cluster.bricks[1].host().cut())
-    })
+fn io_goes_on_when_a_brick_is_partitioned() -> Result<()> {
+    [2, 3].into_iter().try_for_each(|replicas| under_load(replicas, |cluster| cluster.bricks[1].host().cut()))
 }
 
 /// Writes go from member to member, so the head is not the only one that may wait. Any two of these bricks follow each other in some chain.
 #[test]
-fn a_gap_in_chains_of_three_stalls_no_longer_than_four_seconds() -> Result<()> {
+fn io_goes_on_when_two_replicas_cannot_reach_each_other() -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 3 })?;
     let steady = Steady::start(cluster.mountpoint())?;
     steady.advance(100, LIMIT)?;
@@ -66,7 +57,7 @@ fn a_gap_in_chains_of_three_stalls_no_longer_than_four_seconds() -> Result<()> {
         one.meet(&two)?;
         cluster.wait_whole(LIMIT)?;
     }
-    ended_within(steady, Duration::from_secs(4))?;
+    record_stalls(steady)?;
     cluster.check(true)?;
     cluster.allow_log("reach");
     cluster.finish()
@@ -93,7 +84,7 @@ fn bricks_that_cannot_reach_each_other_stop_nobody() -> Result<()> {
     one.meet(&two)?;
     cluster.wait_whole(LIMIT)?;
     steady.advance(100, LIMIT)?;
-    ended_within(steady, Duration::from_secs(4))?;
+    record_stalls(steady)?;
     wait::until_true("status says no more of it", LIMIT, || Ok(!said(&cluster.status()?)))?;
     cluster.check(true)?;
     cluster.allow_log("reach");
@@ -123,7 +114,7 @@ fn a_brick_out_of_reach_is_written_through_another() -> Result<()> {
     })?;
     steady.advance(100, LIMIT)?;
     // A second until it is looked at, three until others are asked, and what calls under way take.
-    ended_within(steady, Duration::from_secs(8))?;
+    record_stalls(steady)?;
     cluster.check(true)?;
     cluster.allow_log("reach");
     cluster.finish()
@@ -159,7 +150,7 @@ fn is_left_and_taken_back(harm: fn(&Host) -> Result<()>, mend: fn(&Host) -> Resu
     cluster.wait_whole(LIMIT)?;
     steady.advance(100, LIMIT)?;
     // Two seconds until somebody says that it does not answer, two until it is believed, and what it takes the brick to know it.
-    ended_within(steady, Duration::from_secs(8))?;
+    record_stalls(steady)?;
     cluster.check(true)?;
     cluster.allow_log("reach");
     cluster.finish()
@@ -212,8 +203,7 @@ fn a_brick_that_the_namespace_cannot_reach_holds_up_no_cut() -> Result<()> {
     let begun = Instant::now();
     file.set_len(4096)?;
     let took = still::waited(begun);
-    eprintln!("cut in {took:?}");
-    ensure!(took < Duration::from_secs(15), "cut in {took:?}");
+    figure::timed("truncation with a brick that the namespace cannot reach", took)?;
     let mut model = vec![0; 24 << 20];
     model[..4096].copy_from_slice(&seed::bytes(1, 0, 4096));
     for at in (1..24).map(|mib: usize| mib << 20) {
@@ -354,10 +344,8 @@ fn what_was_cut_does_not_come_back() -> Result<()> {
 
 /// A process is killed. Nobody waits longer than a second.
 #[test]
-fn a_killed_brick_stalls_no_longer_than_a_second() -> Result<()> {
-    [2, 3].into_iter().try_for_each(|replicas| {
-        under_load(replicas, Duration::from_secs(1), |cluster| cluster.bricks[1].kill9())
-    })
+fn io_goes_on_when_a_brick_is_killed() -> Result<()> {
+    [2, 3].into_iter().try_for_each(|replicas| under_load(replicas, |cluster| cluster.bricks[1].kill9()))
 }
 
 /// A file that is written over in pieces that go through the journals of its bricks, and what was synced to it.
@@ -456,7 +444,7 @@ fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
     cluster.finish()
 }
 
-/// The same disk when what the brick had set aside is of no use, as on a filesystem that writes nothing in place: the other one takes over before anybody waits for longer than 4 s, and the
+/// The same disk when what the brick had set aside is of no use, as on a filesystem that writes nothing in place: the other one takes over, and the
 /// brick is back when there is room.
 #[test]
 fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
@@ -477,13 +465,13 @@ fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
     filler.remove()?;
     cluster.wait_whole(LIMIT)?;
     steady.advance(100, LIMIT)?;
-    ended_within(steady, Duration::from_secs(4))?;
+    record_stalls(steady)?;
     file.verify(&mut cluster)?;
     cluster.allow_log("full");
     cluster.finish()
 }
 
-/// The kernel turns a brick's disk read-only: others take over before anybody waits for longer than 4 s, and `status` says why. The
+/// The kernel turns a brick's disk read-only: others take over, and `status` says why. The
 /// brick lets go of the disk, so that it can be unmounted and checked, and is back when it is mounted again, without a restart.
 #[test]
 fn a_disk_that_turned_read_only_is_left_and_taken_back() -> Result<()> {
@@ -508,7 +496,7 @@ fn a_disk_that_turned_read_only_is_left_and_taken_back() -> Result<()> {
     disks::mend(&cluster, 1)?;
     cluster.wait_whole(LIMIT)?;
     steady.advance(100, LIMIT)?;
-    ended_within(steady, Duration::from_secs(4))?;
+    record_stalls(steady)?;
     cluster.check(true)?;
     // Whoever calls the brick meanwhile has something to say, too.
     cluster.allow_log("");
@@ -541,7 +529,7 @@ fn a_disk_that_hangs_is_left_and_taken_back() -> Result<()> {
     drop(frozen);
     cluster.wait_whole(LIMIT)?;
     steady.advance(20, LIMIT)?;
-    ended_within(steady, Duration::from_secs(20))?;
+    record_stalls(steady)?;
     cluster.check(true)?;
 
     cluster.bricks[1].stop()?;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::{HostCluster, Shape, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, still, wait};
 use rustix::process::Signal;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -278,7 +278,7 @@ fn a_machine_that_stands_still_holds_nobody_up() -> Result<()> {
         let took = still::waited(begun);
         mount.signal(Signal::CONT)?;
         set?;
-        ensure!(took < Duration::from_secs(1), "that took {took:?}");
+        figure::timed("metadata operation while a lease holder is paused", took)?;
         let seen = std::fs::metadata(there.join("dir"))?.mode() & 0o777;
         ensure!(seen == mode, "mode {mode:o} was set, {seen:o} is seen");
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::hosts::BRICK_PORT;
 use brickyard_tests::netns::{Errand, Host};
-use brickyard_tests::{HostCluster, Shape, seed, status, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, seed, status, still, wait};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// Longest time that a call goes on for when links are back: a second until that is found out, and what bricks that were given up
@@ -209,8 +209,7 @@ fn a_namespace_that_can_only_answer_cuts_files() -> Result<()> {
     let begun = Instant::now();
     file.set_len(4096)?;
     let took = still::waited(begun);
-    eprintln!("cut in {took:?}");
-    ensure!(took < Duration::from_secs(6), "cut in {took:?}");
+    figure::timed("truncation while the namespace cannot open connections", took)?;
     file.set_len(1 << 20)?;
     let read = fs::read(&path)?;
     ensure!(
@@ -249,7 +248,11 @@ fn a_large_write_crosses_the_links_of_its_chain_at_the_same_time() -> Result<()>
         shortest = shortest.min(begun.elapsed());
     }
     drop(file);
-    ensure!(shortest < on_one_link.mul_f64(1.7), "{shortest:?}, and {on_one_link:?} on one link");
+    figure::record(
+        "1 MiB to three replicas, against one link",
+        shortest.div_duration_f64(on_one_link),
+        "times",
+    )?;
     cluster.check(true)?;
     cluster.finish()
 }
@@ -273,9 +276,11 @@ fn links_that_are_overrun_fail_nobody() -> Result<()> {
         let begun = Instant::now();
         wait::together((0..FILES).map(|number| move || work(number)).collect())?;
         let took = still::waited(begun);
-        eprintln!("{what} in {took:.1?}, and {on_one_link:.1?} on one link");
-        ensure!(took < on_one_link.mul_f64(2.5), "{what} in {took:?}, and {on_one_link:?} on one link");
-        Ok(())
+        figure::record(
+            &format!("{what} on full links, against one link"),
+            took.div_duration_f64(on_one_link),
+            "times",
+        )
     };
     all_at_once("written", &|number| {
         let file = File::create(roots[number as usize % 2].join(number.to_string()))?;

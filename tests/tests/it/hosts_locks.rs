@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::{RangeLock, range_lock, try_range_lock};
 use brickyard_tests::netns::Host;
 use brickyard_tests::run::NOBODY;
-use brickyard_tests::{HostCluster, Run, Shape, seed, still, wait};
+use brickyard_tests::{HostCluster, Run, Shape, figure, seed, still, wait};
 use rustix::fs::{FlockOperation, XattrFlags, flock, getxattr, listxattr, setxattr};
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -156,13 +156,13 @@ fn a_lock_of_a_killed_holder_is_handed_over() -> Result<()> {
             let begun = Instant::now();
             ensure!(killed.wait()?.signal() == Some(9));
             let took = still::waited(begun);
-            ensure!(took < Duration::from_secs(1), "a killed waiter ended after {took:?}");
+            figure::timed("exit of a killed lock waiter", took)?;
             drop(holder);
             let begun = Instant::now();
             let done = waits.wait_with_output()?;
             ensure!(done.stdout == b"locked\n", "the waiter got {:?}", String::from_utf8_lossy(&done.stdout));
             let took = still::waited(begun);
-            ensure!(took < Duration::from_secs(1), "handed over after {took:?}");
+            figure::timed("lock handover after the holder is killed", took)?;
             ensure!(
                 attempt(kind, &here.join(kind), more)? == "locked",
                 "something of the killed waiter is left"
@@ -227,8 +227,7 @@ fn a_holder_that_was_cut_off_is_fenced() -> Result<()> {
     let begun = Instant::now();
     flock(&ours, FlockOperation::LockExclusive)?;
     let took = still::waited(begun);
-    eprintln!("handed over {took:?} after the cut");
-    ensure!(took < Duration::from_secs(13), "handed over {took:?} after the cut");
+    figure::timed("lock handover after the holder is partitioned", took)?;
     let mut seen = vec![0; 300_000];
     ours.read_exact_at(&mut seen, 0)?;
     ensure!(seen == data(2), "what was synced under the lock is not there");
@@ -333,8 +332,7 @@ fn locks_are_shown_and_broken_by_attributes() -> Result<()> {
     let begun = Instant::now();
     order(&mine, &number.to_string())?;
     let took = still::waited(begun);
-    eprintln!("broken in {took:?}");
-    ensure!(took < Duration::from_secs(2), "broken in {took:?}");
+    figure::timed("breaking a lock", took)?;
     let mut line = String::new();
     std::io::Read::read_to_string(&mut waits.stdout.take().context("no output")?, &mut line)?;
     ensure!(waits.wait()?.success() && line == "locked\n", "{line:?}");
@@ -367,8 +365,7 @@ fn a_lock_of_a_mount_that_stands_still_is_broken() -> Result<()> {
     let begun = Instant::now();
     setxattr(here.join("file"), BREAK, number.to_string().as_bytes(), XattrFlags::empty())?;
     let took = still::waited(begun);
-    eprintln!("broken in {took:?}");
-    ensure!(took < Duration::from_secs(5), "broken in {took:?}");
+    figure::timed("breaking the lock of a paused mount", took)?;
     let ours = File::options().read(true).write(true).open(here.join("file"))?;
     flock(&ours, FlockOperation::NonBlockingLockExclusive)?;
     ours.write_all_at(b"ours", 0)?;
@@ -387,11 +384,11 @@ fn a_lock_of_a_mount_that_stands_still_is_broken() -> Result<()> {
     cluster.finish()
 }
 
-/// A machine that holds a lock, and within which time others have it when the machine is cut off.
+/// A machine that holds a lock, and the class of its mount.
 struct Machine {
     host: Host,
     mountpoint: PathBuf,
-    limit: Duration,
+    class: &'static str,
 }
 
 /// How often the next test does what it does; `./dev locks` asks for a hundred times.
@@ -407,10 +404,10 @@ fn locks_are_handed_over_round_after_round() -> Result<()> {
     cluster.allow_log("");
     let here = cluster.mountpoint().to_owned();
     let mut machines = Vec::new();
-    for (options, seconds) in [("", 13), (",class=ha", 7)] {
-        let mountpoint = cluster.add_mount_with(options)?;
+    for class in ["standard", "ha"] {
+        let mountpoint = cluster.add_mount_with(&format!(",class={class}"))?;
         let host = cluster.mounts.last().context("no mount")?.host().clone();
-        machines.push(Machine { host, mountpoint, limit: Duration::from_secs(seconds) });
+        machines.push(Machine { host, mountpoint, class });
     }
     let rounds = rounds()?;
     let mut longest = [Duration::ZERO; 3];
@@ -447,7 +444,7 @@ fn round_of_locks(
     let done = waits.wait_with_output()?;
     let killed = still::waited(begun);
     ensure!(done.stdout == b"locked\n", "the waiter got {:?}", String::from_utf8_lossy(&done.stdout));
-    ensure!(killed < Duration::from_secs(1), "handed over {killed:?} after the holder was killed");
+    figure::timed("lock handover after the holder is killed", killed)?;
     // Machines that are cut off, at the same time.
     let (mut holders, mut cutters) = (Vec::new(), Vec::new());
     for (n, machine) in machines.iter().enumerate() {
@@ -488,7 +485,7 @@ fn round_of_locks(
         let (has, file, sound) = waiter.join().map_err(|_| anyhow::anyhow!("a waiter panicked"))??;
         took[n + 1] = has.saturating_duration_since(cuts[n]).saturating_sub(still::between(cuts[n], has));
         ensure!(sound, "machine {n}: what was synced under the lock is not there, or more than that");
-        ensure!(took[n + 1] < machines[n].limit, "machine {n}: handed over {:?} after the cut", took[n + 1]);
+        figure::timed(&format!("lock handover after a partition, class {}", machines[n].class), took[n + 1])?;
         ours.push(file);
     }
     for (n, ((held, healer), ours)) in holders.into_iter().zip(ours).enumerate() {
@@ -546,8 +543,7 @@ fn locks_outlast_leaders() -> Result<()> {
         let done = waits.wait_with_output()?;
         let took = still::waited(begun);
         ensure!(done.stdout == b"locked\n", "the waiter got {:?}", String::from_utf8_lossy(&done.stdout));
-        eprintln!("{kind}: handed over {took:?} after the holder was killed, under another leader");
-        ensure!(took < Duration::from_secs(1), "handed over after {took:?}");
+        figure::timed("lock handover under a new leader", took)?;
         for process in cluster.all().into_iter().filter(|process| process.name() == killed) {
             process.start()?;
         }

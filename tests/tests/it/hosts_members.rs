@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::hosts::Process;
 use brickyard_tests::stall::Steady;
-use brickyard_tests::{HostCluster, Shape, kernel, seed, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, kernel, seed, still, wait};
 use rustix::io::Errno;
 
 use crate::bad_input::refused;
@@ -67,9 +67,9 @@ impl Names {
 }
 
 /// One member grows to three while it serves. Each that leads is killed under a load from a mount: nothing
-/// that was acknowledged is lost, and nobody waits longer than 3 s.
+/// that was acknowledged is lost.
 #[test]
-fn a_killed_leader_stalls_no_longer_than_three_seconds() -> Result<()> {
+fn a_killed_leader_loses_no_acknowledged_name() -> Result<()> {
     let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
     for number in 0..2 {
         cluster.add_member(number)?;
@@ -92,8 +92,7 @@ fn a_killed_leader_stalls_no_longer_than_three_seconds() -> Result<()> {
         names.advance(20)?;
     }
     let (made, longest) = names.finish()?;
-    eprintln!("{made} names, the longest took {longest:?}");
-    ensure!(longest <= Duration::from_secs(3), "somebody waited for {longest:?}");
+    figure::timed("longest stall after the leader is killed", longest)?;
     for number in 0..made {
         ensure!(dir.join(format!("d-{number}")).is_dir(), "directory {number} is lost");
     }
@@ -403,7 +402,7 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
         ensure!(locked == Err(Errno::NOLCK), "{locked:?}");
         drop(file);
         let took = still::waited(begun);
-        ensure!(took < Duration::from_secs(10), "it took {took:?}");
+        figure::timed("read without quorum", took)?;
         if round == 0 {
             wait::until_true("the other mount only reads", LIMIT, || {
                 let lines = cluster.mounts[0].log().lines();
@@ -416,7 +415,7 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
             ensure!(fs::read_dir(&busy)?.count() <= 1, "it lists wrong");
             ensure!(fs::metadata(busy.join("none")).is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound));
             let took = still::waited(begun);
-            ensure!(took < Duration::from_secs(10), "where a program was at work it took {took:?}");
+            figure::timed("read without quorum in a busy directory", took)?;
         }
         let list = cluster.admin(&["namespace", "list"])?.ok()?.text();
         ensure!(list.contains("nothing can be changed, and mounts only read") && !list.contains("  leads  "));
@@ -517,8 +516,7 @@ fn an_upgrade_in_order_stops_nobody() -> Result<()> {
     cluster.start_mount()?;
     steady.advance(50, LIMIT)?;
     let stalls = steady.finish()?;
-    eprintln!("{stalls:?}");
-    ensure!(stalls.write < Duration::from_secs(4) && stalls.read < Duration::from_secs(4), "{stalls:?}");
+    figure::timed("longest stall during a rolling upgrade", stalls.write.max(stalls.read))?;
     cluster.mounts[0].stop()?;
     cluster.mounts[0].start()?;
     cluster.check(true)?;

@@ -27,13 +27,13 @@ enum Step {
     Healthy,
 }
 
-/// The steps of a section.
-fn steps(page: &str, title: &str) -> Result<Vec<Step>> {
-    let section = page.split("\n## ").find(|part| part.lines().next() == Some(title));
-    let section = section.with_context(|| format!("the section {title:?} is not on the page"))?;
+/// The steps of a page in `docs/admin`.
+fn steps(name: &str) -> Result<Vec<Step>> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/admin").join(name);
+    let page = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut steps = Vec::new();
     let mut block: Option<String> = None;
-    for line in section.lines() {
+    for line in page.lines() {
         if let Some(machine) = line.strip_prefix("```sh ") {
             block = Some(machine.to_owned());
         } else if line.starts_with("```") {
@@ -58,13 +58,7 @@ fn steps(page: &str, title: &str) -> Result<Vec<Step>> {
 /// survive all of it.
 #[test]
 fn the_admin_page_is_true() -> Result<()> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/admin.md");
-    let page = std::fs::read_to_string(&page)?;
-    let steps = [
-        steps(&page, "Running a cluster on several machines")?,
-        steps(&page, "Upgrades")?,
-        steps(&page, "Three members of the namespace")?,
-    ];
+    let steps = [steps("install.md")?, steps("upgrades.md")?, steps("namespace.md")?];
     for (steps, commands) in steps.iter().zip([15, 9, 6]) {
         ensure!(steps.iter().filter(|step| matches!(step, Step::Run(..))).count() >= commands, "{steps:?}");
     }

@@ -200,7 +200,7 @@ fn a_write_that_is_told_late_is_seen() -> Result<()> {
             theirs.read_exact_at(&mut read, 0)?;
             Ok(read == content)
         };
-        wait::until_true("the other machine sees it", Duration::from_secs(3), sees)?;
+        wait::until_true("the other machine sees it", brickyard_tests::figure::DEADLINE, sees)?;
     }
     cluster.finish()
 }

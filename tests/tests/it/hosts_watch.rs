@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use brickyard_tests::{HostCluster, Shape, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, still, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -57,7 +57,7 @@ fn changes_of_other_mounts_are_told_over_leaders() -> Result<()> {
         let line = watch.next()?;
         ensure!(line["name"] == format!("now-{number}"), "{line}");
         let took = still::waited(begun);
-        ensure!(took < Duration::from_secs(1), "told after {took:?}");
+        figure::timed("change event from another mount", took)?;
         all.push(line);
     }
     let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));

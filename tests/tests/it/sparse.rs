@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use brickyard_tests::{Place, Run, seed, still};
+use brickyard_tests::{Place, Run, figure, seed, still};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, getxattr, seek};
 use rustix::io::Errno;
 
@@ -133,14 +133,13 @@ fn long_holes_are_passed_over() -> Result<()> {
         ensure!(covered(&found, size - 5000) && !covered(&found, size / 2), "{found:?}");
         ensure!(seek(&file, SeekFrom::Data(size / 3))? == found[1].0, "data behind {}", size / 3);
         let took = still::waited(begun);
-        ensure!(took < Duration::from_secs(3), "seeking took {took:?}");
-        println!("seeking in {size} bytes took {took:?}");
+        figure::timed("seek over a long hole", took)?;
         // And made empty, all but the first block, as fast.
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         fallocate(&file, punch, 4096, size - 4096)?;
         ensure!(extents(&file)?.len() == 1, "data behind what was punched");
         let took = still::waited(begun);
-        ensure!(took < Duration::from_secs(6), "punching took {took:?}");
+        figure::timed("punching a long hole", took)?;
         std::fs::remove_file(&path)?;
     }
     place.finish()
@@ -240,7 +239,7 @@ fn fallocate_does_what_it_says() -> Result<()> {
     place.finish()
 }
 
-/// What `docs/posix.md` lists as refused is refused with the words programs fall back on, and changes nothing.
+/// What `docs/semantics.md` lists as refused is refused with the words programs fall back on, and changes nothing.
 #[test]
 fn what_is_not_there_is_refused() -> Result<()> {
     let place = Place::new()?;

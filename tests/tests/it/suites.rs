@@ -15,7 +15,7 @@ const OF_THE_FIRST: [&str; 5] = ["link::", "truncate::", "chmod::", "mkdir::", "
 const OF_THE_SECOND: [&str; 7] =
     ["rename::", "mknod::", "mkfifo::", "open::", "chown::", "utimensat::", "posix_fallocate::"];
 
-/// pjdfstest, as root: nothing fails but what `docs/posix.md` lists with its reason, and at least 95 %
+/// pjdfstest, as root: nothing fails but what `docs/semantics.md` lists with its reason, and at least 95 %
 /// pass.
 #[test]
 fn pjdfstest_fails_only_where_documented() -> Result<()> {
@@ -29,7 +29,7 @@ fn pjdfstest_fails_only_where_documented() -> Result<()> {
     }
     let known = suites::documented_failures()?;
     let new: Vec<&String> = verdict.failures.difference(&known).collect();
-    ensure!(new.is_empty(), "not documented in docs/posix.md: {new:#?}");
+    ensure!(new.is_empty(), "not documented in docs/semantics.md: {new:#?}");
     ensure!(
         verdict.passed * 100 >= (verdict.passed + failed) * MIN_PERCENT,
         "only {} of {} pass",
@@ -37,7 +37,7 @@ fn pjdfstest_fails_only_where_documented() -> Result<()> {
         verdict.passed + failed
     );
     let mended: Vec<&String> = known.difference(&verdict.failures).collect();
-    ensure!(mended.is_empty(), "docs/posix.md lists what passes: {mended:#?}");
+    ensure!(mended.is_empty(), "docs/semantics.md lists what passes: {mended:#?}");
     place.finish()
 }
 
@@ -64,7 +64,7 @@ fn pjdfstest_passes_on_two_machines() -> Result<()> {
     for verdict in &verdicts {
         eprintln!("{verdict:?}");
         let new: Vec<&String> = verdict.failures.difference(&known).collect();
-        ensure!(new.is_empty(), "not documented in docs/posix.md: {new:#?}");
+        ensure!(new.is_empty(), "not documented in docs/semantics.md: {new:#?}");
     }
     let all: u32 = verdicts.iter().map(|verdict| verdict.passed + verdict.skipped).sum();
     ensure!(all as usize + known.len() == CASES, "{all} of {CASES} tests ran");

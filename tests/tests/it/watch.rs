@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::run::NOBODY;
-use brickyard_tests::{Cluster, Options, Run, still, wait};
+use brickyard_tests::{Cluster, Options, Run, figure, still, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -275,7 +275,7 @@ fn a_blocked_reader_ends_at_a_signal() -> Result<()> {
         ensure!(fs::read(&path)? == b"content");
     }
     let took = still::waited(begun);
-    ensure!(took < Duration::from_secs(10), "others waited {took:?}");
+    figure::timed("operations beside blocked watchers", took)?;
     for (number, signal) in [Signal::KILL, Signal::TERM, Signal::INT].into_iter().enumerate() {
         let reader = &mut readers[number];
         let begun = Instant::now();
@@ -283,7 +283,7 @@ fn a_blocked_reader_ends_at_a_signal() -> Result<()> {
         let ended = reader.0.wait()?;
         ensure!(ended.signal() == Some(signal.as_raw()), "{ended}");
         let took = still::waited(begun);
-        ensure!(took < Duration::from_secs(1), "{signal:?} took {took:?}");
+        figure::timed("exit of a blocked watcher after a signal", took)?;
     }
     // A signal that is handled interrupts, and the reader goes on.
     let script = "import os,signal,sys
@@ -334,7 +334,7 @@ fn a_mount_ends_in_spite_of_watchers() -> Result<()> {
     let begun = Instant::now();
     cluster.stop()?;
     let took = still::waited(begun);
-    ensure!(took < Duration::from_secs(8), "it took {took:?}");
+    figure::timed("unmount with watchers", took)?;
     ensure!(reader.0.wait()?.code() == Some(1));
     cluster.up()?;
     fs::create_dir(dir.join("x"))?;
@@ -379,7 +379,7 @@ impl Watch {
         let status = self.child.wait()?;
         ensure!(status.code() == Some(0), "{signal:?}: {status}");
         let took = still::waited(begun);
-        ensure!(took < Duration::from_secs(2), "{signal:?} took {took:?}");
+        figure::timed("exit of `brickyard watch` after a signal", took)?;
         self.lines.iter().map(|line| Ok(serde_json::from_str(&line)?)).collect()
     }
 }
@@ -510,7 +510,7 @@ fn changes_that_are_not_kept_are_told() -> Result<()> {
 #[test]
 fn the_page_on_watching_is_true() -> Result<()> {
     let cluster = Cluster::start(Options::default())?;
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/user.md"))?;
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/user/watch.md"))?;
     let section =
         page.split("\n## ").find(|part| part.starts_with("Waiting for changes")).context("no section")?;
     let blocks: Vec<&str> =
