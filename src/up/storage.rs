@@ -14,7 +14,8 @@ use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ChainId, ClusterId, Ino, NodeId};
 use wire::map::ClusterMap;
 use wire::meta::{
-    BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, MetaCall, MetaProtocol, MetaReply, MetaRequest,
+    AttrChanges, BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, MetaCall, MetaProtocol,
+    MetaReply, MetaRequest,
 };
 use wire::net::pki::random_id;
 use wire::net::{CallError, Endpoint, Net, Role};
@@ -139,6 +140,7 @@ impl Storage {
                 .await
                 .context("cannot open a session with the namespace")?;
             starting.client = Some(client.clone());
+            give_root_directory_to_user(&client).await.context("cannot take over the root directory")?;
             let mount_config = MountConfig { stop_timeout: UNMOUNT_PATIENCE, ..MountConfig::default() };
             let mount = Mount::start(client.clone(), &options.mount, mount_config).await?;
             anyhow::Ok((client, mount))
@@ -453,6 +455,16 @@ async fn wait_for_chains(admin: &Net, namespace: &Endpoint, home: &Home) -> Resu
     }
 }
 
+/// The root directory of a new cluster belongs to root, who cannot use the mount of another user.
+async fn give_root_directory_to_user(client: &Client) -> Result<()> {
+    let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
+    if !uid.is_root() && client.getattr(Ino::ROOT).await?.uid == 0 {
+        let owner =
+            AttrChanges { uid: Some(uid.as_raw()), gid: Some(gid.as_raw()), ..AttrChanges::default() };
+        client.setattr(Ino::ROOT, owner).await?;
+    }
+    Ok(())
+}
 #[cfg(test)]
 mod tests {
     use super::*;
