@@ -514,8 +514,10 @@ impl Shared {
     ) -> Result<(), Error> {
         let deadline = Instant::now() + self.outside.config.deadline;
         let (from, until) = (chunks.start, chunks.end);
-        let request =
-            |chain, session| Ok(BrickRequest::Vacate { chain, ino, from, until, session, passed_on: false });
+        let request = |chain, session| {
+            super::guards::in_session(session)?;
+            Ok(BrickRequest::Vacate { chain, ino, from, until, session, passed_on: false })
+        };
         match self
             .ask_head(layout, ChunkKey { ino, index: lane }, request, Bytes::new(), (deadline, Standing::New))
             .await?

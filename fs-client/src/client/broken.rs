@@ -12,6 +12,7 @@ use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockPlace, Recall};
 use wire::status::FsError;
 
 use super::again::Order;
+use super::guards::Ending;
 use super::locks::AGAIN;
 use super::open::File;
 use super::{Client, Shared};
@@ -98,6 +99,7 @@ impl Shared {
         if let Some(file) = &file {
             self.locks.note_lost(file);
         }
+        self.end_guards(Ending::Broken, recall.ino, |lock| lock.handle == recall.handle).await;
         while self.session.id() == session {
             let Err(error) = self.give_up(recall, file.as_ref()).await else { break };
             tracing::debug!(inode = %recall.ino, %error, "a broken lock is not given up yet");

@@ -201,6 +201,8 @@ pub(crate) struct OpenInode {
     pub(crate) users: AtomicUsize,
     /// Number of a session: changes begun in an earlier one are given up.
     pub(crate) forsaken_before: AtomicU64,
+    /// A guarded operation has written to it.
+    pub(crate) guarded: AtomicBool,
 }
 
 /// Where the bytes of a file go of which nobody has said that yet.
@@ -279,6 +281,7 @@ impl OpenInode {
             told_before: AtomicBool::new(false),
             users: AtomicUsize::new(0),
             forsaken_before: AtomicU64::new(0),
+            guarded: AtomicBool::new(false),
         }
     }
 

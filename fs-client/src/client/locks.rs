@@ -26,6 +26,7 @@ use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, MapEpoch, SessionId};
 use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockMode, LockRange, LockWish, Recall};
 use wire::timing::RELEASED_WITHIN;
 
+use super::guards::{self, Ending, HeldLock};
 use super::inode::OpenInode;
 use super::open::File;
 use super::retry::Retry;
@@ -78,11 +79,17 @@ struct Taken {
     file: Weak<File>,
     /// It was told so; else it may be about to be.
     granted: bool,
+    /// The process that took it, as long as a guard may be set on it.
+    guardable_by: Option<u32>,
     /// When a descriptor of the file was closed last.
     flushed: Option<Instant>,
 }
 
 impl Taken {
+    fn on(&self, ino: Ino) -> HeldLock {
+        HeldLock { ino, kind: self.kind, owner: self.owner, handle: self.handle }
+    }
+
     /// Whether its file is known to have been open still when somebody `asked`.
     fn is_open(&self, asked: Instant) -> bool {
         let may_be_closed = self.flushed.is_some_and(|at| at.min(asked).elapsed() < RELEASED_WITHIN);
@@ -114,7 +121,15 @@ impl Locks {
         let of_file = taken.entry(file.ino()).or_default();
         if !of_file.iter().any(|t| (t.kind, t.owner, t.handle) == (kind, owner, handle)) {
             let file = Arc::downgrade(file);
-            of_file.push(Taken { kind, owner, handle, file, granted: false, flushed: None });
+            of_file.push(Taken {
+                kind,
+                owner,
+                handle,
+                file,
+                granted: false,
+                guardable_by: None,
+                flushed: None,
+            });
         }
     }
 
@@ -122,7 +137,19 @@ impl Locks {
         let mut taken = locked(&self.taken);
         let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
         let own = |t: &&mut Taken| (t.kind, t.owner, t.handle) == (lock.kind, lock.owner, file.handle);
-        of_file.filter(own).for_each(|t| t.granted = true);
+        of_file.filter(own).for_each(|t| (t.granted, t.guardable_by) = (true, Some(lock.pid)));
+    }
+
+    /// A lock on a file that a process has taken and is not releasing.
+    pub(super) fn guardable(&self, ino: Ino, pid: u32) -> Option<HeldLock> {
+        locked(&self.taken).get(&ino)?.iter().find(|t| t.guardable_by == Some(pid)).map(|t| t.on(ino))
+    }
+
+    /// Refuses new guards on some locks.
+    pub(super) fn stop_guarding(&self, ino: Ino, which: impl Fn(&HeldLock) -> bool) {
+        let mut taken = locked(&self.taken);
+        let of_file = taken.get_mut(&ino).into_iter().flatten();
+        of_file.filter(|t| which(&t.on(ino))).for_each(|t| t.guardable_by = None);
     }
 
     /// Takes out all that were granted.
@@ -207,9 +234,9 @@ impl File {
         self.lost.load(Ordering::Acquire)
     }
 
-    /// Refuses a change through a file that lost a lock.
+    /// Refuses a change through a file that lost a lock, or by an operation whose guard did.
     pub(crate) fn not_lost(&self) -> Result<(), Error> {
-        if self.is_lost() { Err(Error::LockLost) } else { Ok(()) }
+        if self.is_lost() { Err(Error::LockLost) } else { guards::before_write(&self.inode) }
     }
 }
 
@@ -446,9 +473,9 @@ impl Shared {
         }
     }
 
-    /// Whether the file holds locks that others may be about to get.
+    /// Whether others may be about to get a lock that the file holds, or that guards the running operation.
     pub(crate) fn is_untrusted(&self, file: &File) -> bool {
-        self.session.is_in_jeopardy() && self.locks.are_held_by(file)
+        self.session.is_in_jeopardy() && (self.locks.are_held_by(file) || guards::is_guarded())
     }
 
     /// What was written to a file here is where others read it: also where a lock is given up by closing one that was only read.
@@ -468,6 +495,7 @@ impl Shared {
         if !self.locks.has(ino, |taken| (taken.kind, taken.owner) == (kind, owner)) {
             return Ok(());
         }
+        self.end_guards(Ending::Released, ino, |lock| (lock.kind, lock.owner) == (kind, owner)).await;
         let shown = self.show_others(file).await;
         self.fs(FsRequest::Unlock { ino, kind, owner, range }).await?;
         if range == LockRange::ALL {
@@ -481,6 +509,7 @@ impl Shared {
             return Ok(());
         }
         let (ino, handle) = (file.ino(), file.handle);
+        self.end_guards(Ending::Released, ino, |lock| lock.handle == handle).await;
         let shown = self.show_others(file).await;
         let session = self.session.id();
         match self.fs(FsRequest::DropLocks { ino, handle }).await {
@@ -514,10 +543,11 @@ impl Shared {
             // Also of one whose lock was broken before: what it had under way may not be tried again.
             self.forsake(&file.inode, now);
         }
+        self.lose_guards(now);
     }
 
     /// Drops what was written to a file before this session and is not on the bricks.
-    fn forsake(&self, inode: &OpenInode, session: SessionId) {
+    pub(super) fn forsake(&self, inode: &OpenInode, session: SessionId) {
         let mut state = locked(&inode.state);
         // Under the lock: whatever is taken from the state is known to be from before or after.
         inode.forsaken_before.fetch_max(session.0, Ordering::AcqRel);

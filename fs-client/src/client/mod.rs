@@ -8,6 +8,7 @@
 //! | `estates` | directories that belong to this mount, where nobody has to be asked |
 //! | `inode`, `gather`, `held` | what is kept of an inode: dirty, in flight, unstable |
 //! | `locks`, `broken` | locks, and what losing one means |
+//! | `guards` | operations that depend on a lock |
 //! | `open`, `table` | handles and inodes in use, what the namespace is told of them |
 //! | `write`, `commit`, `again` | writing behind, durability, what was lost is sent again |
 //! | `window` | how much may be written before writers wait |
@@ -31,6 +32,7 @@ mod detours;
 mod end;
 mod estates;
 mod gather;
+pub(crate) mod guards;
 mod held;
 mod inode;
 mod leaderless;
@@ -116,6 +118,7 @@ pub(crate) struct Shared {
     closings: closings::Closings,
     together: together::Together,
     pub(crate) locks: locks::Locks,
+    guards: guards::Guards,
     /// Numbers of what locks are taken through.
     pub(crate) lock_handles: AtomicU64,
     pub(crate) operations: Operations,
@@ -179,6 +182,7 @@ impl Client {
             closings: closings::Closings::default(),
             together: together::Together::default(),
             locks: locks::Locks::default(),
+            guards: guards::Guards::default(),
             lock_handles: AtomicU64::new(0),
             operations: Operations::default(),
             window: window::Window::new(config.window_bytes.max(2 << 20)),

@@ -23,7 +23,7 @@ use super::again::Order;
 use super::inode::OpenInode;
 use super::open::{File, Occasion};
 use super::table::User;
-use super::{Client, SeenLosses, Shared};
+use super::{Client, SeenLosses, Shared, guards};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
@@ -149,7 +149,7 @@ impl Shared {
         // Goes on when the caller does not wait: what it cuts here and there belongs together.
         let shared = self.clone();
         let work = async move { shared.set_attr_in_order(file.as_deref(), &inode, &changes).await };
-        self.runtime.spawn(part_of_operation(work)).await.map_err(|_| Error::Stopping)?
+        self.runtime.spawn(part_of_operation(guards::inherit(work))).await.map_err(|_| Error::Stopping)?
     }
 
     async fn set_attr_in_order(
@@ -160,6 +160,7 @@ impl Shared {
     ) -> Result<Attr, Error> {
         // Writes before it must not come after it, in bytes as in times.
         let _alone = inode.order.write().await;
+        guards::before_write(inode)?;
         file.map_or(Ok(()), File::not_lost)?;
         if changes.size.is_none()
             && let Some(attr) = self.keep(inode, Occasion::Set(changes)).await?

@@ -24,6 +24,7 @@ use wire::status::FsError;
 use super::again::Order;
 use super::end::Telling;
 use super::estates::SeenLosses;
+use super::guards::{self, Guard};
 use super::inode::{BeenCut, Late, OpenInode, State, Told, joined};
 use super::readahead::Readahead;
 use super::stream::Stream;
@@ -110,6 +111,8 @@ pub struct File {
     pub(crate) lost: AtomicBool,
     /// It is being closed: a lock that is granted to it now is given up again.
     pub(crate) closed: AtomicBool,
+    /// See [`File::guards`].
+    pub(super) guards: Vec<Arc<Guard>>,
 }
 
 impl File {
@@ -376,6 +379,7 @@ impl Shared {
             handle: self.lock_handle(),
             lost: AtomicBool::new(false),
             closed: AtomicBool::new(false),
+            guards: guards::of_operation(),
         })
     }
 

@@ -32,10 +32,10 @@ use wire::meta::{
 use wire::net::{CallError, Delivery};
 use wire::status::{Advice, Status};
 
-use super::Shared;
 use super::inode::{OpenInode, Told};
 use super::leases::{Asking, slept};
 use super::retry::Retry;
+use super::{Shared, guards};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::locked;
@@ -162,6 +162,12 @@ impl Session {
     pub(crate) fn is_in_jeopardy(&self) -> bool {
         let (ttl, heard) = *locked(&self.trust);
         heard.ago(slept()) >= ttl * 3 / 4
+    }
+
+    /// For how long the namespace is certain to keep the session, with a tenth off for clocks that run at different rates.
+    pub(crate) fn guaranteed_for(&self) -> Duration {
+        let (ttl, heard) = *locked(&self.trust);
+        (ttl * 9 / 10).saturating_sub(heard.ago(slept()))
     }
 
     /// How long ago the last call was made that kept it alive.
@@ -408,7 +414,11 @@ impl Shared {
             // After its number was read: what is lost with a session is so before another one takes its place.
             let is_another = call.session.is_some_and(|asked| asked != session);
             let was_once = is_for_once && *in_doubt;
-            let allowed = match may() {
+            let may_send = || match &call.request {
+                MetaRequest::Fs(request) => may().and_then(|()| guards::before_request(request, session)),
+                _ => may(),
+            };
+            let allowed = match may_send() {
                 Ok(()) if is_another && was_once => Err(not_again(&call.request)),
                 // A lost lock says more: what belongs to it is given up.
                 Err(Error::SessionOver) if was_once => Err(not_again(&call.request)),

@@ -13,6 +13,7 @@ use wire::layout::FileLayout;
 use wire::meta::{Attr, FsReply, FsRequest, Timestamp, WriteReport};
 use wire::status::FsError;
 
+use super::guards;
 use super::held::Content;
 use super::inode::{Flight, OpenInode};
 use super::open::File;
@@ -241,7 +242,8 @@ impl Shared {
             let (shared, chunks) = (self.clone(), chunks.clone());
             // Any chunk of the lane leads to its chain.
             let lane = chunks.start + lane;
-            calls.spawn(part_of_operation(async move { shared.vacate(ino, &layout, lane, &chunks).await }));
+            let vacate = async move { shared.vacate(ino, &layout, lane, &chunks).await };
+            calls.spawn(part_of_operation(guards::inherit(vacate)));
         }
         while let Some(done) = calls.join_next().await {
             done.map_err(|_| Error::Stopping)??;

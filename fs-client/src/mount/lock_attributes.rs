@@ -14,6 +14,7 @@ use wire::meta::{LockHeld, LockKind, LockMode, LockPlace, OWN_XATTRS};
 use wire::status::FsError;
 
 use super::json::{Object, fitting};
+use super::process::Process;
 use crate::client::{Client, LockList};
 use crate::error::Error;
 
@@ -30,7 +31,12 @@ pub(super) fn is_own(attribute: &[u8]) -> bool {
 pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], thread: u32) -> Result<Bytes, Error> {
     match attribute {
         LOCKS => Ok(lines(&client.locks_on(ino).await?).into()),
-        TOKEN => Ok(client.lock_token(ino, process_of(thread)).await?.0.to_string().into()),
+        TOKEN => Ok(client
+            .lock_token(ino, Process::of(thread).map_or(thread, |process| process.pid))
+            .await?
+            .0
+            .to_string()
+            .into()),
         _ => Err(FsError::NoAttribute.into()),
     }
 }
@@ -59,13 +65,6 @@ fn number(value: &[u8]) -> Option<LockGeneration> {
     // No signs: what is not what was told is nothing.
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| digits).map(LockGeneration)
-}
-
-/// The process that a thread belongs to.
-fn process_of(thread: u32) -> u32 {
-    let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
-    let process = status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok());
-    process.unwrap_or(thread)
 }
 
 fn line(kind: LockKind, lock: &LockHeld, place: Option<&LockPlace>) -> Object {
@@ -152,14 +151,5 @@ mod tests {
         for nonsense in [&b""[..], b"+1", b"-1", b"1 2", b"0x1", b"99999999999999999999", b"\xff"] {
             assert_eq!(number(nonsense), None, "{nonsense:?}");
         }
-    }
-
-    /// A thread is known by its process.
-    #[test]
-    fn threads_have_processes() {
-        let thread =
-            std::thread::spawn(|| process_of(rustix::thread::gettid().as_raw_nonzero().get() as u32));
-        assert_eq!(thread.join().unwrap(), std::process::id());
-        assert_eq!(process_of(u32::MAX), u32::MAX);
     }
 }

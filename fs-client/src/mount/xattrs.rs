@@ -28,7 +28,7 @@ pub(super) fn is_neither(flags: u32) -> bool {
 }
 
 /// An extended attribute's value or a list of names, or how long it is.
-fn answer_xattr(reply: Reply, size: u32, result: Result<Bytes, Error>) {
+pub(super) fn answer_xattr(reply: Reply, size: u32, result: Result<Bytes, Error>) {
     match result {
         Ok(value) if size == 0 => reply.count(value.len() as u32),
         Ok(value) if value.len() > size as usize => reply.error(Errno::RANGE),

@@ -13,6 +13,7 @@ use wire::meta::{
 };
 use wire::status::FsError;
 
+use super::super::guards;
 use super::super::inode::OpenInode;
 use super::super::open::{Created, OpenOptions};
 use super::super::table::User;
@@ -54,6 +55,11 @@ impl Shared {
             self.estates.untold.notify_one();
         }
         done
+    }
+
+    /// The same for a change. A guarded operation goes to the namespace instead ([`guards`], rule 4).
+    fn change_in_estate<T>(&self, ino: Ino, work: impl FnOnce(&mut State, When) -> Option<T>) -> Option<T> {
+        if guards::is_guarded() { None } else { self.in_estate(ino, work) }
     }
 
     /// Whether the namespace has heard this mount a moment ago. It is told in time that it is there still, where no steps say so.
@@ -111,7 +117,7 @@ impl Shared {
         is_exclusive: bool,
         options: OpenOptions,
     ) -> Option<Result<Created, Error>> {
-        self.in_estate(parent, |state, when| {
+        self.change_in_estate(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             // Before anybody else can find it by its name.
             let user = User::enter(self, ino);
@@ -148,7 +154,7 @@ impl Shared {
         name: &Name,
         new: &NewInode,
     ) -> Option<Result<Attr, Error>> {
-        self.in_estate(parent, |state, when| {
+        self.change_in_estate(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             let made = state.trees.make((parent, name), (ino, FileKind::Directory), new, 0, when)?;
             if made.is_ok() {
@@ -170,7 +176,7 @@ impl Shared {
         if !matches!(kind, FileKind::File | FileKind::Fifo | FileKind::Socket) {
             return None;
         }
-        self.in_estate(parent, |state, when| {
+        self.change_in_estate(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             let made = state.trees.make((parent, name), (ino, kind), new, 0, when)?;
             if made.is_ok() {
@@ -192,7 +198,7 @@ impl Shared {
         ino: Ino,
         (parent, name): (Ino, &Name),
     ) -> Option<Result<Attr, Error>> {
-        self.in_estate(parent, |state, when| {
+        self.change_in_estate(parent, |state, when| {
             let linked = state.trees.link(ino, (parent, name), when)?;
             if linked.is_ok() {
                 state.step(when, Deed::Link { parent, name: name.clone(), ino });
@@ -212,7 +218,7 @@ impl Shared {
         if target.is_empty() || target.len() > MAX_SYMLINK_BYTES || target.contains(&0) {
             return None;
         }
-        self.in_estate(parent, |state, when| {
+        self.change_in_estate(parent, |state, when| {
             let ino = state.next_number_for(parent, new.uid)?;
             let len = target.len() as u64;
             let made = state.trees.make((parent, name), (ino, FileKind::Symlink), new, len, when)?;
@@ -227,7 +233,7 @@ impl Shared {
 
     /// Removes a name that is not a directory's.
     pub(in crate::client) fn unlink_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
-        self.in_estate(parent, |state, when| match state.trees.unlink(parent, name, when)? {
+        self.change_in_estate(parent, |state, when| match state.trees.unlink(parent, name, when)? {
             Ok(ino) => {
                 state.step(when, Deed::Unlink { parent, name: name.clone(), ino });
                 self.leases.forget_these(&[ino]);
@@ -239,7 +245,7 @@ impl Shared {
 
     /// Removes an empty directory.
     pub(in crate::client) fn rmdir_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
-        self.in_estate(parent, |state, when| match state.trees.rmdir(parent, name, when)? {
+        self.change_in_estate(parent, |state, when| match state.trees.rmdir(parent, name, when)? {
             Ok(ino) => {
                 state.step(when, Deed::Rmdir { parent, name: name.clone(), ino });
                 Some(Ok(()))
@@ -258,7 +264,7 @@ impl Shared {
         if !matches!(mode, RenameMode::Replace | RenameMode::NoReplace) {
             return None;
         }
-        self.in_estate(parent, |state, when| {
+        self.change_in_estate(parent, |state, when| {
             let replaced = state.trees.look_up(new_parent, new_name)?;
             if mode == RenameMode::NoReplace && replaced.is_some() {
                 let is_there = state.trees.look_up(parent, name)?.is_some();
@@ -283,7 +289,7 @@ impl Shared {
 
     /// Changes attributes of what was made here, but for its size.
     pub(in crate::client) fn set_attr_here(&self, ino: Ino, changes: &AttrChanges) -> Option<Attr> {
-        self.in_estate(ino, |state, when| {
+        self.change_in_estate(ino, |state, when| {
             let are_users_limited = state.roots.get(&state.trees.root_of(ino)?)?.only_for.is_some();
             if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNTOLD {
                 return None;
@@ -297,7 +303,8 @@ impl Shared {
     /// Has all that was written to a small file told with other steps, if it was made here. Where somebody holds a lock on it nothing is done: who
     /// loses that with the session changes nothing more.
     pub(in crate::client) fn write_here(&self, inode: &OpenInode) {
-        if !self.estates.has_any.load(Ordering::Relaxed) || self.locks.is_any(inode.ino) {
+        let depends_on_lock = || self.locks.is_any(inode.ino) || inode.guarded.load(Ordering::Acquire);
+        if !self.estates.has_any.load(Ordering::Relaxed) || depends_on_lock() {
             return;
         }
         let (ino, most) = (inode.ino, self.most_kept());

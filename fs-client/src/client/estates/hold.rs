@@ -13,6 +13,7 @@ use wire::id::{DirCookie, Ino};
 use wire::map::LOST_EPOCHS;
 use wire::meta::{Access, Attr, FsReply, FsRequest, MAX_DIR_ENTRIES, Name};
 
+use super::super::guards;
 use super::trees::Child;
 use super::{Estates, Shared, State};
 use crate::error::Error;
@@ -204,7 +205,7 @@ impl Calling<'_> {
                 state.trees.doubt(ino);
             }
         }
-        if reply.is_some() {
+        if reply.is_some() && !guards::is_guarded() {
             self.note_changes(&mut state);
         }
     }

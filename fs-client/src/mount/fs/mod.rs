@@ -14,6 +14,7 @@ use super::caching::Validity;
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno, name};
 use super::dir::DirHandle;
+use super::guards::{self, Families};
 use super::handles::Handles;
 use super::kernel::{Handler, Interrupts, Notifier, Operation, Reply, Request, Wanted};
 use super::lent::Lent;
@@ -21,6 +22,7 @@ use super::removed::Removed;
 use super::same_call::SameCall;
 use super::trash::{self, InTrash};
 use super::xattrs::is_neither;
+use crate::client::guards::{Scope, inherit};
 use crate::client::{Client, File};
 use crate::config::Sharing;
 use crate::error::Error;
@@ -56,7 +58,8 @@ pub(crate) struct Adapter {
     same_call: Arc<SameCall<(Attr, u64)>>,
     by_name: Arc<ByName>,
     removed: Arc<Removed>,
-    files: Arc<Handles<File>>,
+    pub(super) files: Arc<Handles<File>>,
+    pub(super) families: Arc<Families>,
     dirs: Handles<DirHandle>,
     pub(super) watches: Arc<Handles<WatchHandle>>,
     /// Becomes true when the mount is to end: whoever waits for something that may never come waits no more.
@@ -94,11 +97,15 @@ fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
     NewInode { mode, umask, uid: request.uid, gid: request.gid }
 }
 
-fn answer_nothing(reply: Reply, result: Result<(), Error>) {
+fn answer_errno(reply: Reply, result: Result<(), Errno>) {
     match result {
         Ok(()) => reply.ok(),
-        Err(error) => reply.error(errno(&error)),
+        Err(number) => reply.error(number),
     }
+}
+
+fn answer_nothing(reply: Reply, result: Result<(), Error>) {
+    answer_errno(reply, result.map_err(|error| errno(&error)));
 }
 
 fn answer_data(reply: Reply, result: Result<Bytes, Error>) {
@@ -131,6 +138,7 @@ impl Adapter {
             by_name: Arc::default(),
             removed: Arc::default(),
             files: Arc::default(),
+            families: Arc::default(),
             dirs: Handles::default(),
             watches: Arc::default(),
             ending: watch::Sender::new(false),
@@ -169,7 +177,7 @@ impl Adapter {
         work: impl FnOnce(Client, Reply) -> F,
     ) {
         let reply = reply.later(&self.interrupts);
-        self.client.runtime().spawn(work(self.client.clone(), reply));
+        self.client.runtime().spawn(inherit(work(self.client.clone(), reply)));
     }
 
     /// Whether a user who changes a file may have to take privileges from it that the kernel knows nothing of.
@@ -258,6 +266,16 @@ impl Handler for Adapter {
     }
 
     fn handle(&self, request: &Request<'_>, reply: Reply) {
+        let guards = self.guards_of(request);
+        if guards.is_empty() {
+            return self.dispatch(request, reply);
+        }
+        or_reply!(reply, Scope::enter(guards)).run(|| self.dispatch(request, reply));
+    }
+}
+
+impl Adapter {
+    fn dispatch(&self, request: &Request<'_>, reply: Reply) {
         use Operation as O;
         let ino = self.ino(request.node);
         let asks = matches!(request.operation, O::GetAttr { .. } | O::StatX).then_some(ino);
@@ -360,6 +378,15 @@ impl Handler for Adapter {
             O::Flush { handle, owner } => self.flush(handle, owner, reply),
             O::GetLock(lock) => self.get_lock(lock, reply),
             O::SetLock { lock, wait } => self.set_lock(lock, wait, reply),
+            O::SetXattr { name, value, .. } if guards::is_own(name) => {
+                answer_errno(reply, self.set_guard(ino, request, value));
+            }
+            O::RemoveXattr { name } if guards::is_own(name) => {
+                answer_errno(reply, self.lift_guards(request.pid))
+            }
+            O::GetXattr { name, size } if guards::is_own(name) => {
+                self.query_guard(ino, request, name, size, reply)
+            }
             O::SetXattr { name, flags, .. } if is_neither(flags) => {
                 self.set_neither((ino, request.uid, request.pid), name, reply);
             }

@@ -1,0 +1,264 @@
+//! Which processes a guard covers, and the attributes that set and query it.
+//!
+//! | attribute | call | effect |
+//! |---|---|---|
+//! | `user.brickyard.lock.guard` | set | Guards the caller with its lock on the file, or with its parent's. The value is a [`Reach`]. |
+//! | | get | The milliseconds for which the lock is guaranteed, or `EIO` once it has ended. |
+//! | | remove | Lifts the caller's own guards that have ended. Any file or directory will do. |
+//! | `user.brickyard.lock.guard.wait` | get | Blocks until the lock has ended, then fails with `EIO`. |
+//!
+//! A guard set by a user other than root covers only that user's requests, so that nobody can fence another user's
+//! processes through a shared session or cgroup.
+
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags};
+use wire::id::Ino;
+
+use super::convert::errno;
+use super::fs::Adapter;
+use super::kernel::{Operation, Reply, Request};
+use super::process::Process;
+use super::xattrs::answer_xattr;
+use crate::client::guards::Guard;
+use crate::config::Sharing;
+use crate::locked;
+
+const GUARD: &[u8] = b"user.brickyard.lock.guard";
+const WAIT: &[u8] = b"user.brickyard.lock.guard.wait";
+/// How long a thread's guards are cached, and how often a family is checked for survivors. The kernel does not reuse
+/// a process number within this time.
+const RECHECK: Duration = Duration::from_secs(1);
+/// Most threads in the cache.
+const MOST_CACHED: usize = 4096;
+/// Most families of users other than root.
+const MOST_USER_FAMILIES: usize = 1024;
+
+/// Which processes a guard covers beside the one that set it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Reach {
+    /// `process`: none.
+    Process,
+    /// `descendants`, `1` or an empty value: its descendants, and its process session if it leads one.
+    Descendants,
+    /// `cgroup`: those, and all processes in and below its cgroup v2.
+    Cgroup(PathBuf),
+}
+
+impl Reach {
+    fn parse(value: &[u8], caller: Process) -> Option<Reach> {
+        match std::str::from_utf8(value).ok()?.trim_end_matches(['\n', '\0']) {
+            "process" => Some(Reach::Process),
+            "" | "1" | "descendants" => Some(Reach::Descendants),
+            // The root cgroup would be the whole machine.
+            "cgroup" => caller.cgroup().filter(|path| path.parent().is_some()).map(Reach::Cgroup),
+            _ => None,
+        }
+    }
+}
+
+/// The processes that one call has put under a guard.
+#[derive(Debug)]
+struct Family {
+    guard: Arc<Guard>,
+    /// The process that made the call.
+    head: Process,
+    /// Tells `head` from a later process with its number.
+    head_pidfd: OwnedFd,
+    uid: u32,
+    reach: Reach,
+}
+
+impl Family {
+    fn head_lives(&self) -> bool {
+        let mut exited = [PollFd::new(&self.head_pidfd, PollFlags::IN)];
+        rustix::event::poll(&mut exited, Some(&Timespec::default())) != Ok(1)
+    }
+
+    fn is_head(&self, process: Process) -> bool {
+        process.pid == self.head.pid && self.head_lives()
+    }
+
+    /// Whether it has the first process of a [`Process::lineage`].
+    fn has(&self, lineage: &[Process]) -> bool {
+        let Some(&process) = lineage.first() else { return false };
+        let descends = || lineage.iter().any(|older| older.session == self.head.pid || self.is_head(*older));
+        match &self.reach {
+            Reach::Process => self.is_head(process),
+            Reach::Descendants => descends(),
+            Reach::Cgroup(path) => descends() || process.cgroup().is_some_and(|own| own.starts_with(path)),
+        }
+    }
+
+    fn has_survivors(&self) -> bool {
+        self.head_lives()
+            || (self.reach != Reach::Process && Process::all().any(|process| self.has(&[process])))
+    }
+}
+
+/// All families of a mount.
+#[derive(Debug, Default)]
+pub(super) struct Families {
+    /// Whether a guard was ever set. Until then a request pays one atomic load.
+    in_use: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    families: Vec<Arc<Family>>,
+    /// The families of recently seen threads.
+    cache: HashMap<u32, (Instant, Vec<Arc<Family>>)>,
+}
+
+impl Families {
+    fn change(&self, change: impl FnOnce(&mut Vec<Arc<Family>>)) {
+        let mut state = locked(&self.state);
+        change(&mut state.families);
+        state.cache.clear();
+    }
+
+    /// The families that cover a thread's requests, oldest first.
+    fn of(&self, thread: u32, uid: u32) -> Vec<Arc<Family>> {
+        let mut state = locked(&self.state);
+        if state.families.is_empty() {
+            return Vec::new();
+        }
+        if state.cache.get(&thread).is_none_or(|(since, _)| since.elapsed() >= RECHECK) {
+            let needs_ancestors = state.families.iter().any(|family| family.reach != Reach::Process);
+            let depth = if needs_ancestors { usize::MAX } else { 1 };
+            let lineage: Vec<_> =
+                Process::of(thread).into_iter().flat_map(Process::lineage).take(depth).collect();
+            if lineage.is_empty() {
+                // The kernel itself asks, as it does for mapped pages.
+                return Vec::new();
+            }
+            let found = state.families.iter().filter(|family| family.has(&lineage)).cloned().collect();
+            if state.cache.len() >= MOST_CACHED {
+                state.cache.clear();
+            }
+            state.cache.insert(thread, (Instant::now(), found));
+        }
+        let found = state.cache.get(&thread).into_iter().flat_map(|(_, families)| families);
+        found.filter(|family| family.uid == 0 || family.uid == uid).cloned().collect()
+    }
+
+    /// Forgets a family when its last process has ended.
+    async fn forget_when_empty(self: Arc<Self>, family: Weak<Family>) {
+        loop {
+            tokio::time::sleep(RECHECK).await;
+            let Some(family) = family.upgrade() else { return };
+            let checked = family.clone();
+            if matches!(tokio::task::spawn_blocking(move || checked.has_survivors()).await, Ok(false)) {
+                return self.change(|families| families.retain(|other| !Arc::ptr_eq(other, &family)));
+            }
+        }
+    }
+}
+
+/// Whether a request changes the filesystem or confirms changes, and the handle that it uses for that.
+fn is_change(operation: &Operation<'_>) -> (bool, Option<u64>) {
+    use Operation as O;
+    match *operation {
+        O::Write { handle, .. } | O::FAllocate { handle, .. } | O::CopyRange { to: handle, .. } => {
+            (true, Some(handle))
+        }
+        O::Fsync { handle } => (true, Some(handle)),
+        O::SetAttr(set) => (true, set.handle),
+        O::Open { flags } => (OFlags::from_bits_retain(flags) & OFlags::RWMODE != OFlags::RDONLY, None),
+        O::Create { .. } | O::TmpFile { .. } | O::MkNod { .. } | O::MkDir { .. } | O::Symlink { .. } => {
+            (true, None)
+        }
+        O::Link { .. } | O::Unlink { .. } | O::RmDir { .. } | O::Rename { .. } | O::FsyncDir { .. } => {
+            (true, None)
+        }
+        O::SetXattr { name, .. } | O::RemoveXattr { name } => (name != GUARD, None),
+        _ => (false, None),
+    }
+}
+
+/// Whether an attribute is one of this module's.
+pub(super) fn is_own(attribute: &[u8]) -> bool {
+    attribute == GUARD || attribute == WAIT
+}
+
+impl Adapter {
+    /// The guards that a request depends on: those of its process, and those of the process that opened its file.
+    pub(super) fn guards_of(&self, request: &Request<'_>) -> Vec<Arc<Guard>> {
+        if !self.families.in_use.load(Ordering::Acquire) {
+            return Vec::new();
+        }
+        let (true, handle) = is_change(&request.operation) else { return Vec::new() };
+        let mut guards =
+            handle.and_then(|handle| self.files.get(handle)).map_or_else(Vec::new, |f| f.guards().to_vec());
+        for family in self.families.of(request.pid, request.uid) {
+            if !guards.iter().any(|guard| Arc::ptr_eq(guard, &family.guard)) {
+                guards.push(family.guard.clone());
+            }
+        }
+        guards
+    }
+
+    pub(super) fn set_guard(&self, ino: Ino, request: &Request<'_>, value: &[u8]) -> Result<(), Errno> {
+        if self.client.sharing() == Sharing::Sole {
+            // The kernel keeps the locks of an exclusive mount, and they cannot be lost or broken.
+            return Err(Errno::OPNOTSUPP);
+        }
+        let head = Process::of(request.pid).ok_or(Errno::SRCH)?;
+        let reach = Reach::parse(value, head).ok_or(Errno::INVAL)?;
+        let guard = self.client.guard(ino, &[head.pid, head.parent]).map_err(|error| errno(&error))?;
+        let pid = Pid::from_raw(head.pid.cast_signed()).ok_or(Errno::SRCH)?;
+        let head_pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
+        let of_users = locked(&self.families.state).families.iter().filter(|family| family.uid != 0).count();
+        if request.uid != 0 && of_users >= MOST_USER_FAMILIES {
+            return Err(Errno::NOSPC);
+        }
+        let family = Arc::new(Family { guard, head, head_pidfd, uid: request.uid, reach });
+        self.client.runtime().spawn(self.families.clone().forget_when_empty(Arc::downgrade(&family)));
+        self.families.in_use.store(true, Ordering::Release);
+        self.families.change(|families| families.push(family));
+        Ok(())
+    }
+
+    pub(super) fn lift_guards(&self, thread: u32) -> Result<(), Errno> {
+        let caller = Process::of(thread).ok_or(Errno::SRCH)?;
+        self.families.change(|families| families.retain(|f| !(f.is_head(caller) && f.guard.has_ended())));
+        Ok(())
+    }
+
+    pub(super) fn query_guard(
+        &self,
+        ino: Ino,
+        request: &Request<'_>,
+        attribute: &[u8],
+        size: u32,
+        reply: Reply,
+    ) {
+        let mut guards =
+            self.families.of(request.pid, request.uid).into_iter().map(|family| family.guard.clone());
+        let Some(guard) = guards.rfind(|guard| guard.ino() == ino) else { return reply.error(Errno::NODATA) };
+        if attribute == GUARD {
+            return self.spawn(reply, |client, reply| async move {
+                let left = client.guaranteed_for(&guard).await;
+                answer_xattr(reply, size, left.map(|left| left.as_millis().to_string().into()));
+            });
+        }
+        let mut ending = self.ending.subscribe();
+        let (reply, interrupted) = reply.later_unless_interrupted(self.interrupts());
+        self.client.runtime().spawn(async move {
+            reply.error(tokio::select! {
+                () = guard.until_ended() => Errno::IO,
+                () = interrupted.notified() => Errno::INTR,
+                _ = ending.wait_for(|ending| *ending) => Errno::NOTCONN,
+            });
+        });
+    }
+}

@@ -1,0 +1,67 @@
+//! What `/proc` says about the process behind a request.
+//!
+//! This reads `status` and never `stat`. Reading `stat` waits for an `execve` in progress, which may itself wait for
+//! this mount to answer a `FLUSH`.
+
+/// A process and its relatives, in the process numbers of the mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Process {
+    pub(super) pid: u32,
+    pub(super) parent: u32,
+    pub(super) session: u32,
+}
+
+impl Process {
+    /// The process that a thread belongs to. `None` if it has ended.
+    pub(super) fn of(thread: u32) -> Option<Process> {
+        // The first line has the program's name, which need not be UTF-8.
+        parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/status")).ok()?))
+    }
+
+    /// All processes.
+    pub(super) fn all() -> impl Iterator<Item = Process> {
+        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries.filter_map(|entry| Process::of(entry.file_name().to_str()?.parse().ok()?))
+    }
+
+    /// This process, its parent, and so on.
+    pub(super) fn lineage(self) -> impl Iterator<Item = Process> {
+        /// Ends a walk that reused process numbers have turned into a loop.
+        const MOST_DEPTH: usize = 1024;
+        std::iter::successors(Some(self), |process| Process::of(process.parent)).take(MOST_DEPTH)
+    }
+
+    /// Its path in the cgroup v2 hierarchy.
+    pub(super) fn cgroup(self) -> Option<std::path::PathBuf> {
+        let text = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).ok()?;
+        text.lines().find_map(|line| line.strip_prefix("0::")).map(Into::into)
+    }
+}
+
+fn parse(status: &str) -> Option<Process> {
+    let number = |name: &str| {
+        let values = status.lines().find_map(|line| line.strip_prefix(name))?;
+        // Nested PID namespaces add further values.
+        values.split_whitespace().next()?.parse().ok()
+    };
+    Some(Process { pid: number("Tgid:")?, parent: number("PPid:")?, session: number("NSsid:")? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_leads_to_its_process_and_that_to_its_parent() {
+        let thread = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
+        let pids: Vec<u32> =
+            Process::of(thread).into_iter().flat_map(Process::lineage).map(|p| p.pid).collect();
+        assert_eq!(pids[..2], [std::process::id(), std::os::unix::process::parent_id()]);
+    }
+
+    #[test]
+    fn the_outermost_numbers_count() {
+        let status = "Name:\tTgid: 9\nTgid:\t30\nPPid:\t20\nNSsid:\t10\t1\n";
+        assert_eq!(parse(status), Some(Process { pid: 30, parent: 20, session: 10 }));
+    }
+}
