@@ -10,12 +10,11 @@ use anyhow::Result;
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use wire::handshake::PROTOCOL_VERSION;
 
-use crate::admin::{bricks, check, members, salvage, sessions, status, stuck};
-use crate::roles::scheduler;
-use crate::roles::{brick, listen_address, member, token};
+use crate::admin::{bricks, check, masters, members, salvage, services, sessions, status, stuck};
+use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
 use crate::up;
-use crate::user::{quota, trash, watch};
+use crate::user::{ha, quota, trash, watch};
 
 /// What `--version` says: programs of the same protocol work together, whatever else is new in one.
 static VERSION: LazyLock<String> =
@@ -120,10 +119,20 @@ enum Command {
     /// DIR --for 30d`). What lies there are ordinary files: ls, cp and mv do as well as these commands.
     #[command(subcommand)]
     Trash(trash::Order),
-    /// Run the scheduler's master on a mounted cluster directory
-    Master(scheduler::MasterOptions),
-    /// Run the scheduler's agent: takes jobs for this machine
-    Agent(scheduler::AgentOptions),
+    /// Run the scheduler's master, or look after the masters of a cluster
+    ///
+    /// Run it on two or three machines. One is active, and the others take over when it dies, hangs or is cut off.
+    Master(master::Options),
+    /// Run the agent, which runs jobs and services on this machine
+    Agent(agent::Options),
+    /// Keep programs running on a set of hosts, with failover
+    #[command(subcommand)]
+    Service(services::Order),
+    /// Run a command on one of several machines at a time
+    #[command(subcommand)]
+    Ha(ha::Order),
+    #[command(name = control::services::supervisor::NAME, hide = true)]
+    Supervisor(agent::SupervisorOptions),
 }
 
 /// What calls to the namespace travel over; calls to bricks always go over TLS.
@@ -272,13 +281,23 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         Command::Salvage(options) => salvage::run(&options),
         Command::Watch(options) => watch::run(&options),
         Command::Trash(order) => trash::run(&order),
+        Command::Master(master::Options { order: Some(order), .. }) => masters::run(order),
         Command::Master(options) => {
             logging::start(&cli.log)?;
-            scheduler::run_master(options)
+            master::run(options)
         }
         Command::Agent(options) => {
             logging::start(&cli.log)?;
-            scheduler::run_agent(options)
+            agent::run(options, &cli.log)
+        }
+        Command::Service(order) => services::run(order),
+        Command::Ha(order) => {
+            logging::start(&cli.log)?;
+            ha::run(order)
+        }
+        Command::Supervisor(options) => {
+            logging::start(&cli.log)?;
+            agent::supervise(options)
         }
     }
 }
@@ -300,6 +319,7 @@ fn quieter(mut log: LogOptions) -> LogOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::roles::scheduler;
 
     /// The definitions contradict each other nowhere.
     #[test]
@@ -332,9 +352,6 @@ mod tests {
         let (mut command, mut lines) = (Cli::command(), Vec::new());
         command.build();
         surface(&command, "brickyard", &mut lines);
-        if let Some(f) = std::env::var_os("DUMP") {
-            std::fs::write(f, lines.join("\n") + "\n").ok();
-        }
         let released = include_str!("../tests/released/commands.txt").lines();
         let missing: Vec<_> = released.filter(|line| !lines.iter().any(|now| now == line)).collect();
         assert_eq!(missing, [""; 0]);

@@ -36,6 +36,9 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|a| a == "shepherd") {
         return control::shepherd::main(args.split_off(2));
     }
+    if args.get(1).is_some_and(|a| a == control::ha::stage::NAME) {
+        return control::ha::stage::main(args.split_off(2));
+    }
     match cli::run(args) {
         Ok(code) => code,
         Err(error) => {

@@ -1,13 +1,15 @@
 //! Every knob of this room: meaning, unit, default, range.
 
+pub(crate) mod failover;
+pub(crate) mod file;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, shown};
 use crate::layout::Layout;
-use crate::store::disk;
 
 /// Largest submission file: script, arguments and exported environment together.
 pub const SUBMISSION_MAX: u64 = 16 << 20;
@@ -32,9 +34,9 @@ pub const JOURNAL_PART_MAX: u64 = 4 << 30;
 /// Largest snapshot read.
 pub const STATE_MAX: u64 = 4 << 30;
 /// A claimed number without a submission is given up after this, in seconds.
-pub const CLAIM_AGE_MAX_S: i64 = 3_600;
+pub const CLAIM_AGE_MAX_S: u64 = 3_600;
 /// An unfinished file of a user in `incoming` is removed after this, in seconds.
-pub const UNFINISHED_AGE_MAX_S: i64 = 86_400;
+pub const UNFINISHED_AGE_MAX_S: u64 = 86_400;
 
 /// Name of the file of queues in `config/`.
 pub(crate) const QUEUES_FILE: &str = "queues.toml";
@@ -106,16 +108,12 @@ struct QueuesFile {
 /// Reads and checks the queue of this cluster.
 pub(crate) fn load_queue(layout: &Layout) -> Result<QueueConfig> {
     let path = layout.config().join(QUEUES_FILE);
-    let found = disk::read_bounded(&path, MESSAGE_MAX)?;
-    let text = String::from_utf8(found.bytes)
-        .map_err(|_| Error::Format { path: path.clone(), reason: "it isn't text".into() })?;
-    parse_queues(&text, &path)
+    parse_queues(&file::read(&path)?, &path)
 }
 
 fn parse_queues(text: &str, path: &Path) -> Result<QueueConfig> {
-    let wrong = |reason: String| Error::Config(format!("{}: {reason}", path.display()));
-    let file: QueuesFile =
-        toml::from_str(text).map_err(|e| wrong(e.to_string().trim_end().replace('\n', " ")))?;
+    let wrong = |reason: String| Error::Config(format!("{}: {reason}", shown(path).display()));
+    let file: QueuesFile = file::parse(text, path)?;
     let mut queues = file.queue.into_iter();
     let queue = queues.next().ok_or_else(|| wrong("there is no [[queue]]".into()))?;
     if queues.next().is_some() {
@@ -146,6 +144,16 @@ pub(crate) fn plain_name(name: &str) -> bool {
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
 }
 
+/// Refuses a name that cannot be a host's.
+pub(crate) fn check_host_name(name: &str) -> Result<()> {
+    if plain_name(name) {
+        return Ok(());
+    }
+    Err(Error::Config(format!(
+        "host name {name:?} may only have up to 64 letters, digits, \".\", \"_\" and \"-\""
+    )))
+}
+
 /// What a master needs to know.
 #[derive(Debug, Clone)]
 pub struct MasterConfig {
@@ -153,15 +161,13 @@ pub struct MasterConfig {
     pub root: PathBuf,
     /// This machine's name, for `master/active`.
     pub hostname: String,
-    /// How long a host may be silent before nothing more is sent to it, in milliseconds; default 30,000.
-    pub host_silence_max_ms: u64,
 }
 
 impl MasterConfig {
     /// The defaults, on this machine.
     #[must_use]
     pub fn new(root: &Path) -> Self {
-        MasterConfig { root: root.to_path_buf(), hostname: hostname(), host_silence_max_ms: 30_000 }
+        MasterConfig { root: root.to_path_buf(), hostname: hostname() }
     }
 }
 
@@ -178,8 +184,14 @@ pub struct AgentConfig {
     pub spool: PathBuf,
     /// The command that becomes a run's supervisor; the run's directory is added as its last argument.
     pub shepherd_command: Vec<OsString>,
-    /// How often the host tells how it is, in milliseconds; default 5,000.
-    pub heartbeat_ms: u64,
+    /// Arguments of this program that come before [`services::supervisor::NAME`](crate::services::supervisor::NAME),
+    /// such as its log options.
+    pub supervisor_options: Vec<OsString>,
+    /// A run is reported as started once it has lasted this long, in milliseconds; default 200. A shorter one only
+    /// reports its end.
+    pub report_start_after_ms: u64,
+    /// How long a run waits for the user database to know its owner, in milliseconds; default ten minutes.
+    pub user_wait_ms: u64,
 }
 
 impl AgentConfig {
@@ -193,7 +205,9 @@ impl AgentConfig {
             spool: spool.to_path_buf(),
             // The kernel's link works even after the program's file was replaced by a newer one.
             shepherd_command: vec!["/proc/self/exe".into(), "shepherd".into()],
-            heartbeat_ms: 5_000,
+            supervisor_options: Vec::new(),
+            report_start_after_ms: 200,
+            user_wait_ms: 600_000,
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+
 /// Everything that can go wrong in this crate.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -42,10 +44,10 @@ pub enum Error {
         /// Who, as far as known, with a leading blank.
         holder: String,
     },
-    /// The storage refused a write with EIO: this process isn't the owner any more and must end.
-    #[error("fenced: writing {path} failed with EIO, somebody else is the master now")]
+    /// This master has lost its lock, and the mount rejects all its changes.
+    #[error("this master has lost the lock {path} and exits: another master may be active")]
     Fenced {
-        /// The file that couldn't be written.
+        /// The lock file.
         path: PathBuf,
     },
     /// The agent's spool belongs to another cluster than the one mounted here.
@@ -63,7 +65,9 @@ pub enum Error {
         ours: String,
     },
     /// The journal and the queue disagree: a record can't follow from the state before it.
-    #[error("journal record {seq} doesn't follow from the queue before it: {reason}")]
+    #[error(
+        "journal record {seq} doesn't follow from the queue before it: {reason}; see `brickyard master recover --help`"
+    )]
     Law {
         /// Sequence number of the record, 0 when it wasn't journaled yet.
         seq: u64,
@@ -87,6 +91,22 @@ impl Error {
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Io { why, .. } if why.kind() == io::ErrorKind::NotFound)
     }
+
+    /// True when the mount lives but cannot reach its cluster, or has just lost its session.
+    pub(crate) fn is_outage(&self) -> bool {
+        let outage = [Errno::IO, Errno::ROFS, Errno::NOLCK].map(|errno| Some(errno.raw_os_error()));
+        matches!(self, Error::Io { why, .. } if outage.contains(&why.raw_os_error()))
+    }
+}
+
+/// A path as people know it. Daemons reach the control directory through `/proc/self/fd/N`.
+pub(crate) fn shown(path: &Path) -> PathBuf {
+    let resolved = || {
+        let mut below = path.strip_prefix("/proc/self/fd").ok()?.components();
+        let directory = std::fs::read_link(Path::new("/proc/self/fd").join(below.next()?)).ok()?;
+        Some(directory.components().chain(below).collect())
+    };
+    resolved().unwrap_or_else(|| path.to_owned())
 }
 
 /// Adds act and path to the error of a system call.
@@ -97,6 +117,28 @@ pub(crate) trait At<T> {
 
 impl<T, E: Into<io::Error>> At<T> for std::result::Result<T, E> {
     fn at(self, act: &'static str, path: &Path) -> Result<T> {
-        self.map_err(|e| Error::Io { act, path: path.to_path_buf(), why: e.into() })
+        self.map_err(|e| Error::Io { act, path: shown(path), why: e.into() })
+    }
+}
+
+/// Logs an error that a loop meets again and again only when it is new.
+#[derive(Debug, Default)]
+pub(crate) struct Complaint {
+    last: Option<String>,
+}
+
+impl Complaint {
+    pub fn warn(&mut self, what: &str, error: &impl std::fmt::Display) {
+        let error = error.to_string();
+        // Temporary names differ each time.
+        let kind: String = error.chars().filter(|char| !char.is_ascii_hexdigit()).collect();
+        if self.last.replace(kind.clone()) != Some(kind) {
+            tracing::warn!(%error, "{what}");
+        }
+    }
+
+    /// The error is over.
+    pub fn clear(&mut self) {
+        self.last = None;
     }
 }

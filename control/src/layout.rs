@@ -2,13 +2,18 @@
 //!
 //! ```text
 //! id                       which cluster this is: 32 hex digits, made once
-//! master/lock              flock'ed by the active master for as long as it lives
-//! master/active            who that is; replaced by rename, its time is the heartbeat
 //! config/queues.toml       queues
-//! hosts/HOST/status        what the host has and how it is; replaced by rename, its time is the heartbeat
-//! hosts/HOST/lock          flock'ed by the host's agent
-//! hosts/HOST/assign/       RUN: run this; RUN.kill: end it      (from the master)
-//! hosts/HOST/report/       RUN.started, RUN.ended               (to the master)
+//! config/failover.toml     timeouts and the notification command
+//! master/lock              0600: the active master's guarded lock
+//! master/active            who that is; replaced by rename every few seconds
+//! master/processes/        HOST.PID: locked by each master process, active or standby
+//! master/step-down         the term that is asked to end
+//! hosts/HOST/lock          0600: the guarded lock of the host's agent
+//! hosts/HOST/assign/       RUN: run this; RUN.kill: end it; ping: send a heartbeat      (from the master)
+//!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
+//! status/HOST              what the host has, and its heartbeat; replaced by rename
+//! services/                see `services::files`
+//! jobs/reports/            RUN@HOST.started, RUN@HOST.ended                             (to the master)
 //! jobs/ids/                1777: one empty file a claimed job number, owned by who claimed it
 //! jobs/first-id            numbers below this are used up
 //! jobs/incoming/           1777: job.ID submissions and cmd.UNIQUE commands, renamed in by users
@@ -24,12 +29,19 @@
 
 use std::fs::Permissions;
 use std::io::Read;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use crate::config;
+use rustix::fs::{Mode, OFlags};
+
+use crate::config::{self, failover};
 use crate::error::{At, Error, Result};
+use crate::ha::attributes;
+use crate::plan::RunKey;
 use crate::store::disk::{self, Disk};
+use crate::store::message::LOCK_SUFFIX;
 
 /// Mode of directories every user may put files into and nobody may take others' out of.
 const DROP_BOX: u32 = 0o1777;
@@ -40,13 +52,30 @@ const OURS: u32 = 0o755;
 #[derive(Debug, Clone)]
 pub struct Layout {
     root: PathBuf,
+    /// The descriptor that `root` leads through, if this is [`Layout::pinned`].
+    _pin: Option<Arc<OwnedFd>>,
 }
 
 impl Layout {
     /// The layout below `root`; looks at nothing.
     #[must_use]
     pub fn new(root: &Path) -> Self {
-        Layout { root: root.to_path_buf() }
+        Layout { root: root.to_path_buf(), _pin: None }
+    }
+
+    /// The layout below `root` on the mount that is there now. A new mount at the same place has forgotten this
+    /// process's guard, so these paths never reach it: they fail once their own mount has ended.
+    pub(crate) fn pinned(root: &Path) -> Result<Self> {
+        Layout::new(root).cluster_id()?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let pin = rustix::fs::open(root, flags, Mode::empty()).at("open", root)?;
+        Ok(Layout { root: format!("/proc/self/fd/{}", pin.as_raw_fd()).into(), _pin: Some(Arc::new(pin)) })
+    }
+
+    /// Lets this process change the filesystem again after it has lost a lock and stopped relying on it.
+    pub(crate) fn lift_guards(&self) -> Result<()> {
+        let root = std::fs::File::open(&self.root).at("open", &self.root)?;
+        attributes::lift_guards(&root).at("lift the guards on", &self.root)
     }
 
     /// The control directory itself.
@@ -61,6 +90,9 @@ impl Layout {
     pub(crate) fn master(&self) -> PathBuf {
         self.root.join("master")
     }
+    pub(crate) fn master_processes(&self) -> PathBuf {
+        self.master().join("processes")
+    }
     pub(crate) fn config(&self) -> PathBuf {
         self.root.join("config")
     }
@@ -73,8 +105,17 @@ impl Layout {
     pub(crate) fn assign(&self, host: &str) -> PathBuf {
         self.host(host).join("assign")
     }
-    pub(crate) fn report(&self, host: &str) -> PathBuf {
-        self.host(host).join("report")
+    pub(crate) fn run_lock(&self, host: &str, key: RunKey) -> PathBuf {
+        self.assign(host).join(format!("{key}{LOCK_SUFFIX}"))
+    }
+    pub(crate) fn status(&self) -> PathBuf {
+        self.root.join("status")
+    }
+    pub(crate) fn services(&self) -> PathBuf {
+        self.root.join("services")
+    }
+    pub(crate) fn reports(&self) -> PathBuf {
+        self.jobs().join("reports")
     }
     pub(crate) fn jobs(&self) -> PathBuf {
         self.root.join("jobs")
@@ -137,9 +178,13 @@ pub fn init(root: &Path) -> Result<()> {
     }
     for dir in [
         layout.master(),
+        layout.master_processes(),
         layout.config(),
         layout.hosts(),
+        layout.status(),
+        layout.services(),
         layout.jobs(),
+        layout.reports(),
         layout.rejected(),
         layout.journal(),
         layout.spool(),
@@ -149,20 +194,35 @@ pub fn init(root: &Path) -> Result<()> {
     for dir in [layout.ids(), layout.incoming()] {
         make(&disk, &dir, DROP_BOX, true)?;
     }
-    let queues = layout.config().join(config::QUEUES_FILE);
-    if !exists(&queues)? {
-        disk.publish(&layout.config(), config::QUEUES_FILE, config::DEFAULT_QUEUES.as_bytes(), 0o644)?;
-        disk.sync_dir(&layout.config())?;
-    }
-    if !exists(&layout.id())? {
-        let mut random = [0u8; 16];
-        let source = Path::new("/dev/urandom");
-        std::fs::File::open(source).and_then(|mut f| f.read_exact(&mut random)).at("read", source)?;
-        let id: String = random.iter().map(|b| format!("{b:02x}")).collect();
-        disk.publish(root, "id", format!("{id}\n").as_bytes(), 0o644)?;
+    let mut random = [0u8; 16];
+    let source = Path::new("/dev/urandom");
+    std::fs::File::open(source).and_then(|mut f| f.read_exact(&mut random)).at("read", source)?;
+    let id: String = random.iter().map(|b| format!("{b:02x}")).chain(["\n".to_owned()]).collect();
+    for (dir, name, content) in [
+        (layout.config(), config::QUEUES_FILE, config::DEFAULT_QUEUES),
+        (layout.config(), failover::FILE, failover::DEFAULT),
+        (root.to_owned(), "id", &id),
+    ] {
+        create_once(&disk, &dir, name, content)?;
     }
     disk.sync_dir(&layout.jobs())?;
     disk.sync_dir(root)
+}
+
+/// Creates a file unless it exists. Of several masters that start at once, all end up with the same file.
+fn create_once(disk: &Disk, dir: &Path, name: &str, content: &str) -> Result<()> {
+    let path = dir.join(name);
+    if exists(&path)? {
+        return Ok(());
+    }
+    let own = format!("{}{}", disk::UNFINISHED, disk::unique());
+    disk.publish(dir, &own, content.as_bytes(), 0o644)?;
+    let linked = std::fs::hard_link(dir.join(&own), &path);
+    disk.remove(&dir.join(own))?;
+    match linked {
+        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => Err(error).at("create", &path),
+        _ => disk.sync_dir(dir),
+    }
 }
 
 fn make(disk: &Disk, dir: &Path, mode: u32, mend: bool) -> Result<()> {

@@ -1,13 +1,13 @@
-//! Control: the batch scheduler of Brickyard. Programs that keep their state in files under one directory, `.cluster` on the
-//! mount, and coordinate by nothing but what POSIX gives: locks, atomic renames, fsync.
+//! Control: the batch scheduler and the services of Brickyard. These programs keep their state in files under one
+//! directory, `.cluster` on the mount, and coordinate through locks, atomic renames and fsync.
 //!
-//! The map:
-//! - [`cli`]: the commands users type, one a file. They work without a master: handing in is a rename, asking is reading.
-//! - [`master`]: takes in, decides by the law, journals, carries out. One at a time, made by a lock.
+//! - [`cli`]: the commands users type, one a file. They work without a master.
+//! - [`master`]: accepts jobs, decides, journals and carries out. One is active at a time.
 //! - [`agent`]: runs on each compute node what the master assigns; [`shepherd`] is the process that stays with each job.
-//! - `plan`: the law of the queue. Pure: no file, no clock.
-//! - `store`: what lies on the disk, formats and all.
-//! - [`layout`]: where it lies. [`config`]: every knob. `watch`: waiting for a change.
+//! - [`services`]: programs kept running on some of a set of hosts. They need no master.
+//! - [`ha`]: the guarded lock on which all failover is built.
+//! - `plan`: the queue's state machine, without files or clocks.
+//! - `store`: the file formats. [`layout`]: the paths. [`config`]: the settings. `watch`: waiting for a change.
 //!
 //! Not here: anything that knows how the filesystem works. This crate takes a directory; its tests run in a temporary one.
 //!
@@ -22,9 +22,11 @@ pub mod cli;
 mod clock;
 pub mod config;
 mod error;
+pub mod ha;
 pub mod layout;
 pub mod master;
 pub mod plan;
+pub mod services;
 pub mod shepherd;
 mod stop;
 mod store;

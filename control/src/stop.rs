@@ -58,6 +58,11 @@ impl Stop {
         self.is_set()
     }
 
+    /// Becomes readable when the token is set.
+    pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
+        self.0.event.as_ref().map(AsFd::as_fd)
+    }
+
     /// Waits until the token is set or one of `others` is readable, at most `timeout`.
     pub(crate) fn wait_with(&self, others: &[BorrowedFd<'_>], timeout: Duration) {
         if self.is_set() {

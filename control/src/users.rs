@@ -1,6 +1,8 @@
 //! Who a uid is: the machine's user database through its name service, so that LDAP or NIS users count too.
 
-use nix::unistd::{Group, Uid, User};
+use std::ffi::CString;
+
+use nix::unistd::{Gid, Group, Uid, User};
 
 use crate::error::{Error, Result};
 
@@ -36,6 +38,32 @@ pub(crate) fn by_uid(uid: u32) -> Result<Option<Person>> {
         .map_err(|e| Error::Config(format!("can't look up user {uid}: {e}")))?
         .map(person)
         .transpose()
+}
+
+/// The user with this name, if the database has one.
+pub(crate) fn by_name(name: &str) -> Result<Option<Person>> {
+    User::from_name(name)
+        .map_err(|e| Error::Config(format!("can't look up user {name}: {e}")))?
+        .map(person)
+        .transpose()
+}
+
+/// Takes a user's identity for good. Only for a process with one thread.
+pub(crate) fn become_user(name: &str, uid: u32, gid: u32) -> Result<(), String> {
+    if !rustix::process::geteuid().is_root() {
+        let me = rustix::process::geteuid().as_raw();
+        return if me == uid { Ok(()) } else { Err(format!("uid {me} can't become {name}")) };
+    }
+    let c_name = CString::new(name).map_err(|_| "the user's name has a NUL in it".to_owned())?;
+    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    nix::unistd::initgroups(&c_name, gid).map_err(|e| format!("can't take the groups of {name}: {e}"))?;
+    nix::unistd::setresgid(gid, gid, gid).map_err(|e| format!("can't become group {gid}: {e}"))?;
+    nix::unistd::setresuid(uid, uid, uid).map_err(|e| format!("can't become {name}: {e}"))?;
+    // The one mistake that must never pass unnoticed.
+    if !uid.is_root() && (nix::unistd::getuid().is_root() || nix::unistd::setuid(Uid::from_raw(0)).is_ok()) {
+        return Err(format!("becoming {name} left root's rights"));
+    }
+    Ok(())
 }
 
 /// What the database calls the user with this uid; `None` if it does not say.

@@ -173,3 +173,6 @@ mod tests {
         assert!(reachable("10.0.0.1:1".parse().unwrap()).is_ok());
     }
 }
+pub mod agent;
+pub mod master;
+pub mod signals;

@@ -145,7 +145,7 @@ impl Children {
             agent.extend(["--slots".into(), slots.to_string().into()]);
         }
         agent.extend(log_args);
-        let host = format!(".cluster/hosts/{}/status", control::config::hostname());
+        let host = format!(".cluster/status/{}", control::config::hostname());
         self.start_one("master", master, ".cluster/master/active", storage.client()).await?;
         self.start_one("agent", agent, &host, storage.client()).await
     }

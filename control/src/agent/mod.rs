@@ -12,30 +12,33 @@
 //!    left of it is cleared away. `a_lost_run_leaves_nothing_behind`
 
 pub(crate) mod host;
+mod launch;
+mod process;
 pub(crate) mod spool;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+pub(crate) use launch::Launch;
+#[cfg(test)]
+pub(crate) use process::make_directories;
+pub use process::run;
+
 use crate::clock::now_ms;
-use crate::config::{AgentConfig, MESSAGE_MAX, SUBMISSION_MAX, plain_name};
-use crate::error::{At, Error, Result};
+use crate::config::{AgentConfig, SUBMISSION_MAX};
+use crate::error::{At, Error, Result, shown};
 use crate::layout::{Layout, exists};
 use crate::plan::record::failed;
 use crate::plan::{Exit, RunKey};
 use crate::shepherd::{family, scratch};
-use crate::stop::Stop;
 use crate::store::disk::{self, Disk};
 use crate::store::message::{
-    ASSIGNMENT, Assignment, ENDED_SUFFIX, HOST, HostStatus, KILL_SUFFIX, REPORT, Report, STARTED_SUFFIX,
+    ASSIGNMENT, Assignment, HOST, HostStatus, KILL_SUFFIX, LOCK_SUFFIX, PING, REPORT, Report, ReportName,
 };
 use crate::store::{sealed, submission};
-use crate::users;
-use crate::watch::{POLL, Wake, Watch};
+use crate::users::{self, Person};
+use crate::watch::{Changes, POLL};
 use spool::{Spool, Work};
 
 /// How often a supervisor that ended before it began is started again.
@@ -44,150 +47,32 @@ const LAUNCHES_MAX: u32 = 3;
 const ORPHANS_MAX: Duration = Duration::from_secs(1);
 /// Pause between two rounds of killing them.
 const ORPHANS_PAUSE: Duration = Duration::from_millis(5);
-/// Pause before another try after a failure that may pass, as a mount that is away.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs the agent until `stop` is set. Running jobs go on when it ends; the next agent on the same spool finds them.
-/// While the control directory is away, it is tried again.
-///
-/// # Errors
-/// When another agent has the spool or the host's name, when the spool belongs to another cluster, or when a setting is wrong.
-pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
-    if !plain_name(&config.hostname) {
-        return Err(Error::Config(format!(
-            "host name {:?} may only have letters, digits, \".\", \"_\" and \"-\"",
-            config.hostname
-        )));
-    }
-    let disk = Disk::default();
-    let spool = Spool::open(&disk, &config.spool)?;
-    let mut children = Processes { command: config.shepherd_command.clone(), children: BTreeMap::new() };
-    let mut served = false;
-    while !stop.is_set() {
-        match serve(config, stop, &disk, &spool, &mut children, &mut served) {
-            Ok(()) => return Ok(()),
-            // Once it was there, a control directory that isn't is a mount that is away.
-            Err(error @ Error::Config(_)) if !served => return Err(error),
-            Err(error @ (Error::Io { .. } | Error::Fenced { .. } | Error::Config(_))) => {
-                tracing::warn!(%error, "the agent tries again");
-                stop.wait(RETRY_PAUSE);
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-fn serve(
-    config: &AgentConfig,
-    stop: &Stop,
-    disk: &Disk,
-    spool: &Spool,
-    children: &mut Processes,
-    served: &mut bool,
-) -> Result<()> {
-    let layout = Layout::new(&config.root);
-    spool.bind(disk, &layout)?;
-    *served = true;
-    let _lock = enroll(disk, &layout, &config.hostname)?;
-    let mut watch = Watch::new(stop.clone());
-    watch.add(&layout.assign(&config.hostname), ());
-    watch.add(&spool.events(), ());
-    let mut agent = Agent::open(config.clone(), disk.clone(), spool.clone())?;
-    agent.beat(true)?;
-    let heartbeat = Duration::from_millis(config.heartbeat_ms.max(100));
-    let mut next_beat = Instant::now() + heartbeat;
-    loop {
-        agent.step(children)?;
-        if Instant::now() >= next_beat {
-            agent.beat(true)?;
-            next_beat = Instant::now() + heartbeat;
-        }
-        let until_beat = next_beat.saturating_duration_since(Instant::now());
-        if watch.wait(POLL.min(until_beat), &[]) == Wake::Stopped {
-            // Best effort: without it the master notices by the silence.
-            if let Err(error) = agent.beat(false) {
-                tracing::debug!(%error, "the host's last word didn't get out");
-            }
-            return Ok(());
-        }
-    }
-}
-
-/// Makes the host's directories and takes its name.
-pub(crate) fn enroll(disk: &Disk, layout: &Layout, host: &str) -> Result<File> {
-    for dir in [layout.host(host), layout.assign(host), layout.report(host)] {
-        disk.make_dir(&dir, 0o755)?;
-    }
-    let path = layout.host(host).join("lock");
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o644)
-        .open(&path)
-        .at("open", &path)?;
-    spool::lock_or_held(&file, &path, " (an agent of the same host name is running)")?;
-    disk::sweep_unfinished(disk, &layout.report(host))?;
-    disk::sweep_unfinished(disk, &layout.host(host))?;
-    disk.sync_dir(&layout.hosts())?;
-    Ok(file)
-}
-
-/// Who starts supervisors and knows whether one lives.
-pub(crate) trait Launch {
-    /// Starts the supervisor of a run whose directory is `dir`.
-    fn launch(&mut self, key: RunKey, dir: &Path) -> std::io::Result<()>;
-    /// Does one live?
-    fn lives(&mut self, key: RunKey, dir: &Path) -> Result<bool>;
-}
-
-/// Supervisors as processes.
-struct Processes {
-    command: Vec<std::ffi::OsString>,
-    children: BTreeMap<RunKey, Child>,
-}
-
-impl Launch for Processes {
-    fn launch(&mut self, key: RunKey, dir: &Path) -> std::io::Result<()> {
-        let (program, args) = self.command.split_first().ok_or_else(|| {
-            std::io::Error::new(std::io::ErrorKind::InvalidInput, "the supervisor's command is empty")
-        })?;
-        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join("log"))?;
-        let child = Command::new(program)
-            .args(args)
-            .arg(dir)
-            .current_dir("/")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()?;
-        self.children.insert(key, child);
-        Ok(())
-    }
-
-    fn lives(&mut self, key: RunKey, dir: &Path) -> Result<bool> {
-        if let Some(child) = self.children.get_mut(&key) {
-            match child.try_wait() {
-                Ok(None) => return Ok(true),
-                Ok(Some(_)) => {}
-                Err(error) => tracing::warn!(%error, run = %key, "can't wait for the supervisor"),
-            }
-            self.children.remove(&key);
-        }
-        // An agent before us started it: its lock says whether it lives.
-        spool::is_locked(dir)
-    }
+/// The directories that the agent watches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Dir {
+    Assignments,
+    /// Where shepherds announce their exits.
+    Events,
 }
 
 /// What the agent knows of a run in its spool.
 #[derive(Debug, Default)]
 struct Local {
     launches: u32,
-    started_told: bool,
+    /// When this agent last started a shepherd for it.
+    launched: Option<Instant>,
+    start_reported: bool,
+    end_reported: bool,
     kill_asked: bool,
     exit: Option<Exit>,
+}
+
+/// A run whose owner the user database does not know at the moment.
+#[derive(Debug, Clone, Copy)]
+struct Deferred {
+    since: Instant,
+    tried: Instant,
 }
 
 /// An agent at work.
@@ -198,56 +83,56 @@ pub(crate) struct Agent {
     disk: Disk,
     spool: Spool,
     runs: BTreeMap<RunKey, Local>,
+    /// The assignments and kill requests as last listed.
+    assigned: BTreeSet<RunKey>,
+    kills: BTreeSet<RunKey>,
+    deferred: BTreeMap<RunKey, Deferred>,
     beat: u64,
 }
 
 impl Agent {
-    /// Takes up what the spool knows.
-    pub fn open(config: AgentConfig, disk: Disk, spool: Spool) -> Result<Agent> {
+    /// Takes up what the spool knows. The first step has to scan.
+    pub fn open(config: AgentConfig, layout: Layout, disk: Disk, spool: Spool) -> Result<Agent> {
         let runs: BTreeMap<RunKey, Local> =
             spool.runs()?.into_iter().map(|key| (key, Local::default())).collect();
         if !runs.is_empty() {
             tracing::info!(runs = runs.len(), "runs found in the spool");
         }
-        Ok(Agent {
-            layout: Layout::new(&config.root),
-            config,
-            disk,
-            spool,
-            runs,
-            beat: now_ms().unsigned_abs(),
-        })
+        let (assigned, kills, deferred) = Default::default();
+        // Only changes of the number count, and the time makes it differ from that of the last agent.
+        let beat =
+            u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
+        Ok(Agent { layout, config, disk, spool, runs, assigned, kills, deferred, beat })
     }
 
-    /// One round: new assignments, kill requests, what supervisors wrote, what the master has taken note of.
-    pub fn step(&mut self, launch: &mut dyn Launch) -> Result<()> {
+    /// One round: ends of runs, new assignments, kill requests and withdrawals. Returns when the next round is due.
+    pub fn step(&mut self, launch: &mut dyn Launch, changes: &Changes<Dir>) -> Result<Duration> {
         let dir = self.layout.assign(&self.config.hostname);
-        let mut assigned = BTreeSet::new();
-        let mut kills = BTreeSet::new();
-        for name in disk::names(&dir)? {
-            if let Some(key) = name.strip_suffix(KILL_SUFFIX).and_then(|k| k.parse::<RunKey>().ok()) {
-                kills.insert(key);
-            } else if let Ok(key) = name.parse::<RunKey>() {
-                assigned.insert(key);
-            }
+        if changes.touches_name(&Dir::Assignments, |name| !name.ends_with(LOCK_SUFFIX)) {
+            self.list_assignments(&dir)?;
         }
-        let new: Vec<RunKey> = assigned.iter().filter(|k| !self.runs.contains_key(k)).copied().collect();
+        let is_due =
+            |key: &RunKey| self.deferred.get(key).is_none_or(|deferred| deferred.tried.elapsed() >= POLL);
+        let new: Vec<RunKey> =
+            self.assigned.iter().copied().filter(|k| !self.runs.contains_key(k) && is_due(k)).collect();
         if !new.is_empty() {
             // Only what can't vanish in a power failure is acted upon.
             self.disk.sync_dir(&dir)?;
-            for key in new {
-                self.accept(key, kills.contains(&key))?;
-            }
         }
-        let mut forget = Vec::new();
+        for key in new {
+            self.accept(key)?;
+            self.look_after(key, launch)?;
+        }
+        let (mut forget, mut next) = (Vec::new(), POLL);
         for key in self.runs.keys().copied().collect::<Vec<_>>() {
-            let withdrawn = !assigned.contains(&key);
-            if kills.contains(&key) || withdrawn {
+            let withdrawn = !self.assigned.contains(&key);
+            if self.kills.contains(&key) || withdrawn {
                 self.ask_to_end(key)?;
             }
             self.look_after(key, launch)?;
-            let over = self.runs.get(&key).is_some_and(|l| l.exit.is_some());
-            if over && withdrawn {
+            if !withdrawn {
+                next = next.min(self.report(key, changes.scan)?);
+            } else if self.runs.get(&key).is_some_and(|local| local.exit.is_some()) {
                 forget.push(key);
             }
         }
@@ -258,34 +143,41 @@ impl Agent {
                 self.runs.remove(&key);
             }
         }
+        Ok(next)
+    }
+
+    fn list_assignments(&mut self, dir: &Path) -> Result<()> {
+        let names = disk::names(dir)?;
+        self.assigned = names.iter().filter_map(|name| name.parse().ok()).collect();
+        self.kills = names.iter().filter_map(|name| name.strip_suffix(KILL_SUFFIX)?.parse().ok()).collect();
+        self.deferred.retain(|key, _| self.assigned.contains(key));
+        if names.iter().any(|name| name == PING) {
+            self.disk.remove(&dir.join(PING))?;
+            self.beat(true)?;
+        }
         Ok(())
     }
 
     /// Puts an assignment into the spool; what can't be run is put there as ended.
-    fn accept(&mut self, key: RunKey, killed: bool) -> Result<()> {
+    fn accept(&mut self, key: RunKey) -> Result<()> {
         let path = self.layout.assign(&self.config.hostname).join(key.to_string());
-        let assignment: Assignment = match disk::read_bounded(&path, MESSAGE_MAX) {
-            Ok(found) => match sealed::open_json(ASSIGNMENT, &found.bytes, &path) {
-                Ok(assignment) => assignment,
-                Err(error) => {
-                    // Damaged by a crash, it is written again by the next master; of a newer release, it is not for us.
-                    tracing::error!(%error, "assignment not understood: left alone");
-                    return Ok(());
-                }
-            },
+        let assignment = match sealed::read_json::<Assignment>(ASSIGNMENT, &path) {
+            Ok(Some(assignment)) if assignment.key == key => assignment,
             // Withdrawn since it was listed.
-            Err(e) if e.is_not_found() => return Ok(()),
+            Ok(None) => return Ok(()),
+            Ok(Some(_)) | Err(Error::Format { .. } | Error::Newer { .. }) => {
+                // The next master replaces one that a crash has damaged. One of a newer release is not for this agent.
+                tracing::error!(path = %shown(&path).display(), "assignment not understood: left alone");
+                self.assigned.remove(&key);
+                return Ok(());
+            }
             Err(error) => return Err(error),
         };
-        if assignment.key != key {
-            tracing::error!(path = %path.display(), "assignment under another's name: left alone");
-            return Ok(());
-        }
-        if killed {
-            let reason = "deleted before it began".to_owned();
-            self.spool.add_ended(&self.disk, key, &refused(0, reason))?;
+        if self.kills.contains(&key) {
+            self.spool.add_ended(&self.disk, key, &refused(0, "deleted before it began".to_owned()))?;
         } else {
-            match self.prepare(key, assignment) {
+            let Some(owner) = self.owner(key, assignment.uid) else { return Ok(()) };
+            match owner.and_then(|owner| self.prepare(assignment, owner)) {
                 Ok((work, script)) => self.spool.add(&self.disk, key, &work, &script)?,
                 Err(error @ (Error::Format { .. } | Error::Newer { .. } | Error::Config(_))) => {
                     tracing::warn!(run = %key, %error, "can't be run here");
@@ -298,10 +190,28 @@ impl Agent {
         Ok(())
     }
 
+    /// Looks up a run's owner. `None` while the run waits for the user database, which often reports an outage as an
+    /// unknown user.
+    fn owner(&mut self, key: RunKey, uid: u32) -> Option<Result<Person>> {
+        let unknown = || Error::Config(format!("uid {uid} isn't a known user on {}", self.config.hostname));
+        let error = match users::by_uid(uid).and_then(|person| person.ok_or_else(unknown)) {
+            Ok(person) => return Some(Ok(person)),
+            Err(error) => error,
+        };
+        let now = Instant::now();
+        let deferred = self.deferred.entry(key).or_insert_with(|| {
+            tracing::warn!(run = %key, %error, "the run waits for the user database");
+            Deferred { since: now, tried: now }
+        });
+        deferred.tried = now;
+        (deferred.since.elapsed() >= Duration::from_millis(self.config.user_wait_ms)).then_some(Err(error))
+    }
+
     /// Gathers all a run needs, so that its supervisor needs nothing of the mount.
-    fn prepare(&self, key: RunKey, assignment: Assignment) -> Result<(Work, Vec<u8>)> {
+    fn prepare(&self, assignment: Assignment, person: Person) -> Result<(Work, Vec<u8>)> {
+        let key = assignment.key;
         let path = self.layout.spool().join(key.job.to_string());
-        let refuse = |reason: &str| Error::Format { path: path.clone(), reason: reason.to_owned() };
+        let refuse = |reason: &str| Error::Format { path: shown(&path), reason: reason.to_owned() };
         let found = disk::read_bounded(&path, SUBMISSION_MAX).map_err(|e| {
             if e.is_not_found() { refuse("the submission is gone from the spool") } else { e }
         })?;
@@ -312,9 +222,6 @@ impl Agent {
         if spec.tasks().index(key.task).is_none() {
             return Err(refuse("it has no such task"));
         }
-        let person = users::by_uid(assignment.uid)?.ok_or_else(|| {
-            Error::Config(format!("uid {} isn't a known user on {}", assignment.uid, self.config.hostname))
-        })?;
         let me = rustix::process::geteuid().as_raw();
         if me != 0 && me != person.uid {
             return Err(Error::Config(format!(
@@ -331,6 +238,7 @@ impl Agent {
             host: self.config.hostname.clone(),
             root: root.to_string_lossy().into_owned(),
             cluster: self.spool.cluster()?,
+            rerun: assignment.rerun,
             spec,
         };
         Ok((work, script))
@@ -357,21 +265,18 @@ impl Agent {
                 if let Some(started_ms) = self.spool.started(key)? {
                     tracing::warn!(run = %key, "its supervisor vanished: lost");
                     clear_away(&self.spool.dir(key));
-                    let exit = Exit {
-                        started_ms: Some(started_ms),
-                        ended_ms: now_ms(),
-                        failed: failed::NO_STATUS,
-                        exit_status: 255,
-                        reason: "the supervisor vanished without an exit record".into(),
-                        lost: true,
-                        ..Exit::default()
-                    };
+                    let exit = Exit::lost(
+                        Some(started_ms),
+                        now_ms(),
+                        "the supervisor vanished without an exit record".into(),
+                    );
                     self.spool.set_exit(&self.disk, key, &exit)?;
                 } else if local.launches >= LAUNCHES_MAX {
                     let reason = format!("the supervisor didn't begin in {LAUNCHES_MAX} tries");
                     self.spool.set_exit(&self.disk, key, &refused(failed::BEFORE_JOB, reason))?;
                 } else {
                     local.launches += 1;
+                    local.launched = Some(Instant::now());
                     if let Err(error) = launch.launch(key, &self.spool.dir(key)) {
                         tracing::error!(%error, run = %key, "can't start the supervisor");
                     }
@@ -379,25 +284,34 @@ impl Agent {
                 local.exit = self.spool.exit(key)?;
             }
         }
-        let report = self.layout.report(&self.config.hostname);
-        let assign = self.layout.assign(&self.config.hostname).join(key.to_string());
-        if local.exit.is_none()
-            && !local.started_told
-            && let Some(at_ms) = self.spool.started(key)?
-        {
-            let bytes = sealed::seal_json(REPORT, &Report::Started { key, at_ms })?;
-            self.disk.publish_unsynced(&report, &format!("{key}{STARTED_SUFFIX}"), &bytes, 0o644)?;
-            local.started_told = true;
-        }
-        if let Some(exit) = &local.exit {
-            let name = format!("{key}{ENDED_SUFFIX}");
-            // Told until the assignment goes, as a report may be lost in a crash of the storage.
-            if exists(&assign)? && !exists(&report.join(&name))? {
-                let bytes = sealed::seal_json(REPORT, &Report::Ended { key, exit: exit.clone() })?;
-                self.disk.publish_unsynced(&report, &name, &bytes, 0o644)?;
-            }
-        }
         Ok(())
+    }
+
+    /// Reports the start or the end of a run that is assigned. Returns when there may be something to report next.
+    fn report(&mut self, key: RunKey, verify: bool) -> Result<Duration> {
+        let Some(local) = self.runs.get_mut(&key) else { return Ok(POLL) };
+        let name =
+            ReportName { ended: local.exit.is_some(), key, host: self.config.hostname.clone() }.to_string();
+        let dir = self.layout.reports();
+        let send =
+            |report| self.disk.publish_unsynced(&dir, &name, &sealed::seal_json(REPORT, &report)?, 0o644);
+        if let Some(exit) = &local.exit {
+            // Sent again while the assignment is there, because a crash of the storage may lose a report.
+            if !local.end_reported || (verify && !exists(&dir.join(&name))?) {
+                send(Report::Ended { key, exit: exit.clone() })?;
+                local.end_reported = true;
+            }
+        } else if !local.start_reported {
+            let after = Duration::from_millis(self.config.report_start_after_ms);
+            let early = local.launched.map_or(Duration::ZERO, |at| after.saturating_sub(at.elapsed()));
+            if !early.is_zero() {
+                return Ok(early);
+            }
+            let Some(at_ms) = self.spool.started(key)? else { return Ok(after) };
+            send(Report::Started { key, at_ms })?;
+            local.start_reported = true;
+        }
+        Ok(POLL)
     }
 
     /// Tells how the host is.
@@ -414,8 +328,12 @@ impl Agent {
             beat: self.beat,
             accepting,
         };
-        let dir = self.layout.host(&self.config.hostname);
-        self.disk.publish_unsynced(&dir, "status", &sealed::seal_json(HOST, &status)?, 0o644)
+        self.disk.publish_unsynced(
+            &self.layout.status(),
+            &status.host,
+            &sealed::seal_json(HOST, &status)?,
+            0o644,
+        )
     }
 }
 

@@ -3,7 +3,8 @@
 //! ```text
 //! cluster              id of the cluster it belongs to
 //! lock                 flock'ed by the agent
-//! events/RUN.WHAT      touched by supervisors, to wake the agent
+//! services/NAME.log    the output of a service
+//! events/RUN.exit      touched by supervisors, to wake the agent
 //! runs/RUN/work        what to run: everything, sealed
 //! runs/RUN/lock        flock'ed by the supervisor for as long as it lives
 //! runs/RUN/kill        the run is to end
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{MESSAGE_MAX, SUBMISSION_MAX};
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, shown};
 use crate::layout::Layout;
 use crate::plan::{Exit, RunKey};
 use crate::store::disk::{self, Disk};
@@ -29,7 +30,8 @@ use crate::store::sealed::{self, Kind};
 use crate::store::submission::Spec;
 use crate::users::Person;
 
-const WORK: Kind = Kind { name: "work", version: 1 };
+/// Version 2 adds `rerun`.
+const WORK: Kind = Kind { name: "work", version: 2 };
 const STARTED: Kind = Kind { name: "started", version: 1 };
 const EXIT: Kind = Kind { name: "exit", version: 1 };
 
@@ -61,6 +63,9 @@ pub(crate) struct Work {
     /// what releases before it was there have written.
     #[serde(default)]
     pub cluster: String,
+    /// See [`Assignment::rerun`](crate::store::message::Assignment::rerun).
+    #[serde(default)]
+    pub rerun: bool,
     pub spec: Spec,
 }
 
@@ -68,16 +73,26 @@ pub(crate) struct Work {
 #[derive(Debug, Clone)]
 pub(crate) struct Spool {
     path: PathBuf,
-    _lock: Arc<File>,
+    _lock: Arc<SpoolLock>,
+}
+
+/// Unlocks when it is dropped. Closing is not enough while a child that another thread has just forked shares the file.
+#[derive(Debug)]
+struct SpoolLock(File);
+
+impl Drop for SpoolLock {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.unlock() {
+            tracing::debug!(%error, "the spool's lock ends when its file is closed");
+        }
+    }
 }
 
 /// Takes a lock or says who has it.
-pub(crate) fn lock_or_held(file: &File, path: &Path, holder: &str) -> Result<()> {
+fn lock_or_held(file: &File, path: &Path, holder: &str) -> Result<()> {
     match file.try_lock() {
         Ok(()) => Ok(()),
-        Err(TryLockError::WouldBlock) => {
-            Err(Error::Held { path: path.to_path_buf(), holder: holder.to_owned() })
-        }
+        Err(TryLockError::WouldBlock) => Err(Error::Held { path: shown(path), holder: holder.to_owned() }),
         Err(TryLockError::Error(e)) => Err(e).at("lock", path),
     }
 }
@@ -116,7 +131,7 @@ impl Spool {
         lock_or_held(&file, &lock, " (an agent is running on this spool)")?;
         disk::sweep_unfinished(disk, &path.join("runs"))?;
         disk.sync_dir(path)?;
-        Ok(Spool { path: path.to_path_buf(), _lock: Arc::new(file) })
+        Ok(Spool { path: path.to_path_buf(), _lock: Arc::new(SpoolLock(file)) })
     }
 
     /// The cluster it is tied to, from this disk: the mount need not be there.
@@ -137,7 +152,7 @@ impl Spool {
                 Err(Error::OtherCluster {
                     spool: self.path.clone(),
                     theirs,
-                    root: layout.root().to_path_buf(),
+                    root: shown(layout.root()),
                     ours,
                 })
             }
@@ -226,7 +241,7 @@ pub(crate) fn read_work(dir: &Path) -> Result<(Work, Vec<u8>)> {
     let path = dir.join("work");
     let found = disk::read_bounded(&path, SUBMISSION_MAX + MESSAGE_MAX)?;
     let content = sealed::open(WORK, &found.bytes, &path)?;
-    let refuse = |reason: String| Error::Format { path: path.clone(), reason };
+    let refuse = |reason: String| Error::Format { path: shown(&path), reason };
     let end =
         content.iter().position(|b| *b == b'\n').ok_or_else(|| refuse("it has no script part".into()))?;
     let work = serde_json::from_slice(&content[..end]).map_err(|e| refuse(e.to_string()))?;

@@ -137,6 +137,14 @@ fn wants_help(args: &[String]) -> bool {
     args.iter().any(|a| a == "--help" || a == "-help")
 }
 
+/// The control directory that the commands would use.
+///
+/// # Errors
+/// There is none; the text says what to do.
+pub fn control_directory() -> Result<std::path::PathBuf> {
+    find::layout().map(|layout| layout.root().to_owned()).map_err(|failure| Error::Config(failure.text))
+}
+
 /// Hands a command to the master, durably.
 pub(crate) fn hand_in(layout: &Layout, command: &Command) -> Result<()> {
     let disk = Disk::default();

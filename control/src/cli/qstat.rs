@@ -7,16 +7,13 @@ use std::process::ExitCode;
 use super::rows::{self, Kind, Row};
 use super::select::{self, Target};
 use super::{Failure, Output, find, local_time, run, value_of};
-use crate::config::{MESSAGE_MAX, SUBMISSION_MAX, load_queue};
+use crate::config::{SUBMISSION_MAX, load_queue};
 use crate::layout::Layout;
 use crate::plan::{Job, JobId, Queue};
 use crate::store::message::{HOST, HostStatus};
 use crate::store::submission::Spec;
 use crate::store::{disk, recover, sealed, submission};
 use crate::users;
-
-/// A host that said nothing for this long, in seconds, is shown as unreachable.
-const SILENCE_MAX_S: i64 = 30;
 
 const HELP: &str = "\
 usage: qstat [options]
@@ -175,17 +172,13 @@ fn one_a_task(row: Row) -> Vec<Row> {
     out
 }
 
-/// A host's status and whether it is stale.
-fn hosts(layout: &Layout) -> Result<Vec<(HostStatus, bool)>, Failure> {
-    let mut found = Vec::new();
-    for name in disk::names(&layout.hosts())? {
-        let path = layout.host(&name).join("status");
-        let Ok(file) = disk::read_bounded(&path, MESSAGE_MAX) else { continue };
-        let Ok(status) = sealed::open_json::<HostStatus>(HOST, &file.bytes, &path) else { continue };
-        let silent_s = crate::clock::now_ms() / 1000 - file.mtime_s;
-        found.push((status, silent_s > SILENCE_MAX_S));
-    }
-    Ok(found)
+/// Each host's status, and whether it is down.
+fn hosts(layout: &Layout, queue: &Queue) -> Result<Vec<(HostStatus, bool)>, Failure> {
+    let names = disk::optional(disk::names(&layout.status()))?.unwrap_or_default();
+    // A status that cannot be read is being replaced.
+    let read =
+        |name: &String| sealed::read_json::<HostStatus>(HOST, &layout.status().join(name)).ok().flatten();
+    Ok(names.iter().filter_map(|name| Some((read(name)?, queue.down.contains(name)))).collect())
 }
 
 fn slots(layout: &Layout, status: &HostStatus) -> Result<u32, Failure> {
@@ -217,7 +210,7 @@ fn by_queue(
     rows: &[Row],
 ) -> Result<(), Failure> {
     writeln!(out, "queuename                      qtype resv/used/tot. load_avg arch          states")?;
-    for (status, silent) in hosts(layout)? {
+    for (status, silent) in hosts(layout, queue)? {
         let place = format!("{queue_name}@{}", status.host);
         writeln!(out, "{}", &RULE[..81])?;
         let used = format!("0/{}/{}", queue.used(&status.host), slots(layout, &status)?);
@@ -243,7 +236,7 @@ fn by_queue(
 
 fn clusters(out: &mut impl Write, layout: &Layout, queue: &Queue, queue_name: &str) -> Result<(), Failure> {
     let (mut used, mut total, mut away, mut load, mut cores) = (0, 0, 0, 0.0, 0);
-    for (status, silent) in hosts(layout)? {
+    for (status, silent) in hosts(layout, queue)? {
         let slots = slots(layout, &status)?;
         total += slots;
         used += queue.used(&status.host);

@@ -30,7 +30,7 @@ use crate::store::message::{Command, JOB_PREFIX};
 use crate::store::submission::{self, Origin, Spec};
 use crate::store::{claims, ledger, recover};
 use crate::users::{self, Person};
-use crate::watch::{POLL, Watch};
+use crate::watch::{Interest, POLL, Watch};
 
 /// A claimed number older than this is not used any more: the master gives it up after [`config::CLAIM_AGE_MAX_S`].
 const CLAIM_USE_MAX_S: i64 = 600;
@@ -428,8 +428,9 @@ impl ErrorNews {
 /// Waits for the job's end and makes its exit code ours.
 fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Result<(), Failure> {
     let mut watch = Watch::new(Stop::new());
-    watch.add_appends(&layout.journal(), ());
-    watch.add_appends(layout.root(), ());
+    watch.add(&layout.journal(), (), Interest::Everything);
+    watch.add(layout.root(), (), Interest::Everything);
+    let mut follower = recover::Follower::default();
     let mut vanished = 0;
     let mut ended: Option<Instant> = None;
     let mut news = ErrorNews::default();
@@ -439,7 +440,7 @@ fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Result<(), Fail
             return Err(Failure::new(format!("interrupted: job {} is deleted", spec.id)));
         }
         // The mount may be away for a moment; the job isn't.
-        if let Ok(found) = recover::view(layout) {
+        if let Ok(found) = follower.catch_up(layout) {
             let finished = found.queue.finished.iter().find(|f| f.new.id == spec.id);
             if let Some(finished) = finished {
                 // Whoever waited may ask `qacct` next. Its line comes a moment later, unless the master has died or somebody cuts the file.

@@ -1,10 +1,11 @@
 //! What `qstat` shows of the queue: one row a running task, one a group of waiting tasks.
 
+use std::collections::BTreeSet;
+
 use crate::layout::Layout;
 use crate::plan::{Job, JobId, NewJob, Phase, Queue, TaskRange, Verdict};
 use crate::store::message::JOB_PREFIX;
 use crate::store::{disk, submission};
-use crate::users;
 
 /// What kind of state a row shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +66,7 @@ pub(crate) fn task_list(range: &TaskRange, intervals: impl Iterator<Item = (u64,
 }
 
 /// The rows of one job that isn't over.
-fn of_job(job: &Job, queue: &str, out: &mut Vec<Row>) {
+fn of_job(job: &Job, queue: &str, down: &BTreeSet<String>, out: &mut Vec<Row>) {
     let new = &job.new;
     let range = new.tasks();
     let array = new.array.is_some();
@@ -78,7 +79,11 @@ fn of_job(job: &Job, queue: &str, out: &mut Vec<Row>) {
         if run.run > 1 {
             state.push('R');
         }
-        state.push(if run.phase == Phase::Running { 'r' } else { 't' });
+        state.push(match run.phase {
+            _ if down.contains(&run.host) => 'u',
+            Phase::Running => 'r',
+            Phase::Transferring => 't',
+        });
         let mut row = row(Kind::Running, new, state, run.since_ms, one(*task));
         row.place = format!("{queue}@{}", run.host);
         out.push(row);
@@ -111,7 +116,7 @@ fn of_job(job: &Job, queue: &str, out: &mut Vec<Row>) {
 pub(crate) fn all(queue: &Queue, incoming: &[NewJob], queue_name: &str) -> Vec<Row> {
     let mut rows = Vec::new();
     for job in queue.jobs.values() {
-        of_job(job, queue_name, &mut rows);
+        of_job(job, queue_name, &queue.down, &mut rows);
     }
     for new in incoming.iter().filter(|n| !queue.accepted.contains(n.id.0)) {
         let tasks = new.array.map(|a| a.to_string()).unwrap_or_default();
@@ -138,24 +143,8 @@ pub(crate) fn incoming(layout: &Layout) -> Vec<NewJob> {
         }
         let path = dir.join(&name);
         // Others' are theirs to read, and what isn't a submission is the master's to refuse.
-        let Ok(found) = disk::read_bounded(&path, crate::config::SUBMISSION_MAX) else { continue };
-        let Ok((spec, _)) = submission::decode(&found.bytes, &path) else { continue };
-        let person = users::by_uid(found.uid).ok().flatten();
-        out.push(NewJob {
-            id: spec.id,
-            name: spec.name,
-            owner: person.as_ref().map_or_else(|| found.uid.to_string(), |p| p.name.clone()),
-            uid: found.uid,
-            group: person.map(|p| p.group).unwrap_or_default(),
-            submitted_ms: spec.submitted_ms,
-            array: spec.array,
-            task_limit: spec.task_limit,
-            priority: spec.priority,
-            rerun: spec.rerun.unwrap_or(false),
-            hold: spec.hold,
-            account: spec.account,
-            digest: String::new(),
-        });
+        let found = disk::read_bounded(&path, crate::config::SUBMISSION_MAX);
+        out.extend(found.and_then(|found| submission::describe(&found, &path)).ok());
     }
     out
 }

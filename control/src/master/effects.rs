@@ -6,11 +6,10 @@ use std::path::Path;
 use super::Master;
 use crate::config::MESSAGE_MAX;
 use crate::error::Result;
+use crate::ha::contender;
 use crate::layout::exists;
 use crate::plan::{Effect, JobId, RunKey};
-use crate::store::message::{
-    ASSIGNMENT, Assignment, ENDED_SUFFIX, JOB_PREFIX, KILL_SUFFIX, QueueView, STARTED_SUFFIX,
-};
+use crate::store::message::{ASSIGNMENT, Assignment, JOB_PREFIX, KILL_SUFFIX, LOCK_SUFFIX, QueueView};
 use crate::store::{disk, sealed};
 
 impl Master {
@@ -20,8 +19,9 @@ impl Master {
                 Effect::Accept(job) => self.accept(job)?,
                 Effect::Assign(key, host) => self.assign(key, &host)?,
                 Effect::Kill(key, host) => self.kill(key, &host)?,
+                Effect::Fence(key, host) => self.fence(key, &host)?,
                 Effect::Withdraw(key, host) => self.withdraw(key, &host)?,
-                Effect::Drop(job) => self.disk.remove(&self.layout.spool().join(job.to_string()))?,
+                Effect::Drop(job) => self.discard(&self.layout.spool().join(job.to_string()))?,
             }
         }
         Ok(())
@@ -50,6 +50,7 @@ impl Master {
             uid: job.new.uid,
             digest: job.new.digest.clone(),
             queue: QueueView::from(&self.queue_config),
+            rerun: job.new.rerun,
         };
         let bytes = sealed::seal_json(ASSIGNMENT, &assignment)?;
         // After a crash it may be there, whole or not: it isn't synced when it is written. (The agent syncs the directory before it
@@ -77,14 +78,22 @@ impl Master {
         }
     }
 
-    /// The assignment goes first: as long as it is there, the agent keeps what it knows of the run.
-    pub(super) fn withdraw(&self, key: RunKey, host: &str) -> Result<()> {
+    /// Returns when the run can no longer start, and its processes can no longer change the filesystem.
+    ///
+    /// The shepherd takes its lock and then looks for its assignment. This removes the assignment and then looks for
+    /// the lock, so at least one of the two sees the other.
+    fn fence(&self, key: RunKey, host: &str) -> Result<()> {
+        self.withdraw(key, host)?;
+        let lock = self.layout.run_lock(host, key);
+        contender::fence(&lock)?;
+        self.disk.remove(&lock)
+    }
+
+    /// The agent keeps what it knows of a run for as long as the assignment is there.
+    fn withdraw(&self, key: RunKey, host: &str) -> Result<()> {
         let assign = self.layout.assign(host);
-        let report = self.layout.report(host);
         self.disk.remove(&assign.join(key.to_string()))?;
-        self.disk.remove(&assign.join(format!("{key}{KILL_SUFFIX}")))?;
-        self.disk.remove(&report.join(format!("{key}{STARTED_SUFFIX}")))?;
-        self.disk.remove(&report.join(format!("{key}{ENDED_SUFFIX}")))
+        self.disk.remove(&assign.join(format!("{key}{KILL_SUFFIX}")))
     }
 
     /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
@@ -94,15 +103,15 @@ impl Master {
         }
         for host in disk::names(&self.layout.hosts())? {
             let dir = self.layout.assign(&host);
-            if !exists(&dir)? {
+            if disk::optional(disk::sweep_unfinished(&self.disk, &dir))?.is_none() {
                 continue;
             }
-            disk::sweep_unfinished(&self.disk, &dir)?;
             for name in disk::names(&dir)? {
-                let key = name.strip_suffix(KILL_SUFFIX).unwrap_or(&name).parse::<RunKey>().ok();
-                let live = key.and_then(|k| self.queue.live(k)).is_some_and(|(_, run)| run.host == host);
-                if !live {
-                    self.disk.remove(&dir.join(name))?;
+                let run = [KILL_SUFFIX, LOCK_SUFFIX].iter().find_map(|suffix| name.strip_suffix(suffix));
+                match run.unwrap_or(&name).parse::<RunKey>() {
+                    Ok(key) if self.queue.live(key).is_some_and(|(_, run)| run.host == host) => {}
+                    Ok(key) => self.fence(key, &host)?,
+                    Err(()) => self.discard(&dir.join(name))?,
                 }
             }
         }
@@ -116,7 +125,7 @@ impl Master {
         for name in disk::names(&self.layout.spool())? {
             match name.parse().map(JobId) {
                 Ok(job) if self.queue.jobs.contains_key(&job) => _ = spooled.insert(job),
-                _ => self.disk.remove(&self.layout.spool().join(name))?,
+                _ => self.discard(&self.layout.spool().join(name))?,
             }
         }
         let waiting: Vec<JobId> =

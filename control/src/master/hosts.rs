@@ -1,88 +1,255 @@
-//! Which hosts there are and which of them live.
+//! Which hosts are alive, and what becomes of the runs of one that is not.
+//!
+//! | silent for | effect |
+//! |---|---|
+//! | half of `host_timeout` | The host gets no new runs. |
+//! | `host_timeout` | It is down. Its rerunnable runs are fenced and queued again, and the others are unknown. |
+//! | `lost_after` | The other runs are accounted as lost. |
+//!
+//! Silence is measured on this master's monotonic clock, from the start of its term. A host gets runs only after this
+//! master has seen its heartbeat change, so a new master asks every host for one.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::{Look, Master};
-use crate::config::{MESSAGE_MAX, plain_name};
-use crate::error::Result;
+use super::{Dir, Master};
+use crate::clock::now_ms;
+use crate::config::plain_name;
+use crate::error::{Error, Result};
+use crate::ha::hook::Event;
+use crate::ha::silence::Silence;
 use crate::plan::law::Host;
-use crate::store::message::{HOST, HostStatus};
+use crate::plan::{Exit, Phase, Record, RunKey};
+use crate::store::message::{HOST, HostStatus, PING};
 use crate::store::{disk, sealed};
-use crate::watch::Watch;
+use crate::watch::{Changes, POLL};
 
-/// What the master remembers of a host between two looks.
+/// Hosts asked for a heartbeat in one round, so that the first ones get runs while the last ones are asked.
+const PINGS_MAX: usize = 16;
+
+/// What the master knows about the hosts.
+#[derive(Debug, Default)]
+pub(super) struct Hosts {
+    known: BTreeMap<String, Known>,
+    /// Hosts that are yet to be asked for a heartbeat.
+    to_ping: Vec<String>,
+}
+
 #[derive(Debug)]
-pub(super) struct HostSeen {
-    beat: u64,
-    /// When its beat was last seen to change, by the master's own clock.
-    alive_at: Option<Instant>,
-    host_watched: bool,
-    report_watched: bool,
+struct Known {
+    status: Option<HostStatus>,
+    /// Whether a heartbeat has arrived in this term.
+    heard: bool,
+    silence: Silence<Option<u64>>,
+}
+
+impl Known {
+    fn new(status: Option<HostStatus>) -> Known {
+        Known { status, heard: false, silence: Silence::new(POLL) }
+    }
+
+    fn silent_for(&mut self, now: Instant) -> Duration {
+        self.silence.observe(self.status.as_ref().map(|status| status.beat), now)
+    }
 }
 
 impl Master {
-    /// Watches the directories of hosts that aren't watched yet; true if there were any, so that it is worth another look.
-    pub(super) fn watch_hosts(&mut self, watch: &mut Watch<Look>) -> bool {
-        let mut new = false;
-        for (name, seen) in &mut self.hosts {
-            // The host's own directory first: when `report` is made later, this tells.
-            if !seen.host_watched && watch.add(&self.layout.host(name), Look::Hosts) {
-                seen.host_watched = true;
-                new = true;
+    /// A damaged status counts as none: it is not synced, and the agent replaces it soon.
+    fn status_of(&self, host: &str) -> Result<Option<HostStatus>> {
+        match sealed::read_json(HOST, &self.layout.status().join(host)) {
+            Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
+                tracing::debug!(%error, host, "no status");
+                Ok(None)
             }
-            if !seen.report_watched && watch.add(&self.layout.report(name), Look::Reports(name.clone())) {
-                seen.report_watched = true;
-                new = true;
-            }
+            other => other,
         }
-        new
     }
 
-    /// Reads every host's status and tells the queue. A status that can't be read is as good as none.
-    pub(super) fn look_at_hosts(&mut self) -> Result<()> {
-        let silence_max = Duration::from_millis(self.config.host_silence_max_ms);
-        // The filesystem's own clock, by the file this master writes: nobody's wall clock is compared with another's.
-        let active = self.layout.master().join("active");
-        let fs_now_s = disk::read_bounded(&active, MESSAGE_MAX)?.mtime_s;
-        for name in disk::names(&self.layout.hosts())? {
-            if !plain_name(&name) {
-                continue;
-            }
-            let path = self.layout.host(&name).join("status");
-            let status = disk::read_bounded(&path, MESSAGE_MAX)
-                .and_then(|f| Ok((sealed::open_json::<HostStatus>(HOST, &f.bytes, &path)?, f.mtime_s)));
-            let (status, mtime_s) = match status {
-                Ok(found) => found,
-                Err(error) => {
-                    tracing::debug!(%error, host = name, "no status");
-                    // Its reports count even so, and its first status is waited for.
-                    self.hosts.entry(name).or_insert(HostSeen {
-                        beat: 0,
-                        alive_at: None,
-                        host_watched: false,
-                        report_watched: false,
-                    });
-                    continue;
-                }
-            };
-            let now = Instant::now();
-            let seen = self.hosts.entry(name.clone()).or_insert_with(|| {
-                let age = Duration::from_secs(u64::try_from(fs_now_s - mtime_s).unwrap_or(0));
-                let alive_at = if age < silence_max { now.checked_sub(age) } else { None };
-                HostSeen { beat: status.beat, alive_at, host_watched: false, report_watched: false }
-            });
-            if seen.beat != status.beat {
-                seen.beat = status.beat;
-                seen.alive_at = Some(now);
-            }
-            let alive = seen.alive_at.is_some_and(|at| now.duration_since(at) < silence_max);
-            let slots = if self.queue_config.slots == 0 { status.slots } else { self.queue_config.slots };
-            let host = Host { slots, up: alive && status.accepting };
-            if self.queue.hosts().get(&name) != Some(&host) {
-                tracing::info!(host = name, slots, up = host.up, "host");
-                self.queue.set_host(&name, host);
+    /// Learns of the hosts at the start of a term.
+    pub(super) fn meet_hosts(&mut self) -> Result<()> {
+        let mut names = disk::names(&self.layout.status())?;
+        names.extend(
+            self.queue.runs().map(|(_, run)| run.host.clone()).chain(self.queue.down.iter().cloned()),
+        );
+        for name in names.into_iter().filter(|name| plain_name(name)) {
+            if !self.hosts.known.contains_key(&name) {
+                self.hosts.known.insert(name.clone(), Known::new(self.status_of(&name)?));
+                self.hosts.to_ping.push(name);
             }
         }
         Ok(())
+    }
+
+    /// Asks some hosts for a heartbeat. True when more are left.
+    pub(super) fn ping_hosts(&mut self) -> Result<bool> {
+        for host in self.hosts.to_ping.split_off(self.hosts.to_ping.len().saturating_sub(PINGS_MAX)) {
+            disk::optional(self.disk.publish_unsynced(&self.layout.assign(&host), PING, b"", 0o644))?;
+        }
+        Ok(!self.hosts.to_ping.is_empty())
+    }
+
+    /// Reads the statuses that have changed.
+    pub(super) fn read_statuses(&mut self, changes: &Changes<Dir>) -> Result<()> {
+        let mut names = changes.names.get(&Dir::Status).cloned().unwrap_or_default();
+        if changes.scan {
+            names.extend(disk::names(&self.layout.status())?);
+        }
+        names.iter().filter(|name| plain_name(name)).try_for_each(|name| self.read_status(name))
+    }
+
+    fn read_status(&mut self, name: &str) -> Result<()> {
+        let Some(status) = self.status_of(name)? else { return Ok(()) };
+        let known = self.hosts.known.entry(name.to_owned()).or_insert_with(|| Known::new(None));
+        if known.status.as_ref().is_some_and(|old| old.beat == status.beat) {
+            return Ok(());
+        }
+        (known.status, known.heard) = (Some(status), true);
+        self.set_availability(name, Instant::now());
+        if self.queue.down.contains(name) {
+            tracing::info!(host = name, "the host is back");
+            self.decide(Record::HostState { host: name.to_owned(), down: false })?;
+            let message = format!("The host {name} is back.");
+            self.notify(Event { name: "host_up", host: name, from: "", service: "", message: &message });
+        }
+        Ok(())
+    }
+
+    /// Decides whether a host gets new runs, and returns for how long it has been silent.
+    fn set_availability(&mut self, name: &str, now: Instant) -> Duration {
+        let Some(known) = self.hosts.known.get_mut(name) else { return Duration::ZERO };
+        let silent = known.silent_for(now);
+        if let Some(status) = &known.status {
+            let slots = if self.queue_config.slots == 0 { status.slots } else { self.queue_config.slots };
+            let host = Host {
+                slots,
+                up: known.heard && status.accepting && silent < self.failover.now.host_timeout / 2,
+            };
+            if self.queue.hosts().get(name) != Some(&host) {
+                tracing::info!(host = name, slots, up = host.up, "host");
+                self.queue.set_host(name, host);
+            }
+        }
+        silent
+    }
+
+    /// Applies the table in the module's description.
+    pub(super) fn check_hosts(&mut self, now: Instant) -> Result<()> {
+        let timeout = self.failover.now.host_timeout;
+        for name in self.hosts.known.keys().cloned().collect::<Vec<_>>() {
+            let mut silent = self.set_availability(&name, now);
+            if silent >= timeout && !self.queue.down.contains(&name) {
+                // The watch may be the one that is late.
+                self.read_status(&name)?;
+                silent = self.set_availability(&name, now);
+                if silent >= timeout {
+                    self.declare_down(&name)?;
+                }
+            }
+            if self.queue.down.contains(&name) && self.queue.used(&name) > 0 {
+                self.give_up_runs(&name, silent)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn declare_down(&mut self, host: &str) -> Result<()> {
+        let status = self.hosts.known.get(host).and_then(|known| known.status.as_ref());
+        let (said_goodbye, runs) = (status.is_some_and(|status| !status.accepting), self.queue.used(host));
+        self.decide(Record::HostState { host: host.to_owned(), down: true })?;
+        if !said_goodbye || runs > 0 {
+            tracing::warn!(host, runs, "the host is down: it has sent no heartbeat");
+            let message = format!("The host {host} is down. It had {runs} running jobs.");
+            self.notify(Event { name: "host_down", host, from: "", service: "", message: &message });
+        }
+        Ok(())
+    }
+
+    /// Ends those runs of a host that is down which are due.
+    fn give_up_runs(&mut self, host: &str, silent: Duration) -> Result<()> {
+        let is_due = |key: RunKey| {
+            silent >= self.failover.now.lost_after
+                || self.queue.jobs.get(&key.job).is_some_and(|job| job.new.rerun)
+        };
+        let runs = self.queue.runs().filter(|(key, run)| run.host == host && is_due(*key));
+        let due: Vec<_> =
+            runs.map(|(key, run)| (key, (run.phase == Phase::Running).then_some(run.since_ms))).collect();
+        for (key, started_ms) in due {
+            tracing::warn!(run = %key, host, "the run is lost with its host");
+            self.end_run(key, host, Exit::lost(started_ms, now_ms(), format!("its host {host} is down")))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::layout::tests::cluster;
+    use crate::plan::laws::new_job;
+    use crate::plan::{JobId, NewJob, Verdict};
+    use crate::store::disk::Disk;
+    use crate::store::recover;
+
+    fn beat(master: &mut Master, beat: u64) {
+        let status = HostStatus {
+            host: "n".into(),
+            slots: 2,
+            arch: String::new(),
+            load_avg: 0.0,
+            mem_total_bytes: 0,
+            mem_available_bytes: 0,
+            beat,
+            accepting: true,
+        };
+        Disk::default()
+            .publish(&master.layout.status(), "n", &sealed::seal_json(HOST, &status).unwrap(), 0o644)
+            .unwrap();
+        master.scan().unwrap();
+    }
+
+    /// Lets so many seconds pass on the master's clock.
+    fn wait(master: &mut Master, now: &mut Instant, seconds: u64) {
+        for _ in 0..seconds {
+            *now += POLL;
+            master.check_hosts(*now).unwrap();
+        }
+        master.commit().unwrap();
+    }
+
+    #[test]
+    fn a_silent_host_loses_its_rerunnable_runs_first_and_the_others_later() {
+        let (_dir, layout) = cluster();
+        std::fs::create_dir_all(layout.assign("n")).unwrap();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        for (id, rerun) in [(1, true), (2, false)] {
+            master.decide(Record::Submitted(NewJob { rerun, ..new_job(id, None) })).unwrap();
+        }
+        beat(&mut master, 1);
+        let mut now = Instant::now();
+        wait(&mut master, &mut now, 20);
+        assert_eq!((master.queue.used("n"), master.queue.hosts()["n"].up), (2, false));
+        wait(&mut master, &mut now, 11);
+        let queue = recover::view(&layout).unwrap().queue;
+        assert!(queue.down.contains("n") && !queue.jobs[&JobId(1)].waiting.is_empty());
+        assert_eq!(disk::names(&layout.assign("n")).unwrap(), ["2.1.1"]);
+        wait(&mut master, &mut now, 570);
+        assert!(master.queue.finished[0].bad_ends.values().map(|end| &end.verdict).eq([&Verdict::Lost]));
+        beat(&mut master, 2);
+        assert!(master.queue.down.is_empty());
+        assert_eq!(disk::names(&layout.assign("n")).unwrap(), ["1.1.2"]);
+    }
+
+    #[test]
+    fn a_new_master_gives_no_runs_to_a_host_before_it_has_heard_it() {
+        let (_dir, layout) = cluster();
+        std::fs::create_dir_all(layout.assign("n")).unwrap();
+        beat(&mut Master::for_test(&layout, Disk::default()).unwrap(), 1);
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        master.decide(Record::Submitted(new_job(1, None))).unwrap();
+        master.scan().unwrap();
+        assert_eq!(disk::names(&layout.assign("n")).unwrap(), [PING]);
+        beat(&mut master, 2);
+        assert_eq!(master.queue.used("n"), 1);
     }
 }

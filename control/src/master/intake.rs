@@ -1,27 +1,23 @@
 //! Taking what users put into `incoming`, whoever they are and whatever it is.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::Master;
 use crate::clock::now_ms;
-use crate::config::{
-    CLAIM_AGE_MAX_S, ID_WINDOW, INTAKE_MAX, MESSAGE_MAX, REJECTED_MAX, SUBMISSION_MAX, UNFINISHED_AGE_MAX_S,
-};
-use crate::error::{At, Error, Result};
+use crate::config::{ID_WINDOW, INTAKE_MAX, MESSAGE_MAX, SUBMISSION_MAX};
+use crate::error::{Error, Result, shown};
 use crate::layout::exists;
 use crate::plan::ids::plain_number;
 use crate::plan::{JobId, NewJob, Refusal};
-use crate::store::disk::{self, UNFINISHED};
 use crate::store::message::{COMMAND, COMMAND_PREFIX, Command, JOB_PREFIX};
-use crate::store::{claims, sealed, submission};
-use crate::users;
+use crate::store::{claims, disk, sealed, submission};
 
 impl Master {
     /// Takes submissions and commands; true when there are more than one round takes.
     pub(super) fn take_in(&mut self) -> Result<bool> {
         let dir = self.layout.incoming();
         let mut names = disk::names(&dir)?;
+        self.ignored.retain(|name| names.binary_search(name).is_ok());
         names.retain(|n| !self.ignored.contains(n));
         let commands: Vec<String> = names.iter().filter(|n| n.starts_with(COMMAND_PREFIX)).cloned().collect();
         if !commands.is_empty() {
@@ -64,7 +60,7 @@ impl Master {
                 None => Ok(()),
             },
             Err(e) if e.is_not_found() => Ok(()),
-            Err(error @ (Error::Format { .. } | Error::Newer { .. } | Error::Config(_))) => {
+            Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
                 self.reject(name, &error.to_string())
             }
             Err(error) => Err(error),
@@ -91,15 +87,15 @@ impl Master {
     }
 
     /// Reads a submission as what it is: somebody's file.
-    fn judge(&self, id: JobId, path: &Path) -> Result<NewJob> {
-        let refuse = |reason: String| Error::Format { path: path.to_path_buf(), reason };
+    fn judge(&mut self, id: JobId, path: &Path) -> Result<NewJob> {
+        let refuse = |reason: String| Error::Format { path: shown(path), reason };
         let first = self.queue.accepted.first_gap(1);
         if id.0 >= first.saturating_add(ID_WINDOW) {
             return Err(refuse("its number is out of bounds".into()));
         }
         let found = disk::read_bounded(path, SUBMISSION_MAX)?;
         match claims::claimer(&self.layout, id)? {
-            Some((uid, _)) if uid == found.uid => {}
+            Some(uid) if uid == found.uid => {}
             _ => return Err(refuse(format!("number {id} wasn't claimed by its owner"))),
         }
         let (spec, _) = submission::decode(&found.bytes, path)?;
@@ -109,23 +105,7 @@ impl Master {
         if spec.priority > 0 && found.uid != 0 {
             return Err(refuse("only root may raise a priority".into()));
         }
-        let owner = users::by_uid(found.uid)?
-            .ok_or_else(|| refuse(format!("its owner, uid {}, isn't a known user", found.uid)))?;
-        Ok(NewJob {
-            id,
-            name: spec.name,
-            owner: owner.name,
-            uid: found.uid,
-            group: owner.group,
-            submitted_ms: spec.submitted_ms,
-            array: spec.array,
-            task_limit: spec.task_limit,
-            priority: spec.priority,
-            rerun: spec.rerun.unwrap_or(self.queue_config.rerun),
-            hold: spec.hold,
-            account: spec.account,
-            digest: submission::digest(&found.bytes),
-        })
+        Ok(spec.into_job(&found, self.owners.names(found.uid), self.queue_config.rerun))
     }
 
     fn take_command(&mut self, name: &str) -> Result<()> {
@@ -140,7 +120,7 @@ impl Master {
             }
             Err(error) => return Err(error),
         };
-        let by = users::by_uid(uid)?.map_or_else(|| uid.to_string(), |p| p.name);
+        let (by, _) = self.owners.names(uid);
         let decided = match &command {
             Command::Delete { job, tasks, force } => {
                 // Forcing frees a slot that may still be in use: not for users.
@@ -158,96 +138,65 @@ impl Master {
         Ok(())
     }
 
-    /// Moves a file nobody can use out of the way, or removes it when many were moved before.
+    /// Moves a file that nobody can use into `rejected`.
     fn reject(&mut self, name: &str, reason: &str) -> Result<()> {
-        let path = self.layout.incoming().join(name);
+        /// Leaves room for the unique prefix within the longest file name.
+        const NAME_KEPT: usize = 32;
         tracing::warn!(file = ?name, reason, "refused from incoming");
-        let kept = disk::names(&self.layout.rejected())?.len();
-        let is_dir = match std::fs::symlink_metadata(&path) {
-            Ok(meta) => meta.is_dir(),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            Err(e) => return Err(e).at("stat", &path),
-        };
-        let done = if kept < REJECTED_MAX {
-            self.disk.rename(&path, &self.layout.rejected().join(format!("{}.{name}", disk::unique())))
-        } else if is_dir {
-            self.disk.remove_tree(&path)
-        } else {
-            self.disk.remove(&path)
-        };
-        match done {
-            Err(error @ Error::Io { .. }) if !error.is_not_found() => {
+        let kept = format!("{}.{}", disk::unique(), name.chars().take(NAME_KEPT).collect::<String>());
+        match self.disk.rename(&self.layout.incoming().join(name), &self.layout.rejected().join(kept)) {
+            Err(error) if error.is_not_found() => {}
+            Err(error @ Error::Io { .. }) if !error.is_outage() => {
                 tracing::warn!(%error, "it stays and is ignored");
-                if self.ignored.len() < REJECTED_MAX {
-                    self.ignored.push(name.to_owned());
-                }
-                Ok(())
+                self.ignored.insert(name.to_owned());
             }
-            Err(error) if !error.is_not_found() => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Moves `first-id` on, removes claims below it, gives up old claims and old unfinished files.
-    pub(super) fn tidy(&mut self) -> Result<()> {
-        let fs_now_s = disk::read_bounded(&self.layout.master().join("active"), MESSAGE_MAX)?.mtime_s;
-        let dir = self.layout.ids();
-        let mut too_old = Vec::new();
-        let first = self.queue.accepted.first_gap(1);
-        let moved = first > self.first_id;
-        if moved {
-            claims::set_first_id(&self.disk, &self.layout, first)?;
-            self.first_id = first;
-        }
-        for name in disk::names(&dir)? {
-            let path = dir.join(&name);
-            let Some(id) = plain_number(&name).filter(|id| *id < first.saturating_add(ID_WINDOW)) else {
-                self.remove_foreign(&path)?;
-                continue;
-            };
-            if id < first {
-                self.remove_foreign(&path)?;
-            } else if !self.queue.accepted.contains(id)
-                && claims::claimer(&self.layout, JobId(id))?
-                    .is_some_and(|(_, at)| fs_now_s - at > CLAIM_AGE_MAX_S)
-                && !exists(&self.layout.incoming().join(format!("{JOB_PREFIX}{id}")))?
-            {
-                too_old.push(JobId(id));
-            }
-        }
-        for job in too_old {
-            if let Some(record) = self.queue.abandon(job) {
-                tracing::info!(%job, "number given up: claimed long ago and never submitted");
-                self.decide(record)?;
-            }
-        }
-        self.commit()?;
-        self.sweep_unfinished_of_users(fs_now_s)
-    }
-
-    fn sweep_unfinished_of_users(&self, fs_now_s: i64) -> Result<()> {
-        let dir = self.layout.incoming();
-        for entry in std::fs::read_dir(&dir).at("list", &dir)? {
-            let entry = entry.at("list", &dir)?;
-            let unfinished = entry.file_name().to_string_lossy().starts_with(UNFINISHED);
-            let old = || entry.metadata().is_ok_and(|m| fs_now_s - m.ctime() > UNFINISHED_AGE_MAX_S);
-            if unfinished && old() {
-                self.remove_foreign(&entry.path())?;
-            }
+            other => other?,
         }
         Ok(())
     }
+}
 
-    /// Removes what a user made, file or directory.
-    fn remove_foreign(&self, path: &Path) -> Result<()> {
-        let is_dir = std::fs::symlink_metadata(path).is_ok_and(|m| m.is_dir());
-        let removed = if is_dir { self.disk.remove_tree(path) } else { self.disk.remove(path) };
-        match removed {
-            Err(error @ Error::Io { .. }) => {
-                tracing::warn!(%error, "left where it is");
-                Ok(())
-            }
-            other => other,
-        }
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::layout::Layout;
+    use crate::layout::tests::cluster;
+    use crate::store::disk::Disk;
+
+    fn swap_for_a_directory(path: &Path) {
+        fs::remove_file(path).unwrap();
+        fs::create_dir_all(path.join("not/empty")).unwrap();
+    }
+
+    fn delete(layout: &Layout, job: JobId) {
+        crate::cli::hand_in(layout, &Command::Delete { job, tasks: None, force: false }).unwrap();
+    }
+
+    /// The user acts between the master's reading of a file and its next use of the name.
+    #[test]
+    fn files_swapped_for_directories_during_intake_stop_no_master() {
+        let (_dir, layout) = cluster();
+        let id = claims::claim(&layout).unwrap();
+        let submitted = layout.incoming().join(format!("{JOB_PREFIX}{id}"));
+        fs::write(&submitted, submission::encode(&submission::tests::spec(id.0), b"true\n").unwrap())
+            .unwrap();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        master.take_in().unwrap();
+        swap_for_a_directory(&submitted);
+        master.commit().unwrap();
+        assert!(layout.spool().join(id.to_string()).is_dir());
+
+        delete(&layout, id);
+        master.take_in().unwrap();
+        swap_for_a_directory(&master.handled[0]);
+        master.commit().unwrap();
+        assert!(master.queue.jobs.is_empty());
+        // As an earlier release has left it.
+        fs::create_dir_all(layout.spool().join("9/full")).unwrap();
+        Master::for_test(&layout, Disk::default()).unwrap().scan().unwrap();
+        assert_eq!([layout.spool(), layout.incoming()].map(|dir| disk::names(&dir).unwrap().len()), [0, 0]);
     }
 }

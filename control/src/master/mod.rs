@@ -1,144 +1,64 @@
-//! The master: takes in what users submitted and agents reported, lets the law decide, writes it down, carries it out.
+//! The master: accepts jobs, assigns them to hosts and writes the accounting.
 //!
-//! One round ([`Master::step`]) is: look, decide, journal with one fsync, write accounting lines, carry out effects. Everything
-//! outside follows from the journal; a crash between any two acts is mended by the next master's start.
+//! [`run`] is the life of a master process: standby, active, and standby again. While it is active it repeats one
+//! round (`Master::step`): read what has changed, decide, journal with one fsync, carry out the effects. Everything
+//! outside follows from the journal, so the next master repairs a crash between any two steps.
 //!
 //! 1. Nothing is carried out that isn't on stable storage in the journal. `every_job_ends_once_whatever_crashes_where`
 //! 2. A file in `incoming` is judged by its owner, its claim and its content; whatever it is, the master goes on.
 //!    `hostile_incoming_files_are_moved_aside`
-//! 3. EIO means that somebody else is the master: no further write. (Every write of this room maps EIO to
-//!    [`Error::Fenced`], and `run` ends on it.)
+//! 3. The master holds a guarded lock, so the mount rejects all its changes once another master can be active.
 //! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master begins anew.
 //!    `an_accepted_submission_that_cannot_be_read_stays`, `a_report_that_cannot_be_read_stays`
 
+pub mod admin;
 mod effects;
 mod hosts;
 mod intake;
+mod owners;
+mod process;
+pub mod repair;
 mod reports;
+mod tidy;
 
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]
 mod unreadable;
 
-use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions, TryLockError};
-use std::os::unix::fs::OpenOptionsExt;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::clock::now_ms;
+pub use process::run;
+
+use crate::clock::{SteadyClock, now_ms};
+use crate::config::failover::FailoverFile;
 use crate::config::{DISPATCH_MAX, MasterConfig, QueueConfig, SNAPSHOT_EVERY, load_queue};
-use crate::error::{At, Error, Result};
+use crate::error::{Error, Result};
+use crate::ha::hook::{self, Event};
 use crate::layout::Layout;
 use crate::plan::{Effect, Queue, Record};
-use crate::stop::Stop;
 use crate::store::disk::Disk;
 use crate::store::journal::{self, Journal, Part};
 use crate::store::ledger::LedgerFile;
 use crate::store::message::{Active, MASTER};
-use crate::store::{recover, sealed, snapshot};
-use crate::watch::{POLL, Wake, Watch};
-use hosts::HostSeen;
+use crate::store::recover::Follower;
+use crate::store::{sealed, snapshot};
+use crate::watch::{Changes, POLL};
 
-/// Pause before another try after a failure that may pass, as a full disk.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How often `master/active` is renewed and the hosts are looked at without being asked.
-const HEARTBEAT: Duration = Duration::from_secs(5);
-/// How often numbers and unfinished files are tidied up.
-const TIDY: Duration = Duration::from_secs(1);
+/// The name of the file in `master/` that says who is active.
+const ACTIVE: &str = "active";
+/// How often that file is replaced.
+const ANNOUNCE_EVERY: Duration = Duration::from_secs(5);
 
-/// What a round looks at.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Look {
-    /// `jobs/incoming`.
+/// The directories that the master watches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Dir {
     Incoming,
-    /// `hosts`, or a host's status.
-    Hosts,
-    /// One host's `report`.
-    Reports(String),
-}
-
-/// Runs the master until `stop` is set. While another master holds the lock, it stands by.
-///
-/// # Errors
-/// [`Error::Fenced`] when the storage says that somebody else is the master now; damage of the files; wrong settings. What may pass
-/// by itself, as a full disk, is tried again.
-pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
-    let layout = Layout::new(&config.root);
-    layout.cluster_id()?;
-    loop {
-        match stand_and_serve(config, &layout, stop) {
-            Ok(()) => return Ok(()),
-            Err(error @ Error::Io { .. }) => {
-                tracing::error!(%error, "the master begins anew in a second");
-                if stop.wait(RETRY_PAUSE) {
-                    return Ok(());
-                }
-            }
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-/// One try: wait for the lock, serve. The lock is taken anew each time, as the mount may be another one by then.
-fn stand_and_serve(config: &MasterConfig, layout: &Layout, stop: &Stop) -> Result<()> {
-    let Some(_lock) = lock(layout, stop)? else { return Ok(()) };
-    let mut watch = Watch::new(stop.clone());
-    term(config, layout, stop, &mut watch)
-}
-
-/// Waits for the lock that makes a master; `None` when stopped meanwhile.
-fn lock(layout: &Layout, stop: &Stop) -> Result<Option<File>> {
-    let path = layout.master().join("lock");
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o644)
-        .open(&path)
-        .at("open", &path)?;
-    let mut told = false;
-    loop {
-        match file.try_lock() {
-            Ok(()) => return Ok(Some(file)),
-            Err(TryLockError::WouldBlock) => {
-                if !told {
-                    tracing::info!(path = %path.display(), "another master is active: standing by");
-                    told = true;
-                }
-            }
-            Err(TryLockError::Error(e)) => return Err(e).at("lock", &path),
-        }
-        if stop.wait(Duration::from_millis(100)) {
-            return Ok(None);
-        }
-    }
-}
-
-fn term(config: &MasterConfig, layout: &Layout, stop: &Stop, watch: &mut Watch<Look>) -> Result<()> {
-    watch.add(&layout.incoming(), Look::Incoming);
-    watch.add(&layout.hosts(), Look::Hosts);
-    let mut master = Master::open(config.clone(), Disk::default())?;
-    let mut everything = true;
-    let mut looks = Vec::new();
-    while !stop.is_set() {
-        let more = if everything { master.step(None)? } else { master.step(Some(&looks))? };
-        everything = false;
-        looks.clear();
-        // What happened in a directory before it was watched isn't told: look once more before waiting.
-        if master.watch_hosts(watch) || more {
-            everything = true;
-            continue;
-        }
-        match watch.wait(POLL, &[]) {
-            Wake::Stopped => break,
-            Wake::LookEverywhere => everything = true,
-            Wake::Changed(tags) => looks.extend(tags),
-        }
-    }
-    master.close()
+    Reports,
+    Status,
+    Config,
 }
 
 /// A master in its term.
@@ -148,104 +68,109 @@ pub(crate) struct Master {
     layout: Layout,
     disk: Disk,
     queue_config: QueueConfig,
+    failover: FailoverFile,
     queue: Queue,
     seq: u64,
     /// Records behind the last snapshot.
     tail: u64,
     journal: Journal,
     ledger: LedgerFile,
-    hosts: BTreeMap<String, HostSeen>,
+    hosts: hosts::Hosts,
+    owners: owners::Owners,
+    tidy: tidy::Tidy,
     since_ms: i64,
+    clock: SteadyClock,
     /// Decided in this round, not yet journaled.
     batch: Vec<Record>,
     effects: Vec<Effect>,
     /// Files to remove once the round's decisions are durable, in this order.
     handled: Vec<PathBuf>,
     /// Files in `incoming` that can't even be moved away; looked over.
-    ignored: Vec<String>,
-    next_heartbeat: Instant,
-    next_tidy: Instant,
-    first_id: u64,
+    ignored: BTreeSet<String>,
+    next_announcement: Instant,
+    next_tick: Instant,
 }
 
 impl Master {
-    /// Begins a term: the caller holds the lock.
-    pub fn open(config: MasterConfig, disk: Disk) -> Result<Master> {
-        let layout = Layout::new(&config.root);
+    /// Begins a term from what `follower` has read so far. The caller holds the lock.
+    pub fn open(config: MasterConfig, layout: Layout, disk: Disk, follower: Follower) -> Result<Master> {
         let queue_config = load_queue(&layout)?;
-        let recovered = recover::take_over(&disk, &layout)?;
+        let recovered = follower.take_over(&disk, &layout)?;
         let mut ledger = LedgerFile::open(&disk, &layout)?;
         ledger.redo(&layout, recovered.ledgers.iter().map(|(_, ledger)| ledger))?;
         let part = Part { term: recovered.term + 1, part: 1 };
         let journal = Journal::create(&disk, &layout.journal(), part, recovered.seq + 1)?;
-        let first_id = crate::store::claims::first_id(&layout)?;
         let now = Instant::now();
         let mut master = Master {
+            owners: owners::Owners::new(&recovered.queue),
+            tidy: tidy::Tidy::new(&layout)?,
             layout,
             disk,
             queue_config,
+            failover: FailoverFile::default(),
             queue: recovered.queue,
             seq: recovered.seq,
             tail: recovered.tail,
             journal,
             ledger,
-            hosts: BTreeMap::new(),
+            hosts: hosts::Hosts::default(),
             since_ms: now_ms(),
+            clock: SteadyClock::new(),
             batch: Vec::new(),
             effects: Vec::new(),
             handled: Vec::new(),
-            ignored: Vec::new(),
-            next_heartbeat: now,
-            next_tidy: now,
-            first_id,
+            ignored: BTreeSet::new(),
+            next_announcement: now,
+            next_tick: now,
             config,
         };
-        master.heartbeat()?;
+        master.failover.reload(&master.layout)?;
         master.tidy_after_crash()?;
-        master.look_at_hosts()?;
+        master.meet_hosts()?;
         let outstanding = master.queue.outstanding();
         master.carry_out(outstanding)?;
-        tracing::info!(
-            term = part.term,
-            jobs = master.queue.jobs.len(),
-            runs = master.queue.runs().count(),
-            "master active"
-        );
+        master.announce_takeover()?;
         Ok(master)
     }
 
-    /// One round. `looks` says where something changed; `None`: look everywhere. True when there is more to do at once.
-    pub fn step(&mut self, looks: Option<&[Look]>) -> Result<bool> {
-        let wants = |look: &Look| looks.is_none_or(|l| l.contains(look));
-        let now = Instant::now();
-        if now >= self.next_heartbeat {
-            self.heartbeat()?;
-            self.next_heartbeat = now + HEARTBEAT;
+    /// One round. True when there is more to do at once.
+    pub fn step(&mut self, changes: &Changes<Dir>) -> Result<bool> {
+        if changes.touches(&Dir::Config) {
+            self.failover.reload(&self.layout)?;
         }
-        if wants(&Look::Hosts) {
-            self.look_at_hosts()?;
-        }
+        self.read_statuses(changes)?;
         let mut more = false;
-        if wants(&Look::Incoming) {
+        if changes.touches(&Dir::Incoming) {
             more |= self.take_in()?;
         }
-        let names: Vec<String> = self.hosts.keys().cloned().collect();
-        for host in names {
-            if wants(&Look::Reports(host.clone())) {
-                more |= self.take_reports(&host)?;
-            }
+        if changes.touches(&Dir::Reports) {
+            more |= self.take_reports()?;
         }
         more |= self.dispatch()?;
         self.commit()?;
-        if now >= self.next_tidy {
-            self.tidy()?;
-            self.next_tidy = now + TIDY;
+        more |= self.ping_hosts()?;
+        if Instant::now() >= self.next_tick {
+            self.tick()?;
         }
-        let due = SNAPSHOT_EVERY.max(self.queue.jobs.len() as u64 / 4);
-        if self.tail >= due {
+        if self.tail >= SNAPSHOT_EVERY.max(self.queue.jobs.len() as u64 / 4) {
             self.snapshot()?;
         }
         Ok(more)
+    }
+
+    /// The work that depends on time and not on changes.
+    fn tick(&mut self) -> Result<()> {
+        let now = Instant::now();
+        self.next_tick = now + POLL;
+        self.clock.report_jump();
+        if now >= self.next_announcement {
+            self.announce()?;
+        }
+        self.check_hosts(now)?;
+        self.name_owners()?;
+        self.tidy(now)?;
+        self.dispatch()?;
+        self.commit()
     }
 
     /// Ends the term in good order: the next one has nothing to replay.
@@ -255,6 +180,10 @@ impl Master {
             self.snapshot()?;
         }
         self.ledger.sync()
+    }
+
+    fn term(&self) -> u64 {
+        self.journal.part().term
     }
 
     fn dispatch(&mut self) -> Result<bool> {
@@ -274,22 +203,22 @@ impl Master {
         Ok(())
     }
 
-    /// Makes the round's decisions durable, then carries them out.
+    /// Makes the round's decisions durable, then carries them out. Those that start jobs come before the clean-up.
     fn commit(&mut self) -> Result<()> {
         let batch = std::mem::take(&mut self.batch);
         self.journal.append(&batch)?;
         self.tail += batch.len() as u64;
+        let is_clean_up = |effect: &Effect| matches!(effect, Effect::Withdraw(..) | Effect::Drop(_));
+        let (clean_up, urgent) = std::mem::take(&mut self.effects).into_iter().partition(is_clean_up);
+        self.carry_out(urgent)?;
         self.ledger.write(batch.iter().filter_map(|r| match r {
             Record::Ended { ledger, .. } => ledger.as_ref(),
             _ => None,
         }))?;
-        let effects = std::mem::take(&mut self.effects);
-        self.carry_out(effects)?;
-        for path in std::mem::take(&mut self.handled) {
-            self.disk.remove(&path)?;
-        }
         // Other machines see it only then: whoever waited for a job may ask for its line next.
-        self.ledger.sync()
+        self.ledger.sync()?;
+        self.carry_out(clean_up)?;
+        std::mem::take(&mut self.handled).iter().try_for_each(|path| self.discard(path))
     }
 
     /// Publishes a snapshot and begins a new journal part; older parts go.
@@ -303,18 +232,43 @@ impl Master {
         Ok(())
     }
 
-    fn heartbeat(&mut self) -> Result<()> {
-        let active = Active {
-            host: self.config.hostname.clone(),
-            pid: std::process::id(),
-            term: self.journal.part().term,
-            since_ms: self.since_ms,
-        };
-        self.disk.publish_unsynced(
-            &self.layout.master(),
-            "active",
-            &sealed::seal_json(MASTER, &active)?,
-            0o644,
-        )
+    fn announce(&mut self) -> Result<()> {
+        self.next_announcement = Instant::now() + ANNOUNCE_EVERY;
+        let (host, pid) = (self.config.hostname.clone(), std::process::id());
+        let active = Active { host, pid, term: self.term(), since_ms: self.since_ms };
+        self.disk.publish_unsynced(&self.layout.master(), ACTIVE, &sealed::seal_json(MASTER, &active)?, 0o644)
+    }
+
+    fn announce_takeover(&mut self) -> Result<()> {
+        let before = admin::active(&self.layout)?;
+        self.announce()?;
+        let host = &self.config.hostname;
+        tracing::info!(
+            term = self.term(),
+            jobs = self.queue.jobs.len(),
+            runs = self.queue.runs().count(),
+            "master active"
+        );
+        if let Some(Active { host: from, .. }) = before.filter(|before| before.host != *host) {
+            let message = format!("The master on {host} has taken over from the one on {from}.");
+            self.notify(Event { name: "master_failover", host, from: &from, service: "", message: &message });
+        }
+        Ok(())
+    }
+
+    fn notify(&self, event: Event<'_>) {
+        hook::notify(self.failover.now.notify.as_deref(), event);
+    }
+}
+
+#[cfg(test)]
+impl Master {
+    /// A master without a lock, for tests that call its rounds themselves.
+    pub fn for_test(layout: &Layout, disk: Disk) -> Result<Master> {
+        Master::open(MasterConfig::new(layout.root()), layout.clone(), disk, Follower::default())
+    }
+
+    pub fn scan(&mut self) -> Result<bool> {
+        self.step(&Changes::everything())
     }
 }

@@ -1,82 +1,73 @@
 //! Taking what agents report.
 
 use super::Master;
-use crate::config::{INTAKE_MAX, MESSAGE_MAX};
+use crate::config::INTAKE_MAX;
 use crate::error::{Error, Result};
-use crate::plan::{Effect, Record, RunKey, accounting};
-use crate::store::message::{ENDED_SUFFIX, REPORT, Report, STARTED_SUFFIX};
+use crate::plan::{Effect, Exit, Record, RunKey, accounting};
+use crate::store::message::{REPORT, Report, ReportName};
 use crate::store::{disk, sealed};
 
 impl Master {
-    /// Takes one host's reports; true when there are more than one round takes.
-    pub(super) fn take_reports(&mut self, host: &str) -> Result<bool> {
-        let dir = self.layout.report(host);
-        let names = match disk::names(&dir) {
-            Err(e) if e.is_not_found() => return Ok(false),
-            other => other?,
-        };
-        let more = names.len() > INTAKE_MAX;
-        // "started" before "ended" of the same run: the times of both are kept.
-        let mut names: Vec<String> = names.into_iter().take(INTAKE_MAX).collect();
-        names.sort_by_key(|n| n.ends_with(ENDED_SUFFIX));
-        self.ledger.refresh(&self.layout)?;
-        for name in names {
-            let path = dir.join(&name);
-            let key = [STARTED_SUFFIX, ENDED_SUFFIX].iter().find_map(|s| name.strip_suffix(s));
-            let Some(key) = key.and_then(|k| k.parse::<RunKey>().ok()) else {
-                tracing::warn!(path = %path.display(), "not a report: ignored");
-                continue;
-            };
-            let report = disk::read_bounded(&path, MESSAGE_MAX)
-                .and_then(|f| sealed::open_json::<Report>(REPORT, &f.bytes, &path));
-            let report = match report {
-                Ok(report) => report,
-                Err(e) if e.is_not_found() => continue,
-                Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
-                    // The agent writes it again as long as the assignment is there.
-                    tracing::warn!(%error, "damaged report removed");
-                    self.handled.push(path);
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            let ours = self.queue.live(key).is_some_and(|(_, run)| run.host == host);
-            if !ours {
-                // Over for us already: a crash kept its files.
-                self.effects.push(Effect::Withdraw(key, host.to_owned()));
-                continue;
-            }
-            match report {
-                Report::Started { key: said, at_ms } if said == key => {
-                    if let Some(record) = self.queue.report_started(key, at_ms) {
-                        self.decide(record)?;
-                    }
-                    self.handled.push(path);
-                }
-                Report::Ended { key: said, exit } if said == key => {
-                    if let Some(record) = self.queue.report_ended(key, exit) {
-                        let record = self.with_ledger(record, host);
-                        self.decide(record)?;
-                    }
-                }
-                _ => {
-                    tracing::warn!(path = %path.display(), "a report under another's name removed");
-                    self.handled.push(path);
-                }
+    /// Takes the reports of all hosts; true when there are more than one round takes.
+    pub(super) fn take_reports(&mut self) -> Result<bool> {
+        let mut reports = Vec::new();
+        for name in disk::names(&self.layout.reports())? {
+            match ReportName::parse(&name) {
+                Some(report) => reports.push(report),
+                None => self.drop_report(&name, "it is not a report"),
             }
         }
+        reports.sort_unstable();
+        let more = reports.len() > INTAKE_MAX;
+        reports.iter().take(INTAKE_MAX).try_for_each(|name| self.take_report(name))?;
         Ok(more)
     }
 
-    /// Adds the accounting line of a run that began.
-    fn with_ledger(&mut self, mut record: Record, host: &str) -> Record {
-        if let Record::Ended { key, exit, ledger, .. } = &mut record
-            && (exit.started_ms.is_some() || exit.lost)
-            && let Some((job, _)) = self.queue.live(*key)
-        {
-            let line = accounting::line(&self.queue_config.name, host, job, key.task, exit);
-            *ledger = Some(self.ledger.place(line));
+    fn take_report(&mut self, name: &ReportName) -> Result<()> {
+        let (key, path) = (name.key, self.layout.reports().join(name.to_string()));
+        let report = match sealed::read_json::<Report>(REPORT, &path) {
+            Ok(None) => return Ok(()),
+            Ok(Some(report)) => report,
+            Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
+                // The agent writes it again as long as the assignment is there.
+                self.drop_report(&name.to_string(), &error.to_string());
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        if self.queue.live(key).is_none_or(|(_, run)| run.host != name.host) {
+            // A crash has kept its files, or its host was down.
+            self.effects.push(Effect::Withdraw(key, name.host.clone()));
+            self.handled.push(path);
+            return Ok(());
         }
-        record
+        match report {
+            Report::Started { key: said, at_ms } if said == key => {
+                self.queue.report_started(key, at_ms).map_or(Ok(()), |record| self.decide(record))?;
+            }
+            Report::Ended { key: said, exit } if said == key => self.end_run(key, &name.host, exit)?,
+            _ => tracing::warn!(report = %name, "a report about another run is removed"),
+        }
+        self.handled.push(path);
+        Ok(())
+    }
+
+    fn drop_report(&mut self, name: &str, reason: &str) {
+        tracing::warn!(name, reason, "a damaged report is removed");
+        self.handled.push(self.layout.reports().join(name));
+    }
+
+    /// Ends a live run, with an accounting line if it may have begun.
+    pub(super) fn end_run(&mut self, key: RunKey, host: &str, exit: Exit) -> Result<()> {
+        let Some(mut record) = self.queue.report_ended(key, exit) else { return Ok(()) };
+        if let Record::Ended { exit, ledger, .. } = &mut record
+            && (exit.started_ms.is_some() || exit.lost)
+            && let Some((job, _)) = self.queue.live(key)
+        {
+            self.ledger.refresh(&self.layout)?;
+            *ledger =
+                Some(self.ledger.place(accounting::line(&self.queue_config.name, host, job, key.task, exit)));
+        }
+        self.decide(record)
     }
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use crate::agent::spool::{self, Spool};
 use crate::agent::{Agent, Launch};
 use crate::clock::now_ms;
-use crate::config::{AgentConfig, MasterConfig};
+use crate::config::AgentConfig;
 use crate::error::{Error, Result};
 use crate::layout::{self, Layout};
 use crate::master::Master;
@@ -243,18 +243,16 @@ impl World {
         if self.master.is_none() {
             let crasher = self.master_crash.clone();
             self.arm(&crasher);
-            let mut config = MasterConfig::new(self.layout.root());
-            config.host_silence_max_ms = 3_600_000;
-            self.master = crashed(Master::open(config, Disk::faulty(crasher)));
+            self.master = crashed(Master::for_test(&self.layout, Disk::faulty(crasher)));
         }
         let (snapshot, tidy) = (self.dice.one_in(12), self.dice.one_in(6));
         let Some(master) = &mut self.master else {
             self.crashes += 1;
             return;
         };
-        let mut result = master.step(None).map(|_| ());
+        let mut result = master.scan().map(|_| ());
         if result.is_ok() && tidy {
-            result = master.tidy();
+            result = master.tidy(std::time::Instant::now());
         }
         if result.is_ok() && snapshot {
             result = master.snapshot();
@@ -274,11 +272,12 @@ impl World {
             let mut config = AgentConfig::new(self.layout.root(), &path);
             config.hostname = HOST.into();
             config.slots = Some(SLOTS);
+            config.report_start_after_ms = 0;
             let open = || {
                 let spool = Spool::open(&disk, &path)?;
                 spool.bind(&disk, &self.layout)?;
-                let _lock = crate::agent::enroll(&disk, &self.layout, HOST)?;
-                let mut agent = Agent::open(config, disk.clone(), spool)?;
+                crate::agent::make_directories(&disk, &self.layout, HOST)?;
+                let mut agent = Agent::open(config, self.layout.clone(), disk.clone(), spool)?;
                 agent.beat(true)?;
                 Ok(agent)
             };
@@ -288,7 +287,7 @@ impl World {
             self.crashes += 1;
             return;
         };
-        if crashed(agent.step(&mut self.shepherds)).is_none() {
+        if crashed(agent.step(&mut self.shepherds, &crate::watch::Changes::everything())).is_none() {
             self.agent = None;
             self.crashes += 1;
         }
@@ -440,7 +439,7 @@ impl World {
         let found = recover::view(&self.layout).unwrap().queue;
         let (a, b) = (&found, &self.master.as_ref().unwrap().queue);
         assert_eq!((&a.jobs, &a.accepted, &a.finished), (&b.jobs, &b.accepted, &b.finished));
-        for dir in [self.layout.spool(), self.layout.assign(HOST), self.layout.report(HOST)] {
+        for dir in [self.layout.spool(), self.layout.assign(HOST), self.layout.reports()] {
             let left: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name()).collect();
             assert!(left.is_empty(), "left in {}: {left:?}", dir.display());
         }

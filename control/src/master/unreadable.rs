@@ -8,16 +8,15 @@ use std::path::Path;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::Master;
-use crate::config::MasterConfig;
 use crate::error::{Error, Result};
 use crate::layout::Layout;
 use crate::layout::tests::cluster;
 use crate::store::disk::Disk;
-use crate::store::message::{ENDED_SUFFIX, JOB_PREFIX};
+use crate::store::message::JOB_PREFIX;
 use crate::store::{claims, submission};
 
 fn one_round(layout: &Layout) -> Result<bool> {
-    Master::open(MasterConfig::new(layout.root()), Disk::default())?.step(None)
+    Master::for_test(layout, Disk::default())?.scan()
 }
 
 /// A round in which nobody, not even root, can read `path`: it fails for that, and the file stays.
@@ -52,8 +51,7 @@ fn an_accepted_submission_that_cannot_be_read_stays() {
 #[test]
 fn a_report_that_cannot_be_read_stays() {
     let (_dir, layout) = cluster();
-    let report = layout.report("node1").join(format!("1.1.1{ENDED_SUFFIX}"));
-    fs::create_dir_all(layout.report("node1")).unwrap();
+    let report = layout.reports().join("1.1.1@node1.ended");
     fs::write(&report, "damaged").unwrap();
     assert_stays_while_unreadable(&layout, &report);
     one_round(&layout).unwrap();

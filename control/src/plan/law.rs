@@ -19,6 +19,8 @@ pub enum Effect {
     Assign(RunKey, String),
     /// The host is to end this run.
     Kill(RunKey, String),
+    /// The run is over for the queue, but its processes may live: they are to change the filesystem no more.
+    Fence(RunKey, String),
     /// The run is over for the queue: assignment, kill request and reports go.
     Withdraw(RunKey, String),
     /// The job is over: its submission goes from the spool.
@@ -54,6 +56,8 @@ pub struct Queue {
     pub accepted: Ranges,
     /// The last [`FINISHED_MAX`] jobs that are over, oldest first.
     pub finished: VecDeque<Finished>,
+    /// Hosts that have been silent for `host_timeout`. Nobody knows the state of their runs.
+    pub down: BTreeSet<String>,
     /// Derived: runs on each host.
     used: BTreeMap<String, u32>,
     /// Derived: jobs with something to dispatch, in the order they get slots.
@@ -126,6 +130,11 @@ impl Queue {
     /// A host reported itself, or fell silent.
     pub fn set_host(&mut self, name: &str, host: Host) {
         self.hosts.insert(name.to_owned(), host);
+    }
+
+    /// A host was removed.
+    pub fn forget_host(&mut self, name: &str) {
+        self.hosts.remove(name);
     }
 
     /// The live run of this name.
@@ -342,6 +351,9 @@ impl Queue {
             Record::Ended { key, exit, verdict, .. } => {
                 self.run_mut(*key)?;
                 let host = self.take_run(*key);
+                if exit.lost {
+                    effects.push(Effect::Fence(*key, host.clone()));
+                }
                 effects.push(Effect::Withdraw(*key, host));
                 let job = self.job_mut(key.job)?;
                 match verdict {
@@ -392,7 +404,7 @@ impl Queue {
                     if *force {
                         let host = self.take_run(key);
                         self.job_mut(*id)?.end_task(key.task, end.clone());
-                        effects.push(Effect::Withdraw(key, host));
+                        effects.extend([Effect::Fence(key, host.clone()), Effect::Withdraw(key, host)]);
                     } else {
                         let run = self.run_mut(key)?;
                         run.deleting = true;
@@ -417,6 +429,12 @@ impl Queue {
                     }
                 }
                 self.reindex(*id);
+            }
+            Record::HostState { host, down: true } => _ = self.down.insert(host.clone()),
+            Record::HostState { host, down: false } => _ = self.down.remove(host),
+            Record::OwnerNamed { job, owner, group } => {
+                let new = &mut self.job_mut(*job)?.new;
+                (new.owner, new.group) = (owner.clone(), group.clone());
             }
         }
         Ok(effects)

@@ -106,6 +106,22 @@ pub struct Exit {
     pub usage: Usage,
 }
 
+impl Exit {
+    /// The end of a run whose outcome nobody knows.
+    #[must_use]
+    pub fn lost(started_ms: Option<i64>, ended_ms: i64, reason: String) -> Exit {
+        Exit {
+            started_ms,
+            ended_ms,
+            failed: failed::NO_STATUS,
+            exit_status: 255,
+            reason,
+            lost: true,
+            ..Exit::default()
+        }
+    }
+}
+
 /// From this run of a task on, one more that found the mount away puts it in error: then something else is wrong, and trying
 /// for ever would hide it.
 pub const UNBEGUN_RUNS_MAX: u32 = 100;
@@ -224,6 +240,22 @@ pub enum Record {
         /// Task numbers; `None` for all.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tasks: Option<Ranges>,
+    },
+    /// A host has been silent for `host_timeout`, or was heard again.
+    HostState {
+        /// The host.
+        host: String,
+        /// Whether it is down.
+        down: bool,
+    },
+    /// The user database has named the owner of a job that was accepted under a bare uid.
+    OwnerNamed {
+        /// The job.
+        job: JobId,
+        /// The user's name.
+        owner: String,
+        /// The user's primary group.
+        group: String,
     },
 }
 

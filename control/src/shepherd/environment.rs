@@ -155,6 +155,7 @@ pub(crate) mod tests {
 
     pub(crate) fn work() -> Work {
         Work {
+            rerun: false,
             key: RunKey { job: JobId(7), task: TaskId(1), run: 1 },
             person: User {
                 name: "ann".into(),

@@ -20,7 +20,7 @@ pub(super) fn close() {
 /// Unblocks all signals and sets them back to what they do by default. A shell that starts a server in the background makes it ignore
 /// ^C, the supervisor blocks what it waits for: none of that is the job's.
 #[allow(unsafe_code)]
-pub(super) fn reset_signals() -> nix::Result<()> {
+pub(crate) fn reset_signals() -> nix::Result<()> {
     use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
     for known in Signal::iterator().filter(|s| !matches!(s, Signal::SIGKILL | Signal::SIGSTOP)) {
         // SAFETY: the default action is no code of this process, so there is nothing it could break.

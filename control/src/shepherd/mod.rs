@@ -1,7 +1,8 @@
 //! The supervisor of one run: `brickyard shepherd DIR`.
 //!
-//! A small process of its own, in its own session, that needs neither agent nor master nor mount: all it reads and writes lies in the
-//! run's directory of the agent's local spool. It starts the job through a second short-lived stage ([`starter`]), which becomes the
+//! A small process of its own, in its own session, that needs neither agent nor master: all it reads and writes lies in the
+//! run's directory of the agent's local spool. Only a rerunnable run also holds a lock on the mount ([`guard`]).
+//! It starts the job through a second short-lived stage ([`starter`]), which becomes the
 //! user and then the job.
 //!
 //! 1. It holds the lock of the directory for as long as it lives; of two for the same run one ends at once.
@@ -15,7 +16,8 @@
 
 pub(crate) mod environment;
 pub(crate) mod family;
-mod inherited;
+mod guard;
+pub(crate) mod inherited;
 mod memory;
 mod mount;
 pub(crate) mod scratch;
@@ -23,6 +25,7 @@ pub(crate) mod starter;
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions, Permissions, TryLockError};
+use std::io::Write;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -35,13 +38,15 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::process::{Pid, WaitOptions};
 
 use crate::agent::spool::{self, User, Work};
-use crate::clock::now_ms;
+use crate::clock::{SteadyClock, now_ms};
 use crate::error::{At, Result};
+use crate::ha::held::Held;
 use crate::plan::record::failed;
 use crate::plan::{Exit, Usage};
 use crate::stop::Stop;
 use crate::store::disk::Disk;
-use crate::watch::{POLL, Watch};
+use crate::watch::{Interest, POLL, Watch};
+use guard::RunLock;
 use starter::Refusal;
 
 /// Longest wait for the lock while the agent is just looking at it.
@@ -84,7 +89,6 @@ fn supervise(dir: &Path) -> Result<()> {
     if spool::read_exit(dir)?.is_some() || spool::read_started(dir)?.is_some() {
         return Ok(());
     }
-    let disk = Disk::default();
     let (work, script) = spool::read_work(dir)?;
     let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     signals.thread_block().at("block signals for", dir)?;
@@ -92,20 +96,31 @@ fn supervise(dir: &Path) -> Result<()> {
         .at("watch signals for", dir)?;
     rustix::process::set_child_subreaper(Pid::from_raw(1)).at("become the reaper for", dir)?;
     let mut watch = Watch::new(Stop::new());
-    watch.add(dir, ());
+    watch.add_local(dir, (), Interest::Arrivals);
     let exit = if dir.join("kill").exists() {
         Exit { ended_ms: now_ms(), reason: "deleted before it began".into(), ..Exit::default() }
     } else {
-        let at_ms = now_ms();
-        spool::write_started(&disk, dir, at_ms)?;
-        let exit = run(dir, &work, &script, &signals, &mut watch, at_ms);
-        if let Err(error) = scratch::remove(&work) {
-            eprintln!("shepherd: {error}");
+        match RunLock::take(&work) {
+            Ok(lock) => {
+                let run = Run { dir, work: &work, lock, signals, watch, clock: SteadyClock::new() };
+                run.supervise_job(&script)
+            }
+            Err(error) => unbegun(failed::BEFORE_JOB, error.to_string()),
         }
-        exit
     };
-    spool::write_exit(&disk, dir, &exit)?;
-    tell(dir, "exit");
+    // The outcome exists only in this process, so a full disk is waited out.
+    let mut complained = false;
+    while let Err(error) = spool::write_exit(&Disk::default(), dir, &exit) {
+        if error.is_not_found() {
+            return Err(error);
+        }
+        if !std::mem::replace(&mut complained, true) {
+            // The log is on the same disk.
+            let _ = writeln!(std::io::stderr(), "shepherd: trying again every second: {error}");
+        }
+        std::thread::sleep(POLL);
+    }
+    wake_agent(dir);
     Ok(())
 }
 
@@ -134,146 +149,143 @@ fn lock(dir: &Path) -> Result<Option<File>> {
 }
 
 /// Wakes the agent. It looks once a second anyway, so a failure only costs that second.
-fn tell(dir: &Path, what: &str) {
+fn wake_agent(dir: &Path) {
     let (Some(runs), Some(name)) = (dir.parent(), dir.file_name()) else { return };
-    let events = runs.with_file_name("events");
-    let path = events.join(format!("{}.{what}", name.to_string_lossy()));
+    let path = runs.with_file_name("events").join(format!("{}.exit", name.to_string_lossy()));
     if let Err(error) = File::create(&path) {
         eprintln!("shepherd: can't create {}: {error}", path.display());
     }
 }
 
-fn over(started_ms: i64, failed: u32, reason: String) -> Exit {
-    Exit {
-        started_ms: Some(started_ms),
-        ended_ms: now_ms(),
-        failed,
-        exit_status: 1,
-        reason,
-        ..Exit::default()
-    }
+/// The end of a run that did not begin, for no fault of its own. It runs again.
+fn unbegun(failed: u32, reason: String) -> Exit {
+    Exit { ended_ms: now_ms(), failed, exit_status: 1, reason, unbegun: true, ..Exit::default() }
 }
 
-/// Runs the job to its end, whatever that is.
-fn run(
-    dir: &Path,
-    work: &Work,
-    script: &[u8],
-    signals: &SignalFd,
-    watch: &mut Watch<()>,
-    started_ms: i64,
-) -> Exit {
-    let prepared = put_script(dir, work, script).and_then(|()| scratch::make(work));
-    if let Err(error) = prepared {
-        return over(started_ms, failed::BEFORE_JOB, error.to_string());
-    }
-    let (reader, writer) = match rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC) {
-        Ok(pair) => pair,
-        Err(error) => return over(started_ms, failed::BEFORE_JOB, format!("no pipe: {error}")),
-    };
-    // How we were called ourselves, with the stage put in: the same program, even if its file was replaced meanwhile.
-    let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
-    args.insert(args.len().saturating_sub(1), STAGE.into());
-    let child = Command::new("/proc/self/exe")
-        .args(args)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::from(writer))
-        .spawn();
-    let child = match child {
-        Ok(child) => child,
-        Err(error) => {
-            return over(
-                started_ms,
-                failed::BEFORE_JOB,
-                format!("can't start the job's first stage: {error}"),
-            );
+/// A run and what its shepherd waits on.
+struct Run<'a> {
+    dir: &'a Path,
+    work: &'a Work,
+    lock: Option<RunLock>,
+    signals: SignalFd,
+    watch: Watch<()>,
+    /// Keeps the run's duration right if the system clock jumps.
+    clock: SteadyClock,
+}
+
+impl Run<'_> {
+    /// Runs the job to its end, whatever that is.
+    fn supervise_job(mut self, script: &[u8]) -> Exit {
+        let started_ms = self.clock.now_ms();
+        if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms) {
+            return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
-    };
-    let words = match memory::Words::new(reader) {
-        Ok(words) => words,
-        Err(error) => {
-            return over(started_ms, failed::BEFORE_JOB, format!("can't read from a pipe: {error}"));
+        let exit = match self.start(script) {
+            Ok((job, words)) => self.finish(job, words),
+            Err(error) => Exit {
+                failed: failed::BEFORE_JOB,
+                exit_status: 1,
+                reason: error.to_string(),
+                ..Exit::default()
+            },
+        };
+        if let Err(error) = scratch::remove(self.work) {
+            eprintln!("shepherd: {error}");
         }
-    };
-    tell(dir, "started");
-    let Some(job) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) else {
-        return over(started_ms, failed::BEFORE_JOB, "the job has no process number".into());
-    };
-    let (exit_status, code, words, looks) = attend(dir, job, words, signals, watch);
-    let refusal = Refusal::parse(&words.refusal());
-    let begin = Instant::now();
-    loop {
-        family::kill_all();
-        match rustix::process::wait(WaitOptions::NOHANG) {
-            Ok(Some(_)) => continue,
-            Ok(None) if begin.elapsed() < LEFTOVERS_MAX => std::thread::sleep(Duration::from_millis(1)),
-            Ok(None) => {
-                eprintln!("shepherd: processes of the job are left and can't be killed");
-                break;
+        let (started_ms, ended_ms) = ((!exit.unbegun).then_some(started_ms), self.clock.now_ms());
+        // A job that was fenced may have failed by itself before it was killed.
+        match self.lock.as_ref().and_then(RunLock::held).and_then(Held::confirm) {
+            Some(loss) if !exit.unbegun => {
+                Exit { usage: exit.usage, ..Exit::lost(started_ms, ended_ms, loss.to_string()) }
             }
-            // No child is left.
-            Err(_) => break,
+            _ => Exit { started_ms, ended_ms, ..exit },
         }
     }
-    let mut usage = usage();
-    // Of a job that didn't begin, nothing had any memory.
-    usage.maxrss_kib = if refusal.is_some() { 0 } else { looks.verdict(usage.maxrss_kib, &words) };
-    match refusal {
-        Some(refusal) if refusal.away => Exit {
-            ended_ms: now_ms(),
-            failed: refusal.failed,
-            exit_status: 1,
-            reason: refusal.reason,
-            unbegun: true,
-            usage,
-            ..Exit::default()
-        },
-        Some(refusal) => Exit { usage, ..over(started_ms, refusal.failed, refusal.reason) },
-        None => Exit {
-            started_ms: Some(started_ms),
-            ended_ms: now_ms(),
-            failed: code,
-            exit_status,
-            usage,
-            ..Exit::default()
-        },
+
+    /// Starts the job's first stage. Returns its process and the pipe on which it reports.
+    fn start(&self, script: &[u8]) -> Result<(Pid, memory::Words)> {
+        let dir = self.dir;
+        put_script(dir, self.work, script)?;
+        scratch::make(self.work)?;
+        let (reader, writer) =
+            rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).at("make a pipe for", dir)?;
+        let words = memory::Words::new(reader).at("read a pipe for", dir)?;
+        // How we were called ourselves, with the stage put in: the same program, even if its file was replaced meanwhile.
+        let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
+        args.insert(args.len().saturating_sub(1), STAGE.into());
+        let mut stage = Command::new("/proc/self/exe");
+        stage
+            .args(args)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(writer)
+            .env_remove(starter::LOCK_VARIABLE);
+        if let Some(lock) = self.lock.as_ref().and_then(RunLock::held).and_then(Held::path_for_children) {
+            stage.env(starter::LOCK_VARIABLE, lock);
+        }
+        Ok((Pid::from_child(&stage.spawn().at("start the first stage of", dir)?), words))
+    }
+
+    /// Waits for the job and its leftovers. The result has no times yet.
+    fn finish(&mut self, job: Pid, mut words: memory::Words) -> Exit {
+        let mut looks = memory::Looks::new();
+        let (exit_status, code) = self.attend(job, &mut words, &mut looks);
+        let refusal = Refusal::parse(&words.refusal());
+        kill_leftovers();
+        let mut usage = usage();
+        // Of a job that didn't begin, nothing had any memory.
+        usage.maxrss_kib = if refusal.is_some() { 0 } else { looks.verdict(usage.maxrss_kib, &words) };
+        match refusal {
+            Some(refusal) => Exit { usage, unbegun: refusal.away, ..unbegun(refusal.failed, refusal.reason) },
+            None => Exit { failed: code, exit_status, usage, ..Exit::default() },
+        }
+    }
+
+    /// Stays with the job until its first process is over, and kills all of it when that is asked for or its lock is
+    /// lost. Returns its status and `failed` code.
+    fn attend(&mut self, job: Pid, words: &mut memory::Words, looks: &mut memory::Looks) -> (i32, u32) {
+        let mut killed = false;
+        loop {
+            // Before, the processes are ours and not the job's.
+            let begun = words.ended();
+            if begun {
+                looks.look();
+            }
+            if let Some(end) = reap(job) {
+                words.ended();
+                return end;
+            }
+            killed = killed
+                || self.dir.join("kill").exists()
+                || self.lock.as_ref().and_then(RunLock::loss).is_some();
+            if killed {
+                family::kill_all();
+            }
+            let pause = if killed { KILL_PAUSE } else { POLL };
+            let pause = if begun { pause.min(looks.wait()) } else { pause };
+            let held = self.lock.as_ref().and_then(RunLock::held).filter(|_| !killed);
+            let lost = held.and_then(|held| held.tenure().ended().fd());
+            let fds: Vec<_> =
+                [Some(self.signals.as_fd()), words.pending(), lost].into_iter().flatten().collect();
+            self.watch.wait(pause, &fds);
+            // Drained only: what a signal means is found by looking (reap), and requests to end come by file.
+            while let Ok(Some(_)) = self.signals.read_signal() {}
+        }
     }
 }
 
-/// Stays with the job until its first process is over, and kills all of it when that is asked for. Status, `failed` code, what the
-/// first stage said, and what memory was seen.
-fn attend(
-    dir: &Path,
-    job: Pid,
-    mut words: memory::Words,
-    signals: &SignalFd,
-    watch: &mut Watch<()>,
-) -> (i32, u32, memory::Words, memory::Looks) {
-    let mut looks = memory::Looks::new();
-    let mut killed = false;
-    loop {
-        // Before, the processes are ours and not the job's.
-        let begun = words.ended();
-        if begun {
-            looks.look();
+/// Kills and collects what the job's first process has left behind.
+fn kill_leftovers() {
+    let begin = Instant::now();
+    // This fails when no child is left.
+    while let Ok(ended) = rustix::process::wait(WaitOptions::NOHANG) {
+        if begin.elapsed() > LEFTOVERS_MAX {
+            return eprintln!("shepherd: processes of the job are left and can't be killed");
         }
-        if let Some((exit_status, code)) = reap(job) {
-            words.ended();
-            return (exit_status, code, words, looks);
-        }
-        if !killed && dir.join("kill").exists() {
-            killed = true;
-        }
-        if killed {
+        if ended.is_none() {
             family::kill_all();
+            std::thread::sleep(Duration::from_millis(1));
         }
-        let pause = if killed { KILL_PAUSE } else { POLL };
-        let pause = if begun { pause.min(looks.wait()) } else { pause };
-        let fds: Vec<_> = [Some(signals.as_fd()), words.pending()].into_iter().flatten().collect();
-        watch.wait(pause, &fds);
-        // Drained only: what a signal means is found by looking (reap), and requests to end come by file.
-        while let Ok(Some(_)) = signals.read_signal() {}
     }
 }
 

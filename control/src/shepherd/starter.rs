@@ -3,7 +3,6 @@
 //! It is a stage of its own because becoming another user is safe only where no other thread runs, and because output files must
 //! be opened, directories entered and programs looked up with the user's rights, not the agent's.
 
-use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -12,15 +11,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-use nix::unistd::{Gid, Uid};
 use rustix::io::FdFlags;
 
 use super::environment::{self, Places, expand};
 use super::mount::Seen;
 use crate::agent::spool::{self, Work};
 use crate::config::ShellStartMode;
+use crate::ha::attributes::{self, Reach};
 use crate::plan::record::failed;
+use crate::users;
 
+/// Names the run's lock file, if it has a guarded one.
+pub(super) const LOCK_VARIABLE: &str = "BRICKYARD_RUN_LOCK";
 /// First word of a refusal's text.
 const REFUSED: &str = "refused";
 /// The same where the mount was away.
@@ -84,7 +86,12 @@ fn become_job(dir: &Path, supervisor: Option<&File>) -> Result<std::convert::Inf
     };
     rustix::process::setsid().map_err(|e| before(format!("no session of its own: {e}")))?;
     super::inherited::reset_signals().map_err(|e| before(format!("can't reset signals: {e}")))?;
-    become_user(&work).map_err(before)?;
+    if let Some(lock) = std::env::var_os(LOCK_VARIABLE) {
+        // The job's session stays fenced even if its shepherd is killed.
+        attributes::join_guard(Path::new(&lock), Reach::Descendants)
+            .map_err(|e| Refusal { away: true, ..before(format!("can't join the run's guard: {e}")) })?;
+    }
+    users::become_user(&work.person.name, work.person.uid, work.person.gid).map_err(before)?;
     // Should the supervisor be killed, nobody would count this job's slot any more: it ends too. (Becoming a user clears this, so
     // it comes after.)
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
@@ -145,27 +152,6 @@ fn begin(
     }
     let error = command.exec();
     Err(Refusal::new(failed::SHELL, format!("can't execute {program}: {error}")))
-}
-
-/// Takes the user's identity for good.
-fn become_user(work: &Work) -> Result<(), String> {
-    let person = &work.person;
-    if !rustix::process::geteuid().is_root() {
-        let me = rustix::process::geteuid().as_raw();
-        return if me == person.uid { Ok(()) } else { Err(format!("uid {me} can't become {}", person.name)) };
-    }
-    let name =
-        CString::new(person.name.as_str()).map_err(|_| "the user's name has a NUL in it".to_owned())?;
-    let (uid, gid) = (Uid::from_raw(person.uid), Gid::from_raw(person.gid));
-    nix::unistd::initgroups(&name, gid)
-        .map_err(|e| format!("can't take the groups of {}: {e}", person.name))?;
-    nix::unistd::setresgid(gid, gid, gid).map_err(|e| format!("can't become group {gid}: {e}"))?;
-    nix::unistd::setresuid(uid, uid, uid).map_err(|e| format!("can't become {}: {e}", person.name))?;
-    // The one mistake that must never pass unnoticed.
-    if !uid.is_root() && (nix::unistd::getuid().is_root() || nix::unistd::setuid(Uid::from_raw(0)).is_ok()) {
-        return Err(format!("becoming {} left root's rights", person.name));
-    }
-    Ok(())
 }
 
 fn cant_open(path: &Path, error: &std::io::Error) -> Refusal {

@@ -19,7 +19,7 @@
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 
 use crate::config::ID_WINDOW;
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, shown};
 use crate::layout::{Layout, exists};
 use crate::plan::JobId;
 use crate::plan::ids::plain_number;
@@ -38,7 +38,8 @@ pub(crate) fn first_id(layout: &Layout) -> Result<u64> {
         other => other?,
     };
     let text = String::from_utf8_lossy(&found.bytes);
-    plain_number(text.trim()).ok_or_else(|| Error::Format { path, reason: "it isn't a number".into() })
+    plain_number(text.trim())
+        .ok_or_else(|| Error::Format { path: shown(&path), reason: "it isn't a number".into() })
 }
 
 /// Publishes that all numbers below `first` are used up, durably. For the master.
@@ -106,11 +107,11 @@ fn first_unclaimed(layout: &Layout, from: u64) -> Result<u64> {
     Ok(free)
 }
 
-/// Who claimed a number and when (seconds since 1970), if it is claimed.
-pub(crate) fn claimer(layout: &Layout, id: JobId) -> Result<Option<(u32, i64)>> {
+/// The uid that has claimed a number, if it is claimed.
+pub(crate) fn claimer(layout: &Layout, id: JobId) -> Result<Option<u32>> {
     let path = layout.ids().join(id.to_string());
     match std::fs::symlink_metadata(&path) {
-        Ok(meta) => Ok(Some((meta.uid(), meta.ctime()))),
+        Ok(meta) => Ok(Some(meta.uid())),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e).at("stat", &path),
     }

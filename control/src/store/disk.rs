@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::OFlags;
 
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, shown};
 
 /// Start of every name that isn't finished; nobody but its maker looks at such a file.
 pub(crate) const UNFINISHED: &str = ".tmp.";
@@ -93,13 +93,14 @@ impl Disk {
             file.write_all(bytes.get(..out).unwrap_or(bytes)).at("write", &tmp)?;
             return Err(Error::Crashed);
         }
-        let written = file.write_all(bytes).and_then(|()| sync(&file));
+        // A network filesystem may report a full disk only when the file is closed.
+        let written =
+            file.write_all(bytes).and_then(|()| sync(&file)).and_then(|()| Ok(nix::unistd::close(file)?));
         if let Err(source) = written {
             // The half-written file is of no use to anybody; that it can't be removed adds nothing to the error.
             let _the_first_error_counts = std::fs::remove_file(&tmp);
-            return Err(fenced_or(source, "write", &tmp));
+            return Err(source).at("write", &tmp);
         }
-        drop(file);
         let renamed = self.rename(&tmp, &dir.join(name));
         if matches!(renamed, Err(Error::Io { .. })) {
             let _the_first_error_counts = std::fs::remove_file(&tmp);
@@ -110,13 +111,13 @@ impl Disk {
     /// Renames; the target is replaced.
     pub fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         self.before("rename")?;
-        std::fs::rename(from, to).map_err(|e| fenced_or(e, "rename", from))
+        std::fs::rename(from, to).at("rename", from)
     }
 
     /// Makes the names in `dir` durable as they are now.
     pub fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.before("sync_dir")?;
-        File::open(dir).and_then(|d| d.sync_all()).map_err(|e| fenced_or(e, "sync", dir))
+        File::open(dir).and_then(|d| d.sync_all()).at("sync", dir)
     }
 
     /// Removes a file; that it is gone already is fine.
@@ -124,7 +125,7 @@ impl Disk {
         self.before("remove")?;
         match std::fs::remove_file(path) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            other => other.map_err(|e| fenced_or(e, "remove", path)),
+            other => other.at("remove", path),
         }
     }
 
@@ -135,6 +136,18 @@ impl Disk {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
             other => other.at("remove", path),
         }
+    }
+
+    /// Removes what a user may have made, whatever it is. A directory is moved into `aside`, because emptying it
+    /// takes as long as its owner likes.
+    pub fn discard(&self, path: &Path, aside: &Path) -> Result<()> {
+        let moved = match self.remove(path) {
+            Err(Error::Io { why, .. }) if why.kind() == std::io::ErrorKind::IsADirectory => {
+                self.rename(path, &aside.join(unique()))
+            }
+            other => other,
+        };
+        moved.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
     }
 
     /// Makes a directory; false when it was there.
@@ -153,22 +166,14 @@ impl Disk {
             file.write_all_at(bytes.get(..out).unwrap_or(bytes), offset).at("write", path)?;
             return Err(Error::Crashed);
         }
-        file.write_all_at(bytes, offset).map_err(|e| fenced_or(e, "write", path))
+        file.write_all_at(bytes, offset).at("write", path)
     }
 
     /// Puts the data of an open file on stable storage.
     pub fn sync_data(&self, file: &File, path: &Path) -> Result<()> {
         self.before("sync_data")?;
-        file.sync_data().map_err(|e| fenced_or(e, "sync", path))
+        file.sync_data().at("sync", path)
     }
-}
-
-/// EIO is how the storage tells a deposed owner; everything else is itself.
-fn fenced_or(why: std::io::Error, act: &'static str, path: &Path) -> Error {
-    if why.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) {
-        return Error::Fenced { path: path.to_path_buf() };
-    }
-    Error::Io { act, path: path.to_path_buf(), why }
 }
 
 /// A file somebody else may have put there: its bytes and whose it is.
@@ -187,7 +192,7 @@ pub(crate) struct Found {
 /// # Errors
 /// [`Error::Format`] for anything but a regular file and for too long a one; [`Error::Io`] otherwise.
 pub(crate) fn read_bounded(path: &Path, max: u64) -> Result<Found> {
-    let refuse = |reason: String| Error::Format { path: path.to_path_buf(), reason };
+    let refuse = |reason: String| Error::Format { path: shown(path), reason };
     let opened = OpenOptions::new()
         .read(true)
         .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed())
@@ -217,6 +222,14 @@ pub(crate) fn read_bounded(path: &Path, max: u64) -> Result<Found> {
     Ok(Found { bytes, uid: meta.uid(), mtime_s: meta.mtime() })
 }
 
+/// Turns a missing file into `None`.
+pub(crate) fn optional<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.is_not_found() => Ok(None),
+        other => other.map(Some),
+    }
+}
+
 /// The finished names in a directory, sorted. Names that aren't UTF-8 are none of ours and left out.
 pub(crate) fn names(dir: &Path) -> Result<Vec<String>> {
     let mut out = Vec::new();
@@ -232,9 +245,17 @@ pub(crate) fn names(dir: &Path) -> Result<Vec<String>> {
 
 /// Removes what a crashed process left unfinished in a directory only this process writes to.
 pub(crate) fn sweep_unfinished(disk: &Disk, dir: &Path) -> Result<()> {
+    sweep_unfinished_if(disk, dir, |_| true)
+}
+
+/// The same in a shared directory, for the files whose final names `is_own` accepts.
+pub(crate) fn sweep_unfinished_if(disk: &Disk, dir: &Path, is_own: impl Fn(&str) -> bool) -> Result<()> {
     for entry in std::fs::read_dir(dir).at("list", dir)? {
         let entry = entry.at("list", dir)?;
-        if entry.file_name().to_string_lossy().starts_with(UNFINISHED) {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // The three parts of `unique` follow the final name.
+        let final_name = name.strip_prefix(UNFINISHED).and_then(|rest| rest.rsplitn(4, '.').last());
+        if final_name.is_some_and(&is_own) {
             let path = entry.path();
             if entry.file_type().at("stat", &path)?.is_dir() {
                 disk.remove_tree(&path)?;

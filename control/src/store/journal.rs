@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! jobs/journal/TERM.PART      ten and six digits
-//! CRC32C {"journal":1,"term":3,"first":121}
+//! CRC32C {"journal":2,"term":3,"first":121}
 //! CRC32C {"seq":121,"record":{...}}
 //! ```
 //!
@@ -15,17 +15,19 @@
 //! 3. Numbers without a gap: a missing part is noticed. `a_missing_part_is_noticed`
 
 use std::fs::{File, OpenOptions};
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::JOURNAL_PART_MAX;
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, shown};
 use crate::plan::Record;
 use crate::store::disk::{self, Disk};
 
-const VERSION: u32 = 1;
+/// Version 2 adds the records `host_state` and `owner_named`.
+const VERSION: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
 struct Header {
@@ -80,7 +82,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    fn name(self) -> String {
+    pub fn name(self) -> String {
         format!("{:010}.{:06}", self.term, self.part)
     }
 
@@ -106,47 +108,101 @@ pub(crate) fn remove_before(disk: &Disk, dir: &Path, keep: Part) -> Result<()> {
     Ok(())
 }
 
-/// Reads one part and gives each record with its number to `take`. Returns whether the part had a torn tail.
-pub(crate) fn read(dir: &Path, part: Part, mut take: impl FnMut(u64, Record) -> Result<()>) -> Result<bool> {
-    let path = dir.join(part.name());
-    let refuse = |reason: String| Error::Format { path: path.clone(), reason };
-    let bytes = disk::read_bounded(&path, JOURNAL_PART_MAX)?.bytes;
-    let mut next = None;
-    let mut rest = bytes.as_slice();
-    while !rest.is_empty() {
-        let at = bytes.len() - rest.len();
-        let end = rest.iter().position(|b| *b == b'\n');
-        let json = end.and_then(|end| checked(&rest[..end]));
-        let (Some(end), Some(json)) = (end, json) else {
-            if whole_record_in(&rest[1..]) {
-                return Err(refuse(format!("it is damaged at byte {at}, with whole records behind")));
-            }
-            return Ok(true);
-        };
-        rest = &rest[end + 1..];
-        let wrong = |e: serde_json::Error| refuse(format!("the line at byte {at}: {e}"));
-        match next {
-            None => {
-                let header: Header = serde_json::from_slice(json).map_err(wrong)?;
-                if header.journal > VERSION {
-                    return Err(Error::Newer { path, found: header.journal, known: VERSION });
+/// How far a reader has come in one part.
+#[derive(Debug, Clone)]
+pub(crate) struct Cursor {
+    pub part: Part,
+    /// The end of the last whole line.
+    offset: u64,
+    /// That line. It was not necessarily durable when it was read.
+    last_line: Vec<u8>,
+    /// The number of the next record, once the header is read.
+    next: Option<u64>,
+}
+
+impl Cursor {
+    /// At the start of a part.
+    pub fn new(part: Part) -> Cursor {
+        Cursor { part, offset: 0, last_line: Vec::new(), next: None }
+    }
+
+    /// Gives each new record with its number to `take`. Returns whether the part has a torn tail.
+    ///
+    /// # Errors
+    /// [`Error::Format`] for damage, and if a crash has lost a line that was read before.
+    pub fn read(&mut self, dir: &Path, mut take: impl FnMut(u64, Record) -> Result<()>) -> Result<bool> {
+        let path = dir.join(self.part.name());
+        let refuse = |reason: String| Error::Format { path: shown(&path), reason };
+        let bytes = read_from(&path, self.offset - self.last_line.len() as u64)?;
+        let mut rest =
+            bytes.strip_prefix(&self.last_line[..]).ok_or_else(|| refuse("it was cut short".into()))?;
+        while !rest.is_empty() {
+            let at = self.offset;
+            let end = rest.iter().position(|b| *b == b'\n');
+            let json = end.and_then(|end| checked(&rest[..end]));
+            let (Some(end), Some(json)) = (end, json) else {
+                if whole_record_in(&rest[1..]) {
+                    return Err(refuse(format!(
+                        "it is damaged at byte {at}, with whole records behind; see `brickyard master recover --help`"
+                    )));
                 }
-                if header.term != part.term {
-                    return Err(refuse(format!("it says it is of term {}", header.term)));
-                }
-                next = Some(header.first);
-            }
-            Some(seq) => {
+                return Ok(true);
+            };
+            let wrong = |e: serde_json::Error| refuse(format!("the line at byte {at}: {e}"));
+            if let Some(seq) = self.next {
                 let line: LineIn = serde_json::from_slice(json).map_err(wrong)?;
                 if line.seq != seq {
                     return Err(refuse(format!("record {} stands where {seq} is expected", line.seq)));
                 }
                 take(seq, line.record)?;
-                next = Some(seq + 1);
+                self.next = Some(seq + 1);
+            } else {
+                let header: Header = serde_json::from_slice(json).map_err(wrong)?;
+                check_version(&header, &path)?;
+                if header.term != self.part.term {
+                    return Err(refuse(format!("it says it is of term {}", header.term)));
+                }
+                self.next = Some(header.first);
+            }
+            self.last_line.clear();
+            self.last_line.extend_from_slice(&rest[..=end]);
+            self.offset += end as u64 + 1;
+            rest = &rest[end + 1..];
+        }
+        Ok(false)
+    }
+}
+
+fn read_from(path: &Path, offset: u64) -> Result<Vec<u8>> {
+    let mut file = File::open(path).at("open", path)?;
+    let mut bytes = Vec::new();
+    file.seek(SeekFrom::Start(offset))
+        .and_then(|_| file.take(JOURNAL_PART_MAX).read_to_end(&mut bytes))
+        .at("read", path)?;
+    Ok(bytes)
+}
+
+fn check_version(header: &Header, path: &Path) -> Result<()> {
+    if header.journal > VERSION {
+        return Err(Error::Newer { path: shown(path), found: header.journal, known: VERSION });
+    }
+    Ok(())
+}
+
+/// Every line of a part after its header, whatever the damage. `None` stands for a line that cannot be read.
+pub(crate) fn salvage(dir: &Path, part: Part) -> Result<Vec<Option<(u64, Record)>>> {
+    let path = dir.join(part.name());
+    let mut lines = Vec::new();
+    for line in read_from(&path, 0)?.split(|b| *b == b'\n').filter(|line| !line.is_empty()) {
+        match checked(line).and_then(|json| serde_json::from_slice(json).ok()) {
+            Some(header) => check_version(&header, &path)?,
+            None => {
+                let line = checked(line).and_then(|json| serde_json::from_slice::<LineIn>(json).ok());
+                lines.push(line.map(|line| (line.seq, line.record)));
             }
         }
     }
-    Ok(false)
+    Ok(lines)
 }
 
 /// Puts a part on stable storage that a master before us may not have.
@@ -224,7 +280,7 @@ mod tests {
 
     fn all(dir: &Path) -> Result<(Vec<u64>, bool)> {
         let mut seen = Vec::new();
-        let torn = read(dir, FIRST, |seq, record| {
+        let torn = Cursor::new(FIRST).read(dir, |seq, record| {
             assert_eq!(record, abandoned(seq));
             seen.push(seq);
             Ok(())
@@ -239,7 +295,7 @@ mod tests {
         journal.append(&[abandoned(121), abandoned(122)]).unwrap();
         let text = std::fs::read_to_string(dir.path().join("0000000003.000001")).unwrap();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(&lines[0][9..], r#"{"journal":1,"term":3,"first":121}"#);
+        assert_eq!(&lines[0][9..], r#"{"journal":2,"term":3,"first":121}"#);
         assert_eq!(&lines[1][9..], r#"{"seq":121,"record":{"abandoned":{"job":121}}}"#);
         for line in lines {
             assert_eq!(line[..8], format!("{:08x}", crc32c::crc32c(&line.as_bytes()[9..])));

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::QueueConfig;
-use crate::config::ShellStartMode;
+use crate::config::{QueueConfig, ShellStartMode, plain_name};
 use crate::plan::{Exit, JobId, Ranges, RunKey};
 use crate::store::sealed::Kind;
 
@@ -13,12 +12,13 @@ pub(crate) const JOB_PREFIX: &str = "job.";
 pub(crate) const COMMAND_PREFIX: &str = "cmd.";
 /// End of a kill request's name, after the run.
 pub(crate) const KILL_SUFFIX: &str = ".kill";
-/// End of the name of a report that a run began.
-pub(crate) const STARTED_SUFFIX: &str = ".started";
-/// End of the name of a report that a run is over.
-pub(crate) const ENDED_SUFFIX: &str = ".ended";
+/// End of the name of a rerunnable run's lock file, after the run.
+pub(crate) const LOCK_SUFFIX: &str = ".lock";
+/// A file among a host's assignments that asks its agent for a heartbeat.
+pub(crate) const PING: &str = "ping";
 
-pub(crate) const ASSIGNMENT: Kind = Kind { name: "assignment", version: 1 };
+/// Version 2 adds `rerun`.
+pub(crate) const ASSIGNMENT: Kind = Kind { name: "assignment", version: 2 };
 pub(crate) const REPORT: Kind = Kind { name: "report", version: 1 };
 pub(crate) const COMMAND: Kind = Kind { name: "command", version: 1 };
 pub(crate) const HOST: Kind = Kind { name: "host", version: 1 };
@@ -53,6 +53,32 @@ pub(crate) struct Assignment {
     /// BLAKE3 of the submission file: nothing else may be run.
     pub digest: String,
     pub queue: QueueView,
+    /// The job is queued again if its host goes down, so the run has to hold a guarded lock.
+    #[serde(default)]
+    pub rerun: bool,
+}
+
+/// The name of a report in `jobs/reports`: `RUN@HOST.started` or `RUN@HOST.ended`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReportName {
+    /// First, so that starts sort before ends.
+    pub ended: bool,
+    pub key: RunKey,
+    pub host: String,
+}
+
+impl ReportName {
+    pub fn parse(name: &str) -> Option<ReportName> {
+        let (rest, what) = name.rsplit_once('.').filter(|(_, what)| matches!(*what, "started" | "ended"))?;
+        let (key, host) = rest.split_once('@').filter(|(_, host)| plain_name(host))?;
+        Some(ReportName { ended: what == "ended", key: key.parse().ok()?, host: host.to_owned() })
+    }
+}
+
+impl std::fmt::Display for ReportName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}.{}", self.key, self.host, if self.ended { "ended" } else { "started" })
+    }
 }
 
 /// Agent to master.
@@ -101,7 +127,7 @@ pub(crate) struct Active {
 mod tests {
     use super::*;
     use crate::plan::TaskId;
-    use crate::store::sealed::seal_json;
+    use crate::store::sealed::{open_json, seal, seal_json};
 
     /// What other releases may read: these bytes stay.
     #[test]
@@ -110,17 +136,17 @@ mod tests {
         let text = |kind, bytes: Vec<u8>| {
             let text = String::from_utf8(bytes).unwrap();
             let (head, body) = text.split_once('\n').unwrap();
-            assert!(head.starts_with(&format!("brickyard {kind} 1 ")), "{head}");
+            assert!(head.starts_with(&format!("brickyard {kind} ")), "{head}");
             body.to_owned()
         };
         let started = Report::Started { key, at_ms: 9 };
         assert_eq!(
-            text("report", seal_json(REPORT, &started).unwrap()),
+            text("report 1", seal_json(REPORT, &started).unwrap()),
             r#"{"started":{"key":{"job":7,"task":3,"run":2},"at_ms":9}}"#
         );
         let delete = Command::Delete { job: JobId(7), tasks: Some(Ranges::from(vec![(1, 3)])), force: false };
         assert_eq!(
-            text("command", seal_json(COMMAND, &delete).unwrap()),
+            text("command 1", seal_json(COMMAND, &delete).unwrap()),
             r#"{"delete":{"job":7,"tasks":[[1,3]],"force":false}}"#
         );
         let queue = QueueView {
@@ -129,10 +155,14 @@ mod tests {
             shell_start_mode: ShellStartMode::PosixCompliant,
             tmpdir: "/tmp".into(),
         };
-        let assignment = Assignment { key, uid: 1000, digest: "ab".into(), queue };
+        let assignment = Assignment { key, uid: 1000, digest: "ab".into(), queue, rerun: true };
         assert_eq!(
-            text("assignment", seal_json(ASSIGNMENT, &assignment).unwrap()),
-            r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"}}"#
+            text("assignment 2", seal_json(ASSIGNMENT, &assignment).unwrap()),
+            r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"},"rerun":true}"#
         );
+        let first = r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"}}"#;
+        let first = seal(Kind { version: 1, ..ASSIGNMENT }, first.as_bytes());
+        let read: Assignment = open_json(ASSIGNMENT, &first, std::path::Path::new("7.3.2")).unwrap();
+        assert_eq!(read, Assignment { rerun: false, ..assignment });
     }
 }

@@ -7,7 +7,7 @@
 //! | `jobs/journal/TERM.PART` | [`journal`] | master |
 //! | `jobs/state` | [`snapshot`] | master |
 //! | `accounting` | [`ledger`] | master |
-//! | assignments, reports, commands, host status | [`message`] | master, agent, `q` commands |
+//! | assignments, reports, commands, host statuses | [`message`] | master, agent, `q` commands |
 //!
 //! Everything but the accounting is sealed ([`sealed`]) or, in the journal, has a checksum a line.
 

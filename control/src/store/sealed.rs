@@ -6,7 +6,8 @@
 //! ```
 //!
 //! KIND says what it is, so that a file under a wrong name isn't taken for something else. CRC32C (eight hex digits)
-//! covers the content. Version 1 is the first of every kind.
+//! covers the content. Version 1 is the first of every kind. A later version only adds fields that have a default,
+//! so one type reads all versions of its kind.
 //!
 //! 1. Bytes that were cut, changed or lengthened are refused. `damaged_bytes_are_refused`
 //! 2. A newer version is refused by its number, never guessed at. `a_newer_version_is_refused_by_number`
@@ -16,7 +17,9 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::{Error, Result};
+use crate::config::MESSAGE_MAX;
+use crate::error::{Error, Result, shown};
+use crate::store::disk;
 
 const MAGIC: &str = "brickyard";
 /// The longest first line.
@@ -42,7 +45,7 @@ pub(crate) fn seal(kind: Kind, content: &[u8]) -> Vec<u8> {
 
 /// Unwraps content; `path` is for the error only.
 pub(crate) fn open<'a>(kind: Kind, bytes: &'a [u8], path: &Path) -> Result<&'a [u8]> {
-    let refuse = |reason: &str| Error::Format { path: path.to_path_buf(), reason: reason.to_owned() };
+    let refuse = |reason: &str| Error::Format { path: shown(path), reason: reason.to_owned() };
     let end = bytes
         .iter()
         .take(HEADER_MAX)
@@ -61,9 +64,9 @@ pub(crate) fn open<'a>(kind: Kind, bytes: &'a [u8], path: &Path) -> Result<&'a [
     let version: u32 =
         words.next().and_then(|w| w.parse().ok()).ok_or_else(|| refuse("its version isn't a number"))?;
     if version > kind.version {
-        return Err(Error::Newer { path: path.to_path_buf(), found: version, known: kind.version });
+        return Err(Error::Newer { path: shown(path), found: version, known: kind.version });
     }
-    if version != kind.version {
+    if version == 0 {
         return Err(refuse("there is no such version"));
     }
     let crc = words.next().and_then(|w| u32::from_str_radix(w, 16).ok());
@@ -84,10 +87,16 @@ pub(crate) fn seal_json<T: Serialize>(kind: Kind, value: &T) -> Result<Vec<u8>> 
     Ok(seal(kind, &json))
 }
 
+/// Reads a small file written with [`seal_json`]. `None` if it is missing.
+pub(crate) fn read_json<T: DeserializeOwned>(kind: Kind, path: &Path) -> Result<Option<T>> {
+    let found = disk::optional(disk::read_bounded(path, MESSAGE_MAX))?;
+    found.map(|found| open_json(kind, &found.bytes, path)).transpose()
+}
+
 /// Unwraps a value written by [`seal_json`].
 pub(crate) fn open_json<T: DeserializeOwned>(kind: Kind, bytes: &[u8], path: &Path) -> Result<T> {
     serde_json::from_slice(open(kind, bytes, path)?)
-        .map_err(|e| Error::Format { path: path.to_path_buf(), reason: format!("its content: {e}") })
+        .map_err(|e| Error::Format { path: shown(path), reason: format!("its content: {e}") })
 }
 
 #[cfg(test)]

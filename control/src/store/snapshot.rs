@@ -3,19 +3,21 @@
 //! First line: up to which journal record it goes, and the used-up numbers. Then one line for each job that isn't over, then one
 //! for each that is and is still remembered.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::STATE_MAX;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, shown};
 use crate::layout::Layout;
 use crate::plan::{Finished, Job, JobId, Queue, Ranges};
 use crate::store::disk::{self, Disk};
 use crate::store::sealed::{self, Kind};
 
-const KIND: Kind = Kind { name: "state", version: 1 };
-const NAME: &str = "state";
+/// Version 2 adds `down`.
+const KIND: Kind = Kind { name: "state", version: 2 };
+/// Its name in `jobs/`.
+pub(crate) const NAME: &str = "state";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
@@ -24,6 +26,8 @@ struct Head {
     accepted: Ranges,
     jobs: usize,
     finished: usize,
+    #[serde(default)]
+    down: BTreeSet<String>,
 }
 
 /// A queue as it was after a journal record.
@@ -46,6 +50,7 @@ pub(crate) fn publish(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: 
         accepted: queue.accepted.clone(),
         jobs: queue.jobs.len(),
         finished: queue.finished.len(),
+        down: queue.down.clone(),
     };
     push(&mut out, &head)?;
     for job in queue.jobs.values() {
@@ -72,7 +77,7 @@ pub(crate) fn load(layout: &Layout) -> Result<Snapshot> {
         Err(e) if e.is_not_found() => return Ok(Snapshot::default()),
         other => other?,
     };
-    let wrong = |reason: String| Error::Format { path: path.clone(), reason };
+    let wrong = |reason: String| Error::Format { path: shown(&path), reason };
     let content = sealed::open(KIND, &found.bytes, &path)?;
     let mut lines = content.split(|b| *b == b'\n');
     let mut next = || lines.next().filter(|l| !l.is_empty()).ok_or_else(|| wrong("it ends too early".into()));
@@ -87,7 +92,9 @@ pub(crate) fn load(layout: &Layout) -> Result<Snapshot> {
     for _ in 0..head.finished {
         finished.push_back(serde_json::from_slice(next()?).map_err(bad)?);
     }
-    Ok(Snapshot { term: head.term, seq: head.seq, queue: Queue::restore(jobs, head.accepted, finished) })
+    let mut queue = Queue::restore(jobs, head.accepted, finished);
+    queue.down = head.down;
+    Ok(Snapshot { term: head.term, seq: head.seq, queue })
 }
 
 #[cfg(test)]

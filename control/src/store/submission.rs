@@ -9,9 +9,11 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::config::ARRAY_TASKS_MAX;
-use crate::error::{Error, Result};
-use crate::plan::{JobId, TaskRange};
+use crate::error::{Error, Result, shown};
+use crate::plan::{JobId, NewJob, TaskRange};
+use crate::store::disk::Found;
 use crate::store::sealed::{self, Kind};
+use crate::users;
 
 const KIND: Kind = Kind { name: "submission", version: 1 };
 
@@ -129,7 +131,7 @@ pub(crate) fn encode(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
 
 /// Reads a file's bytes and checks all they say.
 pub(crate) fn decode(bytes: &[u8], path: &Path) -> Result<(Spec, Vec<u8>)> {
-    let refuse = |reason: String| Error::Format { path: path.to_path_buf(), reason };
+    let refuse = |reason: String| Error::Format { path: shown(path), reason };
     let content = sealed::open(KIND, bytes, path)?;
     let end =
         content.iter().position(|b| *b == b'\n').ok_or_else(|| refuse("it has no script part".into()))?;
@@ -143,6 +145,35 @@ pub(crate) fn decode(bytes: &[u8], path: &Path) -> Result<(Spec, Vec<u8>)> {
 /// What the queue remembers to know the file again.
 pub(crate) fn digest(bytes: &[u8]) -> String {
     blake3::hash(bytes).to_hex().to_string()
+}
+
+impl Spec {
+    /// What the queue keeps of this submission, which is in `file`. `rerun` applies if it does not say `-r`.
+    pub(crate) fn into_job(self, file: &Found, (owner, group): (String, String), rerun: bool) -> NewJob {
+        NewJob {
+            id: self.id,
+            name: self.name,
+            owner,
+            uid: file.uid,
+            group,
+            submitted_ms: self.submitted_ms,
+            array: self.array,
+            task_limit: self.task_limit,
+            priority: self.priority,
+            rerun: self.rerun.unwrap_or(rerun),
+            hold: self.hold,
+            account: self.account,
+            digest: digest(&file.bytes),
+        }
+    }
+}
+
+/// The job in a submission file, for a reader other than the master.
+pub(crate) fn describe(file: &Found, path: &Path) -> Result<NewJob> {
+    let person = users::by_uid(file.uid).ok().flatten();
+    let names =
+        person.map_or_else(|| (file.uid.to_string(), String::new()), |person| (person.name, person.group));
+    Ok(decode(&file.bytes, path)?.0.into_job(file, names, false))
 }
 
 #[cfg(test)]

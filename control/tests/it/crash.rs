@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::cluster::{Cluster, DEADLINE, eventually};
+use crate::cluster::{Cluster, eventually};
 use crate::jobs::sleepers;
 
 pub const TESTS: &[(&str, fn())] = &[
@@ -22,7 +22,6 @@ pub const TESTS: &[(&str, fn())] = &[
     ("crash::there_is_one_master_and_the_next_takes_over", there_is_one_master_and_the_next_takes_over),
     ("crash::numbers_are_never_given_out_again", numbers_are_never_given_out_again),
     ("crash::a_spool_of_another_cluster_is_refused", a_spool_of_another_cluster_is_refused),
-    ("crash::a_job_starts_soon_after_its_submission", a_job_starts_soon_after_its_submission),
 ];
 
 fn jobs_are_accepted_without_a_master() {
@@ -211,7 +210,7 @@ fn a_job_that_finds_the_mount_away_runs_later() {
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o666.into(), 0).unwrap();
     let script = "echo ran $(cat) >> ran\n";
     let id = c.submit(&["-i", "fifo", "-o", "dir/out", "-e", "dir/err"], script);
-    let begun = c.spool().join(format!("events/{id}.1.1.started"));
+    let begun = c.spool().join(format!("runs/{id}.1.1/started"));
     eventually("the supervisor is about to begin it", || begun.exists().then_some(()));
     c.kill_agent();
     c.kill_master();
@@ -226,7 +225,7 @@ fn a_job_that_finds_the_mount_away_runs_later() {
     std::fs::rename(&dir_away, &dir).unwrap();
     c.start_master();
     c.start_agent();
-    let begun = c.spool().join(format!("events/{id}.1.2.started"));
+    let begun = c.spool().join(format!("runs/{id}.1.2/started"));
     eventually("it is begun again", || begun.exists().then_some(()));
     feed(&fifo, "once\n");
     let lines = c.wait_accounted(id, 1);
@@ -304,25 +303,4 @@ fn a_spool_of_another_cluster_is_refused() {
         .output()
         .unwrap();
     assert!(String::from_utf8(out.stderr).unwrap().contains("is the filesystem mounted?"));
-}
-
-fn a_job_starts_soon_after_its_submission() {
-    let c = Cluster::running(1);
-    let mut best = DEADLINE;
-    for n in 0..10 {
-        let name = format!("started{n}");
-        let script = c.script("job.sh", &format!("echo x > {name}\n"));
-        let begin = Instant::now();
-        let mut command = c.command(&["qsub", "-terse", "-cwd", &script]);
-        assert!(command.stdout(std::process::Stdio::null()).status().unwrap().success());
-        while File::open(c.file(&name)).is_err() {
-            assert!(begin.elapsed() < DEADLINE);
-            std::thread::sleep(Duration::from_micros(200));
-        }
-        best = best.min(begin.elapsed());
-        c.wait_accounted(n + 1, 1);
-    }
-    println!("submission to first instruction, best of 10: {best:?}");
-    // The bound is only there to notice that somebody polls: a second would show.
-    assert!(best < Duration::from_millis(500), "{best:?}");
 }

@@ -86,7 +86,8 @@ fn nobody_submits_for_somebody_else() {
     c.wait_text("ran", "0\n");
     c.wait_accounted(id, 1);
     eventually("incoming is empty", || std::fs::read_dir(&incoming).unwrap().next().is_none().then_some(()));
-    assert_eq!(std::fs::read_dir(c.root().join("jobs/rejected")).unwrap().count(), 5, "{}", c.logs());
+    assert_eq!(std::fs::read_dir(c.root().join("jobs/rejected")).unwrap().count(), 4, "{}", c.logs());
+    assert!(c.say(&["qstat", "-u", "*"]).out.contains("4000000001"), "it is accepted under its number");
     // The directories themselves keep users from each other's files.
     let mode = std::fs::metadata(&incoming).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o1777);

@@ -462,7 +462,7 @@ fn jobs_run_as_their_owner() {
     }
     let c = Cluster::running(1);
     // The spool's parents may be closed to users.
-    eventually("the agent made its spool", || c.root().join("hosts/node1/status").exists().then_some(()));
+    eventually("the agent made its spool", || c.root().join("status/node1").exists().then_some(()));
     let closed = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     std::fs::set_permissions(c.spool(), closed).unwrap();
     let script = c.script(

@@ -48,7 +48,6 @@ fn main() -> ExitCode {
             let mut config = AgentConfig::new(&PathBuf::from(&rest[0]), &PathBuf::from(&rest[1]));
             config.hostname = "node1".into();
             config.slots = rest.get(2).and_then(|s| s.to_str()?.parse().ok());
-            config.heartbeat_ms = 500;
             logged(|| agent::run(&config, &Stop::new()))
         }
         _ => run_tests(std::env::args().skip(1).collect()),

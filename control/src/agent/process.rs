@@ -1,0 +1,142 @@
+//! The life of an agent process: it holds its host's lock, and takes it again after any loss.
+
+use std::time::{Duration, Instant};
+
+use super::launch::Processes;
+use super::spool::Spool;
+use super::{Agent, Dir};
+use crate::clock::SteadyClock;
+use crate::config::failover::FailoverFile;
+use crate::config::{AgentConfig, check_host_name};
+use crate::error::{At, Complaint, Error, Result, shown};
+use crate::ha::attributes::Reach;
+use crate::ha::contender::Contender;
+use crate::ha::held::{Held, Loss, Terms};
+use crate::layout::Layout;
+use crate::services;
+use crate::stop::Stop;
+use crate::store::disk::{self, Disk};
+use crate::watch::{Changes, Interest, Watch};
+
+/// Pause before another try after a failure that may pass, such as a mount that is away.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Runs the agent until `stop` is set. Running jobs go on when it ends, and the next agent on the same spool finds
+/// them. Its services stop, so that other hosts take them over.
+///
+/// # Errors
+/// Another agent has the spool or the host's name, the spool belongs to another cluster, or a setting is wrong. A
+/// mount that goes away or loses its session is no error: the agent waits for it.
+pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
+    check_host_name(&config.hostname)?;
+    let spool = Spool::open(&Disk::default(), &config.spool)?;
+    let mut process = Process {
+        config,
+        stop,
+        shepherds: Processes::new(config.shepherd_command.clone()),
+        spool,
+        services: None,
+        complaint: Complaint::default(),
+    };
+    while !stop.is_set() {
+        match process.serve() {
+            Ok(()) => break,
+            // Only at the start do these mean a mistake. Later they mean that the mount is away, or that the
+            // namespace has not ended the mount's last session yet.
+            Err(error @ (Error::Config(_) | Error::Held { .. })) if process.services.is_none() => {
+                return Err(error);
+            }
+            Err(error @ (Error::Io { .. } | Error::Config(_) | Error::Held { .. })) => {
+                process.complaint.warn("the agent tries again", &error);
+                stop.wait(RETRY_PAUSE);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Makes the host's directories, and removes what an earlier agent of this host has left unfinished.
+pub(crate) fn make_directories(disk: &Disk, layout: &Layout, host: &str) -> Result<()> {
+    for dir in [layout.host(host), layout.assign(host), layout.status(), layout.reports(), layout.services()]
+    {
+        disk.make_dir(&dir, 0o755)?;
+    }
+    disk.sync_dir(&layout.hosts())?;
+    // Release 0.1.0 had these two for each host. The agent sends its reports again.
+    disk.remove_tree(&layout.host(host).join("report"))?;
+    disk.remove(&layout.host(host).join("status"))?;
+    disk::sweep_unfinished_if(disk, &layout.status(), |name| name == host)?;
+    disk::sweep_unfinished_if(disk, &layout.reports(), |name| {
+        crate::store::message::ReportName::parse(name).is_some_and(|report| report.host == host)
+    })
+}
+
+struct Process<'a> {
+    config: &'a AgentConfig,
+    stop: &'a Stop,
+    spool: Spool,
+    shepherds: Processes,
+    /// Started once this agent has had its host's lock.
+    services: Option<services::Manager>,
+    complaint: Complaint,
+}
+
+impl Process<'_> {
+    /// Works on one mount under one lock, until `stop` is set.
+    fn serve(&mut self) -> Result<()> {
+        let (disk, host) = (Disk::default(), &self.config.hostname);
+        let layout = Layout::pinned(&self.config.root)?;
+        self.spool.bind(&disk, &layout)?;
+        layout.lift_guards()?;
+        disk.make_dir(&layout.host(host), 0o755)?;
+        let path = layout.host(host).join("lock");
+        // A new contender has seen no silence yet, so it breaks no lock. The guard does not cover the jobs.
+        let held = Contender::new(&path, RETRY_PAUSE)?
+            .private()?
+            .try_take(Terms::without_heartbeat(Reach::Process))?;
+        let holder = " (an agent of the same host name is running)".to_owned();
+        let held = held.ok_or_else(|| Error::Held { path: shown(&path), holder })?;
+        make_directories(&disk, &layout, host)?;
+        if self.services.is_none() {
+            self.services = Some(services::Manager::start(self.config)?);
+        }
+        self.work(&layout, &held)?;
+        match held.tenure().loss() {
+            None => Ok(()),
+            Some(Loss::Unmounted(errno)) => Err(errno).at("use", layout.root()),
+            Some(loss) => Err(std::io::Error::other(loss.to_string())).at("keep", &path),
+        }
+    }
+
+    /// Returns at `stop`, and at the end of the lock.
+    fn work(&mut self, layout: &Layout, held: &Held) -> Result<()> {
+        let mut watch = Watch::new(self.stop.clone());
+        watch.add(&layout.assign(&self.config.hostname), Dir::Assignments, Interest::Everything);
+        watch.add_local(&self.spool.events(), Dir::Events, Interest::Arrivals);
+        let mut agent =
+            Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
+        let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::new());
+        let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
+        let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
+        while !self.stop.is_set() {
+            if held.tenure().loss().is_some() {
+                return Ok(());
+            }
+            if Instant::now() >= next_beat {
+                failover.reload(layout)?;
+                next_beat = Instant::now() + failover.now.host_heartbeat();
+                agent.beat(true)?;
+                clock.report_jump();
+            }
+            let next_step = agent.step(&mut self.shepherds, &changes)?;
+            self.complaint.clear();
+            changes = watch.wait(next_step.min(next_beat.saturating_duration_since(Instant::now())), &lost);
+        }
+        // Without this the master finds out by the silence.
+        if let Err(error) = agent.beat(false) {
+            tracing::debug!(%error, "the host's last heartbeat was not written");
+        }
+        Ok(())
+    }
+}

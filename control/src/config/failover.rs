@@ -1,0 +1,119 @@
+//! `config/failover.toml`: the timeouts of failover, and the notification command.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::file::{self, duration};
+use crate::error::{Complaint, Error, Result};
+use crate::layout::Layout;
+use crate::store::disk;
+
+/// Its name in `config/`.
+pub(crate) const FILE: &str = "failover.toml";
+
+/// The file of a new cluster.
+pub(crate) const DEFAULT: &str = "\
+# Failover of masters, hosts and services. Changes apply without a restart.
+
+# A master or a service loses its lock after this long without a heartbeat.
+lock_timeout = \"5s\"
+# A host is down after this long without a heartbeat. Its rerunnable jobs are then queued again.
+host_timeout = \"30s\"
+# The other jobs of a host are accounted as lost after it has been silent for this long.
+lost_after = \"10min\"
+# A shell command that runs at each failover. BRICKYARD_EVENT and BRICKYARD_MESSAGE say what happened.
+#notify = 'echo \"$BRICKYARD_MESSAGE\" | mail -s \"$BRICKYARD_EVENT\" root'
+";
+
+/// The settings.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Failover {
+    #[serde(deserialize_with = "duration::<2000, _>")]
+    pub lock_timeout: Duration,
+    #[serde(deserialize_with = "duration::<3000, _>")]
+    pub host_timeout: Duration,
+    #[serde(deserialize_with = "duration::<3000, _>")]
+    pub lost_after: Duration,
+    pub notify: Option<String>,
+}
+
+impl Default for Failover {
+    fn default() -> Self {
+        Failover {
+            lock_timeout: Duration::from_secs(5),
+            host_timeout: Duration::from_secs(30),
+            lost_after: Duration::from_secs(600),
+            notify: None,
+        }
+    }
+}
+
+impl Failover {
+    /// The time between two heartbeats of an agent.
+    pub fn host_heartbeat(&self) -> Duration {
+        (self.host_timeout / 6).min(Duration::from_secs(5))
+    }
+
+    /// Reads the file. A missing one means the defaults.
+    pub fn load(layout: &Layout) -> Result<Failover> {
+        let path = layout.config().join(FILE);
+        disk::optional(file::read(&path))?
+            .map_or_else(|| Ok(Failover::default()), |text| file::parse(&text, &path))
+    }
+}
+
+/// The last valid settings that a process has read.
+#[derive(Debug, Default)]
+pub(crate) struct FailoverFile {
+    pub now: Failover,
+    complaint: Complaint,
+}
+
+impl FailoverFile {
+    /// Reads the file again. A bad one is logged once, and the previous settings stay in force.
+    pub fn reload(&mut self, layout: &Layout) -> Result<()> {
+        match Failover::load(layout) {
+            Ok(settings) => *self = FailoverFile { now: settings, complaint: Complaint::default() },
+            Err(error @ Error::Config(_)) => {
+                self.complaint.warn("the previous settings stay in force", &error)
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::layout::tests::cluster;
+
+    #[test]
+    fn a_new_clusters_file_has_the_defaults() {
+        assert_eq!(Failover::load(&cluster().1).unwrap(), Failover::default());
+    }
+
+    #[test]
+    fn a_bad_file_is_refused_with_its_line_and_the_previous_one_stays() {
+        let (_dir, layout) = cluster();
+        let path = layout.config().join(FILE);
+        let mut settings = FailoverFile::default();
+        std::fs::write(&path, "\u{feff}# saved on Windows\r\nhost_timeout = '1 min'\r\n").unwrap();
+        settings.reload(&layout).unwrap();
+        for (text, cause) in [
+            (&b"\nhost_timeout = 30"[..], "line 2: 30 is not a duration between 3s and a year"),
+            (b"lock_timeout = '1s'", "line 1: \"1s\" is not a duration between 2s"),
+            (b"\n\nhost_timout = '5s'", "line 3: unknown field `host_timout`"),
+            (b"\n# caf\xe9", "line 2: it is not UTF-8 text"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let error = Failover::load(&layout).unwrap_err().to_string();
+            assert!(error.contains(&format!("failover.toml, {cause}")), "{error}");
+            settings.reload(&layout).unwrap();
+            assert_eq!(settings.now.host_timeout, Duration::from_secs(60));
+        }
+    }
+}

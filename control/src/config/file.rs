@@ -1,0 +1,76 @@
+//! Reading TOML files that people edit.
+
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+
+use super::MESSAGE_MAX;
+use crate::error::{At, Error, Result, shown};
+
+/// The longest duration in a file: a year.
+const DURATION_MAX: Duration = Duration::from_secs(365 * 86_400);
+
+fn refuse(path: &Path, line: Option<usize>, reason: &str) -> Error {
+    let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
+    Error::Config(format!("{}{line}: {}", shown(path).display(), reason.trim_end().replace('\n', "; ")))
+}
+
+/// The number of the line that a byte is on.
+fn line_of(bytes: &[u8], offset: usize) -> usize {
+    1 + bytes.iter().take(offset).filter(|byte| **byte == b'\n').count()
+}
+
+/// Reads a file as UTF-8 text, without its byte order mark.
+///
+/// # Errors
+/// [`Error::Config`] if it is something else; [`Error::Io`] if it cannot be read.
+pub(crate) fn read(path: &Path) -> Result<String> {
+    let mut bytes = Vec::new();
+    if path.is_dir() {
+        return Err(refuse(path, None, "it is a directory"));
+    }
+    std::fs::File::open(path)
+        .and_then(|file| file.take(MESSAGE_MAX + 1).read_to_end(&mut bytes))
+        .at("read", path)?;
+    if bytes.len() as u64 > MESSAGE_MAX {
+        return Err(refuse(path, None, "it is larger than 1 MiB"));
+    }
+    let text = std::str::from_utf8(&bytes).map_err(|error| {
+        refuse(
+            path,
+            Some(line_of(&bytes, error.valid_up_to())),
+            "it is not UTF-8 text; save it with that encoding",
+        )
+    })?;
+    Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned())
+}
+
+/// Parses the text of the file at `path`.
+///
+/// # Errors
+/// [`Error::Config`] with the file, the line and the cause, in one line.
+pub(crate) fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
+    toml::from_str(text).map_err(|error| {
+        // A missing key has an empty span at the start of the file.
+        let span = error.span().filter(|span| span.end > 0);
+        refuse(path, span.map(|span| line_of(text.as_bytes(), span.start)), error.message())
+    })
+}
+
+/// For `deserialize_with`: a duration such as `"30s"` or `"10min"`, of at least `LEAST_MS` milliseconds.
+pub(crate) fn duration<'de, const LEAST_MS: u64, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Duration, D::Error> {
+    let least = Duration::from_millis(LEAST_MS);
+    let value = toml::Value::deserialize(from)?;
+    let parsed = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
+    parsed.filter(|time| (least..=DURATION_MAX).contains(time)).ok_or_else(|| {
+        D::Error::custom(format!(
+            "{value} is not a duration between {} and a year: write a number and a unit in quotes, such as \"30s\"",
+            humantime::format_duration(least)
+        ))
+    })
+}

@@ -1,0 +1,72 @@
+//! The short-lived process between a supervisor and its command: `brickyard ha-stage SETUP COMMAND...`.
+//!
+//! It joins the command's cgroup and guard, becomes the user and executes the command. These steps are not safe
+//! between `fork` and `exec` in a process with threads.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+
+use super::attributes::{self, Reach};
+use crate::error::{At, Error, Result};
+use crate::shepherd::inherited;
+use crate::users;
+
+/// The hidden subcommand that runs [`main`].
+pub const NAME: &str = "ha-stage";
+/// The exit code if the command cannot be executed, as in a shell.
+const CANNOT_EXECUTE: u8 = 127;
+
+/// The first argument, as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Setup {
+    pub supervisor: u32,
+    pub lock: Option<PathBuf>,
+    pub cgroup: Option<PathBuf>,
+    pub user: Option<String>,
+    pub directory: Option<PathBuf>,
+}
+
+/// Runs the stage. It returns only if the command cannot be executed.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let Err(error) = execute(&args);
+    eprintln!("brickyard: {error}");
+    ExitCode::from(CANNOT_EXECUTE)
+}
+
+fn execute(args: &[OsString]) -> Result<Infallible> {
+    let misused = || Error::Config(format!("{NAME} is started by `brickyard ha run` and by services"));
+    let [setup, program, args @ ..] = args else { return Err(misused()) };
+    let setup: Setup = serde_json::from_slice(setup.as_encoded_bytes()).map_err(|_| misused())?;
+    let name = Path::new(program);
+    rustix::process::setsid().at("start a session for", name)?;
+    if let Some(cgroup) = &setup.cgroup {
+        std::fs::write(cgroup.join("cgroup.procs"), "0").at("join", cgroup)?;
+    }
+    if let Some(lock) = &setup.lock {
+        let reach = if setup.cgroup.is_some() { Reach::Cgroup } else { Reach::Descendants };
+        attributes::join_guard(lock, reach).at("guard", name)?;
+    }
+    let mut command = Command::new(program);
+    if let Some(user) = &setup.user {
+        let person =
+            users::by_name(user)?.ok_or_else(|| Error::Config(format!("there is no user {user:?}")))?;
+        users::become_user(&person.name, person.uid, person.gid).map_err(Error::Config)?;
+        command.env("HOME", &person.home).env("USER", &person.name).env("LOGNAME", &person.name);
+    }
+    if let Some(directory) = &setup.directory {
+        std::env::set_current_dir(directory).at("change to", directory)?;
+    }
+    // Changing the user clears this, so it comes afterwards.
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).at("tie its supervisor to", name)?;
+    if std::os::unix::process::parent_id() != setup.supervisor {
+        return Err(Error::Config("the supervisor has ended".into()));
+    }
+    inherited::reset_signals().at("reset the signals of", name)?;
+    Err(command.args(args).exec()).at("execute", name)
+}

@@ -1,0 +1,161 @@
+//! The life of a master process.
+//!
+//! | state | it leaves when | and then |
+//! |---|---|---|
+//! | standby: follows the journal | it gets the lock | is active |
+//! | active | it is asked to step down, or the mount fails | is a standby again |
+//! | active | its lock is lost or broken | exits |
+
+use std::time::{Duration, Instant};
+
+use super::admin::is_asked_to_step_down;
+use super::{ACTIVE, Dir, Master};
+use crate::config::failover::FailoverFile;
+use crate::config::{MasterConfig, check_host_name};
+use crate::error::{At, Complaint, Error, Result, shown};
+use crate::ha::attributes::Reach;
+use crate::ha::contender::Contender;
+use crate::ha::held::{Held, Loss, Terms};
+use crate::ha::presence::{self, Presence};
+use crate::layout::Layout;
+use crate::stop::Stop;
+use crate::store::disk::Disk;
+use crate::store::recover::Follower;
+use crate::watch::{Changes, Interest, POLL, Watch};
+
+/// Pause before another try after a failure that may pass, such as a full disk.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Time between two attempts of a standby to take the lock.
+pub(super) const LOCK_POLL: Duration = Duration::from_millis(100);
+/// How long a master that has stepped down leaves the lock to the others.
+const STEP_DOWN_PAUSE: Duration = Duration::from_secs(3);
+/// A master whose round takes longer than this stops its heartbeat, so that a standby takes over.
+const ROUND_MAX: Duration = Duration::from_secs(30);
+
+/// Runs the master until `stop` is set. While another master is active, it stands by.
+///
+/// # Errors
+/// [`Error::Fenced`] after the loss of its lock; damaged files; wrong settings. What may pass by itself, such as a
+/// full disk or a mount that is away, is tried again.
+pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
+    check_host_name(&config.hostname)?;
+    Layout::new(&config.root).cluster_id()?;
+    let mut complaint = Complaint::default();
+    while !stop.is_set() {
+        let begun = Instant::now();
+        let outcome = match Layout::pinned(&config.root) {
+            Ok(layout) => serve(config, &layout, stop),
+            // It was there at the start, so the mount is away.
+            Err(error) => Err(std::io::Error::other(error)).at("use", &config.root),
+        };
+        match outcome {
+            Err(error @ Error::Io { .. }) => {
+                if begun.elapsed() > 10 * RETRY_PAUSE {
+                    complaint.clear();
+                }
+                complaint.warn("the master begins anew every second until this passes", &error);
+                stop.wait(RETRY_PAUSE);
+            }
+            other => return other,
+        }
+    }
+    Ok(())
+}
+
+/// A contender for the master's lock.
+pub(super) fn contender(layout: &Layout) -> Result<Contender> {
+    let contender = Contender::new(&layout.master().join("lock"), LOCK_POLL)?.private()?;
+    // A master of 0.1.0 has neither heartbeat nor guard, so its lock must not be broken while it runs.
+    Ok(contender.or_alive_while_replaced(layout.master().join(ACTIVE)))
+}
+
+/// Is standby and active in turns on one mount, until `stop` is set.
+fn serve(config: &MasterConfig, layout: &Layout, stop: &Stop) -> Result<()> {
+    layout.lift_guards()?;
+    let mut contender = contender(layout)?;
+    let processes = layout.master_processes();
+    presence::sweep(&processes)?;
+    let mut presence =
+        Presence::enter(processes.join(format!("{}.{}", config.hostname, std::process::id())))?;
+    while let Some((held, follower)) = stand_by(layout, &mut contender, &mut presence, stop)? {
+        let outcome = lead(config, layout, &held, follower, stop);
+        // The loss explains whatever has failed after it.
+        match held.confirm() {
+            None => outcome?,
+            Some(Loss::Unmounted(errno)) => return Err(errno).at("use", layout.root()),
+            Some(_) => {
+                held.abandon();
+                return Err(Error::Fenced { path: shown(&layout.master().join("lock")) });
+            }
+        }
+        drop(held);
+        stop.wait(STEP_DOWN_PAUSE);
+    }
+    Ok(())
+}
+
+/// Follows the journal until this process has the lock. `None` if `stop` is set first.
+fn stand_by(
+    layout: &Layout,
+    contender: &mut Contender,
+    presence: &mut Presence,
+    stop: &Stop,
+) -> Result<Option<(Held, Follower)>> {
+    let (mut follower, mut failover, mut complaint) =
+        (Follower::default(), FailoverFile::default(), Complaint::default());
+    let mut followed: Option<Instant> = None;
+    failover.reload(layout)?;
+    while !stop.is_set() {
+        let terms = Terms::with_heartbeat(Reach::Process, failover.now.lock_timeout);
+        if let Some(held) = contender.try_take(Terms { progress_within: Some(ROUND_MAX), ..terms })? {
+            presence.renew()?;
+            return Ok(Some((held, follower)));
+        }
+        if followed.is_none() {
+            tracing::info!("another master is active: standing by");
+        }
+        if followed.is_none_or(|at| at.elapsed() >= POLL) {
+            followed = Some(Instant::now());
+            presence.renew()?;
+            failover.reload(layout)?;
+            match follower.catch_up(layout) {
+                Ok(_) => complaint.clear(),
+                Err(error) => complaint.warn("the standby cannot follow the journal", &error),
+            }
+        }
+        stop.wait(LOCK_POLL);
+    }
+    Ok(None)
+}
+
+/// One term. It ends without an error at `stop`, at a request to step down, and at the end of the lock.
+fn lead(config: &MasterConfig, layout: &Layout, held: &Held, follower: Follower, stop: &Stop) -> Result<()> {
+    let mut watch = Watch::new(stop.clone());
+    watch.add(&layout.incoming(), Dir::Incoming, Interest::Arrivals);
+    watch.add(&layout.reports(), Dir::Reports, Interest::Arrivals);
+    watch.add(&layout.status(), Dir::Status, Interest::Arrivals);
+    watch.add(&layout.config(), Dir::Config, Interest::Everything);
+    let mut master = Master::open(config.clone(), layout.clone(), Disk::default(), follower)?;
+    let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
+    let (mut changes, mut asked) = (Changes::everything(), Instant::now());
+    while !stop.is_set() {
+        if held.tenure().loss().is_some() {
+            return Ok(());
+        }
+        held.note_progress();
+        let more = master.step(&changes)?;
+        if asked.elapsed() >= POLL {
+            asked = Instant::now();
+            if is_asked_to_step_down(layout, master.term())? {
+                tracing::info!(term = master.term(), "stepping down");
+                break;
+            }
+        }
+        changes = watch.wait(if more { Duration::ZERO } else { POLL }, &lost);
+        if more {
+            changes.note(Dir::Incoming, "");
+            changes.note(Dir::Reports, "");
+        }
+    }
+    master.close()
+}

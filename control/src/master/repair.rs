@@ -1,0 +1,274 @@
+//! `brickyard master recover`: makes a queue out of a journal that no longer replays.
+//!
+//! Two masters of 0.1.0 could be active at once, and each wrote its own history. This applies the records of all
+//! histories in file order and drops those that contradict the queue so far. A job that either master has started
+//! therefore counts as started, and one that either has seen end counts as ended.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::process::{LOCK_POLL, contender};
+use crate::clock::now_ms;
+use crate::config::SUBMISSION_MAX;
+use crate::error::{At, Error, Result, shown};
+use crate::ha::attributes::Reach;
+use crate::ha::held::{Held, Terms};
+use crate::layout::Layout;
+use crate::plan::ids::plain_number;
+use crate::plan::{JobId, Ledger, NewJob, Record};
+use crate::store::disk::{self, Disk};
+use crate::store::journal::{self, Journal, Part};
+use crate::store::ledger::LedgerFile;
+use crate::store::snapshot::{self, Snapshot};
+use crate::store::{claims, recover, submission};
+
+/// How long the lock is waited for. A master that fails at its start holds it for a moment.
+const LOCK_WITHIN: Duration = Duration::from_secs(10);
+
+/// What a recovery has done, or would do.
+#[derive(Debug, Default, Serialize)]
+pub struct Recovery {
+    /// Why the queue could not be read. `None`: it could, and nothing was changed.
+    pub problem: Option<String>,
+    /// One line for each record, or gap, that was left out.
+    pub dropped: Vec<String>,
+    /// Jobs that were accepted but are in no record. They are queued again with a hold, because they may have run.
+    pub held: Vec<JobId>,
+    /// Jobs in the queue afterwards.
+    pub jobs: usize,
+    /// Where the old files are kept.
+    pub backup: Option<PathBuf>,
+}
+
+/// The queue being rebuilt.
+struct Merge {
+    state: Snapshot,
+    ledgers: Vec<Ledger>,
+    report: Recovery,
+}
+
+/// Recovers the queue if it cannot be read. With `dry_run` it only says what it would do.
+///
+/// # Errors
+/// A master is active, the files are of a newer release, or they cannot be read or written.
+pub fn recover(root: &Path, dry_run: bool) -> Result<Recovery> {
+    let layout = Layout::pinned(root)?;
+    let _held = if dry_run || problem(&layout)?.is_none() { None } else { Some(lock(&layout)?) };
+    let Some(problem) = problem(&layout)? else { return Ok(Recovery::default()) };
+    let mut merge = Merge::from_snapshot(&layout, problem)?;
+    let parts = journal::parts(&layout.journal())?;
+    merge.apply_parts(&layout, &parts)?;
+    merge.adopt_spooled(&layout)?;
+    merge.report.jobs = merge.state.queue.jobs.len();
+    if !dry_run {
+        merge.report.backup = Some(back_up(&layout, &parts)?);
+        merge.store(&layout)?;
+    }
+    Ok(merge.report)
+}
+
+fn problem(layout: &Layout) -> Result<Option<String>> {
+    match recover::view(layout) {
+        Ok(_) => Ok(None),
+        Err(error @ (Error::Law { .. } | Error::Format { .. })) => {
+            Ok(error.to_string().split("; see `").next().map(str::to_owned))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn lock(layout: &Layout) -> Result<Held> {
+    let (mut contender, begun) = (contender(layout)?, Instant::now());
+    while begun.elapsed() < LOCK_WITHIN {
+        if let Some(held) = contender.try_take(Terms::with_heartbeat(Reach::Process, LOCK_WITHIN))? {
+            return Ok(held);
+        }
+        std::thread::sleep(LOCK_POLL);
+    }
+    Err(Error::Config("a master is active: stop all masters first".into()))
+}
+
+/// Links the journal and the snapshot into a new directory.
+fn back_up(layout: &Layout, parts: &[Part]) -> Result<PathBuf> {
+    let (disk, dir) = (Disk::default(), layout.jobs().join(format!("before-recovery.{}", now_ms())));
+    disk.make_dir(&dir, 0o755)?;
+    let parts = parts.iter().map(|part| (layout.journal(), part.name()));
+    for (from, name) in parts.chain([(layout.jobs(), snapshot::NAME.to_owned())]) {
+        disk::optional(std::fs::hard_link(from.join(&name), dir.join(&name)).at("keep", &from.join(&name)))?;
+    }
+    disk.sync_dir(&dir)?;
+    Ok(shown(&dir))
+}
+
+fn describe(record: &Record) -> String {
+    match record {
+        Record::Submitted(new) => format!("job {} was accepted", new.id),
+        Record::Abandoned { job } => format!("the number {job} was given up"),
+        Record::Dispatched { key, host, .. } => format!("run {key} was sent to {host}"),
+        Record::Started { key, .. } => format!("run {key} started"),
+        Record::Ended { key, exit, .. } => format!("run {key} ended with status {}", exit.exit_status),
+        Record::Deleted { job, by, .. } => format!("job {job} was deleted by {by}"),
+        Record::Held { job, .. } | Record::Cleared { job, .. } | Record::OwnerNamed { job, .. } => {
+            format!("job {job} was modified")
+        }
+        Record::HostState { host, .. } => format!("the host {host} changed its state"),
+    }
+}
+
+impl Merge {
+    fn from_snapshot(layout: &Layout, problem: String) -> Result<Merge> {
+        let mut report = Recovery { problem: Some(problem), ..Recovery::default() };
+        let state = match snapshot::load(layout) {
+            Err(error @ Error::Format { .. }) => {
+                report.dropped.push(format!("the snapshot: {error}"));
+                Snapshot::default()
+            }
+            other => other?,
+        };
+        Ok(Merge { state, ledgers: Vec::new(), report })
+    }
+
+    fn apply_parts(&mut self, layout: &Layout, parts: &[Part]) -> Result<()> {
+        let (snapshot_term, snapshot_seq) = (self.state.term, self.state.seq);
+        for part in parts {
+            let name = part.name();
+            self.state.term = self.state.term.max(part.term);
+            for line in journal::salvage(&layout.journal(), *part)? {
+                let Some((seq, record)) = line else {
+                    self.report.dropped.push(format!("{name}: a damaged line"));
+                    continue;
+                };
+                if part.term == snapshot_term && seq <= snapshot_seq {
+                    continue;
+                }
+                if seq > self.state.seq + 1 {
+                    let (first, last) = (self.state.seq + 1, seq - 1);
+                    self.report.dropped.push(format!("{name}: records {first} to {last} are missing"));
+                }
+                self.state.seq = self.state.seq.max(seq);
+                match self.state.queue.apply(&record) {
+                    Err(why) => self.report.dropped.push(format!(
+                        "{name} record {seq}: {} ({})",
+                        describe(&record),
+                        why.0
+                    )),
+                    Ok(_) => {
+                        if let Record::Ended { ledger: Some(ledger), .. } = record {
+                            self.ledgers.push(ledger);
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues the submissions in the spool that no record has accepted.
+    fn adopt_spooled(&mut self, layout: &Layout) -> Result<()> {
+        let queue = &mut self.state.queue;
+        let spooled: BTreeSet<u64> =
+            disk::names(&layout.spool())?.iter().filter_map(|name| plain_number(name)).collect();
+        for id in spooled {
+            let path = layout.spool().join(id.to_string());
+            let job = disk::read_bounded(&path, SUBMISSION_MAX)
+                .and_then(|found| submission::describe(&found, &path));
+            let record = match job {
+                Ok(job) => queue.submit(NewJob { id: JobId(id), hold: true, ..job }),
+                Err(Error::Format { .. }) => None,
+                Err(error) => return Err(error),
+            };
+            if record.is_some_and(|record| queue.apply(&record).is_ok()) {
+                self.report.held.push(JobId(id));
+            }
+        }
+        // Those numbers were given out, whether or not a record of them is left.
+        let first_free = claims::first_id(layout)?;
+        if first_free > 1 {
+            queue.accepted.insert_range(1, first_free - 1);
+        }
+        Ok(())
+    }
+
+    /// A crash at any step leaves files on which the recovery can be repeated.
+    fn store(&self, layout: &Layout) -> Result<()> {
+        let (disk, Snapshot { term, seq, queue }) = (Disk::default(), &self.state);
+        LedgerFile::open(&disk, layout)?.redo(layout, self.ledgers.iter())?;
+        let part = Part { term: term + 1, part: 1 };
+        Journal::create(&disk, &layout.journal(), part, seq + 1)?;
+        snapshot::publish(&disk, layout, part.term, *seq, queue)?;
+        journal::remove_before(&disk, &layout.journal(), part)?;
+        disk.sync_dir(&layout.journal())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::layout::tests::cluster;
+    use crate::master::Master;
+    use crate::plan::laws::new_job;
+    use crate::plan::{Exit, RunKey, TaskId, Verdict};
+
+    fn key(job: u64) -> RunKey {
+        RunKey { job: JobId(job), task: TaskId(1), run: 1 }
+    }
+
+    fn sent(job: u64) -> Record {
+        Record::Dispatched { key: key(job), host: "n".into(), at_ms: 0 }
+    }
+
+    fn write(layout: &Layout, term: u64, first: u64, records: &[Record]) {
+        Journal::create(&Disk::default(), &layout.journal(), Part { term, part: 1 }, first)
+            .unwrap()
+            .append(records)
+            .unwrap();
+    }
+
+    /// The master of term 1 went on after the master of term 2 had read its first two records.
+    #[test]
+    fn the_histories_of_two_masters_are_merged_and_no_job_is_queued_twice() {
+        let (_dir, layout) = cluster();
+        let submitted = |job| Record::Submitted(new_job(job, None));
+        let ended =
+            Record::Ended { key: key(2), exit: Exit::default(), verdict: Verdict::Done, ledger: None };
+        write(&layout, 1, 1, &[submitted(1), submitted(2), sent(1)]);
+        write(&layout, 2, 3, &[sent(2), sent(1), ended, submitted(3)]);
+        let advice = recover::view(&layout).unwrap_err().to_string();
+        assert!(
+            advice.contains("record 4 doesn't follow") && advice.contains("brickyard master recover"),
+            "{advice}"
+        );
+
+        let planned = recover(layout.root(), true).unwrap();
+        assert!(planned.backup.is_none() && recover::view(&layout).is_err());
+        let done = recover(layout.root(), false).unwrap();
+        assert_eq!(
+            done.dropped,
+            ["0000000002.000001 record 4: run 1.1.1 was sent to n (task 1.1 doesn't wait)"]
+        );
+        assert_eq!(done.dropped, planned.dropped);
+        assert_eq!(disk::names(&done.backup.unwrap()).unwrap().len(), 2);
+        let queue = Master::for_test(&layout, Disk::default()).unwrap().queue;
+        assert!(queue.live(key(1)).is_some() && queue.finished[0].new.id == JobId(2));
+        assert_eq!(queue.jobs.keys().collect::<Vec<_>>(), [&JobId(1), &JobId(3)]);
+        assert!(recover(layout.root(), false).unwrap().problem.is_none());
+    }
+
+    #[test]
+    fn a_job_whose_record_is_damaged_is_queued_with_a_hold() {
+        let (_dir, layout) = cluster();
+        write(&layout, 1, 1, &[Record::Submitted(new_job(1, None)), Record::Submitted(new_job(2, None))]);
+        let bytes = submission::encode(&submission::tests::spec(1), b"true\n").unwrap();
+        std::fs::write(layout.spool().join("1"), bytes).unwrap();
+        let part = layout.journal().join("0000000001.000001");
+        std::fs::write(&part, std::fs::read_to_string(&part).unwrap().replace("\"seq\":1,", "\"seq\":7,"))
+            .unwrap();
+        let done = recover(layout.root(), false).unwrap();
+        assert_eq!((done.held, done.jobs, done.dropped.len()), (vec![JobId(1)], 2, 2));
+        assert!(recover::view(&layout).unwrap().queue.jobs[&JobId(1)].new.hold);
+    }
+}

@@ -1,0 +1,154 @@
+//! Clean-up of what users leave behind: claims of job numbers, unfinished files and rejected ones.
+//!
+//! Ages are measured from when this master first saw a name. A file's timestamps would turn a jump of the clock into
+//! the loss of a submission that is just being written.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use super::Master;
+use crate::config::{CLAIM_AGE_MAX_S, ID_WINDOW, REJECTED_MAX, UNFINISHED_AGE_MAX_S};
+use crate::error::{At, Error, Result};
+use crate::layout::{Layout, exists};
+use crate::plan::JobId;
+use crate::plan::ids::plain_number;
+use crate::store::claims;
+use crate::store::disk::{self, Disk, UNFINISHED};
+use crate::store::message::JOB_PREFIX;
+
+/// The state of the clean-up.
+#[derive(Debug)]
+pub(super) struct Tidy {
+    first_id: u64,
+    claims: Ages,
+    incoming: Ages,
+    /// Removes old files. It has a thread because a user decides how large a directory tree is.
+    sweeper: Option<JoinHandle<()>>,
+    /// What the next sweeper removes.
+    to_sweep: Vec<PathBuf>,
+}
+
+/// When each name in a directory was first seen.
+#[derive(Debug, Default)]
+struct Ages(BTreeMap<OsString, Instant>);
+
+impl Ages {
+    /// The names that are there now, with their ages.
+    fn list(&mut self, dir: &Path, now: Instant) -> Result<Vec<(OsString, Duration)>> {
+        let before = std::mem::take(&mut self.0);
+        for entry in std::fs::read_dir(dir).at("list", dir)? {
+            let name = entry.at("list", dir)?.file_name();
+            self.0.insert(name.clone(), before.get(&name).copied().unwrap_or(now));
+        }
+        Ok(self.0.iter().map(|(name, since)| (name.clone(), now.duration_since(*since))).collect())
+    }
+}
+
+impl Tidy {
+    pub fn new(layout: &Layout) -> Result<Tidy> {
+        let (claims, incoming) = Default::default();
+        Ok(Tidy {
+            first_id: claims::first_id(layout)?,
+            claims,
+            incoming,
+            sweeper: None,
+            to_sweep: Vec::new(),
+        })
+    }
+
+    fn is_sweeping(&self) -> bool {
+        self.sweeper.as_ref().is_some_and(|sweeper| !sweeper.is_finished())
+    }
+}
+
+/// Removes files and trees that no decision depends on.
+fn sweep(paths: Vec<PathBuf>) {
+    let disk = Disk::default();
+    for path in paths {
+        if let Err(error) = disk.remove(&path).or_else(|_| disk.remove_tree(&path)) {
+            tracing::debug!(%error, "left for the next clean-up");
+        }
+    }
+}
+
+impl Master {
+    /// Removes a file that a user may have replaced by something else.
+    pub(super) fn discard(&self, path: &Path) -> Result<()> {
+        self.disk.discard(path, &self.layout.rejected())
+    }
+
+    pub(super) fn tidy(&mut self, now: Instant) -> Result<()> {
+        if self.tidy.is_sweeping() {
+            return Ok(());
+        }
+        self.tidy_claims(now)?;
+        let dir = self.layout.incoming();
+        for (name, age) in self.tidy.incoming.list(&dir, now)? {
+            let is_litter = name.to_str().is_none_or(|name| name.starts_with(UNFINISHED));
+            if is_litter && age.as_secs() > UNFINISHED_AGE_MAX_S {
+                self.tidy.to_sweep.push(dir.join(name));
+            }
+        }
+        // Their names begin with the time.
+        let rejected = disk::names(&self.layout.rejected())?.into_iter().rev().skip(REJECTED_MAX);
+        self.tidy.to_sweep.extend(rejected.map(|name| self.layout.rejected().join(name)));
+        if !self.tidy.to_sweep.is_empty() {
+            // The clone keeps the descriptor open that the paths lead through.
+            let (paths, layout) = (std::mem::take(&mut self.tidy.to_sweep), self.layout.clone());
+            let sweeper = std::thread::Builder::new().name("sweeper".into()).spawn(move || {
+                sweep(paths);
+                drop(layout);
+            });
+            self.tidy.sweeper = Some(sweeper.map_err(|error| Error::Config(format!("no thread: {error}")))?);
+        }
+        Ok(())
+    }
+
+    /// Moves `first-id` on, has the claims below it removed, and gives up old claims.
+    fn tidy_claims(&mut self, now: Instant) -> Result<()> {
+        // `first-id` may only say what the journal has.
+        self.commit()?;
+        let (dir, first) = (self.layout.ids(), self.queue.accepted.first_gap(1));
+        if first > self.tidy.first_id {
+            claims::set_first_id(&self.disk, &self.layout, first)?;
+            self.tidy.first_id = first;
+        }
+        for (name, age) in self.tidy.claims.list(&dir, now)? {
+            let window = first..first.saturating_add(ID_WINDOW);
+            let Some(id) = name.to_str().and_then(plain_number).filter(|id| window.contains(id)) else {
+                self.tidy.to_sweep.push(dir.join(name));
+                continue;
+            };
+            if age.as_secs() > CLAIM_AGE_MAX_S
+                && let Some(record) = self.queue.abandon(JobId(id))
+                && !exists(&self.layout.incoming().join(format!("{JOB_PREFIX}{id}")))?
+            {
+                tracing::info!(job = id, "number given up: claimed long ago and never submitted");
+                self.decide(record)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::layout::tests::cluster;
+
+    #[test]
+    fn a_claim_is_given_up_an_hour_after_the_master_first_saw_it() {
+        let (_dir, layout) = cluster();
+        let id = claims::claim(&layout).unwrap();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        let start = Instant::now();
+        for (seconds, given_up) in [(0, false), (CLAIM_AGE_MAX_S, false), (CLAIM_AGE_MAX_S + 1, true)] {
+            master.tidy(start + Duration::from_secs(seconds)).unwrap();
+            assert_eq!(master.queue.accepted.contains(id.0), given_up, "after {seconds} s");
+        }
+    }
+}

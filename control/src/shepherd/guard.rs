@@ -1,0 +1,68 @@
+//! The guarded lock of a rerunnable run.
+//!
+//! The master queues such a job again when its host falls silent. It breaks this lock first, so the old run can no
+//! longer change the filesystem when the new one starts.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::agent::spool::Work;
+use crate::error::{Error, Result};
+use crate::ha::attributes::Reach;
+use crate::ha::contender::Contender;
+use crate::ha::held::{Held, Loss, Terms};
+use crate::layout::{Layout, exists};
+use crate::store::disk::Disk;
+
+/// A run's lock. Dropping it releases the lock and removes its file.
+#[derive(Debug)]
+pub(super) struct RunLock {
+    /// `None` only while this is dropped.
+    held: Option<Held>,
+    file: std::path::PathBuf,
+    /// Keeps `file` valid.
+    _layout: Layout,
+}
+
+impl RunLock {
+    /// Takes the lock of a rerunnable run. `None` for any other run, and where locks have no guards.
+    ///
+    /// # Errors
+    /// The mount is away, or the master has withdrawn the run.
+    pub fn take(work: &Work) -> Result<Option<RunLock>> {
+        if !work.rerun {
+            return Ok(None);
+        }
+        let layout = Layout::pinned(Path::new(&work.root))?;
+        let file = layout.run_lock(&work.host, work.key);
+        let held =
+            Contender::new(&file, Duration::ZERO)?.try_take(Terms::without_heartbeat(Reach::Descendants))?;
+        let held = held.ok_or_else(|| Error::Config("the run's lock is held by another process".into()))?;
+        let (guarded, assignment) = (held.is_guarded(), layout.assign(&work.host).join(work.key.to_string()));
+        let lock = RunLock { held: Some(held), file, _layout: layout };
+        // After the lock: see `Master::fence`.
+        if !exists(&assignment)? {
+            return Err(Error::Config("the run was withdrawn before it began".into()));
+        }
+        Ok(guarded.then_some(lock))
+    }
+
+    pub fn held(&self) -> Option<&Held> {
+        self.held.as_ref()
+    }
+
+    /// Why the lock has ended, as far as this process has heard.
+    pub fn loss(&self) -> Option<Loss> {
+        self.held()?.tenure().loss()
+    }
+}
+
+impl Drop for RunLock {
+    fn drop(&mut self) {
+        // Releasing comes first: it lifts the guard, which may be refusing this process's changes.
+        drop(self.held.take());
+        if let Err(error) = Disk::default().remove(&self.file) {
+            eprintln!("shepherd: the next master removes the run's lock file: {error}");
+        }
+    }
+}
