@@ -134,6 +134,13 @@ impl Process {
         self.child.is_some()
     }
 
+    /// How it has ended by itself, if it has. It can be started again then.
+    pub fn try_end(&mut self) -> Result<Option<ExitStatus>> {
+        let status = self.child.as_mut().map(Child::try_wait).transpose()?.flatten();
+        self.child.take_if(|_| status.is_some());
+        Ok(status)
+    }
+
     /// What it is called.
     pub fn name(&self) -> &str {
         &self.name

@@ -21,6 +21,7 @@
 pub mod cluster;
 pub mod disks;
 pub mod figure;
+pub mod fleet;
 pub mod history;
 pub mod hosts;
 pub mod janitor;

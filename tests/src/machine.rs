@@ -88,6 +88,37 @@ impl Machine {
         ]
     }
 
+    /// Its host name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Its place in the network.
+    pub fn host(&self) -> &Host {
+        &self.host
+    }
+
+    /// The path by which the test reaches an absolute path on it.
+    pub fn path(&self, path: &str) -> PathBuf {
+        format!("/proc/{}/root{path}", self.holder.id()).into()
+    }
+
+    /// Signals all its processes except those named.
+    pub fn signal_all(&self, signal: Signal, except: &[u32]) {
+        for pid in self.processes().into_iter().filter(|pid| !except.contains(&(pid.as_raw_pid() as u32))) {
+            // It may have ended since it was listed.
+            let _ = rustix::process::kill_process(pid, signal);
+        }
+    }
+
+    /// Gives it nginx, with the directories that Debian's package has.
+    pub fn install_nginx(&mut self) -> Result<()> {
+        let tools =
+            std::env::var("BRICKYARD_TOOLS").context("BRICKYARD_TOOLS is not set: run `./dev test`")?;
+        self.shell(&format!("cp '{tools}/nginx' /usr/local/bin && mkdir /var/lib/nginx /var/log/nginx"))
+            .map(drop)
+    }
+
     /// A command on it.
     pub fn run(&self, program: &str) -> Run {
         let enter = self.enter();
@@ -215,10 +246,7 @@ impl Drop for Machine {
             eprintln!("-- log of {}, last lines:\n{}", service.name(), service.log().tail(25));
         }
         self.services.clear();
-        for pid in self.processes() {
-            // It may have ended in this moment.
-            let _ = rustix::process::kill_process(pid, Signal::KILL);
-        }
+        self.signal_all(Signal::KILL, &[]);
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }

@@ -17,6 +17,8 @@ const LIMIT: Duration = Duration::from_secs(90);
 enum Step {
     /// A line of a fenced block: on which machine, what.
     Run(String, String),
+    /// The reader saves a fenced block on a machine under a path.
+    Save(String, String, String),
     /// The reader copies a file to other machines.
     Copy(String, Vec<String>),
     /// The reader puts an empty disk there.
@@ -32,14 +34,17 @@ fn steps(name: &str) -> Result<Vec<Step>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/admin").join(name);
     let page = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut steps = Vec::new();
-    let mut block: Option<String> = None;
-    for line in page.lines() {
-        if let Some(machine) = line.strip_prefix("```sh ") {
-            block = Some(machine.to_owned());
-        } else if line.starts_with("```") {
-            block = None;
-        } else if let Some(machine) = &block {
-            steps.push(Step::Run(machine.clone(), line.to_owned()));
+    let mut lines = page.lines();
+    while let Some(line) = lines.next() {
+        if let Some(info) = line.strip_prefix("```") {
+            let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
+            match info.split(' ').collect::<Vec<_>>()[..] {
+                ["sh", ref machines @ ..] => steps.extend(machines.iter().flat_map(|machine| {
+                    block.iter().map(|line| Step::Run((*machine).to_owned(), (*line).to_owned()))
+                })),
+                [_, machine, path] => steps.push(Step::Save(machine.into(), path.into(), block.join("\n"))),
+                _ => {}
+            }
         } else if let Some(comment) = line.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->")) {
             let words: Vec<String> = comment.split(' ').map(str::to_owned).collect();
             steps.push(match words.as_slice() {
@@ -100,6 +105,7 @@ fn the_admin_page_is_true() -> Result<()> {
                     stored = true;
                 }
             }
+            Step::Save(..) => bail!("these pages have no file to save"),
             Step::Copy(file, to) => {
                 let from = machine("master1")?.file(&file)?;
                 for name in to {
@@ -136,4 +142,40 @@ fn the_admin_page_is_true() -> Result<()> {
         machines.get_mut(name).context("no machine")?.stop()?;
     }
     Ok(())
+}
+
+/// Three machines, from nothing to a job and a service.
+#[test]
+fn the_failover_page_is_true() -> Result<()> {
+    let (workshop, mut world, mut machines) = (Workshop::new()?, World::new()?, BTreeMap::new());
+    for name in ["node1", "node2", "node3"] {
+        let mut machine = Machine::new(name, &world.host()?, &workshop.dir(name)?)?;
+        machine.shell("mkdir /srv/brickyard/disk1")?;
+        machine.install_nginx()?;
+        machines.insert(name.to_owned(), machine);
+    }
+    let mut transcript = String::new();
+    for step in steps("failover.md")? {
+        match step {
+            Step::Run(name, line) => {
+                transcript += &machines.get_mut(&name).context("no such machine")?.shell(&line)?;
+                transcript.push('\n');
+            }
+            Step::Save(name, path, text) => std::fs::write(machines[&name].path(&path), text)?,
+            Step::Copy(file, to) => {
+                for name in to {
+                    std::fs::copy(machines["node1"].file(&file)?, machines[&name].file(&file)?)?;
+                }
+            }
+            other => bail!("not expected on this page: {other:?}"),
+        }
+    }
+    for promised in ["standby", "the job ran on node", "web: up on node", "served by node"] {
+        ensure!(transcript.contains(promised), "{promised:?} is not in:\n{transcript}");
+    }
+    for line in ["systemctl stop brickyard-agent", "systemctl stop brickyard-master", "umount /mnt/brickyard"]
+    {
+        machines.values_mut().try_for_each(|machine| machine.shell(line).map(drop))?;
+    }
+    machines.values_mut().try_for_each(Machine::stop)
 }

@@ -1,0 +1,296 @@
+//! Masters, agents and hosts that fail, one fault at a time.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use brickyard_tests::cluster::resident_kib;
+use brickyard_tests::fleet::{Fleet, LIMIT, ROOT, SHORT_TIMEOUTS};
+use brickyard_tests::run::NOBODY;
+use brickyard_tests::{HostCluster, disks, figure, wait};
+use rustix::process::Signal;
+
+const QSUB: &str = "brickyard qsub -terse -cwd -j y -o /dev/null -b y";
+
+/// Settings under which each notification appends a line to the local file `events`.
+fn notifying(fleet: &Fleet) -> String {
+    format!(
+        "{SHORT_TIMEOUTS}notify = 'echo $BRICKYARD_EVENT $BRICKYARD_HOST $BRICKYARD_FROM >>{}'",
+        fleet.local("events")
+    )
+}
+
+fn told(fleet: &Fleet, node: usize, event: &str) -> Result<()> {
+    fleet.nodes[node].until(&format!("cat {}", fleet.local("events")), event).map(drop)
+}
+
+fn active(fleet: &Fleet, node: usize, host: &str) -> Result<()> {
+    fleet.nodes[node]
+        .until("brickyard master status --json", &format!("\"active\":{{\"host\":\"{host}\""))
+        .map(drop)
+}
+
+#[test]
+fn a_standby_replaces_a_master_that_steps_down_hangs_or_is_cut_off() -> Result<()> {
+    let mut fleet = Fleet::start(&["standard", "ha"])?;
+    fleet.start_masters(&[0], &notifying(&fleet))?;
+    ensure!(fleet.nodes[1].refusal("brickyard master step-down")?.contains("no standby"));
+    fleet.start_masters(&[1], &notifying(&fleet))?;
+    fleet.start_agents(&[0])?;
+    let as_nobody = format!("setpriv --reuid={NOBODY} --regid={NOBODY} --clear-groups");
+    let status = fleet.nodes[1].sh(&format!("{as_nobody} brickyard master status"))?;
+    ensure!(status.contains("active") && status.contains("standby"), "{status}");
+    for lock in ["master/lock", "hosts/node0/lock"] {
+        let said =
+            fleet.nodes[1].script(&format!("{as_nobody} flock -n {ROOT}/{lock} true")).run()?.error_text();
+        ensure!(said.contains("Permission denied"), "{lock}: {said}");
+    }
+    ensure!(fleet.nodes[0].sh("brickyard master step-down")? == "The master on node1 is active.");
+    told(&fleet, 0, "master_failover node1 node0")?;
+
+    fleet.nodes[1].master.signal(Signal::STOP)?;
+    fleet.nodes[0].sh(&format!("{QSUB} -sync y true"))?;
+    fleet.nodes[1].master.signal(Signal::CONT)?;
+    ensure!(fleet.nodes[1].master.ended_with()? == 1);
+    fleet.nodes[1].master.log().until_told(3, "this master has lost the lock")?;
+
+    fleet.nodes[1].master.spawn()?;
+    fleet.nodes[1].until("brickyard master status", "standby")?;
+    fleet.nodes[0].machine.host().cut()?;
+    active(&fleet, 1, "node1")?;
+    fleet.nodes[1].sh(&format!("{QSUB} true"))?;
+    fleet.nodes[0].machine.host().heal()?;
+    ensure!(fleet.nodes[0].master.ended_with()? == 1);
+    // The agent of that host has lost its session, and goes on.
+    fleet.drain(1)?;
+    ensure!(
+        fleet.accounts(1)?.iter().map(|account| (account.job, account.succeeded)).eq([(1, true), (2, true)])
+    );
+
+    fleet.nodes[1].master.stop()?;
+    fleet.nodes[1].script("brickyard master status").run()?.exited_with(&[3])?;
+    ensure!(fleet.nodes[1].sh("brickyard master recover")?.contains("Nothing was changed"));
+    fleet.finish()
+}
+
+#[test]
+fn the_jobs_of_a_dead_host_run_again_or_are_accounted_as_lost() -> Result<()> {
+    let mut fleet = Fleet::start(&["ha", "ha"])?;
+    fleet.start_masters(&[0], &notifying(&fleet).replace("'10s'", "'1h'"))?;
+    fleet.start_agents(&[1])?;
+    let job = "'until [ -e go ]; do sleep 0.1; done'";
+    fleet.nodes[0].sh(&format!("{QSUB} -r y {job}; {QSUB} -r n {job}"))?;
+    fleet.nodes[0].until("brickyard qstat | grep -c ' r '", "2")?;
+    fleet.nodes[1].crash()?;
+    told(&fleet, 0, "host_down node1")?;
+    fleet.nodes[0].until("brickyard qstat | awk '$1 == 2 { print \"is\", $5 }'", "is u")?;
+    fleet.nodes[0].sh("touch go")?;
+    fleet.start_agents(&[0])?;
+    fleet.nodes[0].write(&format!("{ROOT}/config/failover.toml"), &notifying(&fleet))?;
+    fleet.drain(0)?;
+    let mut ends: Vec<_> = fleet.accounts(0)?.into_iter().map(|end| (end.job, end.host, end.lost)).collect();
+    ends.sort();
+    ensure!(
+        ends == [(1, "node0".into(), false), (1, "node1".into(), true), (2, "node1".into(), true)],
+        "{ends:?}"
+    );
+
+    fleet.nodes[1].remount()?;
+    fleet.nodes[1].agent.spawn()?;
+    told(&fleet, 0, "host_up node1")?;
+    fleet.nodes[1].until("echo $(ls /srv/brickyard/spool/runs) none", "none")?;
+    ensure!(fleet.accounts(0)?.len() == 3);
+    fleet.finish()
+}
+
+#[test]
+fn a_job_outlasts_its_hosts_partition_and_a_restart_of_the_mount() -> Result<()> {
+    let mut fleet = Fleet::start(&["ha", "ha"])?;
+    fleet.start_masters(&[0], &SHORT_TIMEOUTS.replace("'10s'", "'1h'"))?;
+    let args = format!("agent --root {ROOT} --spool /srv/brickyard/spool --host other-name");
+    fleet.nodes[1].agent = fleet.nodes[1].machine.process(&args);
+    fleet.nodes[1].agent.spawn()?;
+    let go = fleet.local("go");
+    fleet.nodes[0].sh(&format!("{QSUB} 'until [ -e {go} ]; do sleep 0.1; done'"))?;
+    fleet.nodes[0].until("brickyard qstat", " r ")?;
+    fleet.nodes[1].machine.host().cut()?;
+    fleet.nodes[0].until("brickyard qstat", " u ")?;
+    fleet.nodes[1].machine.host().heal()?;
+    fleet.nodes[0].until("brickyard qstat", " r ")?;
+    fleet.nodes[1].mount.kill9()?;
+    std::fs::write(go, "")?;
+    fleet.nodes[1].remount()?;
+    fleet.nodes[0].sh(&format!("{QSUB} true"))?;
+    fleet.drain(0)?;
+    let accounts = fleet.accounts(0)?;
+    ensure!(
+        accounts.len() == 2 && accounts.iter().all(|end| end.succeeded && end.host == "other-name"),
+        "{accounts:?}"
+    );
+    fleet.finish()
+}
+
+#[test]
+fn a_job_waits_while_the_user_database_is_down() -> Result<()> {
+    let mut fleet = Fleet::start(&["ha", "ha"])?;
+    let node = &fleet.nodes[1];
+    node.sh("grep -v ^nobody: /etc/passwd >/var/lib/passwd; mount --bind /var/lib/passwd /etc/passwd")?;
+    node.sh("echo 'passwd: files' >/var/lib/nsswitch; mount --bind /var/lib/nsswitch /etc/nsswitch.conf")?;
+    fleet.start_masters(&[1], "")?;
+    fleet.start_agents(&[1])?;
+    fleet.nodes[0].sh(&format!(
+        "setpriv --reuid={NOBODY} --regid={NOBODY} --clear-groups {QSUB} -S /bin/sh 'id -u >id'"
+    ))?;
+    fleet.nodes[1].agent.log().until_told(5, "the run waits for the user database")?;
+    fleet.nodes[1].sh("umount /etc/passwd")?;
+    fleet.drain(0)?;
+    ensure!(fleet.nodes[0].sh("cat id")? == NOBODY.to_string());
+    fleet.finish()
+}
+
+#[test]
+fn a_clock_jump_is_reported_and_loses_nothing() -> Result<()> {
+    let mut fleet = Fleet::start(&["ha", "ha"])?;
+    let library = fleet.nodes[0]
+        .sh("ls /usr/lib/*/faketime/libfaketimeMT.so.1")
+        .context("faketime is not installed")?;
+    let (clock, go) = (fleet.local("clock"), fleet.local("go"));
+    let set_clock = |offset: &str| {
+        std::fs::write(format!("{clock}.new"), offset)
+            .and_then(|()| std::fs::rename(format!("{clock}.new"), &clock))
+    };
+    set_clock("+0")?;
+    let [first, second] = &mut fleet.nodes[..] else { unreachable!("there are two nodes") };
+    for process in [&mut first.master, &mut second.agent] {
+        process.set_env("LD_PRELOAD", &library);
+        process.set_env("FAKETIME_TIMESTAMP_FILE", &clock);
+        process.set_env("FAKETIME_NO_CACHE", "1");
+        process.set_env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    }
+    fleet.start_masters(&[0, 1], "host_timeout = '12s'")?;
+    fleet.start_agents(&[1])?;
+    fleet.nodes[0].sh(&format!("{QSUB} -r y 'until [ -e {go} ]; do sleep 0.1; done'"))?;
+    fleet.nodes[0].until("brickyard qstat", " r ")?;
+    for (offset, seconds) in [("+2d", "seconds=172"), ("-1d", "seconds=-259")] {
+        set_clock(offset)?;
+        fleet.nodes[0].master.log().until_told(5, seconds)?;
+        fleet.nodes[1].agent.log().until_told(5, seconds)?;
+        fleet.nodes[0].sh(&format!("{QSUB} -sync y true"))?;
+    }
+    ensure!(fleet.nodes[0].master.log().warned("the system clock has jumped"));
+    std::fs::write(go, "")?;
+    fleet.drain(0)?;
+    active(&fleet, 1, "node0")?;
+    let accounts = fleet.accounts(0)?;
+    ensure!(
+        accounts.len() == 3 && accounts.iter().all(|end| end.succeeded && end.seconds < 3600),
+        "{accounts:?}"
+    );
+    fleet.finish()
+}
+
+#[test]
+fn full_disks_are_reported_and_lose_nothing() -> Result<()> {
+    let mut storage = HostCluster::prepare(Fleet::SHAPE)?;
+    for brick in 0..Fleet::SHAPE.bricks {
+        disks::give(&storage, brick, 256)?;
+        storage.add_brick(brick)?;
+    }
+    let mut fleet = Fleet::on(storage, &["ha", "ha"])?;
+    fleet.nodes[1].sh("mkdir /srv/brickyard/spool; mount -t tmpfs -o size=1m none /srv/brickyard/spool")?;
+    fleet.start_masters(&[0], "")?;
+    fleet.start_agents(&[1])?;
+    let (node, ran) = (&fleet.nodes[0], fleet.local("ran"));
+    let submit =
+        |jobs: u32| node.sh(&format!("for n in $(seq {jobs}); do {QSUB} 'echo $JOB_ID >>{ran}'; done"));
+
+    fleet.nodes[1].refusal("cat /dev/zero >/srv/brickyard/spool/filler")?;
+    submit(2)?;
+    fleet.nodes[1].agent.log().until_told(5, "No space left on device")?;
+    fleet.nodes[1].sh("rm /srv/brickyard/spool/filler")?;
+    fleet.drain(0)?;
+
+    let (go, hosts) = (fleet.local("go"), fleet.local("hosts"));
+    node.sh(&format!("for n in 1 2 3 4; do {QSUB} 'until [ -e {go} ]; do sleep 0.1; done'; done"))?;
+    submit(6)?;
+    node.write(
+        "/var/lib/idle.toml",
+        &format!("command = 'echo $BRICKYARD_HOST >>{hosts}; exec sleep infinity'"),
+    )?;
+    node.sh("brickyard service add /var/lib/idle.toml")?;
+    fleet.nodes[0].agent.spawn()?;
+    let node = &fleet.nodes[0];
+    node.until("brickyard service show idle", "standby: node0")?;
+    node.refusal("dd if=/dev/zero of=filler bs=1M conv=fsync")?;
+    node.refusal("dd if=/dev/zero of=rest bs=8k oflag=sync")?;
+    node.until(&format!("{QSUB} -h true 2>&1"), "No space left on device")?;
+    std::fs::write(go, "")?;
+    node.master.log().until_told(5, "No space left on device")?;
+    node.sh("brickyard qstat; brickyard service move idle node0")?;
+    ensure!(std::fs::read_to_string(hosts)? == "node1\nnode0\n");
+    node.sh("rm filler")?;
+    node.until("brickyard qdel $(brickyard qstat | awk '$5 == \"hqw\" { print $1 }') || true; echo \"[$(brickyard qstat)]\"", "[]")?;
+    ensure!(node.sh(&format!("sort -n {ran} | xargs"))? == "1 2 7 8 9 10 11 12");
+    ensure!(fleet.accounts(0)?.iter().filter(|end| end.succeeded).count() == 12);
+    fleet.finish()
+}
+
+/// Records the figures of `docs/performance.md`, with the default timeouts.
+#[test]
+fn jobs_flow_between_mounts_and_past_dead_masters() -> Result<()> {
+    const SAMPLES: usize = 21;
+    const JOBS: usize = 300;
+    let mut fleet = Fleet::start(&["ha", "ha", "ha"])?;
+    fleet.start_masters(&[0, 2], "")?;
+    fleet.start_agents(&[1])?;
+    let stamp = fleet.local("stamp");
+    // The job is a shell, and its first instruction sends the time.
+    fleet.nodes[0].write("/mnt/brickyard/work/stamp", &format!("echo $EPOCHREALTIME >{stamp}"))?;
+    let start_delay = |fleet: &Fleet, node: usize| -> Result<Duration> {
+        let times = fleet.nodes[node].sh(&format!(
+            "rm -f {stamp}; mkfifo {stamp}; echo $EPOCHREALTIME
+             brickyard qsub -cwd -j y -o /dev/null -S /bin/bash stamp >/dev/null; cat {stamp}"
+        ))?;
+        let (submitted, started) = times.split_once('\n').context("no times")?;
+        Ok(Duration::from_secs_f64(started.parse::<f64>()? - submitted.parse::<f64>()?))
+    };
+    let mut delays = Vec::new();
+    for _ in 0..SAMPLES {
+        fleet.drain(0)?;
+        std::thread::sleep(Duration::from_millis(200));
+        delays.push(start_delay(&fleet, 0)?);
+    }
+    delays.sort_unstable();
+    figure::timed("qsub to the job's first instruction, median", delays[SAMPLES / 2])?;
+    figure::record(
+        "memory of an idle agent",
+        resident_kib(fleet.nodes[1].agent.pid()?)? as f64 / 1024.0,
+        "MiB",
+    )?;
+
+    let begun = Instant::now();
+    fleet.nodes[0].sh(&format!("for n in $(seq {JOBS}); do {QSUB} -h true; done"))?;
+    figure::record("submissions by one client", JOBS as f64 / begun.elapsed().as_secs_f64(), "/s")?;
+    fleet.nodes[0].until(&format!("echo $(ls {ROOT}/jobs/incoming | wc -l) left"), "0 left")?;
+    let begun = Instant::now();
+    fleet.nodes[0].sh("brickyard qrls -u root")?;
+    wait::until_true("all jobs are accounted", LIMIT, || {
+        std::thread::sleep(Duration::from_millis(80));
+        Ok(fleet.accounts(0)?.len() == SAMPLES + JOBS)
+    })?;
+    figure::record("trivial jobs on 4 slots", JOBS as f64 / begun.elapsed().as_secs_f64(), "/s")?;
+
+    let begun = Instant::now();
+    fleet.nodes[0].master.kill9()?;
+    start_delay(&fleet, 1)?;
+    figure::timed("next job starts after kill -9 of the master", begun.elapsed())?;
+    fleet.nodes[0].master.spawn()?;
+    fleet.nodes[0].until("brickyard master status", "standby")?;
+    let begun = Instant::now();
+    fleet.nodes[2].master.signal(Signal::STOP)?;
+    start_delay(&fleet, 1)?;
+    figure::timed("next job starts after the master hangs", begun.elapsed())?;
+    fleet.nodes[2].master.kill9()?;
+    fleet.drain(0)?;
+    ensure!(fleet.accounts(0)?.iter().filter(|end| end.succeeded).count() == SAMPLES + JOBS + 2);
+    fleet.finish()
+}
