@@ -23,7 +23,7 @@ use serde::Deserialize;
 
 use crate::ha::attributes::is_on_fuse;
 use crate::stop::Stop;
-use crate::store::disk::UNFINISHED;
+use crate::store::disk::{self, UNFINISHED};
 
 /// Longest wait, and the interval of scans while some changes may go unreported.
 pub(crate) const POLL: Duration = Duration::from_secs(1);
@@ -70,6 +70,14 @@ impl<T: Ord> Changes<T> {
     /// The same for a directory in which only some names matter.
     pub fn touches_name(&self, tag: &T, matters: impl Fn(&str) -> bool) -> bool {
         self.scan || self.names.get(tag).is_some_and(|names| names.iter().any(|name| matters(name)))
+    }
+
+    /// The names to look at in a directory: those reported, or all of them at a scan. Some may be gone again.
+    pub fn names_in(&self, tag: &T, dir: &Path) -> crate::Result<Vec<String>> {
+        if self.scan {
+            return disk::names(dir);
+        }
+        Ok(self.names.get(tag).into_iter().flatten().cloned().collect())
     }
 
     /// Notes a changed name. A temporary one is left out, because its final name is reported on its own.

@@ -83,7 +83,7 @@ pub(crate) struct Agent {
     disk: Disk,
     spool: Spool,
     runs: BTreeMap<RunKey, Local>,
-    /// The assignments and kill requests as last listed.
+    /// The assignments and kill requests as last seen.
     assigned: BTreeSet<RunKey>,
     kills: BTreeSet<RunKey>,
     deferred: BTreeMap<RunKey, Deferred>,
@@ -108,9 +108,7 @@ impl Agent {
     /// One round: ends of runs, new assignments, kill requests and withdrawals. Returns when the next round is due.
     pub fn step(&mut self, launch: &mut dyn Launch, changes: &Changes<Dir>) -> Result<Duration> {
         let dir = self.layout.assign(&self.config.hostname);
-        if changes.touches_name(&Dir::Assignments, |name| !name.ends_with(LOCK_SUFFIX)) {
-            self.list_assignments(&dir)?;
-        }
+        self.read_assignments(&dir, changes)?;
         let is_due =
             |key: &RunKey| self.deferred.get(key).is_none_or(|deferred| deferred.tried.elapsed() >= POLL);
         let new: Vec<RunKey> =
@@ -146,15 +144,28 @@ impl Agent {
         Ok(next)
     }
 
-    fn list_assignments(&mut self, dir: &Path) -> Result<()> {
-        let names = disk::names(dir)?;
-        self.assigned = names.iter().filter_map(|name| name.parse().ok()).collect();
-        self.kills = names.iter().filter_map(|name| name.strip_suffix(KILL_SUFFIX)?.parse().ok()).collect();
-        self.deferred.retain(|key, _| self.assigned.contains(key));
-        if names.iter().any(|name| name == PING) {
-            self.disk.remove(&dir.join(PING))?;
-            self.beat(true)?;
+    fn read_assignments(&mut self, dir: &Path, changes: &Changes<Dir>) -> Result<()> {
+        let names = changes.names_in(&Dir::Assignments, dir)?;
+        if changes.scan {
+            (self.assigned, self.kills) = Default::default();
         }
+        for name in names.iter().filter(|name| !name.ends_with(LOCK_SUFFIX)) {
+            let is_there = changes.scan || exists(&dir.join(name))?;
+            let (set, run) = match name.strip_suffix(KILL_SUFFIX) {
+                Some(run) => (&mut self.kills, run),
+                None => (&mut self.assigned, name.as_str()),
+            };
+            match run.parse() {
+                Ok(key) if is_there => _ = set.insert(key),
+                Ok(key) => _ = set.remove(&key),
+                Err(()) if is_there && name == PING => {
+                    self.disk.remove(&dir.join(PING))?;
+                    self.beat(true)?;
+                }
+                Err(()) => {}
+            }
+        }
+        self.deferred.retain(|key, _| self.assigned.contains(key));
         Ok(())
     }
 

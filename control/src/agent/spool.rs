@@ -225,6 +225,7 @@ impl Spool {
 
     /// Removes all about a run.
     pub fn forget(&self, disk: &Disk, key: RunKey) -> Result<()> {
+        // Release 0.1.0 also announced starts.
         for what in ["started", "exit"] {
             disk.remove(&self.events().join(format!("{key}.{what}")))?;
         }

@@ -55,14 +55,16 @@ impl Master {
         let bytes = sealed::seal_json(ASSIGNMENT, &assignment)?;
         // After a crash it may be there, whole or not: it isn't synced when it is written. (The agent syncs the directory before it
         // acts on a name in it, and then keeps its own copy.)
-        let there = disk::read_bounded(&dir.join(&name), MESSAGE_MAX).is_ok_and(|found| found.bytes == bytes);
+        let there = self.recovering
+            && disk::read_bounded(&dir.join(&name), MESSAGE_MAX).is_ok_and(|found| found.bytes == bytes);
         if there { Ok(()) } else { self.publish_if_dir(&dir, &name, &bytes) }
     }
 
-    fn kill(&self, key: RunKey, host: &str) -> Result<()> {
+    fn kill(&mut self, key: RunKey, host: &str) -> Result<()> {
         if self.queue.live(key).is_none() {
             return Ok(());
         }
+        self.killed.insert(key);
         let name = format!("{key}{KILL_SUFFIX}");
         self.publish_if_dir(&self.layout.assign(host), &name, b"")
     }
@@ -82,7 +84,7 @@ impl Master {
     ///
     /// The shepherd takes its lock and then looks for its assignment. This removes the assignment and then looks for
     /// the lock, so at least one of the two sees the other.
-    fn fence(&self, key: RunKey, host: &str) -> Result<()> {
+    fn fence(&mut self, key: RunKey, host: &str) -> Result<()> {
         self.withdraw(key, host)?;
         let lock = self.layout.run_lock(host, key);
         contender::fence(&lock)?;
@@ -90,10 +92,13 @@ impl Master {
     }
 
     /// The agent keeps what it knows of a run for as long as the assignment is there.
-    fn withdraw(&self, key: RunKey, host: &str) -> Result<()> {
+    fn withdraw(&mut self, key: RunKey, host: &str) -> Result<()> {
         let assign = self.layout.assign(host);
         self.disk.remove(&assign.join(key.to_string()))?;
-        self.disk.remove(&assign.join(format!("{key}{KILL_SUFFIX}")))
+        if self.killed.remove(&key) {
+            self.disk.remove(&assign.join(format!("{key}{KILL_SUFFIX}")))?;
+        }
+        Ok(())
     }
 
     /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
@@ -110,7 +115,7 @@ impl Master {
                 let run = [KILL_SUFFIX, LOCK_SUFFIX].iter().find_map(|suffix| name.strip_suffix(suffix));
                 match run.unwrap_or(&name).parse::<RunKey>() {
                     Ok(key) if self.queue.live(key).is_some_and(|(_, run)| run.host == host) => {}
-                    Ok(key) => self.fence(key, &host)?,
+                    Ok(key) => self.fence(key, &host).and_then(|()| self.disk.remove(&dir.join(name)))?,
                     Err(()) => self.discard(&dir.join(name))?,
                 }
             }

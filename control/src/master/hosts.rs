@@ -90,10 +90,7 @@ impl Master {
 
     /// Reads the statuses that have changed.
     pub(super) fn read_statuses(&mut self, changes: &Changes<Dir>) -> Result<()> {
-        let mut names = changes.names.get(&Dir::Status).cloned().unwrap_or_default();
-        if changes.scan {
-            names.extend(disk::names(&self.layout.status())?);
-        }
+        let names = changes.names_in(&Dir::Status, &self.layout.status())?;
         names.iter().filter(|name| plain_name(name)).try_for_each(|name| self.read_status(name))
     }
 

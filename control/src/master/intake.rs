@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::Master;
+use super::{Dir, Master};
 use crate::clock::now_ms;
 use crate::config::{ID_WINDOW, INTAKE_MAX, MESSAGE_MAX, SUBMISSION_MAX};
 use crate::error::{Error, Result, shown};
@@ -11,13 +11,16 @@ use crate::plan::ids::plain_number;
 use crate::plan::{JobId, NewJob, Refusal};
 use crate::store::message::{COMMAND, COMMAND_PREFIX, Command, JOB_PREFIX};
 use crate::store::{claims, disk, sealed, submission};
+use crate::watch::Changes;
 
 impl Master {
     /// Takes submissions and commands; true when there are more than one round takes.
-    pub(super) fn take_in(&mut self) -> Result<bool> {
+    pub(super) fn take_in(&mut self, changes: &Changes<Dir>) -> Result<bool> {
         let dir = self.layout.incoming();
-        let mut names = disk::names(&dir)?;
-        self.ignored.retain(|name| names.binary_search(name).is_ok());
+        let mut names = changes.names_in(&Dir::Incoming, &dir)?;
+        if changes.scan {
+            self.ignored.retain(|name| names.binary_search(name).is_ok());
+        }
         names.retain(|n| !self.ignored.contains(n));
         let commands: Vec<String> = names.iter().filter(|n| n.starts_with(COMMAND_PREFIX)).cloned().collect();
         if !commands.is_empty() {
@@ -70,6 +73,10 @@ impl Master {
     /// The number is used up: either a crash kept the file here, or somebody tries an old number.
     pub(super) fn taken_before(&mut self, id: JobId, name: &str) -> Result<()> {
         let path = self.layout.incoming().join(name);
+        if !exists(&path)? {
+            // The watch has reported a file that a scan had taken already.
+            return Ok(());
+        }
         let Some(job) = self.queue.jobs.get(&id) else {
             return self.reject(name, "its number is used up");
         };
@@ -142,15 +149,14 @@ impl Master {
     fn reject(&mut self, name: &str, reason: &str) -> Result<()> {
         /// Leaves room for the unique prefix within the longest file name.
         const NAME_KEPT: usize = 32;
-        tracing::warn!(file = ?name, reason, "refused from incoming");
         let kept = format!("{}.{}", disk::unique(), name.chars().take(NAME_KEPT).collect::<String>());
         match self.disk.rename(&self.layout.incoming().join(name), &self.layout.rejected().join(kept)) {
             Err(error) if error.is_not_found() => {}
             Err(error @ Error::Io { .. }) if !error.is_outage() => {
-                tracing::warn!(%error, "it stays and is ignored");
+                tracing::warn!(%error, reason, "refused from incoming, and left there");
                 self.ignored.insert(name.to_owned());
             }
-            other => other?,
+            other => other.map(|()| tracing::warn!(file = ?name, reason, "refused from incoming"))?,
         }
         Ok(())
     }
@@ -184,13 +190,13 @@ mod tests {
         fs::write(&submitted, submission::encode(&submission::tests::spec(id.0), b"true\n").unwrap())
             .unwrap();
         let mut master = Master::for_test(&layout, Disk::default()).unwrap();
-        master.take_in().unwrap();
+        master.take_in(&Changes::everything()).unwrap();
         swap_for_a_directory(&submitted);
         master.commit().unwrap();
         assert!(layout.spool().join(id.to_string()).is_dir());
 
         delete(&layout, id);
-        master.take_in().unwrap();
+        master.take_in(&Changes::everything()).unwrap();
         swap_for_a_directory(&master.handled[0]);
         master.commit().unwrap();
         assert!(master.queue.jobs.is_empty());

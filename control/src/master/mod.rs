@@ -38,7 +38,7 @@ use crate::config::{DISPATCH_MAX, MasterConfig, QueueConfig, SNAPSHOT_EVERY, loa
 use crate::error::{Error, Result};
 use crate::ha::hook::{self, Event};
 use crate::layout::Layout;
-use crate::plan::{Effect, Queue, Record};
+use crate::plan::{Effect, Queue, Record, RunKey};
 use crate::store::disk::Disk;
 use crate::store::journal::{self, Journal, Part};
 use crate::store::ledger::LedgerFile;
@@ -87,6 +87,12 @@ pub(crate) struct Master {
     handled: Vec<PathBuf>,
     /// Files in `incoming` that can't even be moved away; looked over.
     ignored: BTreeSet<String>,
+    /// The last round has left submissions or reports.
+    backlog: bool,
+    /// The effects being carried out may have been carried out by the previous master.
+    recovering: bool,
+    /// The runs that have a kill request in their host's directory.
+    killed: BTreeSet<RunKey>,
     next_announcement: Instant,
     next_tick: Instant,
 }
@@ -120,6 +126,9 @@ impl Master {
             effects: Vec::new(),
             handled: Vec::new(),
             ignored: BTreeSet::new(),
+            backlog: false,
+            recovering: true,
+            killed: BTreeSet::new(),
             next_announcement: now,
             next_tick: now,
             config,
@@ -129,6 +138,7 @@ impl Master {
         master.meet_hosts()?;
         let outstanding = master.queue.outstanding();
         master.carry_out(outstanding)?;
+        master.recovering = false;
         master.announce_takeover()?;
         Ok(master)
     }
@@ -139,13 +149,10 @@ impl Master {
             self.failover.reload(&self.layout)?;
         }
         self.read_statuses(changes)?;
-        let mut more = false;
-        if changes.touches(&Dir::Incoming) {
-            more |= self.take_in()?;
-        }
-        if changes.touches(&Dir::Reports) {
-            more |= self.take_reports()?;
-        }
+        let everything = Changes::everything();
+        let changes = if self.backlog { &everything } else { changes };
+        self.backlog = self.take_in(changes)? | self.take_reports(changes)?;
+        let mut more = self.backlog;
         more |= self.dispatch()?;
         self.commit()?;
         more |= self.ping_hosts()?;

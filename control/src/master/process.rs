@@ -152,10 +152,6 @@ fn lead(config: &MasterConfig, layout: &Layout, held: &Held, follower: Follower,
             }
         }
         changes = watch.wait(if more { Duration::ZERO } else { POLL }, &lost);
-        if more {
-            changes.note(Dir::Incoming, "");
-            changes.note(Dir::Reports, "");
-        }
     }
     master.close()
 }

@@ -1,17 +1,18 @@
 //! Taking what agents report.
 
-use super::Master;
+use super::{Dir, Master};
 use crate::config::INTAKE_MAX;
 use crate::error::{Error, Result};
 use crate::plan::{Effect, Exit, Record, RunKey, accounting};
 use crate::store::message::{REPORT, Report, ReportName};
-use crate::store::{disk, sealed};
+use crate::store::sealed;
+use crate::watch::Changes;
 
 impl Master {
     /// Takes the reports of all hosts; true when there are more than one round takes.
-    pub(super) fn take_reports(&mut self) -> Result<bool> {
+    pub(super) fn take_reports(&mut self, changes: &Changes<Dir>) -> Result<bool> {
         let mut reports = Vec::new();
-        for name in disk::names(&self.layout.reports())? {
+        for name in changes.names_in(&Dir::Reports, &self.layout.reports())? {
             match ReportName::parse(&name) {
                 Some(report) => reports.push(report),
                 None => self.drop_report(&name, "it is not a report"),

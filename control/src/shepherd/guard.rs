@@ -25,7 +25,7 @@ pub(super) struct RunLock {
 }
 
 impl RunLock {
-    /// Takes the lock of a rerunnable run. `None` for any other run, and where locks have no guards.
+    /// Takes the lock of a rerunnable run. `None` for any other run.
     ///
     /// # Errors
     /// The mount is away, or the master has withdrawn the run.
@@ -38,22 +38,24 @@ impl RunLock {
         let held =
             Contender::new(&file, Duration::ZERO)?.try_take(Terms::without_heartbeat(Reach::Descendants))?;
         let held = held.ok_or_else(|| Error::Config("the run's lock is held by another process".into()))?;
-        let (guarded, assignment) = (held.is_guarded(), layout.assign(&work.host).join(work.key.to_string()));
+        let assignment = layout.assign(&work.host).join(work.key.to_string());
         let lock = RunLock { held: Some(held), file, _layout: layout };
         // After the lock: see `Master::fence`.
         if !exists(&assignment)? {
             return Err(Error::Config("the run was withdrawn before it began".into()));
         }
-        Ok(guarded.then_some(lock))
+        Ok(Some(lock))
     }
 
     pub fn held(&self) -> Option<&Held> {
         self.held.as_ref()
     }
 
-    /// Why the lock has ended, as far as this process has heard.
+    /// Why the lock has ended, as far as this process has heard. Without a guard it ends only with the mount, and
+    /// nobody tells this process.
     pub fn loss(&self) -> Option<Loss> {
-        self.held()?.tenure().loss()
+        let held = self.held()?;
+        if held.is_guarded() { held.tenure().loss() } else { held.confirm() }
     }
 }
 

@@ -102,7 +102,8 @@ fn supervise(dir: &Path) -> Result<()> {
     } else {
         match RunLock::take(&work) {
             Ok(lock) => {
-                let run = Run { dir, work: &work, lock, signals, watch, clock: SteadyClock::new() };
+                let run =
+                    Run { dir, work: &work, lock, signals, watch: &mut watch, clock: SteadyClock::new() };
                 run.supervise_job(&script)
             }
             Err(error) => unbegun(failed::BEFORE_JOB, error.to_string()),
@@ -168,7 +169,8 @@ struct Run<'a> {
     work: &'a Work,
     lock: Option<RunLock>,
     signals: SignalFd,
-    watch: Watch<()>,
+    /// Borrowed, because closing an inotify descriptor takes milliseconds that the next job need not wait for.
+    watch: &'a mut Watch<()>,
     /// Keeps the run's duration right if the system clock jumps.
     clock: SteadyClock,
 }
