@@ -10,6 +10,7 @@ use anyhow::Result;
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use wire::handshake::PROTOCOL_VERSION;
 
+use crate::admin::control_directory::advise;
 use crate::admin::{bricks, check, masters, members, salvage, services, sessions, status, stuck};
 use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
@@ -281,7 +282,7 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         Command::Salvage(options) => salvage::run(&options),
         Command::Watch(options) => watch::run(&options),
         Command::Trash(order) => trash::run(&order),
-        Command::Master(master::Options { order: Some(order), .. }) => masters::run(order),
+        Command::Master(master::Options { order: Some(order), .. }) => masters::run(order).map_err(advise),
         Command::Master(options) => {
             logging::start(&cli.log)?;
             master::run(options)
@@ -290,7 +291,7 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
             logging::start(&cli.log)?;
             agent::run(options, &cli.log)
         }
-        Command::Service(order) => services::run(order),
+        Command::Service(order) => services::run(order).map_err(advise),
         Command::Ha(order) => {
             logging::start(&cli.log)?;
             ha::run(order)

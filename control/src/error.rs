@@ -92,6 +92,12 @@ impl Error {
         matches!(self, Error::Io { why, .. } if why.kind() == io::ErrorKind::NotFound)
     }
 
+    /// True when the caller lacks a permission.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Error::Io { why, .. } if why.kind() == io::ErrorKind::PermissionDenied)
+    }
+
     /// True when the mount lives but cannot reach its cluster, or has just lost its session.
     pub(crate) fn is_outage(&self) -> bool {
         let outage = [Errno::IO, Errno::ROFS, Errno::NOLCK].map(|errno| Some(errno.raw_os_error()));

@@ -7,6 +7,7 @@
 //! master/lock              0600: the active master's guarded lock
 //! master/active            who that is; replaced by rename every few seconds
 //! master/processes/        HOST.PID: locked by each master process, active or standby
+//! master/failover.accepted the last valid failover.toml
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
 //! hosts/HOST/assign/       RUN: run this; RUN.kill: end it; ping: send a heartbeat      (from the master)
@@ -148,7 +149,7 @@ impl Layout {
         let found = disk::read_bounded(&path, 64).map_err(|e| {
             if e.is_not_found() {
                 Error::Config(format!(
-                    "{} isn't a control directory (it has no file \"id\"): is the filesystem mounted?",
+                    "{} isn't a control directory (it has no file \"id\"): is the filesystem mounted? Has a master been started?",
                     self.root.display()
                 ))
             } else {

@@ -34,3 +34,11 @@ impl ControlOptions {
         Ok(())
     }
 }
+
+/// Says what to do about a missing permission.
+pub fn advise(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<control::Error>() {
+        Some(cause) if cause.is_denied() => anyhow::anyhow!("this command needs root ({cause})"),
+        _ => error,
+    }
+}

@@ -80,12 +80,14 @@ fn show_recovery(recovery: &Recovery) {
         return println!("The queue can be read. Nothing was changed.");
     };
     println!("problem: {problem}");
+    let (dropped, held) =
+        if recovery.backup.is_some() { ("dropped", "held") } else { ("would drop", "would hold") };
     for line in &recovery.dropped {
-        println!("dropped: {line}");
+        println!("{dropped}: {line}");
     }
     for job in &recovery.held {
         println!(
-            "held: job {job} is in no record and may have run; release it with `qrls {job}` or delete it"
+            "{held}: job {job} is in no record and may have run; release it with `qrls {job}` or delete it"
         );
     }
     let jobs = counted(recovery.jobs, "job", "jobs");

@@ -4,7 +4,7 @@ pub mod bricks;
 pub mod census;
 pub mod check;
 pub mod connection;
-mod control_directory;
+pub mod control_directory;
 pub mod masters;
 pub mod members;
 pub mod salvage;

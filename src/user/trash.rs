@@ -501,7 +501,8 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
         format!("{}: restored as it was removed at {} UTC", target.display(), minute(when))
     } else {
         let files = show::counted(restored as u64, "file", "files");
-        format!("{}: {files} restored that were removed on {day}", target.display())
+        let were = if restored == 1 { "was" } else { "were" };
+        format!("{}: {files} restored that {were} removed on {day}", target.display())
     })
 }
 

@@ -131,6 +131,14 @@ fn qsub(args: Vec<OsString>) -> Result<(), Failure> {
     {
         return Err(unable(format!("Job was rejected because job requests unknown queue \"{unknown}\"")));
     }
+    if options
+        .queues
+        .iter()
+        .flat_map(|queues| queues.split(','))
+        .any(|q| q.contains('@') && !q.ends_with("@*"))
+    {
+        eprintln!("qsub: warning: the host in -q is ignored; the job may run on any host");
+    }
     let (mut spec, script) = build(&options, source, rest.collect(), &me, &here)?;
     if let Some(fault) = spec.fault() {
         return Err(unable(fault));

@@ -1,5 +1,6 @@
 //! `config/failover.toml`: the timeouts of failover, and the notification command.
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -7,10 +8,13 @@ use serde::Deserialize;
 use super::file::{self, duration};
 use crate::error::{Complaint, Error, Result};
 use crate::layout::Layout;
-use crate::store::disk;
+use crate::store::disk::{self, Disk};
 
 /// Its name in `config/`.
 pub(crate) const FILE: &str = "failover.toml";
+
+/// The name in `master/` of the last valid version.
+const ACCEPTED: &str = "failover.accepted";
 
 /// The file of a new cluster.
 pub(crate) const DEFAULT: &str = "\
@@ -58,30 +62,43 @@ impl Failover {
 
     /// Reads the file. A missing one means the defaults.
     pub fn load(layout: &Layout) -> Result<Failover> {
-        let path = layout.config().join(FILE);
-        disk::optional(file::read(&path))?
-            .map_or_else(|| Ok(Failover::default()), |text| file::parse(&text, &path))
+        Ok(read(&layout.config().join(FILE))?.0)
     }
 }
 
-/// The last valid settings that a process has read.
+/// The settings in a file, and its text.
+fn read(path: &Path) -> Result<(Failover, String)> {
+    let text = disk::optional(file::read(path))?.unwrap_or_default();
+    Ok((file::parse(&text, path)?, text))
+}
+
+/// The settings in force: those of the file, or the last valid ones while it has a mistake.
 #[derive(Debug, Default)]
 pub(crate) struct FailoverFile {
     pub now: Failover,
+    text: String,
     complaint: Complaint,
 }
 
 impl FailoverFile {
-    /// Reads the file again. A bad one is logged once, and the previous settings stay in force.
+    /// Reads the file again. A mistake is logged once.
     pub fn reload(&mut self, layout: &Layout) -> Result<()> {
-        match Failover::load(layout) {
-            Ok(settings) => *self = FailoverFile { now: settings, complaint: Complaint::default() },
+        (self.now, self.text) = match read(&layout.config().join(FILE)) {
             Err(error @ Error::Config(_)) => {
-                self.complaint.warn("the previous settings stay in force", &error)
+                self.complaint.warn("the previous settings stay in force", &error);
+                read(&layout.master().join(ACCEPTED))?
             }
-            Err(error) => return Err(error),
-        }
+            other => other.inspect(|_| self.complaint.clear())?,
+        };
         Ok(())
+    }
+
+    /// Keeps the settings in force for all processes, for the time when the file has a mistake. For the active master.
+    pub fn accept(&self, layout: &Layout) -> Result<()> {
+        if read(&layout.master().join(ACCEPTED)).is_ok_and(|(_, text)| text == self.text) {
+            return Ok(());
+        }
+        Disk::default().publish(&layout.master(), ACCEPTED, self.text.as_bytes(), 0o644)
     }
 }
 
@@ -102,7 +119,7 @@ mod tests {
         let path = layout.config().join(FILE);
         let mut settings = FailoverFile::default();
         std::fs::write(&path, "\u{feff}# saved on Windows\r\nhost_timeout = '1 min'\r\n").unwrap();
-        settings.reload(&layout).unwrap();
+        settings.reload(&layout).and_then(|()| settings.accept(&layout)).unwrap();
         for (text, cause) in [
             (&b"\nhost_timeout = 30"[..], "line 2: 30 is not a duration between 3s and a year"),
             (b"lock_timeout = '1s'", "line 1: \"1s\" is not a duration between 2s"),
@@ -112,6 +129,8 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             let error = Failover::load(&layout).unwrap_err().to_string();
             assert!(error.contains(&format!("failover.toml, {cause}")), "{error}");
+            // As a master that takes over.
+            let mut settings = FailoverFile::default();
             settings.reload(&layout).unwrap();
             assert_eq!(settings.now.host_timeout, Duration::from_secs(60));
         }

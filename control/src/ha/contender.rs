@@ -42,7 +42,7 @@ fn open(path: &Path) -> Result<File> {
 }
 
 /// Whether a process holds an exclusive lock on an open file's inode.
-pub(crate) fn is_locked(file: &File, path: &Path) -> Result<bool> {
+fn is_locked(file: &File, path: &Path) -> Result<bool> {
     match file.try_lock_shared() {
         Ok(()) => file.unlock().at("unlock", path).map(|()| false),
         Err(TryLockError::WouldBlock) => Ok(true),

@@ -50,7 +50,7 @@ pub(crate) enum Loss {
     InDoubt,
     /// The mount has gone away.
     Unmounted(Errno),
-    /// Its file was removed, so others can lock a new file of the same name.
+    /// Its file was removed or renamed, so others can lock a new file of the same name.
     Removed,
     /// This process has released it.
     Released,
@@ -72,7 +72,7 @@ impl fmt::Display for Loss {
             Loss::Lost => f.write_str("the lock was broken or lost"),
             Loss::InDoubt => f.write_str("the lock could not be confirmed in time"),
             Loss::Unmounted(error) => write!(f, "the mount has gone away: {error}"),
-            Loss::Removed => f.write_str("the lock file was removed"),
+            Loss::Removed => f.write_str("the lock file was removed or renamed"),
             Loss::Released => f.write_str("the lock was released"),
         }
     }
@@ -161,7 +161,8 @@ impl Held {
             let mut pacemaker =
                 Pacemaker { generation, timeout, progress_within: terms.progress_within, count: 0 };
             pacemaker.beat(&held.file, &held.tenure).at("write the heartbeat of", path)?;
-            held.spawn("heartbeat", move |file, tenure| pacemaker.run(file, tenure))?;
+            let path = path.to_owned();
+            held.spawn("heartbeat", move |file, tenure| pacemaker.run(file, &path, tenure))?;
         }
         Ok(held)
     }
@@ -220,6 +221,14 @@ impl Drop for Held {
     }
 }
 
+/// Whether `path` leads to another file by now, or to none. Any other error is left to the heartbeat.
+fn has_lost_its_name(file: &File, path: &Path) -> bool {
+    match path.metadata() {
+        Ok(named) => file.metadata().is_ok_and(|held| held.ino() != named.ino()),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound && rustix::fs::fstatfs(file).is_ok(),
+    }
+}
+
 /// Writes the heartbeat, and extends the guarantee each time the namespace has confirmed it.
 struct Pacemaker {
     /// `None` on a filesystem without guards, where only the mount's presence is checked.
@@ -245,14 +254,14 @@ impl Pacemaker {
         Ok(())
     }
 
-    fn run(mut self, file: &File, tenure: &Tenure) {
+    fn run(mut self, file: &File, path: &Path, tenure: &Tenure) {
         while !tenure.ended.wait(HEARTBEAT_EVERY) {
             let idle =
                 uptime().saturating_sub(Duration::from_millis(tenure.progress_ms.load(Ordering::Acquire)));
             if self.progress_within.is_some_and(|within| idle > within) {
                 continue;
             }
-            if file.metadata().is_ok_and(|meta| meta.nlink() == 0) {
+            if has_lost_its_name(file, path) {
                 return tenure.end(Loss::Removed);
             }
             match self.beat(file, tenure) {

@@ -1,13 +1,16 @@
 //! Entries that show which processes are alive. Each process holds a lock on an empty file of its own.
 //!
 //! All facts are in the file's name, so an entry needs no space on a brick. Any user can read the entries.
+//! The lock is a write lock, which needs write access, so no user can make a dead process look alive.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
 use rustix::fs::OFlags;
 
-use super::contender::is_locked;
 use crate::error::{At, Result};
 use crate::store::disk::{self, Disk};
 
@@ -18,9 +21,26 @@ pub(crate) struct Presence {
     _locked: File,
 }
 
+/// Sets an open file description lock on the whole file, without waiting.
+fn set_lock(file: &File, kind: libc::c_int) -> nix::Result<()> {
+    let whole = libc::flock { l_type: kind as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+    fcntl(file, FcntlArg::F_OFD_SETLK(&whole)).map(drop)
+}
+
+/// Asks for the lock, because only a request makes the namespace end the session of a dead holder.
+fn is_locked(file: &File) -> nix::Result<bool> {
+    match set_lock(file, libc::F_RDLCK) {
+        Ok(()) => set_lock(file, libc::F_UNLCK).map(|()| false),
+        Err(Errno::EAGAIN | Errno::EACCES) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 /// `None` if the entry is missing.
 fn is_alive(path: &Path) -> Result<Option<bool>> {
-    disk::optional(File::open(path).at("open", path))?.map(|file| is_locked(&file, path)).transpose()
+    disk::optional(File::open(path).at("open", path))?
+        .map(|file| is_locked(&file).at("lock", path))
+        .transpose()
 }
 
 /// The names of the entries whose processes are alive. A missing directory has none.
@@ -49,9 +69,9 @@ impl Presence {
     pub fn enter(path: PathBuf) -> Result<Presence> {
         // Locked before it has its name, so that nobody takes it for a dead entry or locks it first.
         let new = path.with_file_name(format!("{}{}", disk::UNFINISHED, disk::unique()));
-        let flags = OFlags::RDONLY | OFlags::CREATE | OFlags::CLOEXEC;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open(&new, flags, 0o600.into()).at("create", &new)?);
-        file.lock().at("lock", &new)?;
+        set_lock(&file, libc::F_WRLCK).at("lock", &new)?;
         rustix::fs::fchmod(&file, 0o644.into()).at("set the mode of", &new)?;
         Disk::default().rename(&new, &path)?;
         Ok(Presence { path, _locked: file })
@@ -80,5 +100,23 @@ impl Presence {
     /// Removes the entry.
     pub fn leave(self) -> Result<()> {
         Disk::default().remove(&self.path)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reader_cannot_keep_an_entry_alive() {
+        let dir = tempfile::tempdir().unwrap();
+        let presence = Presence::enter(dir.path().join("a")).unwrap();
+        let reader = File::open(dir.path().join("a")).unwrap();
+        assert_eq!(alive(dir.path()).unwrap(), ["a"]);
+        set_lock(&presence._locked, libc::F_UNLCK).unwrap();
+        reader.lock().unwrap();
+        set_lock(&reader, libc::F_RDLCK).unwrap();
+        assert!(set_lock(&reader, libc::F_WRLCK).is_err() && alive(dir.path()).unwrap().is_empty());
     }
 }

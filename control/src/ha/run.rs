@@ -1,17 +1,19 @@
 //! `brickyard ha run LOCKFILE -- COMMAND`: runs a command on one of several machines at a time.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::attributes;
 use super::command::{Launch, Supervised};
 use super::contender::Contender;
 use super::family::Family;
 use super::held::{Held, Terms};
-use crate::error::Result;
+use crate::error::{At, Complaint, Error, Result};
 use crate::stop::Stop;
 
 /// Time between two attempts to take the lock.
@@ -42,8 +44,9 @@ fn code_of(status: ExitStatus) -> u8 {
 /// Waits for the lock, runs the command and returns its exit code, or [`LOCK_LOST`].
 ///
 /// # Errors
-/// The lock file cannot be opened, the mount goes away during the wait, or no process can be started.
+/// The lock file is not on a mount or cannot be opened, the mount goes away during the wait, or no process can be started.
 pub fn run(config: &Config, stop: &Stop) -> Result<u8> {
+    check_place(&config.lock)?;
     let mut contender = Contender::new(&config.lock, POLL)?;
     let family = Arc::new(Family::new()?);
     let Some(held) = wait(config, &mut contender, &family, stop)? else { return Ok(STOPPED) };
@@ -70,9 +73,20 @@ pub fn run(config: &Config, stop: &Stop) -> Result<u8> {
     Ok(LOCK_LOST)
 }
 
+/// On a machine whose mount is missing, a lock in the empty mount point would exclude nobody.
+fn check_place(lock: &Path) -> Result<()> {
+    let path = std::path::absolute(lock).at("find", lock)?;
+    let place = if path.exists() { &path } else { path.parent().unwrap_or(&path) };
+    let file = File::open(place).at("open", place)?;
+    if attributes::is_on_fuse(&file).at("stat", place)? {
+        return Ok(());
+    }
+    Err(Error::Config(format!("{} is not on a Brickyard mount: is the filesystem mounted?", lock.display())))
+}
+
 fn wait(config: &Config, contender: &mut Contender, family: &Family, stop: &Stop) -> Result<Option<Held>> {
     let terms = Terms::with_heartbeat(family.supervisor_reach(), config.timeout);
-    let mut complaint = crate::error::Complaint::default();
+    let mut complaint = Complaint::default();
     for attempt in 0u64.. {
         match contender.try_take(terms) {
             Ok(Some(held)) => return Ok(Some(held)),

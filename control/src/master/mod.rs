@@ -133,7 +133,7 @@ impl Master {
             next_tick: now,
             config,
         };
-        master.failover.reload(&master.layout)?;
+        master.read_settings()?;
         master.tidy_after_crash()?;
         master.meet_hosts()?;
         let outstanding = master.queue.outstanding();
@@ -146,7 +146,7 @@ impl Master {
     /// One round. True when there is more to do at once.
     pub fn step(&mut self, changes: &Changes<Dir>) -> Result<bool> {
         if changes.touches(&Dir::Config) {
-            self.failover.reload(&self.layout)?;
+            self.read_settings()?;
         }
         self.read_statuses(changes)?;
         let everything = Changes::everything();
@@ -187,6 +187,11 @@ impl Master {
             self.snapshot()?;
         }
         self.ledger.sync()
+    }
+
+    fn read_settings(&mut self) -> Result<()> {
+        self.failover.reload(&self.layout)?;
+        self.failover.accept(&self.layout)
     }
 
     fn term(&self) -> u64 {

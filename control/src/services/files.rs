@@ -17,6 +17,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use serde::Serialize;
@@ -180,17 +181,18 @@ impl Files {
         }
     }
 
-    /// Keeps a valid definition's text for the time when the file has a mistake.
+    /// Keeps a valid definition's text for the time when the file has a mistake. It is as private as the file.
     pub fn accept(&self, text: &str) -> Result<()> {
-        self.update(ACCEPTED, text)
+        let mode = self.file().metadata().at("stat", &self.file())?.mode();
+        self.update(ACCEPTED, text, if mode & 0o004 == 0 { 0o600 } else { 0o644 })
     }
 
     /// Replaces a file in the service's directory, unless it has this text already.
-    pub fn update(&self, name: &str, text: &str) -> Result<()> {
+    pub fn update(&self, name: &str, text: &str, mode: u32) -> Result<()> {
         if self.read(name)?.is_some_and(|old| old == text) {
             return Ok(());
         }
-        Disk::default().publish(&self.dir(), name, text.as_bytes(), 0o644)
+        Disk::default().publish(&self.dir(), name, text.as_bytes(), mode)
     }
 
     /// The text of a file in the service's directory. `None` if it is missing.

@@ -19,6 +19,8 @@ use crate::ha::held::{Held, Loss};
 
 /// A command without a health check is up when it has run for this long.
 const UP_AFTER: Duration = Duration::from_secs(1);
+/// The agent's variables that a command gets. The others may be secrets of root.
+const INHERITED: [&str; 6] = ["PATH", "LANG", "TZ", "HOME", "USER", "LOGNAME"];
 /// The pause before a restart.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
 
@@ -143,6 +145,9 @@ impl Instance {
         let stream = || output.as_ref().map_or_else(|| Ok(Stdio::null()), Output::stream);
         let (stdout, stderr) = (stream()?, stream()?);
         let prepare = |command: &mut Command| {
+            command
+                .env_clear()
+                .envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
             command.envs(variables.clone()).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         };
         let command = Supervised::start(&self.held, &self.family, &spec.launch(), prepare)?;

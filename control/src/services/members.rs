@@ -23,7 +23,7 @@ fn list(entries: &[Entry]) -> String {
 /// and everybody's if there is no entry.
 pub(super) fn publish(files: &Files, entries: &[Entry], host: &str) -> Result<()> {
     if entries.first().is_none_or(|first| first.host == host) {
-        files.update(MEMBERS, &list(entries))?;
+        files.update(MEMBERS, &list(entries), 0o644)?;
     }
     Ok(())
 }

@@ -30,6 +30,8 @@ pub enum Condition {
     Stopped,
     /// Its file has never been valid.
     Invalid,
+    /// This user may not read its file.
+    Unreadable,
 }
 
 impl std::fmt::Display for Condition {
@@ -153,6 +155,9 @@ pub fn list(root: &Path) -> Result<Vec<Status>> {
     layout.cluster_id()?;
     let status = |name: &String| match Files::new(&layout, name).and_then(|files| read(&files)) {
         Err(mistake @ Error::Config(_)) => Ok(Status::invalid(name, Some(&mistake))),
+        Err(error) if error.is_denied() => {
+            Ok(Status { state: Condition::Unreadable, ..Status::invalid(name, Some(&error)) })
+        }
         other => other,
     };
     disk::optional(files::names(&layout))?.unwrap_or_default().iter().map(status).collect()

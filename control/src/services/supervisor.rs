@@ -274,10 +274,11 @@ impl<'a> Supervisor<'a> {
             tracing::warn!(%error, "the next failover of this instance may not be notified");
         }
         if let Some(from) = from {
+            let how = if self.orders.moving.is_some() { "was moved" } else { "has failed over" };
             self.notify(
                 "service_failover",
                 &from,
-                &format!("The service {name} has moved from {from} to {host}."),
+                &format!("The service {name} {how} from {from} to {host}."),
             );
         }
     }

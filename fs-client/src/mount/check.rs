@@ -77,6 +77,18 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
+/// The same with symbolic links at the end followed. Reading a link does not ask the mount that it leads to.
+fn follow_links(path: &Path) -> io::Result<PathBuf> {
+    /// As in the kernel.
+    const LINKS_MAX: usize = 40;
+    let mut path = absolute(path)?;
+    for _ in 0..LINKS_MAX {
+        let Ok(target) = path.read_link() else { break };
+        path = absolute(&path.with_file_name("").join(target))?;
+    }
+    Ok(path)
+}
+
 /// Where a filesystem of ours is mounted that is to be changed.
 ///
 /// # Errors
@@ -114,7 +126,7 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
         io::ErrorKind::NotADirectory => failed(MountProblem::NotDirectory),
         _ => failed(MountProblem::System(error.to_string())),
     };
-    let path = absolute(wanted).map_err(system)?;
+    let path = follow_links(wanted).map_err(system)?;
     // A crash of a crash may have left several on top of each other.
     for _ in 0..16 {
         let Some(listed) = mounted_at(&path).filter(|listed| listed.fs_type == FS_TYPE) else { break };
@@ -130,7 +142,6 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
             Err(error) => return Err(failed(MountProblem::DeadForeign(error.to_string()))),
         }
     }
-    // A symbolic link at the end is followed now that it can't be a dead mount.
     let path = match path.canonicalize() {
         Ok(path) => path,
         Err(error) if error.raw_os_error() == Some(Errno::NOTCONN.raw_os_error()) => {
@@ -147,6 +158,11 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
     let empty = path.read_dir().map_err(system)?.next().is_none();
     if !empty && !allow_non_empty {
         return Err(failed(MountProblem::NotEmpty));
+    }
+    if !rustix::process::geteuid().is_root()
+        && rustix::fs::access(&path, rustix::fs::Access::WRITE_OK).is_err()
+    {
+        return Err(failed(MountProblem::System("this user has no write access to the mount point".into())));
     }
     Ok(path)
 }

@@ -180,7 +180,9 @@ impl Mount {
         // Somebody still has a file open, or another mount namespace holds a copy.
         match self.place.abort() {
             Ok(()) => tracing::warn!("cut off a mount that was still in use"),
-            Err(error) => tracing::warn!(%error, "could not cut off a mount that is still in use"),
+            Err(error) => {
+                tracing::warn!(%error, "the mount is still in use, and cannot be cut off through /sys/fs/fuse")
+            }
         }
         if timeout(Duration::from_secs(2), self.wait()).await.is_err() {
             tracing::warn!("the kernel has not let go of the mount; it ends with this process");

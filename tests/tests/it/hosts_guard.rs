@@ -128,13 +128,15 @@ fn the_command_ends_with_its_lock_its_mount_or_a_signal() -> Result<()> {
     node.script("brickyard ha run lock -- sh -c 'exit 7'").run()?.exited_with(&[7])?;
     let missing = node.script("brickyard ha run lock -- no-such-program").run()?.exited_with(&[127])?;
     ensure!(missing.error_text().contains("can't execute no-such-program"), "{}", missing.error_text());
+    ensure!(node.refusal("brickyard ha run /var/lib/lock -- true")?.contains("is not on a Brickyard mount"));
     ensure!(node.sh("stat -c %a lock")? == "600");
     node.write("/var/lib/sleeper", &format!("echo $$ started >{pid_file}; exec sleep infinity"))?;
 
     type End = fn(&mut Node, &Process) -> Result<()>;
-    let ends: [(End, i32); 4] = [
+    let ends: [(End, i32); 5] = [
         (|_, holder| holder.signal(Signal::TERM), 143),
         (|node, _| node.sh("rm lock").map(drop), 75),
+        (|node, _| node.sh("mv lock other").map(drop), 75),
         (|node, _| node.mount.kill9().and_then(|()| node.remount()), 75),
         // Nobody waits for the lock here: the doubt is enough.
         (|node, _| node.machine.host().cut(), 75),

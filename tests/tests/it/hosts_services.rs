@@ -16,6 +16,7 @@ fn fleet(settings: &str) -> Result<Fleet> {
     let notify = format!("notify = 'echo $BRICKYARD_EVENT $BRICKYARD_MESSAGE >>{}'", fleet.local("events"));
     fleet.start_masters(&[0], &format!("{settings}{notify}"))?;
     fleet.nodes[0].master.stop()?;
+    fleet.nodes[0].agent.set_env("SECRET", "of root");
     fleet.start_agents(&[0, 1, 2])?;
     Ok(fleet)
 }
@@ -91,7 +92,7 @@ fn nginx_follows_its_floating_address() -> Result<()> {
         figure::timed("the address answers again after its host is cut off", begun.elapsed())?;
         told(
             &fleet,
-            &format!("service_failover The service web has moved from node{first} to node{second}."),
+            &format!("service_failover The service web has failed over from node{first} to node{second}."),
         )?;
         client.sh("brickyard qsub -b y true")?;
         nodes[first].machine.host().heal()?;
@@ -139,7 +140,7 @@ fn the_member_list_follows_health_and_hosts() -> Result<()> {
     fleet.start_agents(&[3])?;
     let (seen, client) = (fleet.local("seen"), &fleet.nodes[3]);
     let service = format!(
-        "command = 'id -un >>{}; sleep infinity'\nuser = 'nobody'\nhosts = ['node0', 'node1', 'node2']\ninstances = 3
+        "command = 'echo $(id -un) $SECRET >>{}; sleep infinity'\nuser = 'nobody'\nhosts = ['node0', 'node1', 'node2']\ninstances = 3
          on_change = 'echo [$BRICKYARD_MEMBERS] >{seen}'\non_change_hosts = ['node3']
          [health]\ncommand = '! ls /var/lib/sick'\ninterval = '100ms'\nstart = '1s'\n[restart]\nlimit = 1\nretry = '1h'",
         "/mnt/brickyard/work/users"
@@ -209,6 +210,10 @@ fn a_bad_file_and_a_command_that_exits_are_explained() -> Result<()> {
     ensure!(shown.starts_with("good: up") && shown.contains("good.toml, line 1"), "{shown}");
     ensure!(add(client, "good", &good.replace("one", "two"))? == "good: up on node0");
     ensure!(std::fs::read_to_string(starts)? == "one\ntwo\n");
+    let as_nobody = "setpriv --reuid=65534 --regid=65534 --clear-groups brickyard service";
+    let list = client.sh(&format!("chmod 600 {ROOT}/services/away.toml; {as_nobody} list"))?;
+    ensure!(list.contains("unreadable") && list.contains("good"), "{list}");
+    ensure!(client.refusal(&format!("{as_nobody} stop good"))?.contains("needs root"));
     ensure!(client.refusal("brickyard service move good node1")?.contains("node1 is not among its hosts"));
     fleet.finish()
 }

@@ -10,7 +10,7 @@ use brickyard_tests::netns::World;
 use brickyard_tests::run::{self, NOBODY};
 use brickyard_tests::{Run, wait};
 
-const UP: &str = "brickyard up --data /srv/brickyard/data --mount /mnt/brickyard --bricks 2";
+const UP: &str = "brickyard up --data /srv/brickyard/data --mount /mnt/link --bricks 2";
 
 /// A machine with a `/dev/fuse` of its own that has this mode, and directories that `nobody` owns.
 fn machine(workshop: &Workshop, world: &mut World, fuse_mode: &str) -> Result<Machine> {
@@ -18,7 +18,7 @@ fn machine(workshop: &Workshop, world: &mut World, fuse_mode: &str) -> Result<Ma
     let mut machine = Machine::new("laptop", &world.host()?, workshop.path())?;
     machine.shell(&format!(
         "mknod -m {fuse_mode} /srv/fuse c 10 229; mount --bind /srv/fuse /dev/fuse
-         chown {NOBODY}:{NOBODY} /srv/brickyard /mnt/brickyard"
+         chown {NOBODY}:{NOBODY} /srv/brickyard /mnt/brickyard; ln -s brickyard /mnt/link"
     ))?;
     Ok(machine)
 }
@@ -48,12 +48,18 @@ fn an_ordinary_user_mounts_stores_a_tree_and_runs_a_job() -> Result<()> {
     let output = as_nobody(&machine, job).ok()?.text();
     ensure!(output == NOBODY.to_string(), "the job ran as {output:?}");
 
-    // The next start removes the dead mount, which also takes `fusermount3`.
+    let rerun = "cd /mnt/brickyard
+        brickyard qsub -r y -cwd -b y 'touch begun; [ $RESTARTED = 1 ] && touch again || sleep 1000'
+        until [ -e begun ]; do sleep 0.1; done";
+    as_nobody(&machine, rerun).ok()?;
+
+    // The next start finds the dead mount behind the link, and removes it through `fusermount3`.
     up.kill9()?;
     let lock = "flock -n /srv/brickyard/data/agent/lock true";
     wait::until_true("the agent ends", Duration::from_secs(60), || Ok(machine.shell(lock).is_ok()))?;
     let mut up = start(&machine)?;
     as_nobody(&machine, "diff -r /usr/include/linux /mnt/brickyard/tree").ok()?;
+    as_nobody(&machine, "until [ -e /mnt/brickyard/again ]; do sleep 0.1; done").ok()?;
     as_nobody(&machine, "brickyard check --data /srv/brickyard/data").ok()?;
     up.stop()?;
     ensure!(!machine.shell("cat /proc/mounts")?.contains("fuse.brickyard"), "it is still mounted");
@@ -65,6 +71,7 @@ fn an_ordinary_user_mounts_stores_a_tree_and_runs_a_job() -> Result<()> {
 #[test]
 fn one_line_says_what_an_ordinary_user_lacks() -> Result<()> {
     for (fuse_mode, setup, advice) in [
+        ("666", "chown root /mnt/brickyard", "no write access"),
         ("600", "true", "chmod 666 /dev/fuse"),
         ("666", "mount --bind /dev/null $(command -v fusermount3)", "install the package fuse3"),
     ] {
