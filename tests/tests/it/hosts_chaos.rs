@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::fleet::{Account, Fleet, Node, SHORT_TIMEOUTS, WORK};
 use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::wait;
 use rustix::process::Signal;
 
 /// Notes its start on the local disk, where no fault can hide it. Then it writes its process number to a file on the
@@ -89,10 +90,15 @@ fn restart_masters(nodes: &mut [Node]) -> Result<()> {
     Ok(())
 }
 
-/// Inflicts every kind of fault in a shuffled order, again and again. Returns how many there were.
-fn inflict_faults(nodes: &mut [Node], observer: &Node, until: Instant, rng: &mut Rng) -> Result<usize> {
+/// Inflicts every kind of fault in a shuffled order, for as long as jobs are submitted. Returns how many there were.
+fn inflict_faults(
+    nodes: &mut [Node],
+    observer: &Node,
+    go_on: impl Fn() -> bool,
+    rng: &mut Rng,
+) -> Result<usize> {
     let (mut left, mut count) = (Vec::new(), 0);
-    while Instant::now() < until {
+    while go_on() {
         if left.is_empty() {
             left.extend(Fault::ALL);
         }
@@ -127,7 +133,9 @@ fn submit(node: &Node, starts: &str, jobs: u64, until: Instant, mut rng: Rng) ->
             let (rerun, pause) = (if *rerun { "y" } else { "n" }, if rng.chance(25) { "1" } else { "0.02" });
             format!("brickyard qsub -terse -cwd -j y -o output -r {rerun} job {starts} {pause}\n")
         };
-        let ids = node.sh(&reruns.iter().map(&mut qsub).collect::<String>())?;
+        let lines: Vec<String> = reruns.iter().map(&mut qsub).collect();
+        let clients = lines.chunks(4).map(|lines| || node.sh(&lines.concat()));
+        let ids = wait::together(clients.collect())?.join("\n");
         for (id, rerun) in ids.lines().zip(reruns) {
             ensure!(accepted.insert(id.parse()?, rerun).is_none(), "the number {id} was given out twice");
         }
@@ -168,7 +176,7 @@ fn every_job_ends_once_whatever_fails() -> Result<()> {
     observer.sh("mkdir output")?;
     let (accepted, faults) = std::thread::scope(|scope| {
         let submitter = scope.spawn(|| submit(observer, &starts, jobs, until, Rng::new(!seed)));
-        let faults = inflict_faults(victims, observer, until, &mut Rng::new(seed));
+        let faults = inflict_faults(victims, observer, || !submitter.is_finished(), &mut Rng::new(seed));
         anyhow::Ok((submitter.join().ok().context("the submitter has panicked")??, faults?))
     })?;
     fleet.drain(3)?;
