@@ -29,6 +29,11 @@ impl Processes {
     pub fn new(command: Vec<std::ffi::OsString>) -> Processes {
         Processes { command, children: BTreeMap::new() }
     }
+
+    /// Collects the shepherds that have ended. One ends only after it has written the exit, when nobody asks for it.
+    pub fn reap(&mut self) {
+        self.children.retain(|_, child| matches!(child.try_wait(), Ok(None)));
+    }
 }
 
 impl Launch for Processes {

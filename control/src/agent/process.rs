@@ -130,6 +130,7 @@ impl Process<'_> {
                 clock.report_jump();
             }
             let next_step = agent.step(&mut self.shepherds, &changes)?;
+            self.shepherds.reap();
             self.complaint.clear();
             changes = watch.wait(next_step.min(next_beat.saturating_duration_since(Instant::now())), &lost);
         }

@@ -30,6 +30,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("jobs::wrong_input_is_refused_in_one_clear_line", wrong_input_is_refused_in_one_clear_line),
     ("jobs::answers_about_single_jobs_are_grid_engines", answers_about_single_jobs_are_grid_engines),
     ("jobs::the_users_page_is_true", the_users_page_is_true),
+    ("jobs::the_agent_leaves_no_zombies", the_agent_leaves_no_zombies),
     ("jobs::every_command_has_help", every_command_has_help),
 ];
 
@@ -788,4 +789,16 @@ fn every_command_has_help() {
             assert!(said.out.starts_with(&format!("usage: {name}")), "{said:?}");
         }
     }
+}
+
+fn the_agent_leaves_no_zombies() {
+    let c = Cluster::running(2);
+    c.wait_accounted(c.submit(&["-t", "1-10"], "true\n"), 10);
+    let agent = c.agent.as_ref().unwrap().id().to_string();
+    eventually("the agent has no child", || {
+        let mut statuses =
+            std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path().join("status"));
+        let is_child = |status: String| status.contains(&format!("\nPPid:\t{agent}\n"));
+        (!statuses.any(|status| std::fs::read_to_string(status).is_ok_and(is_child))).then_some(())
+    });
 }
