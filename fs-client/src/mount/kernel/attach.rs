@@ -1,6 +1,6 @@
 //! Mounts the filesystem and negotiates the FUSE features, both through `fuser`.
 //!
-//! The resulting descriptor goes to this crate's own request loop ([`super::serve`]).
+//! The resulting descriptor goes to this crate's own request loop ([`mod@super::serve`]).
 //!
 //! | caller | mount | negotiation |
 //! |---|---|---|
