@@ -6,20 +6,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::fleet::{Account, Fleet, Node, SHORT_TIMEOUTS, WORK};
+use brickyard_tests::fleet::{Account, Fleet, LIMIT, Node, SHORT_TIMEOUTS, WORK};
 use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::wait;
 use rustix::process::Signal;
 
 /// Notes its start on the local disk, where no fault can hide it. Then it writes its process number to a file on the
-/// mount three times.
+/// mount. A long job does so again at its end.
 const JOB: &str = r#"
 echo $JOB_ID >>"$1"
-for turn in 1 2 3; do
-    echo $$ >>"trace.$JOB_ID"
-    sleep "$2"
-done
+echo $$ >>"trace.$JOB_ID"
+[ "$2" = 0 ] || { sleep "$2"; echo $$ >>"trace.$JOB_ID"; }
 "#;
 
 #[derive(Debug, Clone, Copy)]
@@ -124,22 +122,30 @@ fn inflict_faults(
 /// Submits jobs at an even pace, and reads the queue in between. Returns whether each accepted job is rerunnable.
 fn submit(node: &Node, starts: &str, jobs: u64, until: Instant, mut rng: Rng) -> Result<BTreeMap<u64, bool>> {
     /// Jobs between two readings of the queue.
-    const BATCH: u64 = 10;
+    const BATCH: u64 = 20;
+    /// Submission waits while the queue is longer, so a slow machine only makes the run longer.
+    const QUEUED_MAX: usize = 100;
     let mut accepted = BTreeMap::new();
     for left in (1..=jobs.div_ceil(BATCH)).rev() {
         let next = Instant::now() + until.saturating_duration_since(Instant::now()) / left as u32;
         let reruns: Vec<bool> = (0..BATCH).map(|_| rng.chance(50)).collect();
         let mut qsub = |rerun: &bool| {
-            let (rerun, pause) = (if *rerun { "y" } else { "n" }, if rng.chance(25) { "1" } else { "0.02" });
-            format!("brickyard qsub -terse -cwd -j y -o output -r {rerun} job {starts} {pause}\n")
+            let (seconds, output) = if rng.chance(15) { (3, "output") } else { (0, "/dev/null") };
+            let rerun = if *rerun { "y" } else { "n" };
+            format!("brickyard qsub -terse -cwd -j y -o {output} -r {rerun} job {starts} {seconds}\n")
         };
         let lines: Vec<String> = reruns.iter().map(&mut qsub).collect();
-        let clients = lines.chunks(4).map(|lines| || node.sh(&lines.concat()));
+        let clients = lines.chunks(7).map(|lines| || node.sh(&lines.concat()));
         let ids = wait::together(clients.collect())?.join("\n");
         for (id, rerun) in ids.lines().zip(reruns) {
             ensure!(accepted.insert(id.parse()?, rerun).is_none(), "the number {id} was given out twice");
         }
-        node.sh("brickyard qstat -u '*'").context("the queue is not readable")?;
+        wait::until_true("the queue shrinks", LIMIT, || {
+            let queue = node.sh("brickyard qstat -u '*'").context("the queue is not readable")?;
+            let is_long = queue.lines().count() > QUEUED_MAX;
+            std::thread::sleep(Duration::from_secs(is_long.into()));
+            Ok(!is_long)
+        })?;
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }
     Ok(accepted)
