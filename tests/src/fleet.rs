@@ -206,10 +206,16 @@ impl Fleet {
     /// Stops everything in order. Warnings are expected in these tests, and panics are not.
     pub fn finish(mut self) -> Result<()> {
         for node in &mut self.nodes {
-            for process in [&mut node.agent, &mut node.master, &mut node.mount] {
+            for process in [&mut node.agent, &mut node.master] {
                 if process.runs() {
                     process.stop()?;
                 }
+            }
+            node.mount.signal(Signal::TERM)?;
+            let code = node.mount.ended_with()?;
+            // 32: after a lost session, the mount had unsynced data that it could not write.
+            ensure!([0, 32].contains(&code), "the mount has ended with {code}");
+            for process in [&node.agent, &node.master, &node.mount] {
                 let panics = process.log().faults(&["WARN".to_owned(), "ERROR".to_owned()]);
                 ensure!(panics.is_empty(), "{}: {panics:?}", process.name());
             }
