@@ -8,7 +8,7 @@
 //! 2. A file in `incoming` is judged by its owner, its claim and its content; whatever it is, the master goes on.
 //!    `hostile_incoming_files_are_moved_aside`
 //! 3. The master holds a guarded lock, so the mount rejects all its changes once another master can be active.
-//! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master begins anew.
+//! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master starts again.
 //!    `an_accepted_submission_that_cannot_be_read_stays`, `a_report_that_cannot_be_read_stays`
 
 pub mod admin;
