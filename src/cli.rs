@@ -27,7 +27,8 @@ static VERSION: LazyLock<String> =
     version = VERSION.as_str(),
     about = "A replicated cluster filesystem, and a batch scheduler on it",
     after_help = "The commands of the scheduler are subcommands too, and run by their own names where \
-                  they are linked: qsub, qstat, qdel, qhold, qrls, qmod, qacct. Each has its own --help.",
+                  they are linked: qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, \
+                  qconf, qrsh, qlogin. Each has its own --help.",
     propagate_version = true,
     arg_required_else_help = true
 )]
@@ -320,7 +321,6 @@ fn quieter(mut log: LogOptions) -> LogOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::roles::scheduler;
 
     /// The definitions contradict each other nowhere.
     #[test]
@@ -363,7 +363,7 @@ mod tests {
     fn every_tool_is_named() {
         let help = Cli::command().render_help().to_string();
         let page = include_str!("../docs/user/jobs.md");
-        for (name, _) in scheduler::TOOLS {
+        for (name, _) in control::cli::COMMANDS {
             assert!(help.contains(name), "{name} is not in the help");
             assert!(page.contains(&format!("`{name}`")), "{name} is not on the page");
             assert!(page.lines().any(|l| l.starts_with(&format!("{name} "))), "{name} has no example");

@@ -16,16 +16,15 @@ mod user;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use roles::scheduler;
 use term::errors;
 
 fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();
-    if let Some(tool) = args.first().and_then(scheduler::tool_called) {
-        return scheduler::run_tool(tool, args.split_off(1));
+    if let Some(tool) = args.first().and_then(control::cli::called) {
+        return tool(args.split_off(1));
     }
-    if let Some(tool) = args.get(1).and_then(scheduler::tool_called) {
-        return scheduler::run_tool(tool, args.split_off(2));
+    if let Some(tool) = args.get(1).and_then(control::cli::called) {
+        return tool(args.split_off(2));
     }
     if args.first().is_some_and(roles::mount::is_called) {
         return roles::mount::main(args.split_off(1));

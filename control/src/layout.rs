@@ -2,18 +2,21 @@
 //!
 //! ```text
 //! id                       which cluster this is: 32 hex digits, made once
-//! config/queues.toml       queues
+//! bin/ARCH/qrsh            where Open MPI looks for `qrsh`
+//! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml: see `config::settings`
 //! config/failover.toml     timeouts and the notification command
 //! master/lock              0600: the active master's guarded lock
 //! master/active            who that is; replaced by rename every few seconds
 //! master/processes/        HOST.PID: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
+//! master/settings.accepted the last valid version of the other four
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
-//! hosts/HOST/assign/       RUN: run this; RUN.kill: end it; ping: send a heartbeat      (from the master)
+//! hosts/HOST/assign/       RUN: run this; RUN.kill, .evict, .suspend; ping: send a heartbeat (from the master)
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! services/                see `services::files`
+//! streams/                 1777: see `stream`
 //! jobs/reports/            RUN@HOST.started, RUN@HOST.ended                             (to the master)
 //! jobs/ids/                1777: one empty file a claimed job number, owned by who claimed it
 //! jobs/first-id            numbers below this are used up
@@ -31,13 +34,13 @@
 use std::fs::Permissions;
 use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags};
 
-use crate::config::{self, failover};
+use crate::config::{failover, settings};
 use crate::error::{At, Error, Result};
 use crate::ha::attributes;
 use crate::plan::RunKey;
@@ -48,6 +51,11 @@ use crate::store::message::LOCK_SUFFIX;
 const DROP_BOX: u32 = 0o1777;
 /// Mode of the directories only master and agents write.
 const OURS: u32 = 0o755;
+
+/// The architectures that get a `bin/ARCH/qrsh`.
+const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
+/// Each host has the program in a place of its own, which a job finds in this variable.
+const QRSH: &str = "#!/bin/sh\nexec \"${BRICKYARD_PROGRAM:-brickyard}\" qrsh \"$@\"\n";
 
 /// Paths below one control directory.
 #[derive(Debug, Clone)]
@@ -115,6 +123,12 @@ impl Layout {
     pub(crate) fn services(&self) -> PathBuf {
         self.root.join("services")
     }
+    pub(crate) fn streams(&self) -> PathBuf {
+        self.root.join("streams")
+    }
+    pub(crate) fn bin(&self, arch: &str) -> PathBuf {
+        self.root.join("bin").join(arch)
+    }
     pub(crate) fn reports(&self) -> PathBuf {
         self.jobs().join("reports")
     }
@@ -138,6 +152,11 @@ impl Layout {
     }
     pub(crate) fn accounting(&self) -> PathBuf {
         self.root.join("accounting")
+    }
+
+    /// The uid that has made the control directory: root, or the user who runs `brickyard up`.
+    pub(crate) fn administrator(&self) -> Result<u32> {
+        Ok(std::fs::metadata(self.master()).at("stat", &self.master())?.uid())
     }
 
     /// The cluster's id.
@@ -165,7 +184,7 @@ impl Layout {
 }
 
 /// Makes the control directory `root` with everything a master, an agent and the `q` commands expect. What is
-/// there already stays, so it may be called at every start; the modes of the two directories users write to are
+/// there already stays, so it may be called at every start; the modes of the directories users write to are
 /// set right again.
 ///
 /// # Errors
@@ -189,35 +208,37 @@ pub fn init(root: &Path) -> Result<()> {
         layout.rejected(),
         layout.journal(),
         layout.spool(),
+        root.join("bin"),
     ] {
         make(&disk, &dir, OURS, false)?;
     }
-    for dir in [layout.ids(), layout.incoming()] {
+    for dir in [layout.ids(), layout.incoming(), layout.streams()] {
         make(&disk, &dir, DROP_BOX, true)?;
+    }
+    for dir in ARCHITECTURES.map(|arch| layout.bin(arch)) {
+        make(&disk, &dir, OURS, false)?;
+        create_once(&disk, &dir, "qrsh", QRSH, 0o755)?;
     }
     let mut random = [0u8; 16];
     let source = Path::new("/dev/urandom");
     std::fs::File::open(source).and_then(|mut f| f.read_exact(&mut random)).at("read", source)?;
     let id: String = random.iter().map(|b| format!("{b:02x}")).chain(["\n".to_owned()]).collect();
-    for (dir, name, content) in [
-        (layout.config(), config::QUEUES_FILE, config::DEFAULT_QUEUES),
-        (layout.config(), failover::FILE, failover::DEFAULT),
-        (root.to_owned(), "id", &id),
-    ] {
-        create_once(&disk, &dir, name, content)?;
+    for (name, content) in settings::STOCK.into_iter().chain([(failover::FILE, failover::DEFAULT)]) {
+        create_once(&disk, &layout.config(), name, content, 0o644)?;
     }
+    create_once(&disk, root, "id", &id, 0o644)?;
     disk.sync_dir(&layout.jobs())?;
     disk.sync_dir(root)
 }
 
 /// Creates a file unless it exists. Of several masters that start at once, all end up with the same file.
-fn create_once(disk: &Disk, dir: &Path, name: &str, content: &str) -> Result<()> {
+fn create_once(disk: &Disk, dir: &Path, name: &str, content: &str, mode: u32) -> Result<()> {
     let path = dir.join(name);
     if exists(&path)? {
         return Ok(());
     }
     let own = format!("{}{}", disk::UNFINISHED, disk::unique());
-    disk.publish(dir, &own, content.as_bytes(), 0o644)?;
+    disk.publish(dir, &own, content.as_bytes(), mode)?;
     let linked = std::fs::hard_link(dir.join(&own), &path);
     disk.remove(&dir.join(own))?;
     match linked {
@@ -272,12 +293,12 @@ pub(crate) mod tests {
         assert_eq!(mode(layout.incoming()), 0o1777);
         assert_eq!(mode(layout.ids()), 0o1777);
         assert_eq!(mode(layout.spool()), 0o755);
-        std::fs::write(layout.config().join(config::QUEUES_FILE), "# mine\n").unwrap();
+        std::fs::write(layout.config().join("queues.toml"), "# mine\n").unwrap();
         std::fs::set_permissions(layout.incoming(), Permissions::from_mode(0o700)).unwrap();
         init(&root).unwrap();
         assert_eq!(layout.cluster_id().unwrap(), id);
         assert_eq!(mode(layout.incoming()), 0o1777);
-        assert_eq!(std::fs::read(layout.config().join(config::QUEUES_FILE)).unwrap(), b"# mine\n");
+        assert_eq!(std::fs::read(layout.config().join("queues.toml")).unwrap(), b"# mine\n");
     }
 
     #[test]

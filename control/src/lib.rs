@@ -6,7 +6,8 @@
 //! - [`agent`]: runs on each compute node what the master assigns; [`shepherd`] is the process that stays with each job.
 //! - [`services`]: programs kept running on some of a set of hosts. They need no master.
 //! - [`ha`]: the guarded lock on which all failover is built.
-//! - `plan`: the queue's state machine, without files or clocks.
+//! - `plan`: the queue's state machine and the planner, without files or clocks.
+//! - `stream`: byte streams between hosts, through files. `qrsh` uses them.
 //! - `store`: the file formats. [`layout`]: the paths. [`config`]: the settings. `watch`: waiting for a change.
 //!
 //! Not here: anything that knows how the filesystem works. This crate takes a directory; its tests run in a temporary one.
@@ -25,11 +26,15 @@ mod error;
 pub mod ha;
 pub mod layout;
 pub mod master;
-pub mod plan;
+mod pattern;
+mod plan;
 pub mod services;
 pub mod shepherd;
 mod stop;
 mod store;
+mod stream;
+pub mod synthetic;
+mod typography;
 mod users;
 mod watch;
 

@@ -48,6 +48,17 @@ pub(crate) fn by_name(name: &str) -> Result<Option<Person>> {
         .transpose()
 }
 
+/// The names of all Unix groups of a user.
+pub(crate) fn groups_of(person: &Person) -> Result<Vec<String>> {
+    let failed = |error: &dyn std::fmt::Display| {
+        Error::Config(format!("can't look up the groups of {}: {error}", person.name))
+    };
+    let name = CString::new(person.name.as_str()).map_err(|error| failed(&error))?;
+    let gids = nix::unistd::getgrouplist(&name, Gid::from_raw(person.gid)).map_err(|error| failed(&error))?;
+    let groups = gids.into_iter().filter_map(|gid| Group::from_gid(gid).transpose());
+    groups.map(|group| group.map(|group| group.name).map_err(|error| failed(&error))).collect()
+}
+
 /// Takes a user's identity for good. Only for a process with one thread.
 pub(crate) fn become_user(name: &str, uid: u32, gid: u32) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {

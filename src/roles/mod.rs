@@ -23,7 +23,6 @@ pub mod mount;
 pub mod notify;
 pub mod options;
 pub mod place;
-pub mod scheduler;
 pub mod server;
 pub mod token;
 

@@ -1,5 +1,10 @@
 //! What this machine is and how it is.
 
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use crate::store::message::HostStatus;
+
 /// The machine's architecture in Grid Engine's words.
 pub(crate) const ARCH: &str = if cfg!(target_arch = "x86_64") {
     "lx-amd64"
@@ -9,17 +14,20 @@ pub(crate) const ARCH: &str = if cfg!(target_arch = "x86_64") {
     "lx-other"
 };
 
-/// Figures of the moment.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Facts {
-    pub cores: u32,
-    pub load_avg: f64,
-    pub mem_total_bytes: u64,
-    pub mem_available_bytes: u64,
-}
+/// The numbers of sockets and of physical cores; 0 where the kernel does not say.
+static TOPOLOGY: LazyLock<(u32, u32)> = LazyLock::new(|| {
+    let cpus = std::fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let read = |cpu: std::fs::DirEntry| {
+        let id = |name: &str| std::fs::read_to_string(cpu.path().join("topology").join(name)).ok();
+        id("physical_package_id").zip(id("core_id"))
+    };
+    let cores: BTreeSet<(String, String)> = cpus.filter_map(read).collect();
+    let sockets: BTreeSet<&String> = cores.iter().map(|(socket, _)| socket).collect();
+    (sockets.len() as u32, cores.len() as u32)
+});
 
-/// Reads the figures; what can't be read is 0 (cores: 1).
-pub(crate) fn facts() -> Facts {
+/// The part of a status that the kernel knows. What can't be read is 0 (cores: 1).
+pub(crate) fn facts() -> HostStatus {
     let cores =
         std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX));
     let load_avg = std::fs::read_to_string("/proc/loadavg")
@@ -34,11 +42,17 @@ pub(crate) fn facts() -> Facts {
             .unwrap_or(0)
             * 1024
     };
-    Facts {
+    HostStatus {
+        arch: ARCH.to_owned(),
         cores,
+        sockets: TOPOLOGY.0,
+        physical_cores: TOPOLOGY.1,
         load_avg,
         mem_total_bytes: bytes("MemTotal:"),
         mem_available_bytes: bytes("MemAvailable:"),
+        swap_total_bytes: bytes("SwapTotal:"),
+        swap_used_bytes: bytes("SwapTotal:").saturating_sub(bytes("SwapFree:")),
+        ..HostStatus::default()
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod host;
 mod launch;
 mod process;
 pub(crate) mod spool;
+mod workstation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -30,16 +31,16 @@ use crate::config::{AgentConfig, SUBMISSION_MAX};
 use crate::error::{At, Error, Result, shown};
 use crate::layout::{Layout, exists};
 use crate::plan::record::failed;
-use crate::plan::{Exit, RunKey};
-use crate::shepherd::{family, scratch};
+use crate::plan::{Exit, Order, RunKey};
+use crate::shepherd::{cgroup, family, scratch};
 use crate::store::disk::{self, Disk};
 use crate::store::message::{
-    ASSIGNMENT, Assignment, HOST, HostStatus, KILL_SUFFIX, LOCK_SUFFIX, PING, REPORT, Report, ReportName,
+    ASSIGNMENT, Assignment, HOST, HostStatus, LOCK_SUFFIX, PING, REPORT, Report, ReportName, parse_assigned,
 };
 use crate::store::{sealed, submission};
 use crate::users::{self, Person};
 use crate::watch::{Changes, POLL};
-use spool::{Spool, Work};
+use spool::{Kill, Orders, Spool, Work};
 
 /// How often a supervisor that ended before it began is started again.
 const LAUNCHES_MAX: u32 = 3;
@@ -54,6 +55,7 @@ pub(crate) enum Dir {
     Assignments,
     /// Where shepherds announce their exits.
     Events,
+    Config,
 }
 
 /// What the agent knows of a run in its spool.
@@ -64,7 +66,8 @@ struct Local {
     launched: Option<Instant>,
     start_reported: bool,
     end_reported: bool,
-    kill_asked: bool,
+    /// The orders in its directory, once they are known.
+    orders: Option<Orders>,
     exit: Option<Exit>,
 }
 
@@ -83,11 +86,13 @@ pub(crate) struct Agent {
     disk: Disk,
     spool: Spool,
     runs: BTreeMap<RunKey, Local>,
-    /// The assignments and kill requests as last seen.
+    /// The assignments and orders as last seen.
     assigned: BTreeSet<RunKey>,
-    kills: BTreeSet<RunKey>,
+    orders: BTreeSet<(RunKey, Order)>,
     deferred: BTreeMap<RunKey, Deferred>,
     beat: u64,
+    /// Someone uses this workstation.
+    in_use: bool,
 }
 
 impl Agent {
@@ -98,14 +103,14 @@ impl Agent {
         if !runs.is_empty() {
             tracing::info!(runs = runs.len(), "runs found in the spool");
         }
-        let (assigned, kills, deferred) = Default::default();
+        let (assigned, orders, deferred) = Default::default();
         // Only changes of the number count, and the time makes it differ from that of the last agent.
         let beat =
             u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
-        Ok(Agent { layout, config, disk, spool, runs, assigned, kills, deferred, beat })
+        Ok(Agent { layout, config, disk, spool, runs, assigned, orders, deferred, beat, in_use: false })
     }
 
-    /// One round: ends of runs, new assignments, kill requests and withdrawals. Returns when the next round is due.
+    /// One round: ends of runs, new assignments, orders and withdrawals. Returns when the next round is due.
     pub fn step(&mut self, launch: &mut dyn Launch, changes: &Changes<Dir>) -> Result<Duration> {
         let dir = self.layout.assign(&self.config.hostname);
         self.read_assignments(&dir, changes)?;
@@ -119,14 +124,13 @@ impl Agent {
         }
         for key in new {
             self.accept(key)?;
+            self.pass_orders(key)?;
             self.look_after(key, launch)?;
         }
         let (mut forget, mut next) = (Vec::new(), POLL);
         for key in self.runs.keys().copied().collect::<Vec<_>>() {
             let withdrawn = !self.assigned.contains(&key);
-            if self.kills.contains(&key) || withdrawn {
-                self.ask_to_end(key)?;
-            }
+            self.pass_orders(key)?;
             self.look_after(key, launch)?;
             if !withdrawn {
                 next = next.min(self.report(key, changes.scan)?);
@@ -147,22 +151,20 @@ impl Agent {
     fn read_assignments(&mut self, dir: &Path, changes: &Changes<Dir>) -> Result<()> {
         let names = changes.names_in(&Dir::Assignments, dir)?;
         if changes.scan {
-            (self.assigned, self.kills) = Default::default();
+            (self.assigned, self.orders) = Default::default();
         }
         for name in names.iter().filter(|name| !name.ends_with(LOCK_SUFFIX)) {
             let is_there = changes.scan || exists(&dir.join(name))?;
-            let (set, run) = match name.strip_suffix(KILL_SUFFIX) {
-                Some(run) => (&mut self.kills, run),
-                None => (&mut self.assigned, name.as_str()),
-            };
-            match run.parse() {
-                Ok(key) if is_there => _ = set.insert(key),
-                Ok(key) => _ = set.remove(&key),
-                Err(()) if is_there && name == PING => {
+            match parse_assigned(name) {
+                Some((key, None)) if is_there => _ = self.assigned.insert(key),
+                Some((key, None)) => _ = self.assigned.remove(&key),
+                Some((key, Some(order))) if is_there => _ = self.orders.insert((key, order)),
+                Some((key, Some(order))) => _ = self.orders.remove(&(key, order)),
+                None if is_there && name == PING => {
                     self.disk.remove(&dir.join(PING))?;
                     self.beat(true)?;
                 }
-                Err(()) => {}
+                None => {}
             }
         }
         self.deferred.retain(|key, _| self.assigned.contains(key));
@@ -184,7 +186,7 @@ impl Agent {
             }
             Err(error) => return Err(error),
         };
-        if self.kills.contains(&key) {
+        if self.orders.contains(&(key, Order::Kill)) {
             self.spool.add_ended(&self.disk, key, &refused(0, "deleted before it began".to_owned()))?;
         } else {
             let Some(owner) = self.owner(key, assignment.uid) else { return Ok(()) };
@@ -229,7 +231,8 @@ impl Agent {
         if found.uid != assignment.uid || submission::digest(&found.bytes) != assignment.digest {
             return Err(refuse("it isn't the submission that was accepted"));
         }
-        let (spec, script) = submission::decode(&found.bytes, &path)?;
+        let (mut spec, script) = submission::decode(&found.bytes, &path)?;
+        assignment.grant.alter(&mut spec);
         if spec.tasks().index(key.task).is_none() {
             return Err(refuse("it has no such task"));
         }
@@ -250,17 +253,25 @@ impl Agent {
             root: root.to_string_lossy().into_owned(),
             cluster: self.spool.cluster()?,
             rerun: assignment.rerun,
+            grant: assignment.grant,
             spec,
         };
         Ok((work, script))
     }
 
-    fn ask_to_end(&mut self, key: RunKey) -> Result<()> {
-        let Some(local) = self.runs.get_mut(&key) else { return Ok(()) };
-        if !local.kill_asked && local.exit.is_none() {
-            self.spool.ask_to_end(&self.disk, key)?;
-            local.kill_asked = true;
-        }
+    /// Copies the master's orders into the run's directory, where its shepherd finds them.
+    fn pass_orders(&mut self, key: RunKey) -> Result<()> {
+        let Some(local) = self.runs.get_mut(&key).filter(|local| local.exit.is_none()) else { return Ok(()) };
+        let has = |order| self.orders.contains(&(key, order));
+        let withdrawn = (!self.assigned.contains(&key)).then_some(Kill::Now);
+        let orders = Orders {
+            kill: withdrawn.or(has(Order::Kill).then_some(Kill::AfterWarning)),
+            evict: has(Order::Evict),
+            suspend: has(Order::Suspend),
+        };
+        let dir = self.spool.dir(key);
+        orders.write(&self.disk, &dir, local.orders.unwrap_or_else(|| Orders::read(&dir)))?;
+        local.orders = Some(orders);
         Ok(())
     }
 
@@ -332,12 +343,10 @@ impl Agent {
         let status = HostStatus {
             host: self.config.hostname.clone(),
             slots: self.config.slots.unwrap_or(facts.cores),
-            arch: host::ARCH.to_owned(),
-            load_avg: facts.load_avg,
-            mem_total_bytes: facts.mem_total_bytes,
-            mem_available_bytes: facts.mem_available_bytes,
             beat: self.beat,
             accepting,
+            in_use: self.in_use,
+            ..facts
         };
         self.disk.publish_unsynced(
             &self.layout.status(),
@@ -367,6 +376,7 @@ fn clear_away(dir: &Path) {
         }
         std::thread::sleep(ORPHANS_PAUSE);
     }
+    cgroup::remove(&work);
     if let Err(error) = scratch::remove(&work) {
         tracing::warn!(%error, run = %work.key, "its TMPDIR stays");
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::launch::Processes;
 use super::spool::Spool;
+use super::workstation::Workstation;
 use super::{Agent, Dir};
 use crate::clock::SteadyClock;
 use crate::config::failover::FailoverFile;
@@ -113,17 +114,23 @@ impl Process<'_> {
     fn work(&mut self, layout: &Layout, held: &Held) -> Result<()> {
         let mut watch = Watch::new(self.stop.clone());
         watch.add(&layout.assign(&self.config.hostname), Dir::Assignments, Interest::Everything);
+        watch.add(&layout.config(), Dir::Config, Interest::Everything);
         watch.add_local(&self.spool.events(), Dir::Events, Interest::Arrivals);
         let mut agent =
             Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::new());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
+        let mut workstation = Workstation::default();
         let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
         while !self.stop.is_set() {
             if held.tenure().loss().is_some() {
                 return Ok(());
             }
+            if changes.touches(&Dir::Config) {
+                workstation.configure(layout, &self.config.hostname)?;
+            }
             if Instant::now() >= next_beat {
+                agent.in_use = workstation.is_in_use(self.stop);
                 failover.reload(layout)?;
                 next_beat = Instant::now() + failover.now.host_heartbeat();
                 agent.beat(true)?;

@@ -7,7 +7,9 @@
 //! events/RUN.exit      touched by supervisors, to wake the agent
 //! runs/RUN/work        what to run: everything, sealed
 //! runs/RUN/lock        flock'ed by the supervisor for as long as it lives
-//! runs/RUN/kill        the run is to end
+//! runs/RUN/kill        the run is to end; after a warning signal if the file is not empty
+//! runs/RUN/evict       the run is to save its state and end
+//! runs/RUN/suspend     the run is to be stopped while this exists
 //! runs/RUN/started     durable before the job is started
 //! runs/RUN/exit        how it ended, durable before anybody is told
 //! runs/RUN/log         what the supervisor had to say
@@ -23,17 +25,19 @@ use serde::{Deserialize, Serialize};
 use crate::config::{MESSAGE_MAX, SUBMISSION_MAX};
 use crate::error::{At, Error, Result, shown};
 use crate::layout::Layout;
-use crate::plan::{Exit, RunKey};
+use crate::plan::{Exit, Order, RunKey};
 use crate::store::disk::{self, Disk};
+use crate::store::grant::Grant;
 use crate::store::message::QueueView;
 use crate::store::sealed::{self, Kind};
 use crate::store::submission::Spec;
 use crate::users::Person;
 
-/// Version 2 adds `rerun`.
-const WORK: Kind = Kind { name: "work", version: 2 };
+/// Version 2 adds `rerun`, and version 3 `grant`.
+const WORK: Kind = Kind { name: "work", version: 3 };
 const STARTED: Kind = Kind { name: "started", version: 1 };
-const EXIT: Kind = Kind { name: "exit", version: 1 };
+/// Version 2 adds `peak_bytes`.
+const EXIT: Kind = Kind { name: "exit", version: 2 };
 
 /// Whom a run runs as.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +70,70 @@ pub(crate) struct Work {
     /// See [`Assignment::rerun`](crate::store::message::Assignment::rerun).
     #[serde(default)]
     pub rerun: bool,
+    #[serde(default)]
+    pub grant: Grant,
     pub spec: Spec,
+}
+
+impl Work {
+    /// Whether the script runs on this host. The other hosts of a parallel job only serve `qrsh -inherit`.
+    pub fn is_first_host(&self) -> bool {
+        self.grant.hosts.first().is_none_or(|(host, _)| *host == self.host)
+    }
+
+    /// All hosts of the run with their slots.
+    pub fn hosts(&self) -> Vec<(String, u32)> {
+        if self.grant.hosts.is_empty() { vec![(self.host.clone(), 1)] } else { self.grant.hosts.clone() }
+    }
+
+    /// The user's login shell, or the queue's shell for a user who has none.
+    pub fn login_shell(&self) -> &str {
+        let shell = &self.person.shell;
+        if shell.ends_with("/nologin") || shell.ends_with("/false") { &self.queue.shell } else { shell }
+    }
+}
+
+/// The orders in a run's directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Orders {
+    pub kill: Option<Kill>,
+    pub evict: bool,
+    pub suspend: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kill {
+    /// A job with `-notify` gets its signal and its time first.
+    AfterWarning,
+    /// Its slots may be another job's already.
+    Now,
+}
+
+impl Orders {
+    pub fn read(dir: &Path) -> Orders {
+        let find = |order: Order| dir.join(order.name()).metadata().ok();
+        Orders {
+            kill: find(Order::Kill).map(|file| if file.len() > 0 { Kill::AfterWarning } else { Kill::Now }),
+            evict: find(Order::Evict).is_some(),
+            suspend: find(Order::Suspend).is_some(),
+        }
+    }
+
+    /// Makes the directory say this where it says `before`. Only a suspension can be taken back.
+    pub fn write(self, disk: &Disk, dir: &Path, before: Orders) -> Result<()> {
+        let publish = |order: Order, content: &[u8]| disk.publish(dir, order.name(), content, 0o600);
+        if let Some(kill) = self.kill.filter(|_| self.kill != before.kill) {
+            publish(Order::Kill, if kill == Kill::Now { b"" } else { b"warn\n" })?;
+        }
+        if self.evict && !before.evict {
+            publish(Order::Evict, b"")?;
+        }
+        match (before.suspend, self.suspend) {
+            (false, true) => publish(Order::Suspend, b""),
+            (true, false) => disk.remove(&dir.join(Order::Suspend.name())),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The spool, held by one agent.
@@ -201,11 +268,6 @@ impl Spool {
         disk.sync_dir(&tmp)?;
         disk.rename(&tmp, &runs.join(key.to_string()))?;
         disk.sync_dir(&runs)
-    }
-
-    /// Asks the supervisor to end the run.
-    pub fn ask_to_end(&self, disk: &Disk, key: RunKey) -> Result<()> {
-        disk.publish(&self.dir(key), "kill", b"", 0o600)
     }
 
     /// When the run was started, if it was.

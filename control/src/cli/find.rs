@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::layout::Layout;
+use crate::shepherd::environment;
 
 use super::Failure;
 
@@ -25,6 +26,11 @@ pub(crate) fn layout() -> Result<Layout, Failure> {
                     given.display()
                 ))
             });
+    }
+    // Inside a job. `SGE_ROOT` alone may be left from an installation of Grid Engine.
+    if let Some(root) = std::env::var_os("SGE_ROOT").filter(|_| std::env::var_os(environment::RUN).is_some())
+    {
+        return Ok(Layout::new(Path::new(&root)));
     }
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     // The kernel knows the working directory by itself: a mount that does not answer is not asked.

@@ -3,38 +3,69 @@
 //! They find the control directory by the variable `BRICKYARD_ROOT` (a mount point or the directory itself), or else by looking for
 //! a mounted Brickyard filesystem: the one the working directory is in, or the one mounted last. They ask no server: handing in is a rename into `jobs/incoming`, asking is reading the
 //! snapshot and the journal's tail.
-
+//!
 //! What they say is what Grid Engine's say, since scripts read it, and so are their exit codes:
 //!
 //! 1. Whatever is refused gives exit code 1, also a command line that isn't understood: `qsub -sync y` has all others for what
-//!    the job says. `wrong_input_is_refused_in_one_clear_line`
+//!    the job says. Only a user with too many jobs gets 25, and `qstat -j` gives 2 if it cannot read the cluster. `wrong_input_is_refused_in_one_clear_line`
 //! 2. A command that does nothing says why in one line on standard error, which begins with its name; only where a job isn't
 //!    taken as it is asked for, these are Grid Engine's two lines, "Unable to run job: ..." and "Exiting.".
 //! 3. What is done about a job or isn't (there is none of this number, it is somebody else's) is the command's answer, on
 //!    standard output, one line a job: the others are done all the same. `answers_about_single_jobs_are_grid_engines`
 
 mod find;
-mod local_time;
-pub mod options;
-pub mod qacct;
-pub mod qdel;
-pub mod qhold;
-pub mod qmod;
-pub mod qrls;
-pub mod qstat;
-pub mod qsub;
-mod rows;
+mod job_command;
+pub(crate) mod local_time;
+mod options;
+mod qacct;
+mod qalter;
+mod qconf;
+mod qdel;
+mod qhold;
+mod qhost;
+mod qmod;
+mod qresub;
+mod qrsh;
+mod qstat;
+mod qsub;
+mod request;
 mod select;
+mod submit;
+mod view;
+mod wait;
+mod xml;
 
 use std::ffi::OsString;
 use std::io::{BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
 
 use crate::error::{Error, Result};
-use crate::layout::Layout;
-use crate::store::disk::{self, Disk};
-use crate::store::message::{COMMAND, COMMAND_PREFIX, Command};
-use crate::store::sealed;
+
+/// A command's entry point. It takes the arguments behind the command's name.
+pub type Main = fn(Vec<OsString>) -> ExitCode;
+
+/// The commands by their names.
+pub const COMMANDS: [(&str, Main); 13] = [
+    ("qsub", qsub::main),
+    ("qstat", qstat::main),
+    ("qdel", qdel::main),
+    ("qhold", qhold::hold),
+    ("qrls", qhold::release),
+    ("qmod", qmod::main),
+    ("qacct", qacct::main),
+    ("qalter", qalter::main),
+    ("qresub", qresub::main),
+    ("qhost", qhost::main),
+    ("qconf", qconf::main),
+    ("qrsh", qrsh::qrsh),
+    ("qlogin", qrsh::qlogin),
+];
+
+/// The command that a program name or a subcommand means, if it means one.
+pub fn called(name: &OsString) -> Option<Main> {
+    let name = std::path::Path::new(name).file_name()?;
+    COMMANDS.iter().find(|(known, _)| name == *known).map(|(_, main)| *main)
+}
 
 /// Begins Grid Engine's own message when a job isn't accepted; it is followed by a line "Exiting.".
 const UNABLE: &str = "Unable to run job: ";
@@ -105,7 +136,7 @@ pub(crate) fn run(
 ) -> ExitCode {
     let answer = || {
         let args = text_args(args)?;
-        let mut out = BufWriter::new(std::io::stdout().lock());
+        let mut out = BufWriter::with_capacity(64 << 10, std::io::stdout().lock());
         let done = if wants_help(&args) {
             out.write_all(help.as_bytes()).map_err(Failure::from)
         } else {
@@ -145,11 +176,16 @@ pub fn control_directory() -> Result<std::path::PathBuf> {
     find::layout().map(|layout| layout.root().to_owned()).map_err(|failure| Error::Config(failure.text))
 }
 
-/// Hands a command to the master, durably.
-pub(crate) fn hand_in(layout: &Layout, command: &Command) -> Result<()> {
-    let disk = Disk::default();
-    let incoming = layout.incoming();
-    let name = format!("{COMMAND_PREFIX}{}", disk::unique());
-    disk.publish(&incoming, &name, &sealed::seal_json(COMMAND, command)?, 0o600)?;
-    disk.sync_dir(&incoming)
+/// Says something on standard error that does not stop the command.
+pub(crate) fn warn(text: &str) {
+    // Whoever has closed it wants no warnings.
+    let _told = writeln!(std::io::stderr(), "warning: {text}");
+}
+
+/// The failure for an option that a command does not have.
+pub(crate) fn unknown_option(command: &str, option: &str) -> Failure {
+    Failure::new(crate::typography::explain(
+        format!("unknown option {option:?} ({command} --help lists them)"),
+        option,
+    ))
 }

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use super::select;
-use super::{Failure, Output, find, local_time, run, value_of};
+use super::{Failure, Output, find, local_time, run, unknown_option, value_of};
 use crate::clock::now_ms;
 use crate::layout::Layout;
-use crate::plan::accounting::FIELDS;
+use crate::pattern;
+use crate::plan::accounting::{FIELDS, FROM_ZERO};
 use crate::plan::ids::plain_number;
-use crate::plan::{JobId, TaskRange};
+use crate::plan::{JobId, Ledger, TaskRange};
+use crate::store::{ledger, recover};
 
 const HELP: &str = "\
 usage: qacct [options]
@@ -24,6 +25,9 @@ Shows what finished jobs used. Without -j: totals.
   -o [USER]       only this user's; without a name: totals for each user
   -q [QUEUE]      likewise for queues
   -h [HOST]       likewise for hosts
+  -g [GROUP], -P [PROJECT], -A [ACCOUNT], -pe [NAME], -slots [N]    likewise
+  -b TIME, -e TIME    only jobs begun from or up to [[CC]YY]MMDDhhmm[.SS]
+  -E              -b, -e and -d mean the jobs' ends
   -d DAYS         only jobs begun in the last DAYS days
   -f FILE         read FILE instead of the cluster's accounting file
   --help          this text
@@ -52,6 +56,11 @@ impl Line {
         self.field(n).parse().unwrap_or(0.0)
     }
 
+    /// `None` for a job that is no array.
+    fn task(&self) -> Option<u64> {
+        self.field(36).parse().ok().filter(|task| *task > 0 || self.field(40).ends_with(FROM_ZERO))
+    }
+
     fn time(&self, n: usize) -> String {
         match self.field(n).parse() {
             Ok(0) | Err(_) => "-/-".into(),
@@ -60,41 +69,62 @@ impl Line {
     }
 }
 
+/// The options that select by a field and give totals for each of its values: option, title and field number.
+const KEYS: [(&str, &str, usize); 9] = [
+    ("-o", "OWNER", 4),
+    ("-q", "CLUSTER QUEUE", 1),
+    ("-h", "HOST", 2),
+    ("-g", "GROUP", 3),
+    ("-P", "PROJECT", 32),
+    ("-D", "DEPARTMENT", 33),
+    ("-A", "ACCOUNT", 7),
+    ("-pe", "PE", 34),
+    ("-slots", "SLOTS", 35),
+];
+
 #[derive(Default)]
 struct Asked {
     job: Option<Option<String>>,
     tasks: Option<TaskRange>,
-    owner: Option<Option<String>>,
-    queue: Option<Option<String>>,
-    host: Option<Option<String>>,
+    /// By the place in [`KEYS`], each with its pattern.
+    keys: BTreeMap<usize, Option<String>>,
     since_s: Option<i64>,
+    until_s: Option<i64>,
+    by_end: bool,
     file: Option<PathBuf>,
 }
 
 fn parse(args: Vec<String>) -> Result<Asked, Failure> {
     let mut asked = Asked::default();
     let mut args = args.into_iter().peekable();
+    let time = |text: String| {
+        local_time::parse_compact(&text, now_ms()).map(|ms| Some(ms / 1000)).map_err(Failure::new)
+    };
     while let Some(arg) = args.next() {
-        let mut optional = || args.next_if(|a| !a.starts_with('-'));
-        match arg.as_str() {
-            "-j" => asked.job = Some(optional()),
-            "-o" => asked.owner = Some(optional()),
-            "-q" => asked.queue = Some(optional()),
-            "-h" => asked.host = Some(optional()),
-            "-t" | "-d" | "-f" => {
-                let value = value_of(&arg, &mut args)?;
-                match arg.as_str() {
-                    "-t" => asked.tasks = Some(super::options::tasks(&value).map_err(Failure::new)?),
-                    "-d" => {
-                        let days: u32 = value.parse().map_err(|_| {
-                            Failure::new(format!("option -d takes a number of days, not {value:?}"))
-                        })?;
-                        asked.since_s = Some(now_ms() / 1000 - i64::from(days) * 86_400);
-                    }
-                    _ => asked.file = Some(PathBuf::from(value)),
-                }
+        let option = if arg == "-u" { "-o" } else { &arg };
+        if let Some(key) = KEYS.iter().position(|(known, ..)| *known == option) {
+            asked.keys.insert(key, args.next_if(|a| !a.starts_with('-')));
+            continue;
+        }
+        match option {
+            "-j" => asked.job = Some(args.next_if(|a| !a.starts_with('-'))),
+            "-t" => {
+                asked.tasks = Some(
+                    super::options::values::tasks(&value_of(&arg, &mut args)?, 0).map_err(Failure::new)?,
+                )
             }
-            other => return Err(Failure::new(format!("unknown option {other:?} (qacct --help lists them)"))),
+            "-d" => {
+                let value = value_of(&arg, &mut args)?;
+                let days: u32 = value
+                    .parse()
+                    .map_err(|_| Failure::new(format!("option -d takes a number of days, not {value:?}")))?;
+                asked.since_s = Some(now_ms() / 1000 - i64::from(days) * 86_400);
+            }
+            "-b" => asked.since_s = time(value_of(&arg, &mut args)?)?,
+            "-e" => asked.until_s = time(value_of(&arg, &mut args)?)?,
+            "-E" => asked.by_end = true,
+            "-f" => asked.file = Some(value_of(&arg, &mut args)?.into()),
+            other => return Err(unknown_option("qacct", other)),
         }
     }
     Ok(asked)
@@ -102,26 +132,40 @@ fn parse(args: Vec<String>) -> Result<Asked, Failure> {
 
 impl Asked {
     fn wants(&self, line: &Line) -> bool {
-        let is = |asked: &Option<Option<String>>, n: usize| {
-            asked.as_ref().and_then(Option::as_ref).is_none_or(|p| select::matches(p, line.field(n)))
+        let is_meant = |(key, wanted): (&usize, &Option<String>)| {
+            wanted.as_ref().is_none_or(|wanted| pattern::matches(wanted, line.field(KEYS[*key].2)))
         };
         let job = self.job.as_ref().and_then(Option::as_ref).is_none_or(|job| match plain_number(job) {
             Some(_) => line.field(6) == job,
-            None => select::matches(job, line.field(5)),
+            None => line.field(5) == job || pattern::matches(job, line.field(5)),
         });
         let task = |range: &TaskRange| {
-            line.field(36).parse().is_ok_and(|t| range.index(crate::plan::TaskId(t)).is_some())
+            line.task().is_some_and(|task| range.index(crate::plan::TaskId(task)).is_some())
         };
-        job && is(&self.owner, 4)
-            && is(&self.queue, 1)
-            && is(&self.host, 2)
+        let time_s = line.number(if self.by_end { 11 } else { 10 }) as i64;
+        job && self.keys.iter().all(is_meant)
             && self.tasks.as_ref().is_none_or(task)
-            && self.since_s.is_none_or(|s| line.field(10).parse::<i64>().is_ok_and(|t| t >= s))
+            && (self.since_s.unwrap_or(i64::MIN)..=self.until_s.unwrap_or(i64::MAX)).contains(&time_s)
     }
 }
 
-/// Gives every line of a file to `take`. Lines that aren't whole are left out: the last one may be in the making.
-fn each(path: &Path, mut take: impl FnMut(Line) -> Result<(), Failure>) -> Result<(), Failure> {
+/// The lines that the journal has and the accounting file does not have yet. Their jobs have left `qstat` already.
+fn unwritten(layout: &Layout) -> Result<Vec<Ledger>, Failure> {
+    let mut lines: Vec<Ledger> = recover::view(layout)?.ledgers.into_iter().map(|(_, line)| line).collect();
+    // The master writes them in order.
+    let mut written = lines.len();
+    while written > 0 && !ledger::is_written(layout, &lines[written - 1])? {
+        written -= 1;
+    }
+    Ok(lines.split_off(written))
+}
+
+/// Gives every line of a file to `take`, and then the `unwritten` ones. Lines that aren't whole are left out: the last one may be in the making.
+fn each(
+    path: &Path,
+    unwritten: &[Ledger],
+    mut take: impl FnMut(Line) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let file = match std::fs::File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
@@ -132,6 +176,8 @@ fn each(path: &Path, mut take: impl FnMut(Line) -> Result<(), Failure>) -> Resul
         }
         Err(e) => return Err(Failure::new(format!("can't read {}: {e}", path.display()))),
     };
+    let rest: String = unwritten.iter().map(|ledger| ledger.line.as_str()).collect();
+    let file = file.take(unwritten.first().map_or(u64::MAX, |first| first.offset)).chain(rest.as_bytes());
     for text in BufReader::new(file).split(b'\n') {
         let text = text.map_err(|e| Failure::new(format!("can't read {}: {e}", path.display())))?;
         let text = String::from_utf8_lossy(&text);
@@ -150,7 +196,7 @@ pub(super) fn exit_statuses(layout: &Layout, id: JobId) -> Result<Vec<i32>, Fail
     let mut found = Vec::new();
     let path = layout.accounting();
     if path.exists() {
-        each(&path, |line| {
+        each(&path, &[], |line| {
             if line.field(6) == id.to_string() {
                 found.extend(line.field(13).parse::<i32>());
             }
@@ -162,13 +208,16 @@ pub(super) fn exit_statuses(layout: &Layout, id: JobId) -> Result<Vec<i32>, Fail
 
 fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let asked = parse(args)?;
-    let path = match &asked.file {
-        Some(path) => path.clone(),
-        None => find::layout()?.accounting(),
+    let (path, unwritten) = match &asked.file {
+        Some(path) => (path.clone(), Vec::new()),
+        None => {
+            let layout = find::layout()?;
+            (layout.accounting(), if asked.job.is_some() { unwritten(&layout)? } else { Vec::new() })
+        }
     };
     if let Some(job) = &asked.job {
         let mut found = false;
-        let read = each(&path, |line| {
+        let read = each(&path, &unwritten, |line| {
             if asked.wants(&line) {
                 found = true;
                 show(out, &line)?;
@@ -193,12 +242,16 @@ fn failed_text(code: &str) -> &'static str {
     match code {
         "0" => "",
         "1" => " : before job",
+        "8" => " : in prolog",
+        "15" => " : in epilog",
         "19" => " : before writing exit_status",
+        "24" => " : migrating",
         "25" => " : rescheduling",
         "26" => " : opening input/output file",
         "27" => " : searching requested shell",
         "28" => " : changing into working directory",
         "30" => " : rescheduling on application error",
+        "37" => " : qmaster enforced h_rt, h_cpu, or h_vmem limit",
         "100" => " : assumedly after job",
         _ => " : unknown",
     }
@@ -216,7 +269,7 @@ fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
     writeln!(out, "{}", "=".repeat(62))?;
     let plain = |n: usize| line.field(n).to_owned();
     let seconds = |n: usize| format!("{:.3}s", line.number(n));
-    let task = if line.field(36) == "0" { "undefined".to_owned() } else { plain(36) };
+    let task = line.task().map_or("undefined".to_owned(), |task| task.to_string());
     let failed = format!("{:<4}{}", line.field(12), failed_text(line.field(12)));
     let fields: [(&str, String); 44] = [
         ("qname", plain(1)),
@@ -259,7 +312,7 @@ fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
         ("mem", format!("{:.3}GBs", line.number(38))),
         ("io", format!("{:.3}GB", line.number(39))),
         ("iow", seconds(41)),
-        ("maxvmem", format!("{:.3}B", line.number(43))),
+        ("maxvmem", if line.number(43) > 0.0 { kib(line.number(43) / 1024.0) } else { "0.000B".into() }),
         ("arid", if line.field(44) == "0" { "undefined".into() } else { plain(44) }),
         ("ar_sub_time", if line.field(45) == "0" { "undefined".into() } else { line.time(45) }),
         ("category", plain(40)),
@@ -270,19 +323,14 @@ fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Adds up by owner, queue or host, or all together.
+/// Adds up by the keys, or all together.
 fn totals(out: &mut impl Write, path: &Path, asked: &Asked) -> Result<(), Failure> {
-    let keys: Vec<(&str, usize)> =
-        [("OWNER", &asked.owner, 4), ("CLUSTER QUEUE", &asked.queue, 1), ("HOST", &asked.host, 2)]
-            .into_iter()
-            .filter(|(_, wanted, _)| wanted.is_some())
-            .map(|(title, _, n)| (title, n))
-            .collect();
+    let keys: Vec<(&str, usize)> = asked.keys.keys().map(|key| (KEYS[*key].1, KEYS[*key].2)).collect();
     let mut sums: BTreeMap<Vec<String>, [f64; 7]> = BTreeMap::new();
     if keys.is_empty() {
         sums.insert(Vec::new(), [0.0; 7]);
     }
-    each(path, |line| {
+    each(path, &[], |line| {
         if asked.wants(&line) {
             let key = keys.iter().map(|(_, n)| line.field(*n).to_owned()).collect();
             let sum = sums.entry(key).or_default();

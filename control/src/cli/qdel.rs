@@ -1,16 +1,12 @@
 //! `qdel`: deletes jobs, waiting or running.
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::process::ExitCode;
 
-use super::select::{self, Target};
-use super::{Failure, Output, find, hand_in, options, run, value_of};
-use crate::clock::now_ms;
-use crate::layout::Layout;
-use crate::plan::{JobId, Queue, Ranges, Refusal, TaskRange};
-use crate::store::message::Command;
-use crate::users::{self, Person};
+use super::job_command::{Changes, Meant};
+use super::options::values;
+use super::{Failure, Output, run, unknown_option, value_of};
+use crate::plan::Command;
 
 const HELP: &str = "\
 usage: qdel [options] [JOB,...]...
@@ -19,7 +15,7 @@ Deletes jobs: by number, ID.TASK, name or pattern.
 
   -u USER,...     all jobs of these users; '*' for all
   -t N[-M[:S]]    only these tasks of the array jobs given
-  -f              root: forget running jobs at once, even if their host is dead
+  -f              operators: forget running jobs at once, even if their host is dead
   --help          this text
 ";
 
@@ -29,110 +25,45 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn qdel(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
-    let (mut words, mut of, mut only, mut force) = (Vec::new(), Vec::<String>::new(), None, false);
+    let (mut words, mut users, mut only, mut force) = (Vec::new(), Vec::new(), None, false);
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
         match arg.as_str() {
-            "-u" => of.extend(value_of(&arg, &mut args)?.split(',').map(str::to_owned)),
-            "-t" => only = Some(options::tasks(&value_of(&arg, &mut args)?).map_err(Failure::new)?),
+            "-u" => users.extend(values::list(&value_of(&arg, &mut args)?)),
+            "-t" => only = Some(values::tasks(&value_of(&arg, &mut args)?, 0).map_err(Failure::new)?),
             "-f" => force = true,
-            other if other.starts_with('-') => {
-                return Err(Failure::new(format!("unknown option {other:?} (qdel --help lists them)")));
-            }
+            other if other.starts_with('-') => return Err(unknown_option("qdel", other)),
             _ => words.push(arg),
         }
     }
-    let targets = select::parse_list(&words)?;
-    if targets.is_empty() && of.is_empty() {
-        return Err(Failure::new("which job? Give its number or name, or -u USER (qdel --help)"));
+    let (mut changes, doomed) = Changes::of_jobs(&words, &users)?;
+    for meant in doomed {
+        delete(&mut changes, Meant { range: meant.range.or(only), ..meant }, force);
     }
-    let layout = find::layout()?;
-    let me = users::me()?;
-    let mut queue = select::all_jobs(&layout)?;
-    let mut doomed: Vec<(JobId, Option<TaskRange>)> = Vec::new();
-    let mut failed = false;
-    for user in &of {
-        let found = select::of_users(&queue, std::slice::from_ref(user));
-        if found.is_empty() {
-            failed = true;
-            writeln!(out, "There are no jobs of user {user:?}")?;
-        }
-        doomed.extend(found.into_iter().map(|id| (id, only)));
-    }
-    for target in &targets {
-        match target {
-            Target::Job(id, tasks) => doomed.push((*id, tasks.or(only))),
-            Target::Name(name) => {
-                let found: Vec<JobId> = select::of_name(&queue, name)
-                    .into_iter()
-                    .filter(|id| me.uid == 0 || queue.jobs.get(id).is_some_and(|j| j.new.uid == me.uid))
-                    .collect();
-                if found.is_empty() {
-                    failed = true;
-                    select::no_such_job(out, name)?;
-                }
-                doomed.extend(found.into_iter().map(|id| (id, only)));
-            }
-        }
-    }
-    let force = force && me.uid == 0;
-    for (id, tasks) in doomed {
-        failed |= !delete(out, &layout, &mut queue, &me, id, tasks, force)?;
-    }
-    if failed { Err(Failure::silent(1)) } else { Ok(()) }
+    changes.finish(out)
 }
 
-/// Deletes one job or tasks of it; false when that isn't to be.
-fn delete(
-    out: &mut Output,
-    layout: &Layout,
-    queue: &mut Queue,
-    me: &Person,
-    id: JobId,
-    tasks: Option<TaskRange>,
-    force: bool,
-) -> Result<bool, Failure> {
-    let user = &me.name;
-    let numbers: Option<Ranges> = tasks.as_ref().map(select::numbers);
-    let record = match queue.delete((me.uid, user), id, numbers.clone(), force, now_ms()) {
-        Ok(record) => record,
-        Err(Refusal::NoSuchJob) => {
-            select::no_such_job(out, id)?;
-            return Ok(false);
-        }
-        Err(Refusal::NotOwner) => {
-            select::not_yours(out, user, "delete", id)?;
-            return Ok(false);
-        }
-        Err(Refusal::AlreadyDone) => {
-            match &tasks {
-                Some(tasks) => {
-                    writeln!(out, "denied: job-array tasks {id}.{tasks} do not exist or are in deletion")?
-                }
-                None => writeln!(out, "job {id} is already in deletion")?,
-            }
-            return Ok(false);
-        }
+fn delete(changes: &mut Changes, meant: Meant, force: bool) {
+    let (job, tasks, user) = (meant.job, meant.tasks(), changes.actor.name.clone());
+    let is_running =
+        changes.view.queue.jobs.get(&job).is_some_and(|job| job.runs_among(tasks.as_ref()).next().is_some());
+    let (what, already) = match meant.range {
+        None => (format!("job {job}"), format!("job {job} is already in deletion")),
+        Some(range) => (
+            if range.count() == 1 {
+                format!("job-array task {job}.{}", range.first)
+            } else {
+                format!("job-array tasks {job}.{range}")
+            },
+            format!("denied: job-array tasks {job}.{range} do not exist or are in deletion"),
+        ),
     };
-    // What will be waited for: tasks that run on a host, unless forced.
-    let running = queue
-        .jobs
-        .get(&id)
-        .is_some_and(|j| j.runs.keys().any(|t| numbers.as_ref().is_none_or(|n| n.contains(t.0))));
-    hand_in(layout, &Command::Delete { job: id, tasks: numbers, force })?;
-    // A second mention of the job in the same command sees what the first did.
-    queue.apply(&record).map_err(|c| Failure::new(c.0))?;
-    let what = match &tasks {
-        None => format!("job {id}"),
-        Some(t) if t.count() == 1 => format!("job-array task {id}.{}", t.first),
-        Some(t) => format!("job-array tasks {id}.{t}"),
-    };
-    if running && force {
-        writeln!(out, "{user} has forced the deletion of {what}")?;
-    } else if running {
-        writeln!(out, "{user} has registered the {what} for deletion")?;
-    } else {
-        writeln!(out, "{user} has deleted {what}")?;
+    match changes.attempt(Command::Delete { job, tasks, force }) {
+        Ok(()) if !is_running => changes.say(format!("{user} has deleted {what}")),
+        Ok(()) if force && changes.actor.is_operator => {
+            changes.say(format!("{user} has forced the deletion of {what}"))
+        }
+        Ok(()) => changes.say(format!("{user} has registered the {what} for deletion")),
+        Err(refusal) => changes.refuse(job, "delete", refusal, &already),
     }
-    Ok(true)
 }

@@ -1,4 +1,4 @@
-//! Reading TOML files that people edit.
+//! Reading text files that people edit.
 
 use std::io::Read;
 use std::path::Path;
@@ -9,11 +9,13 @@ use serde::{Deserialize, Deserializer};
 
 use super::MESSAGE_MAX;
 use crate::error::{At, Error, Result, shown};
+use crate::typography;
 
 /// The longest duration in a file: a year.
 const DURATION_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-fn refuse(path: &Path, line: Option<usize>, reason: &str) -> Error {
+/// An error about a file, or about one of its lines.
+pub(crate) fn refuse(path: &Path, line: Option<usize>, reason: &str) -> Error {
     let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
     Error::Config(format!("{}{line}: {}", shown(path).display(), reason.trim_end().replace('\n', "; ")))
 }
@@ -56,7 +58,9 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
     toml::from_str(text).map_err(|error| {
         // A missing key has an empty span at the start of the file.
         let span = error.span().filter(|span| span.end > 0);
-        refuse(path, span.map(|span| line_of(text.as_bytes(), span.start)), error.message())
+        let line = span.map(|span| line_of(text.as_bytes(), span.start));
+        let source = line.and_then(|line| text.lines().nth(line - 1)).unwrap_or_default();
+        refuse(path, line, &typography::explain(error.message().trim_end().to_owned(), source))
     })
 }
 

@@ -37,7 +37,7 @@ fn is_locked(file: &File) -> nix::Result<bool> {
 }
 
 /// `None` if the entry is missing.
-fn is_alive(path: &Path) -> Result<Option<bool>> {
+pub(crate) fn is_alive(path: &Path) -> Result<Option<bool>> {
     disk::optional(File::open(path).at("open", path))?
         .map(|file| is_locked(&file).at("lock", path))
         .transpose()

@@ -1,15 +1,19 @@
-//! Carrying out what the law says must hold outside. Every act here may be done again after a crash.
+//! Carrying out the effects of records. Every act here may be done again after a crash.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::Master;
 use crate::config::MESSAGE_MAX;
+use crate::config::queues::QueueConfig;
 use crate::error::Result;
 use crate::ha::contender;
 use crate::layout::exists;
-use crate::plan::{Effect, JobId, RunKey};
-use crate::store::message::{ASSIGNMENT, Assignment, JOB_PREFIX, KILL_SUFFIX, LOCK_SUFFIX, QueueView};
+use crate::plan::{Effect, JobId, Order, RunKey};
+use crate::store::grant::Grant;
+use crate::store::message::{
+    ASSIGNMENT, Assignment, JOB_PREFIX, LOCK_SUFFIX, QueueView, order_name, parse_assigned,
+};
 use crate::store::{disk, sealed};
 
 impl Master {
@@ -18,7 +22,7 @@ impl Master {
             match effect {
                 Effect::Accept(job) => self.accept(job)?,
                 Effect::Assign(key, host) => self.assign(key, &host)?,
-                Effect::Kill(key, host) => self.kill(key, &host)?,
+                Effect::Order(key, host, order) => self.order(key, host, order)?,
                 Effect::Fence(key, host) => self.fence(key, &host)?,
                 Effect::Withdraw(key, host) => self.withdraw(key, &host)?,
                 Effect::Drop(job) => self.discard(&self.layout.spool().join(job.to_string()))?,
@@ -42,15 +46,20 @@ impl Master {
 
     fn assign(&self, key: RunKey, host: &str) -> Result<()> {
         // A run that ended or was forced out in the same round needs no assignment any more.
-        let Some((job, _)) = self.queue.live(key) else { return Ok(()) };
+        let Some((job, run)) = self.queue.live(key).filter(|(_, run)| run.is_on(host)) else { return Ok(()) };
+        // The queue may have been removed since the run was planned.
+        let removed = QueueConfig { name: run.allocation.queue().to_owned(), ..QueueConfig::default() };
+        let queue =
+            self.settings.queue_index(&removed.name).map_or(&removed, |index| &self.settings.queues[index]);
         let dir = self.layout.assign(host);
         let name = key.to_string();
         let assignment = Assignment {
             key,
             uid: job.new.uid,
             digest: job.new.digest.clone(),
-            queue: QueueView::from(&self.queue_config),
-            rerun: job.new.rerun,
+            queue: QueueView::from(queue),
+            rerun: run.allocation.rerun,
+            grant: Grant::new(&self.settings, queue, &job.new, &run.allocation, host),
         };
         let bytes = sealed::seal_json(ASSIGNMENT, &assignment)?;
         // After a crash it may be there, whole or not: it isn't synced when it is written. (The agent syncs the directory before it
@@ -60,13 +69,13 @@ impl Master {
         if there { Ok(()) } else { self.publish_if_dir(&dir, &name, &bytes) }
     }
 
-    fn kill(&mut self, key: RunKey, host: &str) -> Result<()> {
-        if self.queue.live(key).is_none() {
-            return Ok(());
+    fn order(&mut self, key: RunKey, host: String, order: Order) -> Result<()> {
+        let (dir, name) = (self.layout.assign(&host), order_name(key, order));
+        if self.queue.live(key).is_some_and(|(_, run)| run.is_on(&host) && run.has_order(order, &host)) {
+            self.ordered.insert((key, host, order));
+            return self.publish_if_dir(&dir, &name, b"");
         }
-        self.killed.insert(key);
-        let name = format!("{key}{KILL_SUFFIX}");
-        self.publish_if_dir(&self.layout.assign(host), &name, b"")
+        if self.ordered.remove(&(key, host, order)) { self.disk.remove(&dir.join(name)) } else { Ok(()) }
     }
 
     /// A host's directories may have been removed by the administrator, as he does with a dead machine.
@@ -95,10 +104,7 @@ impl Master {
     fn withdraw(&mut self, key: RunKey, host: &str) -> Result<()> {
         let assign = self.layout.assign(host);
         self.disk.remove(&assign.join(key.to_string()))?;
-        if self.killed.remove(&key) {
-            self.disk.remove(&assign.join(format!("{key}{KILL_SUFFIX}")))?;
-        }
-        Ok(())
+        Order::ALL.into_iter().try_for_each(|order| self.order(key, host.to_owned(), order))
     }
 
     /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
@@ -112,18 +118,23 @@ impl Master {
                 continue;
             }
             for name in disk::names(&dir)? {
-                let run = [KILL_SUFFIX, LOCK_SUFFIX].iter().find_map(|suffix| name.strip_suffix(suffix));
-                match run.unwrap_or(&name).parse::<RunKey>() {
-                    Ok(key) if self.queue.live(key).is_some_and(|(_, run)| run.host == host) => {}
-                    Ok(key) => self.fence(key, &host).and_then(|()| self.disk.remove(&dir.join(name)))?,
-                    Err(()) => self.discard(&dir.join(name))?,
+                let Some((key, order)) = parse_assigned(name.strip_suffix(LOCK_SUFFIX).unwrap_or(&name))
+                else {
+                    self.discard(&dir.join(name))?;
+                    continue;
+                };
+                match self.queue.live(key).filter(|(_, run)| run.is_on(&host)) {
+                    Some((_, run)) if order.is_none_or(|order| run.has_order(order, &host)) => continue,
+                    Some(_) => {}
+                    None => self.fence(key, &host)?,
                 }
+                self.disk.remove(&dir.join(name))?;
             }
         }
         self.tidy_spool()
     }
 
-    /// The spool has what is accepted and nothing else, before anything is assigned anew: an agent reads a submission as soon as it
+    /// The spool has what is accepted and nothing else, before anything is assigned again: an agent reads a submission as soon as it
     /// sees an assignment. `every_job_ends_once_whatever_crashes_where`
     fn tidy_spool(&mut self) -> Result<()> {
         let mut spooled = BTreeSet::new();

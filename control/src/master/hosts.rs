@@ -18,8 +18,8 @@ use crate::config::plain_name;
 use crate::error::{Error, Result};
 use crate::ha::hook::Event;
 use crate::ha::silence::Silence;
-use crate::plan::law::Host;
-use crate::plan::{Exit, Phase, Record, RunKey};
+use crate::plan::planner::Host;
+use crate::plan::{Exit, Phase, Record, Run};
 use crate::store::message::{HOST, HostStatus, PING};
 use crate::store::{disk, sealed};
 use crate::watch::{Changes, POLL};
@@ -31,6 +31,8 @@ const PINGS_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
     known: BTreeMap<String, Known>,
+    /// Those that have a status, as the planner sees them.
+    pub planned: BTreeMap<String, Host>,
     /// Hosts that are yet to be asked for a heartbeat.
     to_ping: Vec<String>,
 }
@@ -69,7 +71,11 @@ impl Master {
     pub(super) fn meet_hosts(&mut self) -> Result<()> {
         let mut names = disk::names(&self.layout.status())?;
         names.extend(
-            self.queue.runs().map(|(_, run)| run.host.clone()).chain(self.queue.down.iter().cloned()),
+            self.queue
+                .runs()
+                .flat_map(|(_, run)| run.hosts())
+                .map(str::to_owned)
+                .chain(self.queue.down.iter().cloned()),
         );
         for name in names.into_iter().filter(|name| plain_name(name)) {
             if !self.hosts.known.contains_key(&name) {
@@ -116,15 +122,13 @@ impl Master {
         let Some(known) = self.hosts.known.get_mut(name) else { return Duration::ZERO };
         let silent = known.silent_for(now);
         if let Some(status) = &known.status {
-            let slots = if self.queue_config.slots == 0 { status.slots } else { self.queue_config.slots };
-            let host = Host {
-                slots,
-                up: known.heard && status.accepting && silent < self.failover.now.host_timeout / 2,
-            };
-            if self.queue.hosts().get(name) != Some(&host) {
-                tracing::info!(host = name, slots, up = host.up, "host");
-                self.queue.set_host(name, host);
+            let host = status.for_planner(known.heard && silent < self.failover.now.host_timeout / 2);
+            let gist = |host: &Host| (host.slots, host.up, host.in_use);
+            if self.hosts.planned.get(name).map(gist) != Some(gist(&host)) {
+                tracing::info!(host = name, slots = host.slots, up = host.up, in_use = host.in_use, "host");
+                self.needs_plan = true;
             }
+            self.hosts.planned.insert(name.to_owned(), host);
         }
         silent
     }
@@ -132,6 +136,7 @@ impl Master {
     /// Applies the table in the module's description.
     pub(super) fn check_hosts(&mut self, now: Instant) -> Result<()> {
         let timeout = self.failover.now.host_timeout;
+        let mut down = BTreeMap::new();
         for name in self.hosts.known.keys().cloned().collect::<Vec<_>>() {
             let mut silent = self.set_availability(&name, now);
             if silent >= timeout && !self.queue.down.contains(&name) {
@@ -142,16 +147,20 @@ impl Master {
                     self.declare_down(&name)?;
                 }
             }
-            if self.queue.down.contains(&name) && self.queue.used(&name) > 0 {
-                self.give_up_runs(&name, silent)?;
+            if self.queue.down.contains(&name) {
+                down.insert(name, silent);
             }
         }
-        Ok(())
+        self.give_up_runs(&down)
+    }
+
+    fn runs_on(&self, host: &str) -> usize {
+        self.queue.runs().filter(|(_, run)| run.is_on(host)).count()
     }
 
     fn declare_down(&mut self, host: &str) -> Result<()> {
         let status = self.hosts.known.get(host).and_then(|known| known.status.as_ref());
-        let (said_goodbye, runs) = (status.is_some_and(|status| !status.accepting), self.queue.used(host));
+        let (said_goodbye, runs) = (status.is_some_and(|status| !status.accepting), self.runs_on(host));
         self.decide(Record::HostState { host: host.to_owned(), down: true })?;
         if !said_goodbye || runs > 0 {
             tracing::warn!(host, runs, "the host is down: it has sent no heartbeat");
@@ -161,16 +170,20 @@ impl Master {
         Ok(())
     }
 
-    /// Ends those runs of a host that is down which are due.
-    fn give_up_runs(&mut self, host: &str, silent: Duration) -> Result<()> {
-        let is_due = |key: RunKey| {
-            silent >= self.failover.now.lost_after
-                || self.queue.jobs.get(&key.job).is_some_and(|job| job.new.rerun)
+    /// Ends the runs that are due on the hosts that are down, each given with its silence.
+    fn give_up_runs(&mut self, down: &BTreeMap<String, Duration>) -> Result<()> {
+        let is_due = |run: &Run, silent: Duration| {
+            silent >= self.failover.now.lost_after || run.allocation.rerun || !run.ended_on.is_empty()
         };
-        let runs = self.queue.runs().filter(|(key, run)| run.host == host && is_due(*key));
-        let due: Vec<_> =
-            runs.map(|(key, run)| (key, (run.phase == Phase::Running).then_some(run.since_ms))).collect();
-        for (key, started_ms) in due {
+        let mut due = Vec::new();
+        for (key, run) in self.queue.runs() {
+            let hosts = run.hosts().filter_map(|host| down.get_key_value(host));
+            let started_ms = (run.phase == Phase::Running).then_some(run.since_ms);
+            due.extend(
+                hosts.filter(|(_, silent)| is_due(run, **silent)).map(|(host, _)| (key, host, started_ms)),
+            );
+        }
+        for (key, host, started_ms) in due {
             tracing::warn!(run = %key, host, "the run is lost with its host");
             self.end_run(key, host, Exit::lost(started_ms, now_ms(), format!("its host {host} is down")))?;
         }
@@ -183,22 +196,14 @@ impl Master {
 mod tests {
     use super::*;
     use crate::layout::tests::cluster;
-    use crate::plan::laws::new_job;
+    use crate::plan::testing::new_job;
     use crate::plan::{JobId, NewJob, Verdict};
     use crate::store::disk::Disk;
     use crate::store::recover;
 
     fn beat(master: &mut Master, beat: u64) {
-        let status = HostStatus {
-            host: "n".into(),
-            slots: 2,
-            arch: String::new(),
-            load_avg: 0.0,
-            mem_total_bytes: 0,
-            mem_available_bytes: 0,
-            beat,
-            accepting: true,
-        };
+        let status =
+            HostStatus { host: "n".into(), slots: 2, beat, accepting: true, ..HostStatus::default() };
         Disk::default()
             .publish(&master.layout.status(), "n", &sealed::seal_json(HOST, &status).unwrap(), 0o644)
             .unwrap();
@@ -220,12 +225,12 @@ mod tests {
         std::fs::create_dir_all(layout.assign("n")).unwrap();
         let mut master = Master::for_test(&layout, Disk::default()).unwrap();
         for (id, rerun) in [(1, true), (2, false)] {
-            master.decide(Record::Submitted(NewJob { rerun, ..new_job(id, None) })).unwrap();
+            master.decide(Record::Submitted(NewJob { rerun: Some(rerun), ..new_job(id, None) })).unwrap();
         }
         beat(&mut master, 1);
         let mut now = Instant::now();
         wait(&mut master, &mut now, 20);
-        assert_eq!((master.queue.used("n"), master.queue.hosts()["n"].up), (2, false));
+        assert_eq!((master.runs_on("n"), master.hosts.planned["n"].up), (2, false));
         wait(&mut master, &mut now, 11);
         let queue = recover::view(&layout).unwrap().queue;
         assert!(queue.down.contains("n") && !queue.jobs[&JobId(1)].waiting.is_empty());
@@ -247,6 +252,6 @@ mod tests {
         master.scan().unwrap();
         assert_eq!(disk::names(&layout.assign("n")).unwrap(), [PING]);
         beat(&mut master, 2);
-        assert_eq!(master.queue.used("n"), 1);
+        assert_eq!(master.runs_on("n"), 1);
     }
 }

@@ -4,13 +4,13 @@ use std::path::Path;
 
 use super::{Dir, Master};
 use crate::clock::now_ms;
-use crate::config::{ID_WINDOW, INTAKE_MAX, MESSAGE_MAX, SUBMISSION_MAX};
+use crate::config::{ID_WINDOW, INTAKE_MAX, SUBMISSION_MAX};
 use crate::error::{Error, Result, shown};
 use crate::layout::exists;
 use crate::plan::ids::plain_number;
-use crate::plan::{JobId, NewJob, Refusal};
-use crate::store::message::{COMMAND, COMMAND_PREFIX, Command, JOB_PREFIX};
-use crate::store::{claims, disk, sealed, submission};
+use crate::plan::{Actor, JobId, NewJob, Refusal};
+use crate::store::message::{COMMAND_PREFIX, JOB_PREFIX};
+use crate::store::{claims, disk, inbox, submission};
 use crate::watch::Changes;
 
 impl Master {
@@ -109,17 +109,23 @@ impl Master {
         if spec.id != id {
             return Err(refuse(format!("it says that it is job {}", spec.id)));
         }
-        if spec.priority > 0 && found.uid != 0 {
-            return Err(refuse("only root may raise a priority".into()));
+        if spec.priority > 0 && !self.actor(found.uid).is_operator {
+            return Err(refuse("only an operator may raise a priority".into()));
         }
-        Ok(spec.into_job(&found, self.owners.names(found.uid), self.queue_config.rerun))
+        let mut new = spec.job(found.uid, self.owners.names(found.uid), submission::digest(&found.bytes));
+        // `qsub` refuses such a job. One that gets here all the same may have been promised a run, so it is kept.
+        let jobs = self.queue.counts().get(&new.uid).copied().unwrap_or(0);
+        new.system_hold = self.settings.max_jobs(&new.owner).is_some_and(|most| jobs >= most);
+        Ok(new)
+    }
+
+    fn actor(&mut self, uid: u32) -> Actor {
+        Actor::new(uid, self.owners.names(uid).0, &self.settings, self.administrator)
     }
 
     fn take_command(&mut self, name: &str) -> Result<()> {
         let path = self.layout.incoming().join(name);
-        let read = disk::read_bounded(&path, MESSAGE_MAX)
-            .and_then(|f| Ok((f.uid, sealed::open_json::<Command>(COMMAND, &f.bytes, &path)?)));
-        let (uid, command) = match read {
+        let (uid, commands) = match inbox::read(&path) {
             Ok(found) => found,
             Err(e) if e.is_not_found() => return Ok(()),
             Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
@@ -127,19 +133,15 @@ impl Master {
             }
             Err(error) => return Err(error),
         };
-        let (by, _) = self.owners.names(uid);
-        let decided = match &command {
-            Command::Delete { job, tasks, force } => {
-                // Forcing frees a slot that may still be in use: not for users.
-                self.queue.delete((uid, &by), *job, tasks.clone(), *force && uid == 0, now_ms())
+        let actor = self.actor(uid);
+        for command in commands {
+            match self.queue.decide(&command, &actor, &self.settings, now_ms()) {
+                Ok(record) => self.decide(record)?,
+                Err(Refusal::NotPermitted) => {
+                    tracing::warn!(by = actor.name, ?command, "refused: not permitted")
+                }
+                Err(refusal) => tracing::debug!(by = actor.name, ?command, ?refusal, "nothing to do"),
             }
-            Command::Hold { job, hold } => self.queue.hold(uid, *job, *hold),
-            Command::Clear { job, tasks } => self.queue.clear(uid, *job, tasks.clone()),
-        };
-        match decided {
-            Ok(record) => self.decide(record)?,
-            Err(Refusal::NotOwner) => tracing::warn!(by, ?command, "refused: not the owner of the job"),
-            Err(refusal) => tracing::debug!(by, ?command, ?refusal, "nothing to do"),
         }
         self.handled.push(path);
         Ok(())
@@ -178,7 +180,7 @@ mod tests {
     }
 
     fn delete(layout: &Layout, job: JobId) {
-        crate::cli::hand_in(layout, &Command::Delete { job, tasks: None, force: false }).unwrap();
+        inbox::hand_in(layout, &[crate::plan::Command::Delete { job, tasks: None, force: false }]).unwrap();
     }
 
     /// The user acts between the master's reading of a file and its next use of the name.

@@ -15,6 +15,7 @@ pub mod admin;
 mod effects;
 mod hosts;
 mod intake;
+mod mail;
 mod owners;
 mod process;
 pub mod repair;
@@ -34,11 +35,13 @@ pub use process::run;
 
 use crate::clock::{SteadyClock, now_ms};
 use crate::config::failover::FailoverFile;
-use crate::config::{DISPATCH_MAX, MasterConfig, QueueConfig, SNAPSHOT_EVERY, load_queue};
-use crate::error::{Error, Result};
+use crate::config::settings::{InForce, Settings};
+use crate::config::{DISPATCH_MAX, MasterConfig, SNAPSHOT_EVERY};
+use crate::error::{Complaint, Error, Result};
 use crate::ha::hook::{self, Event};
 use crate::layout::Layout;
-use crate::plan::{Effect, Queue, Record, RunKey};
+use crate::plan::planner::{self, World};
+use crate::plan::{Effect, Order, Queue, Record, RunKey};
 use crate::store::disk::Disk;
 use crate::store::journal::{self, Journal, Part};
 use crate::store::ledger::LedgerFile;
@@ -67,7 +70,11 @@ pub(crate) struct Master {
     config: MasterConfig,
     layout: Layout,
     disk: Disk,
-    queue_config: QueueConfig,
+    settings: Settings,
+    /// About a mistake in the settings.
+    complaint: Complaint,
+    /// See [`Layout::administrator`].
+    administrator: u32,
     failover: FailoverFile,
     queue: Queue,
     seq: u64,
@@ -78,6 +85,7 @@ pub(crate) struct Master {
     hosts: hosts::Hosts,
     owners: owners::Owners,
     tidy: tidy::Tidy,
+    mail: mail::Outbox,
     since_ms: i64,
     clock: SteadyClock,
     /// Decided in this round, not yet journaled.
@@ -91,8 +99,10 @@ pub(crate) struct Master {
     backlog: bool,
     /// The effects being carried out may have been carried out by the previous master.
     recovering: bool,
-    /// The runs that have a kill request in their host's directory.
-    killed: BTreeSet<RunKey>,
+    /// The orders that are in the hosts' directories.
+    ordered: BTreeSet<(RunKey, String, Order)>,
+    /// Something has changed since the last planning pass.
+    needs_plan: bool,
     next_announcement: Instant,
     next_tick: Instant,
 }
@@ -100,7 +110,8 @@ pub(crate) struct Master {
 impl Master {
     /// Begins a term from what `follower` has read so far. The caller holds the lock.
     pub fn open(config: MasterConfig, layout: Layout, disk: Disk, follower: Follower) -> Result<Master> {
-        let queue_config = load_queue(&layout)?;
+        // Before anything is written, so that a mistake does not use up terms.
+        let settings = InForce::load(&layout)?.settings;
         let recovered = follower.take_over(&disk, &layout)?;
         let mut ledger = LedgerFile::open(&disk, &layout)?;
         ledger.redo(&layout, recovered.ledgers.iter().map(|(_, ledger)| ledger))?;
@@ -110,9 +121,12 @@ impl Master {
         let mut master = Master {
             owners: owners::Owners::new(&recovered.queue),
             tidy: tidy::Tidy::new(&layout)?,
+            mail: mail::Outbox::default(),
+            administrator: layout.administrator()?,
             layout,
             disk,
-            queue_config,
+            settings,
+            complaint: Complaint::default(),
             failover: FailoverFile::default(),
             queue: recovered.queue,
             seq: recovered.seq,
@@ -128,7 +142,8 @@ impl Master {
             ignored: BTreeSet::new(),
             backlog: false,
             recovering: true,
-            killed: BTreeSet::new(),
+            ordered: BTreeSet::new(),
+            needs_plan: true,
             next_announcement: now,
             next_tick: now,
             config,
@@ -158,6 +173,7 @@ impl Master {
         more |= self.ping_hosts()?;
         if Instant::now() >= self.next_tick {
             self.tick()?;
+            more |= self.needs_plan;
         }
         if self.tail >= SNAPSHOT_EVERY.max(self.queue.jobs.len() as u64 / 4) {
             self.snapshot()?;
@@ -176,6 +192,8 @@ impl Master {
         self.check_hosts(now)?;
         self.name_owners()?;
         self.tidy(now)?;
+        // Start times and loads change without a record.
+        self.needs_plan = true;
         self.dispatch()?;
         self.commit()
     }
@@ -190,6 +208,14 @@ impl Master {
     }
 
     fn read_settings(&mut self) -> Result<()> {
+        let in_force = InForce::load(&self.layout)?;
+        match &in_force.mistake {
+            Some(error) => self.complaint.warn("the previous settings stay in force", error),
+            None => self.complaint.clear(),
+        }
+        in_force.accept(&self.layout)?;
+        self.needs_plan |= self.settings != in_force.settings;
+        self.settings = in_force.settings;
         self.failover.reload(&self.layout)?;
         self.failover.accept(&self.layout)
     }
@@ -198,17 +224,32 @@ impl Master {
         self.journal.part().term
     }
 
+    fn world(&self) -> World<'_> {
+        let (hosts, groups) = (&self.hosts.planned, &self.owners.groups);
+        World { queue: &self.queue, settings: &self.settings, hosts, groups, now_ms: now_ms() }
+    }
+
+    /// One planning pass. True if it has left jobs that could start.
     fn dispatch(&mut self) -> Result<bool> {
-        for _ in 0..DISPATCH_MAX {
-            let Some(record) = self.queue.next_dispatch(now_ms()) else { return Ok(false) };
-            self.decide(record)?;
+        if !self.needs_plan {
+            return Ok(false);
         }
-        Ok(true)
+        if !self.settings.access_lists.is_empty() {
+            self.owners.refresh_groups(&self.queue);
+        }
+        let starts = planner::plan(self.world());
+        let more = starts.len() >= DISPATCH_MAX;
+        starts.into_iter().try_for_each(|record| self.decide(record))?;
+        planner::interventions(self.world()).into_iter().try_for_each(|record| self.decide(record))?;
+        self.needs_plan = more;
+        Ok(more)
     }
 
     /// Takes a record into the queue; it is journaled with the round's others.
     fn decide(&mut self, record: Record) -> Result<()> {
         self.seq += 1;
+        self.needs_plan |= !matches!(record, Record::Started { .. });
+        self.mail.note(&record, &self.queue, &self.settings);
         let effects = self.queue.apply(&record).map_err(|c| Error::Law { seq: self.seq, reason: c.0 })?;
         self.effects.extend(effects);
         self.batch.push(record);
@@ -229,6 +270,7 @@ impl Master {
         }))?;
         // Other machines see it only then: whoever waited for a job may ask for its line next.
         self.ledger.sync()?;
+        self.mail.send(&self.settings.policy.mail, &self.config.hostname);
         self.carry_out(clean_up)?;
         std::mem::take(&mut self.handled).iter().try_for_each(|path| self.discard(path))
     }

@@ -1,4 +1,4 @@
-//! The names of job owners.
+//! The names and groups of job owners.
 //!
 //! The uid is the authority, and the name is only shown. A job is therefore accepted under its bare uid while the user
 //! database is down or does not know the user, and gets its name later.
@@ -8,11 +8,15 @@ use std::time::{Duration, Instant};
 
 use super::Master;
 use crate::error::Result;
-use crate::plan::{NewJob, Queue, Record};
+use crate::plan::planner::Groups;
+use crate::plan::{Queue, Record};
 use crate::users::{self, Person};
 
 /// How long an answer of the user database is used. A lookup can take seconds while that is down.
 const ANSWER_KEPT: Duration = Duration::from_secs(5);
+
+/// The same for the groups of a user, which take more lookups.
+const GROUPS_KEPT: Duration = Duration::from_secs(60);
 
 /// A cache of the user database.
 #[derive(Debug)]
@@ -20,17 +24,33 @@ pub(super) struct Owners {
     answers: BTreeMap<u32, (Instant, Option<Person>)>,
     /// Users who may have jobs under their bare uid.
     nameless: BTreeSet<u32>,
-}
-
-fn is_nameless(job: &NewJob) -> bool {
-    job.owner.parse() == Ok(job.uid)
+    pub groups: Groups,
+    /// When the groups of each uid are due for a lookup.
+    groups_due: BTreeMap<u32, Instant>,
 }
 
 impl Owners {
     pub fn new(queue: &Queue) -> Owners {
         let nameless =
-            queue.jobs.values().filter(|job| is_nameless(&job.new)).map(|job| job.new.uid).collect();
-        Owners { answers: BTreeMap::new(), nameless }
+            queue.jobs.values().filter(|job| job.new.is_nameless()).map(|job| job.new.uid).collect();
+        Owners { answers: BTreeMap::new(), nameless, groups: Groups::new(), groups_due: BTreeMap::new() }
+    }
+
+    /// Looks up the groups of the users who have jobs. The last answer stays while the database gives none.
+    pub fn refresh_groups(&mut self, queue: &Queue) {
+        let now = Instant::now();
+        for uid in queue.counts().keys() {
+            if self.groups_due.get(uid).is_some_and(|due| now < *due) {
+                continue;
+            }
+            let groups = self.look_up(*uid).and_then(|person| {
+                users::groups_of(&person)
+                    .inspect_err(|error| tracing::debug!(%error, "the user database failed"))
+                    .ok()
+            });
+            self.groups_due.insert(*uid, now + if groups.is_some() { GROUPS_KEPT } else { ANSWER_KEPT });
+            self.groups.extend(groups.map(|groups| (*uid, groups)));
+        }
     }
 
     fn look_up(&mut self, uid: u32) -> Option<Person> {
@@ -64,7 +84,7 @@ impl Master {
         for uid in self.owners.nameless.clone() {
             let Some(Person { name, group, .. }) = self.owners.look_up(uid) else { continue };
             self.owners.nameless.remove(&uid);
-            let jobs = self.queue.jobs.values().filter(|job| job.new.uid == uid && is_nameless(&job.new));
+            let jobs = self.queue.jobs.values().filter(|job| job.new.uid == uid && job.new.is_nameless());
             for job in jobs.map(|job| job.new.id).collect::<Vec<_>>() {
                 self.decide(Record::OwnerNamed { job, owner: name.clone(), group: group.clone() })?;
             }

@@ -111,9 +111,15 @@ fn describe(record: &Record) -> String {
         Record::Started { key, .. } => format!("run {key} started"),
         Record::Ended { key, exit, .. } => format!("run {key} ended with status {}", exit.exit_status),
         Record::Deleted { job, by, .. } => format!("job {job} was deleted by {by}"),
-        Record::Held { job, .. } | Record::Cleared { job, .. } | Record::OwnerNamed { job, .. } => {
-            format!("job {job} was modified")
-        }
+        Record::Altered(NewJob { id: job, .. })
+        | Record::Reserved { job }
+        | Record::Held { job, .. }
+        | Record::Cleared { job, .. }
+        | Record::OwnerNamed { job, .. } => format!("job {job} was modified"),
+        Record::EndedOn { key, host, .. } => format!("run {key} ended on {host}"),
+        Record::SuspensionAsked { .. } | Record::Suspended { .. } => "a run was suspended or resumed".into(),
+        Record::Evicted { .. } => "a run was rescheduled".into(),
+        Record::Switched { queue, .. } => format!("the queue {queue} changed its state"),
         Record::HostState { host, .. } => format!("the host {host} changed its state"),
     }
 }
@@ -210,7 +216,7 @@ mod tests {
     use super::*;
     use crate::layout::tests::cluster;
     use crate::master::Master;
-    use crate::plan::laws::new_job;
+    use crate::plan::testing::new_job;
     use crate::plan::{Exit, RunKey, TaskId, Verdict};
 
     fn key(job: u64) -> RunKey {
@@ -218,7 +224,7 @@ mod tests {
     }
 
     fn sent(job: u64) -> Record {
-        Record::Dispatched { key: key(job), host: "n".into(), at_ms: 0 }
+        Record::Dispatched { key: key(job), host: "n".into(), allocation: Default::default(), at_ms: 0 }
     }
 
     fn write(layout: &Layout, term: u64, first: u64, records: &[Record]) {
@@ -233,8 +239,13 @@ mod tests {
     fn the_histories_of_two_masters_are_merged_and_no_job_is_queued_twice() {
         let (_dir, layout) = cluster();
         let submitted = |job| Record::Submitted(new_job(job, None));
-        let ended =
-            Record::Ended { key: key(2), exit: Exit::default(), verdict: Verdict::Done, ledger: None };
+        let ended = Record::Ended {
+            key: key(2),
+            exit: Exit::default(),
+            verdict: Verdict::Done,
+            ledger: None,
+            half_life_s: 0,
+        };
         write(&layout, 1, 1, &[submitted(1), submitted(2), sent(1)]);
         write(&layout, 2, 3, &[sent(2), sent(1), ended, submitted(3)]);
         let advice = recover::view(&layout).unwrap_err().to_string();

@@ -3,7 +3,8 @@
 use super::{Dir, Master};
 use crate::config::INTAKE_MAX;
 use crate::error::{Error, Result};
-use crate::plan::{Effect, Exit, Record, RunKey, accounting};
+use crate::plan::record::failed;
+use crate::plan::{Effect, Exit, Record, RunKey, Switch, accounting};
 use crate::store::message::{REPORT, Report, ReportName};
 use crate::store::sealed;
 use crate::watch::Changes;
@@ -36,15 +37,16 @@ impl Master {
             }
             Err(error) => return Err(error),
         };
-        if self.queue.live(key).is_none_or(|(_, run)| run.host != name.host) {
+        let Some((_, run)) = self.queue.live(key).filter(|(_, run)| run.is_on(&name.host)) else {
             // A crash has kept its files, or its host was down.
             self.effects.push(Effect::Withdraw(key, name.host.clone()));
             self.handled.push(path);
             return Ok(());
-        }
+        };
         match report {
             Report::Started { key: said, at_ms } if said == key => {
-                self.queue.report_started(key, at_ms).map_or(Ok(()), |record| self.decide(record))?;
+                let started = self.queue.report_started(key, at_ms).filter(|_| run.host == name.host);
+                started.map_or(Ok(()), |record| self.decide(record))?;
             }
             Report::Ended { key: said, exit } if said == key => self.end_run(key, &name.host, exit)?,
             _ => tracing::warn!(report = %name, "a report about another run is removed"),
@@ -58,17 +60,27 @@ impl Master {
         self.handled.push(self.layout.reports().join(name));
     }
 
-    /// Ends a live run, with an accounting line if it may have begun.
+    /// Ends a live run on one host. On its last host it gets an accounting line if it may have begun.
     pub(super) fn end_run(&mut self, key: RunKey, host: &str, exit: Exit) -> Result<()> {
-        let Some(mut record) = self.queue.report_ended(key, exit) else { return Ok(()) };
-        if let Record::Ended { exit, ledger, .. } = &mut record
+        let Some((job, run)) = self.queue.live(key) else { return Ok(()) };
+        let breaks_queue = matches!(exit.failed, failed::PROLOG | failed::EPILOG).then(|| {
+            tracing::warn!(run = %key, host, reason = exit.reason, "the queue is in error state on this host");
+            Record::Switched {
+                queue: self.settings.queue_name(run.allocation.queue()).to_owned(),
+                host: Some(host.to_owned()),
+                switch: Switch::Error(Some(format!("job {}: {}", key.job, exit.reason))),
+            }
+        });
+        let Some(mut record) = self.queue.report_ended(key, host, exit) else { return Ok(()) };
+        if let Record::Ended { exit, ledger, half_life_s, .. } = &mut record
             && (exit.started_ms.is_some() || exit.lost)
-            && let Some((job, _)) = self.queue.live(key)
         {
             self.ledger.refresh(&self.layout)?;
             *ledger =
-                Some(self.ledger.place(accounting::line(&self.queue_config.name, host, job, key.task, exit)));
+                Some(self.ledger.place(accounting::line(&self.settings, &job.new, key.task, run, exit)));
+            *half_life_s = self.settings.policy.half_life.as_secs();
         }
-        self.decide(record)
+        // In this order, a crash between the two cannot send the job to the same failing prolog again.
+        breaks_queue.into_iter().chain([record]).try_for_each(|record| self.decide(record))
     }
 }

@@ -17,10 +17,10 @@ use crate::config::AgentConfig;
 use crate::error::{Error, Result};
 use crate::layout::{self, Layout};
 use crate::master::Master;
-use crate::plan::{Exit, JobId, RunKey, TaskId, TaskRange};
-use crate::store::disk::{Disk, Faults, unique};
-use crate::store::message::{COMMAND, COMMAND_PREFIX, Command, JOB_PREFIX};
-use crate::store::{claims, recover, sealed, submission};
+use crate::plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
+use crate::store::disk::{Disk, Faults};
+use crate::store::message::JOB_PREFIX;
+use crate::store::{claims, inbox, recover, submission};
 
 const SLOTS: u32 = 3;
 const HOST: &str = "node1";
@@ -319,9 +319,7 @@ impl World {
     }
 
     fn say(&self, command: &Command) {
-        let bytes = sealed::seal_json(COMMAND, command).unwrap();
-        let name = format!("{COMMAND_PREFIX}{}", unique());
-        Disk::default().publish(&self.layout.incoming(), &name, &bytes, 0o600).unwrap();
+        inbox::hand_in(&self.layout, std::slice::from_ref(command)).unwrap();
     }
 
     fn command(&mut self) {
@@ -330,13 +328,14 @@ impl World {
             return;
         }
         let job = ids[usize::try_from(self.dice.below(ids.len() as u64)).unwrap()];
-        let command = match self.dice.below(6) {
+        let command = match self.dice.below(8) {
             0 | 1 => {
                 self.deleted.insert(job);
                 Command::Delete { job, tasks: None, force: false }
             }
-            2 => Command::Hold { job, hold: true },
-            3 => Command::Hold { job, hold: false },
+            2 => Command::Hold { job, hold: true, system: false },
+            3 => Command::Hold { job, hold: false, system: false },
+            4 | 5 => Command::Suspend { job, tasks: None, on: self.dice.one_in(2) },
             _ => Command::Clear { job, tasks: None },
         };
         self.say(&command);
@@ -377,7 +376,7 @@ impl World {
                 .values()
                 .flat_map(|j| {
                     let job = j.new.id;
-                    let release = j.new.hold.then_some(Command::Hold { job, hold: false });
+                    let release = j.new.hold.then_some(Command::Hold { job, hold: false, system: false });
                     let clear = (!j.errors.is_empty()).then_some(Command::Clear { job, tasks: None });
                     release.into_iter().chain(clear)
                 })

@@ -1,4 +1,4 @@
-//! Clean-up of what users leave behind: claims of job numbers, unfinished files and rejected ones.
+//! Clean-up of what users leave behind: claims of job numbers, unfinished files, rejected ones and streams.
 //!
 //! Ages are measured from when this master first saw a name. A file's timestamps would turn a jump of the clock into
 //! the loss of a submission that is just being written.
@@ -19,12 +19,17 @@ use crate::store::claims;
 use crate::store::disk::{self, Disk, UNFINISHED};
 use crate::store::message::JOB_PREFIX;
 
+/// How often the streams are listed. One whose job is over is removed at its second listing.
+const STREAMS_EVERY: Duration = Duration::from_secs(60);
+
 /// The state of the clean-up.
 #[derive(Debug)]
 pub(super) struct Tidy {
     first_id: u64,
     claims: Ages,
     incoming: Ages,
+    streams: Ages,
+    streams_due: Instant,
     /// Removes old files. It has a thread because a user decides how large a directory tree is.
     sweeper: Option<JoinHandle<()>>,
     /// What the next sweeper removes.
@@ -49,11 +54,13 @@ impl Ages {
 
 impl Tidy {
     pub fn new(layout: &Layout) -> Result<Tidy> {
-        let (claims, incoming) = Default::default();
+        let (claims, incoming, streams) = Default::default();
         Ok(Tidy {
             first_id: claims::first_id(layout)?,
             claims,
             incoming,
+            streams,
+            streams_due: Instant::now(),
             sweeper: None,
             to_sweep: Vec::new(),
         })
@@ -85,6 +92,7 @@ impl Master {
             return Ok(());
         }
         self.tidy_claims(now)?;
+        self.tidy_streams(now)?;
         let dir = self.layout.incoming();
         for (name, age) in self.tidy.incoming.list(&dir, now)? {
             let is_litter = name.to_str().is_none_or(|name| name.starts_with(UNFINISHED));
@@ -103,6 +111,22 @@ impl Master {
                 drop(layout);
             });
             self.tidy.sweeper = Some(sweeper.map_err(|error| Error::Config(format!("no thread: {error}")))?);
+        }
+        Ok(())
+    }
+
+    /// Has the streams removed whose two ends were killed.
+    fn tidy_streams(&mut self, now: Instant) -> Result<()> {
+        if now < self.tidy.streams_due {
+            return Ok(());
+        }
+        self.tidy.streams_due = now + STREAMS_EVERY;
+        let dir = self.layout.streams();
+        for (name, age) in disk::optional(self.tidy.streams.list(&dir, now))?.unwrap_or_default() {
+            let job = name.to_str().and_then(crate::stream::job_of);
+            if age >= STREAMS_EVERY && !job.is_some_and(|job| self.queue.jobs.contains_key(&job)) {
+                self.tidy.to_sweep.push(dir.join(name));
+            }
         }
         Ok(())
     }

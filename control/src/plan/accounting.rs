@@ -1,7 +1,8 @@
 //! One line of the accounting file: 45 fields, separated by colons, as Grid Engine's accounting(5).
 
 use super::ids::TaskId;
-use super::record::{Exit, Job};
+use super::record::{Exit, NewJob, Run};
+use crate::config::settings::Settings;
 
 /// How many fields a line has.
 pub const FIELDS: usize = 45;
@@ -10,17 +11,34 @@ fn clean(text: &str) -> String {
     text.chars().map(|c| if c == ':' || c.is_control() { '_' } else { c }).collect()
 }
 
-/// The line, with its newline, for a run of `job` that began. Times are whole seconds since 1970, memory is in bytes, CPU in seconds.
+/// Ends the category of an array that begins with 0, because the task number 0 otherwise means "no array".
+pub const FROM_ZERO: &str = "-t 0";
+
+/// The job's requests, as options of `qsub`.
+fn category(settings: &Settings, new: &NewJob) -> String {
+    let request = &new.request;
+    let options = [
+        (!request.queues.is_empty()).then(|| format!("-q {}", request.queues.join(","))),
+        (!request.hard.is_empty()).then(|| format!("-l {}", settings.show_requests(&request.hard))),
+        request.parallel.as_ref().map(|pe| format!("-pe {} {}", pe.name, pe.range())),
+        request.project.as_ref().map(|project| format!("-P {project}")),
+        (new.tasks().first == 0).then(|| FROM_ZERO.to_owned()),
+    ];
+    let options: Vec<String> = options.into_iter().flatten().collect();
+    if options.is_empty() { "NONE".into() } else { options.join(" ") }
+}
+
+/// The line, with its newline, for a run that began. Times are whole seconds since 1970, memory is in bytes, CPU in seconds.
 #[must_use]
-pub fn line(queue: &str, host: &str, job: &Job, task: TaskId, exit: &Exit) -> String {
+pub fn line(settings: &Settings, new: &NewJob, task: TaskId, run: &Run, exit: &Exit) -> String {
     let started_s = exit.started_ms.unwrap_or(exit.ended_ms) / 1000;
     let ended_s = exit.ended_ms / 1000;
-    let new = &job.new;
+    let or_none = |name: &Option<String>| clean(name.as_deref().unwrap_or("NONE"));
     let usage = &exit.usage;
     let task = if new.array.is_some() { task.0 } else { 0 };
     let mut out = [
-        clean(queue),
-        clean(host),
+        clean(settings.queue_name(run.allocation.queue())),
+        clean(&run.host),
         clean(&new.group),
         clean(&new.owner),
         clean(&new.name),
@@ -50,20 +68,20 @@ pub fn line(queue: &str, host: &str, job: &Job, task: TaskId, exit: &Exit) -> St
         "0".into(), // ru_nsignals
         usage.nvcsw.to_string(),
         usage.nivcsw.to_string(),
-        "NONE".into(),
+        or_none(&new.request.project),
         "defaultdepartment".into(),
-        "NONE".into(),
-        "1".into(),
+        or_none(&run.allocation.parallel),
+        run.allocation.slots().to_string(),
         task.to_string(),
         format!("{:.6}", usage.utime_s + usage.stime_s),
         "0.000000".into(), // mem
         "0.000000".into(), // io
-        "NONE".into(),     // category
+        clean(&category(settings, new)),
         "0.000000".into(), // iow
         "NONE".into(),     // pe_taskid
-        "0.000000".into(), // maxvmem
-        "0".into(),        // ar_number
-        "0".into(),        // ar_submission_time
+        format!("{:.6}", usage.peak_bytes as f64),
+        "0".into(), // ar_number
+        "0".into(), // ar_submission_time
     ]
     .join(":");
     out.push('\n');
@@ -73,10 +91,9 @@ pub fn line(queue: &str, host: &str, job: &Job, task: TaskId, exit: &Exit) -> St
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::law::Queue;
-    use super::super::laws::new_job;
     use super::*;
-    use crate::plan::{JobId, Usage};
+    use crate::plan::Usage;
+    use crate::plan::testing::{Bench, new_job};
 
     #[test]
     fn the_line_is_grid_engines_and_hostile_names_add_no_field() {
@@ -84,9 +101,10 @@ mod tests {
         new.name = "job.sh".into();
         (new.owner, new.group) = ("lab".into(), "lab".into());
         new.submitted_ms = 1_795_334_857_000;
-        let mut queue = Queue::default();
-        queue.apply(&queue.submit(new).unwrap()).unwrap();
-        let job = queue.jobs.get_mut(&JobId(2054)).unwrap();
+        let mut bench = Bench::with_hosts(&[], &[("node1", 1)]);
+        bench.submit(new.clone());
+        let key = bench.dispatch()[0];
+        let run = bench.queue.live(key).unwrap().1;
         let exit = Exit {
             started_ms: Some(1_795_334_867_000),
             ended_ms: 1_795_334_867_500,
@@ -100,16 +118,17 @@ mod tests {
                 oublock: 16,
                 nvcsw: 14,
                 nivcsw: 5,
+                peak_bytes: 0,
             },
             ..Exit::default()
         };
         assert_eq!(
-            line("all.q", "node1", job, TaskId(1), &exit),
+            line(&bench.settings, &new, TaskId(1), run, &exit),
             "all.q:node1:lab:lab:job.sh:2054:sge:0:1795334857:1795334867:1795334867:0:0:0:0.001970:0.010242:4680.000000:0:0:0:0:509:2:0:\
              1128.000000:16:0:0:0:14:5:NONE:defaultdepartment:NONE:1:0:0.012212:0.000000:0.000000:NONE:0.000000:NONE:0.000000:0:0\n"
         );
-        job.new.name = "a:b\nc".into();
-        let hostile = line("all.q", "node1", job, TaskId(1), &exit);
+        new.name = "a:b\nc".into();
+        let hostile = line(&bench.settings, &new, TaskId(1), run, &exit);
         assert_eq!(hostile.trim_end().split(':').count(), FIELDS);
         assert_eq!(hostile.matches('\n').count(), 1);
     }

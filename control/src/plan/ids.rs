@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// A job's number, as users see it. Never given out twice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JobId(pub u64);
 
 /// A task's number within its job; 1 for a job that isn't an array.
@@ -53,8 +53,10 @@ impl FromStr for RunKey {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let mut parts = text.split('.');
-        let mut next = || parts.next().and_then(plain_number).ok_or(());
-        let (job, task, run) = (next()?, next()?, next()?);
+        let job = parts.next().and_then(plain_number).ok_or(())?;
+        let task =
+            parts.next().and_then(|task| if task == "0" { Some(0) } else { plain_number(task) }).ok_or(())?;
+        let run = parts.next().and_then(plain_number).ok_or(())?;
         if parts.next().is_some() {
             return Err(());
         }
@@ -65,7 +67,7 @@ impl FromStr for RunKey {
 /// The tasks of an array job: `first`, `first + step`, ... up to `last`, which is one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRange {
-    /// Smallest task number, at least 1.
+    /// Smallest task number. Only the arrays of Slurm and PBS can begin with 0.
     pub first: u64,
     /// Largest task number.
     pub last: u64,
@@ -80,7 +82,7 @@ impl TaskRange {
     /// Normalised, so that `last` is a task: `1-20:2` becomes `1-19:2`. `None` for an impossible range.
     #[must_use]
     pub fn new(first: u64, last: u64, step: u64) -> Option<TaskRange> {
-        if first == 0 || step == 0 || last < first {
+        if step == 0 || last < first {
             return None;
         }
         Some(TaskRange { first, last: last - (last - first) % step, step })
@@ -148,10 +150,6 @@ mod tests {
         assert_eq!(range.index(TaskId(5)), None);
         assert_eq!(range.index(TaskId(12)), None);
         assert_eq!(range.index(TaskId(1)), None);
-        assert!(
-            TaskRange::new(0, 1, 1).is_none()
-                && TaskRange::new(3, 2, 1).is_none()
-                && TaskRange::new(1, 2, 0).is_none()
-        );
+        assert!(TaskRange::new(3, 2, 1).is_none() && TaskRange::new(1, 2, 0).is_none());
     }
 }

@@ -91,18 +91,23 @@ impl Ranges {
 
     /// Takes one number out; false if it wasn't in it.
     pub fn remove(&mut self, n: u64) -> bool {
-        let Some((first, last)) = self.0.range(..=n).next_back().map(|(f, l)| (*f, *l)) else { return false };
-        if last < n {
-            return false;
+        let was_in = self.contains(n);
+        self.remove_range(n, n);
+        was_in
+    }
+
+    /// Takes `first..=last` out.
+    pub fn remove_range(&mut self, first: u64, last: u64) {
+        let hit = self.0.range(..=last).rev().take_while(|(_, end)| **end >= first && first <= last);
+        for (start, end) in hit.map(|(start, end)| (*start, *end)).collect::<Vec<_>>() {
+            self.0.remove(&start);
+            if start < first {
+                self.0.insert(start, first - 1);
+            }
+            if last < end {
+                self.0.insert(last + 1, end);
+            }
         }
-        self.0.remove(&first);
-        if first < n {
-            self.0.insert(first, n - 1);
-        }
-        if n < last {
-            self.0.insert(n + 1, last);
-        }
-        true
     }
 
     /// All numbers, rising.
@@ -125,13 +130,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_a_plain_set(steps in prop::collection::vec((0u8..3, 0u64..40, 0u64..8), 0..60)) {
+        fn agrees_with_a_plain_set(steps in prop::collection::vec((0u8..4, 0u64..40, 0u64..8), 0..60)) {
             let mut set = BTreeSet::new();
             let mut ranges = Ranges::default();
             for (act, n, more) in steps {
                 match act {
                     0 => prop_assert_eq!(ranges.insert(n), set.insert(n)),
                     1 => prop_assert_eq!(ranges.remove(n), set.remove(&n)),
+                    2 => { ranges.remove_range(n, n + more); set.retain(|x| !(n..=n + more).contains(x)); }
                     _ => { ranges.insert_range(n, n + more); set.extend(n..=n + more); }
                 }
                 prop_assert_eq!(ranges.iter().collect::<Vec<_>>(), set.iter().copied().collect::<Vec<_>>());

@@ -1,11 +1,15 @@
 //! What is written down about a job, and the records by which the queue changes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::allocation::{Allocation, Order, Suspension, Switch};
 use super::ids::{JobId, RunKey, TaskId, TaskRange};
 use super::ranges::Ranges;
+use super::request::{Notes, Overrides, Request, Waits, is_default, name_fault};
+use crate::config::ARRAY_TASKS_MAX;
 
 /// What the queue knows of a job from its submission on. Script, arguments and environment stay in the submission
 /// file; this is what is read to list ten thousand of them.
@@ -27,14 +31,14 @@ pub struct NewJob {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array: Option<TaskRange>,
     /// Most tasks at once; 0 = no limit.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub task_limit: u32,
     /// -1023..=1024, the higher the sooner.
     #[serde(default)]
     pub priority: i32,
-    /// Whether it is run again when a run of it was lost.
-    #[serde(default)]
-    pub rerun: bool,
+    /// Whether it is run again when a run of it was lost; `None`: as its queue says.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rerun: Option<bool>,
     /// Submitted in user hold.
     #[serde(default)]
     pub hold: bool,
@@ -42,11 +46,17 @@ pub struct NewJob {
     pub account: String,
     /// BLAKE3 of the submission file, hex: what is run is what was accepted.
     pub digest: String,
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref)] // The signature serde wants.
-fn is_zero(n: &u32) -> bool {
-    *n == 0
+    /// A hold that only an operator can release.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub system_hold: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub request: Arc<Request>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: Waits,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notes: Notes,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub overrides: Option<Box<Overrides>>,
 }
 
 impl NewJob {
@@ -54,6 +64,41 @@ impl NewJob {
     #[must_use]
     pub fn tasks(&self) -> TaskRange {
         self.array.unwrap_or(TaskRange::SINGLE)
+    }
+
+    /// Whether it was accepted under a bare uid, and the user database has not named its owner since.
+    pub fn is_nameless(&self) -> bool {
+        self.owner.parse() == Ok(self.uid)
+    }
+
+    pub fn is_held(&self) -> bool {
+        self.hold || self.system_hold
+    }
+
+    /// What is wrong with it in any cluster.
+    pub fn fault(&self) -> Option<String> {
+        if let Some(array) = &self.array {
+            if TaskRange::new(array.first, array.last, array.step).as_ref() != Some(array) {
+                return Some(format!("{array} isn't a range of tasks"));
+            }
+            if array.last.max(array.step) > i32::MAX.cast_unsigned().into() || array.count() > ARRAY_TASKS_MAX
+            {
+                return Some(format!("an array job may have {ARRAY_TASKS_MAX} tasks"));
+            }
+        }
+        if !(-1023..=1024).contains(&self.priority) {
+            return Some("the priority must be from -1023 to 1024".into());
+        }
+        if !(1..=255).contains(&self.account.len())
+            || self.account.chars().any(|c| c == ':' || c.is_control())
+        {
+            return Some("the account must have 1 to 255 bytes and no colon".into());
+        }
+        name_fault(&self.name)
+            .or_else(|| self.request.fault())
+            .or_else(|| self.waits.fault())
+            .or_else(|| self.notes.fault())
+            .or_else(|| self.overrides.as_ref()?.fault())
     }
 }
 
@@ -78,6 +123,25 @@ pub struct Usage {
     pub nvcsw: i64,
     /// Involuntary context switches.
     pub nivcsw: i64,
+    /// Peak memory of all processes together, in bytes. It is known only for a job with a limit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub peak_bytes: u64,
+}
+
+impl Usage {
+    /// Adds what the run used on another host.
+    pub fn add(&mut self, other: &Usage) {
+        self.utime_s += other.utime_s;
+        self.stime_s += other.stime_s;
+        self.maxrss_kib = self.maxrss_kib.max(other.maxrss_kib);
+        self.minflt += other.minflt;
+        self.majflt += other.majflt;
+        self.inblock += other.inblock;
+        self.oublock += other.oublock;
+        self.nvcsw += other.nvcsw;
+        self.nivcsw += other.nivcsw;
+        self.peak_bytes += other.peak_bytes;
+    }
 }
 
 /// How a run ended, as its supervisor saw it.
@@ -130,9 +194,15 @@ pub const UNBEGUN_RUNS_MAX: u32 = 100;
 pub mod failed {
     /// The agent couldn't begin.
     pub const BEFORE_JOB: u32 = 1;
+    /// The prolog or the parallel environment's start command failed.
+    pub const PROLOG: u32 = 8;
+    /// The epilog or the parallel environment's stop command failed.
+    pub const EPILOG: u32 = 15;
     /// The supervisor ended without an exit status.
     pub const NO_STATUS: u32 = 19;
-    /// Exit status 99: run again.
+    /// It was ended so that it goes on from its checkpoint.
+    pub const MIGRATING: u32 = 24;
+    /// Exit status 99, or `qmod -rj`: run again.
     pub const RESCHEDULE: u32 = 25;
     /// An output or input file can't be opened.
     pub const OUTPUT: u32 = 26;
@@ -142,6 +212,8 @@ pub mod failed {
     pub const CHDIR: u32 = 28;
     /// Exit status 100: the job asks for its error state.
     pub const APPLICATION: u32 = 30;
+    /// It was killed at its limit of time or memory.
+    pub const LIMIT: u32 = 37;
     /// Killed by a signal after it had begun.
     pub const SIGNALLED: u32 = 100;
 }
@@ -180,17 +252,23 @@ pub struct Ledger {
 pub enum Record {
     /// A submission was accepted.
     Submitted(NewJob),
+    /// `qalter` or an operator's hold has changed a job.
+    Altered(NewJob),
     /// A job number is given up: its claimer never submitted.
     Abandoned {
         /// The number.
         job: JobId,
     },
-    /// A run was given to a host.
+    /// Resources are reserved for a job. It keeps its turn until it starts, however the tickets change.
+    Reserved { job: JobId },
+    /// A run was given to its hosts.
     Dispatched {
         /// The run.
         key: RunKey,
-        /// The host.
+        /// The first host.
         host: String,
+        #[serde(default)]
+        allocation: Allocation,
         /// When, ms since 1970.
         at_ms: i64,
     },
@@ -201,6 +279,8 @@ pub enum Record {
         /// When, ms since 1970 by the host's clock.
         at_ms: i64,
     },
+    /// The run is over on one host, and not yet on all.
+    EndedOn { key: RunKey, host: String, exit: Exit },
     /// The run is over.
     Ended {
         /// The run.
@@ -211,7 +291,18 @@ pub enum Record {
         verdict: Verdict,
         /// Its accounting line; `None` for a run that never began.
         ledger: Option<Ledger>,
+        /// The half-life of past usage at the time; 0 if the run is not charged.
+        #[serde(default)]
+        half_life_s: u64,
     },
+    /// `qmod -sj` or `qmod -usj`.
+    SuspensionAsked { keys: Vec<RunKey>, on: bool },
+    /// The run's hosts are to stop it, or to let it go on.
+    Suspended { key: RunKey, cause: Option<Suspension> },
+    /// The runs are to end and be queued again.
+    Evicted { keys: Vec<RunKey> },
+    /// The state of a queue has changed, on one host or on all.
+    Switched { queue: String, host: Option<String>, switch: Switch },
     /// Somebody who may deleted a job or some of its tasks.
     Deleted {
         /// The job.
@@ -270,11 +361,11 @@ pub enum Phase {
 }
 
 /// A run that isn't over.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     /// 1 for the first run of this task.
     pub run: u32,
-    /// Where.
+    /// Its first host.
     pub host: String,
     /// How far.
     pub phase: Phase,
@@ -283,6 +374,45 @@ pub struct Run {
     /// Somebody wants it to end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
+    #[serde(default)]
+    pub allocation: Allocation,
+    /// It is to end and be queued again.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub evicting: bool,
+    /// `qmod -sj` is in force.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub suspension_asked: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub suspension: Option<Suspension>,
+    /// The hosts on which it is over, in the order of their reports.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ended_on: Vec<(String, Exit)>,
+}
+
+impl Run {
+    /// The hosts on which it is not over.
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
+        let hosts = self.allocation.shares.iter().map(|share| share.host.as_str());
+        hosts.filter(|host| self.ended_on.iter().all(|(ended, _)| ended != host))
+    }
+
+    pub fn is_on(&self, host: &str) -> bool {
+        self.hosts().any(|own| own == host)
+    }
+
+    /// Whether it is being killed. Its end on one host ends it on all.
+    pub fn is_doomed(&self) -> bool {
+        self.deleting || !self.ended_on.is_empty()
+    }
+
+    /// Whether an order is in force on one of its hosts.
+    pub fn has_order(&self, order: Order, host: &str) -> bool {
+        match order {
+            Order::Kill => self.is_doomed(),
+            Order::Evict => self.evicting && host == self.host,
+            Order::Suspend => self.suspension.is_some(),
+        }
+    }
 }
 
 /// How a task ended, for those that didn't end well.
@@ -297,7 +427,7 @@ pub struct TaskEnd {
 }
 
 /// A job that isn't over.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Job {
     /// What was submitted; `hold` is the current one.
     pub new: NewJob,
@@ -318,6 +448,9 @@ pub struct Job {
     /// The first [`BAD_ENDS_MAX`] tasks that didn't end with status 0.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub bad_ends: BTreeMap<TaskId, TaskEnd>,
+    /// See [`Record::Reserved`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reserved: bool,
 }
 
 /// How many bad ends of one job are remembered.

@@ -2,14 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use super::{dialects, scratch};
 use crate::agent::host::ARCH;
 use crate::agent::spool::Work;
+use crate::layout::Layout;
 
 /// Where programs are found when the job doesn't say otherwise.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 
 /// Names the run's directory in the agent's spool; by it the processes of a run are known.
 pub(crate) const SPOOL_DIR: &str = "SGE_JOB_SPOOL_DIR";
+
+/// Names the run, for `qrsh -inherit`.
+pub(crate) const RUN: &str = "BRICKYARD_RUN";
 
 /// Paths that are known only when the job is about to begin.
 #[derive(Debug, Clone, Default)]
@@ -23,15 +28,26 @@ pub(crate) struct Places {
     pub tmpdir: String,
 }
 
-/// The whole environment.
-pub(crate) fn build(work: &Work, places: &Places) -> BTreeMap<String, String> {
-    let spec = &work.spec;
+/// The whole environment, on top of the variables that the user has `exported`.
+pub(crate) fn build(
+    work: &Work,
+    places: &Places,
+    exported: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let (spec, grant, hosts) = (&work.spec, &work.grant, work.hosts());
     // What the user exported comes first, so that it can't pretend to be another job.
-    let mut env = spec.environment.clone();
-    env.entry("PATH".into()).or_insert_with(|| DEFAULT_PATH.into());
-    for own in ["PE", "PE_HOSTFILE"] {
-        env.remove(own);
+    let mut env = exported;
+    let is_stale = |name: &str| {
+        matches!(name, "PE" | "PE_HOSTFILE" | "SGE_CKPT_ENV" | "SGE_CKPT_DIR")
+            || (spec.dialect.is_some() && dialects::PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+    };
+    env.retain(|name, _| !is_stale(name));
+    let path = env.entry("PATH".into()).or_insert_with(|| DEFAULT_PATH.into());
+    if hosts.len() > 1 {
+        *path = format!("{}:{path}", Layout::new(work.root.as_ref()).bin(ARCH).display());
     }
+    env.extend(grant.variables.clone());
+    env.extend(dialects::variables(work).into_iter().map(|(name, value)| (name.to_owned(), value)));
     let mut set = |key: &str, value: &str| env.insert(key.to_owned(), value.to_owned());
     let person = &work.person;
     set("HOME", &person.home);
@@ -47,14 +63,24 @@ pub(crate) fn build(work: &Work, places: &Places) -> BTreeMap<String, String> {
     set("REQUEST", &spec.name);
     set("REQNAME", &spec.name);
     set("JOB_SCRIPT", &places.script);
-    set("ENVIRONMENT", "BATCH");
+    set("ENVIRONMENT", if spec.stream.is_some() { "INTERACTIVE" } else { "BATCH" });
+    set(RUN, &work.key.to_string());
     set("QUEUE", &work.queue.name);
     set("HOSTNAME", &work.host);
     set("SGE_ACCOUNT", &spec.account);
-    set("RESTARTED", if work.key.run > 1 { "1" } else { "0" });
-    set("NSLOTS", "1");
-    set("NHOSTS", "1");
-    set("NQUEUES", "1");
+    let restarted = if grant.checkpoint.is_some() { "2" } else { "1" };
+    set("RESTARTED", if work.key.run > 1 { restarted } else { "0" });
+    set("NSLOTS", &hosts.iter().map(|(_, slots)| slots).sum::<u32>().to_string());
+    set("NHOSTS", &hosts.len().to_string());
+    set("NQUEUES", &hosts.len().to_string());
+    if let Some(name) = &grant.parallel {
+        set("PE", name);
+        set("PE_HOSTFILE", &scratch::host_file(work).to_string_lossy());
+    }
+    if let Some(saving) = &grant.checkpoint {
+        set("SGE_CKPT_ENV", &saving.name);
+        set("SGE_CKPT_DIR", &saving.directory.as_ref().map_or(places.cwd.clone(), |dir| expand(dir, work)));
+    }
     set("SGE_BINDING", "");
     match &spec.array {
         Some(array) => {
@@ -94,9 +120,31 @@ pub(crate) fn build(work: &Work, places: &Places) -> BTreeMap<String, String> {
     set("SGE_CELL", "default");
     set("SGE_ARCH", ARCH);
     set("ARC", ARCH);
-    let binaries =
-        std::env::current_exe().ok().and_then(|p| p.parent().map(|d| d.to_string_lossy().into_owned()));
-    set("SGE_BINARY_PATH", binaries.as_deref().unwrap_or("/usr/bin"));
+    let program = std::env::current_exe().unwrap_or_else(|_| "/usr/bin/brickyard".into());
+    set("SGE_BINARY_PATH", &program.parent().unwrap_or(&program).to_string_lossy());
+    // The kernel adds these words after an upgrade has replaced the file.
+    set("BRICKYARD_PROGRAM", program.to_string_lossy().trim_end_matches(" (deleted)"));
+    env
+}
+
+/// The environment of an administrator's command. It has nothing that the user has exported, and the lower-case
+/// variables that Grid Engine replaces in such commands.
+pub(crate) fn for_hook(work: &Work, places: &Places) -> BTreeMap<String, String> {
+    let mut env = build(work, places, BTreeMap::new());
+    for (name, same_as) in [
+        ("host", "HOSTNAME"),
+        ("job_owner", "USER"),
+        ("job_id", "JOB_ID"),
+        ("job_name", "JOB_NAME"),
+        ("ja_task_id", "SGE_TASK_ID"),
+        ("queue", "QUEUE"),
+        ("pe", "PE"),
+        ("pe_hostfile", "PE_HOSTFILE"),
+        ("pe_slots", "NSLOTS"),
+        ("ckpt_dir", "SGE_CKPT_DIR"),
+    ] {
+        env.extend(env.get(same_as).map(|value| (name.to_owned(), value.clone())));
+    }
     env
 }
 
@@ -149,13 +197,14 @@ pub(crate) fn expand(path: &str, work: &Work) -> String {
 pub(crate) mod tests {
     use super::*;
     use crate::agent::spool::User;
-    use crate::config::ShellStartMode;
+    use crate::config::queues::ShellStartMode;
     use crate::plan::{JobId, RunKey, TaskId, TaskRange};
     use crate::store::message::QueueView;
 
     pub(crate) fn work() -> Work {
         Work {
             rerun: false,
+            grant: Default::default(),
             key: RunKey { job: JobId(7), task: TaskId(1), run: 1 },
             person: User {
                 name: "ann".into(),
@@ -200,12 +249,10 @@ pub(crate) mod tests {
 
     #[test]
     fn a_job_sees_the_documented_variables_and_none_of_the_agents() {
-        let mut work = work();
-        work.spec.environment =
-            BTreeMap::from([("MINE".into(), "1".into()), ("JOB_ID".into(), "999".into())]);
         let env = build(
-            &work,
+            &work(),
             &Places { cwd: "/home/ann".into(), tmpdir: "/tmp/7.1.all.q".into(), ..Places::default() },
+            BTreeMap::from([("MINE".into(), "1".into()), ("JOB_ID".into(), "999".into())]),
         );
         for (key, value) in [
             ("JOB_ID", "7"),

@@ -66,11 +66,18 @@ fn children(of: Pid) -> Option<Vec<Pid>> {
     Some(found)
 }
 
-/// Sends SIGKILL to all descendants.
-pub(crate) fn kill_all() {
+/// Signals all descendants.
+pub(crate) fn signal_all(signal: Signal) {
     for pid in descendants() {
         // Gone meanwhile, or (when not root) another user's: the caller looks again.
-        let _looked_at_again = kill_process(pid, Signal::KILL);
+        let _looked_at_again = kill_process(pid, signal);
+    }
+}
+
+/// Stops all descendants. The caller repeats this, which catches a process that was forked meanwhile.
+pub(crate) fn stop_all() {
+    for pid in descendants_seen() {
+        let _looked_at_again = kill_process(pid, Signal::STOP);
     }
 }
 

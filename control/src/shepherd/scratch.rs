@@ -1,4 +1,4 @@
-//! The job's own scratch directory, `TMPDIR`.
+//! The job's own scratch directory, `TMPDIR`, and the directory beside it with the lists of its hosts.
 //!
 //! 1. It is empty when the job begins, and gone before the run's end is on record: by its supervisor, or by the agent when the
 //!    supervisor vanished. Until then no other run of the task can have begun, so it is never a living run's that is removed.
@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 
 use super::own;
 use crate::agent::spool::Work;
-use crate::error::{Error, Result};
+use crate::error::{At, Error, Result};
 use crate::store::disk::Disk;
+use crate::store::submission::Dialect;
 
 /// Digits of the cluster's id in the name of a scratch directory.
 const CLUSTER_DIGITS: usize = 8;
@@ -24,29 +25,65 @@ pub(crate) fn path(work: &Work) -> PathBuf {
         name.push('.');
         name.push_str(cluster);
     }
+    // Two agents may share a directory, as on a machine for tests.
+    if !work.is_first_host() {
+        name = format!("{name}.{}", work.host);
+    }
     Path::new(&work.queue.tmpdir).join(name)
 }
 
-/// Makes it, the job's user's own.
+/// The directory with the lists of hosts, if the job has one.
+fn lists(work: &Work) -> Option<PathBuf> {
+    let is_needed = work.grant.parallel.is_some() || matches!(work.spec.dialect, Some(Dialect::Pbs(_)));
+    is_needed.then(|| format!("{}@hosts", path(work).display()).into())
+}
+
+/// `PE_HOSTFILE`.
+pub(super) fn host_file(work: &Work) -> PathBuf {
+    lists(work).unwrap_or_default().join("pe_hostfile")
+}
+
+/// `PBS_NODEFILE`.
+pub(super) fn node_file(work: &Work) -> PathBuf {
+    lists(work).unwrap_or_default().join("nodefile")
+}
+
+/// Makes both. Only `TMPDIR` is the user's own.
 pub(super) fn make(work: &Work) -> Result<()> {
-    let path = path(work);
+    make_empty(path(work), 0o700)?;
+    own(&path(work), &work.person)?;
+    let Some(dir) = lists(work) else { return Ok(()) };
+    make_empty(dir, 0o755)?;
+    let (mut hosts, mut nodes) = (String::new(), String::new());
+    for (host, slots) in work.hosts() {
+        hosts += &format!("{host} {slots} {}@{host} UNDEFINED\n", work.queue.name);
+        let ranks = if let Some(Dialect::Pbs(pbs)) = &work.spec.dialect { pbs.ranks_per_host } else { None };
+        nodes += &format!("{host}\n").repeat(ranks.unwrap_or(slots).min(slots) as usize);
+    }
+    [(host_file(work), hosts), (node_file(work), nodes)]
+        .iter()
+        .try_for_each(|(path, text)| std::fs::write(path, text).at("write", path))
+}
+
+fn make_empty(path: PathBuf, mode: u32) -> Result<()> {
     let disk = Disk::default();
-    if !disk.make_dir(&path, 0o700)? {
+    if !disk.make_dir(&path, mode)? {
         // Of a run that a crash ended, or somebody's who guessed the name: its contents are none of this job's.
         disk.remove(&path).or_else(|_| disk.remove_tree(&path))?;
-        if !disk.make_dir(&path, 0o700)? {
+        if !disk.make_dir(&path, mode)? {
             return Err(Error::Format { path, reason: "somebody else makes it again and again".into() });
         }
     }
-    own(&path, &work.person)
+    Ok(())
 }
 
-/// Removes it with all that is in it; a link or file in its place is removed itself.
+/// Removes both with all that is in them; a link or file in their place is removed itself.
 pub(crate) fn remove(work: &Work) -> Result<()> {
-    let path = path(work);
     let disk = Disk::default();
     // `remove_tree` takes a link for what it is, but not a file.
-    disk.remove_tree(&path).or_else(|error| disk.remove(&path).map_err(|_| error))
+    let remove =
+        |path: PathBuf| disk.remove_tree(&path).or_else(|error| disk.remove(&path).map_err(|_| error));
+    lists(work).into_iter().chain([path(work)]).try_for_each(remove)
 }
 
 #[cfg(test)]

@@ -1,28 +1,29 @@
-//! The second stage: a fresh process with one thread that becomes the user and then the job.
+//! The second stage: a fresh process with one thread that becomes the user and then the job, or one of its helpers.
 //!
 //! It is a stage of its own because becoming another user is safe only where no other thread runs, and because output files must
 //! be opened, directories entered and programs looked up with the user's rights, not the agent's.
 
-use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
+use std::convert::Infallible;
+use std::fs::File;
+use std::io::Write;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
-use rustix::io::FdFlags;
-
-use super::environment::{self, Places, expand};
+use super::environment::{self, Places};
 use super::mount::Seen;
+use super::script::{self, Files};
+use super::stage::{LOCK_VARIABLE, Role};
+use super::{cgroup, remote, rlimits, scratch};
 use crate::agent::spool::{self, Work};
-use crate::config::ShellStartMode;
 use crate::ha::attributes::{self, Reach};
+use crate::plan::Exit;
 use crate::plan::record::failed;
+use crate::store::submission::Dialect;
 use crate::users;
 
-/// Names the run's lock file, if it has a guarded one.
-pub(super) const LOCK_VARIABLE: &str = "BRICKYARD_RUN_LOCK";
+/// Begins an administrator's command that runs with the agent's rights.
+const AS_ROOT: &str = "root@";
 /// First word of a refusal's text.
 const REFUSED: &str = "refused";
 /// The same where the mount was away.
@@ -40,8 +41,18 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    fn new(failed: u32, reason: String) -> Refusal {
+    pub fn new(failed: u32, reason: String) -> Refusal {
         Refusal { failed, reason, away: false }
+    }
+
+    pub fn into_exit(self) -> Exit {
+        Exit {
+            failed: self.failed,
+            exit_status: 1,
+            reason: self.reason,
+            unbegun: self.away,
+            ..Exit::default()
+        }
     }
 
     fn text(&self) -> String {
@@ -62,34 +73,51 @@ impl Refusal {
     }
 }
 
-/// Becomes the job of the run in `dir`; returns only when that fails, after saying why on stderr.
-pub(super) fn main(dir: &Path) -> ExitCode {
-    // Kept aside, as stderr itself becomes the job's.
-    let complain = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), 3);
-    let supervisor = complain.map(File::from);
-    let Err(refusal) = become_job(dir, supervisor.as_ref().ok());
-    let text = refusal.text();
-    let told = supervisor.map_err(std::io::Error::from).and_then(|mut pipe| pipe.write_all(text.as_bytes()));
-    if told.is_ok() { ExitCode::FAILURE } else { ExitCode::from(2) }
+fn before(reason: String) -> Refusal {
+    Refusal::new(failed::BEFORE_JOB, reason)
 }
 
-fn become_job(dir: &Path, supervisor: Option<&File>) -> Result<std::convert::Infallible, Refusal> {
-    let before = |reason: String| Refusal::new(failed::BEFORE_JOB, reason);
+/// Takes on its role in the run in `dir`; returns only when that fails, after saying why on stderr.
+pub(super) fn main(dir: &Path) -> ExitCode {
+    // Kept aside, as stderr itself becomes the job's.
+    let mut supervisor = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), 3).ok().map(File::from);
+    let Err(refusal) = enter(dir, &mut supervisor);
+    let is_told = supervisor.is_some_and(|mut pipe| pipe.write_all(refusal.text().as_bytes()).is_ok());
+    if is_told { ExitCode::FAILURE } else { ExitCode::from(2) }
+}
+
+fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
+    let role = Role::own().ok_or_else(|| before("this stage has no role".into()))?;
     let (work, _) = spool::read_work(dir).map_err(|e| before(e.to_string()))?;
-    let script = work.spec.command.is_none().then(|| super::script_path(dir));
+    let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
     // Opened while we still may: the spool's parents needn't be open to the user.
-    let script_file = match &script {
-        Some(path) => {
-            Some(File::open(path).map_err(|e| before(format!("can't open {}: {e}", path.display())))?)
-        }
-        None => None,
-    };
+    let open =
+        |path: &Path| File::open(path).map_err(|e| before(format!("can't open {}: {e}", path.display())));
+    let script_file = script.as_deref().map(open).transpose()?;
     rustix::process::setsid().map_err(|e| before(format!("no session of its own: {e}")))?;
     super::inherited::reset_signals().map_err(|e| before(format!("can't reset signals: {e}")))?;
     if let Some(lock) = std::env::var_os(LOCK_VARIABLE) {
         // The job's session stays fenced even if its shepherd is killed.
         attributes::join_guard(Path::new(&lock), Reach::Descendants)
             .map_err(|e| Refusal { away: true, ..before(format!("can't join the run's guard: {e}")) })?;
+    }
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let cwd = work.spec.cwd.clone().unwrap_or_else(|| work.person.home.clone());
+    let mut places =
+        Places { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..Places::default() };
+    let hook = role.hook(&work);
+    if let Some(line) = hook.and_then(|line| line.strip_prefix(AS_ROOT)) {
+        // The user's home must not supply it with start-up files.
+        return Err(exec(
+            hook_command(&work, &places, role, line).env("HOME", "/").stderr(Stdio::null()),
+            None,
+        ));
+    }
+    let has_cgroup =
+        hook.is_none() && cgroup::join(&work).map_err(|e| before(format!("can't join its cgroup: {e}")))?;
+    if hook.is_none() && work.grant.nice != 0 {
+        rustix::process::setpriority_process(None, work.grant.nice)
+            .map_err(|e| before(format!("can't set nice: {e}")))?;
     }
     users::become_user(&work.person.name, work.person.uid, work.person.gid).map_err(before)?;
     // Should the supervisor be killed, nobody would count this job's slot any more: it ends too. (Becoming a user clears this, so
@@ -98,151 +126,114 @@ fn become_job(dir: &Path, supervisor: Option<&File>) -> Result<std::convert::Inf
         .map_err(|e| before(format!("can't be tied to the supervisor: {e}")))?;
 
     let mount = Seen::now(Path::new(&work.root));
-    begin(dir, &work, script.as_deref(), script_file, supervisor).map_err(|refusal| {
-        let away = mount.went_away();
-        Refusal { away, ..refusal }
-    })
+    let limit =
+        || rlimits::set(&work.grant, has_cgroup).map_err(|e| before(format!("can't set its limits: {e}")));
+    let begin = || {
+        change_directory(&mut places, role)?;
+        let mut command = match (role, hook, &work.spec.stream) {
+            (_, Some(line), _) => hook_command(&work, &places, role, line),
+            (Role::Tasks, ..) | (_, _, Some(_)) => {
+                return limit().and_then(|()| serve(&work, &places, role, supervisor));
+            }
+            _ => batch_command(&work, &mut places, script.as_deref(), script_file)?,
+        };
+        redirect(&mut command, &work, &mut places, role)?;
+        if hook.is_none() {
+            command.env_clear().envs(environment::build(&work, &places, work.spec.environment.clone()));
+            limit()?;
+        }
+        Err(exec(&mut command, supervisor.as_ref()))
+    };
+    begin().map_err(|refusal| Refusal { away: mount.went_away(), ..refusal })
 }
 
-/// Takes what the user asked for, as the user, and becomes the job.
-fn begin(
-    dir: &Path,
-    work: &Work,
-    script: Option<&Path>,
-    script_file: Option<File>,
-    supervisor: Option<&File>,
-) -> Result<std::convert::Infallible, Refusal> {
-    let spec = &work.spec;
-    let cwd = spec.cwd.clone().unwrap_or_else(|| work.person.home.clone());
-    std::env::set_current_dir(&cwd)
-        .map_err(|e| Refusal::new(failed::CHDIR, format!("can't change to directory {cwd}: {e}")))?;
-    let cwd_path = PathBuf::from(&cwd);
-    let (stdin_path, stdin) = match &spec.stdin {
-        Some(path) => {
-            let path = cwd_path.join(expand(local_part(path, &work.host), work));
-            let file = File::open(&path).map_err(|e| cant_open(&path, &e))?;
-            (path, Stdio::from(file))
+fn change_directory(places: &mut Places, role: Role) -> Result<(), Refusal> {
+    match std::env::set_current_dir(&places.cwd) {
+        // A job need not use its other hosts' files at all.
+        Err(_) if role == Role::Tasks => places.cwd.clone_from(&places.tmpdir),
+        Err(e) => {
+            return Err(Refusal::new(failed::CHDIR, format!("can't change to directory {}: {e}", places.cwd)));
         }
-        None => (PathBuf::from("/dev/null"), Stdio::null()),
+        Ok(()) => {}
+    }
+    Ok(())
+}
+
+fn hook_command(work: &Work, places: &Places, role: Role, line: &str) -> Command {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", line]).env_clear().envs(environment::for_hook(work, places));
+    match role {
+        Role::After { job_status, .. } => command.env("SGE_JOBEXIT_STAT", job_status.to_string()),
+        Role::Checkpoint { job_pid } => command.env("job_pid", job_pid.to_string()),
+        _ => &mut command,
     };
-    let (stdout_path, stdout) = open_output(work, spec.stdout.as_deref(), 'o', &cwd_path)?;
-    let (stderr_path, stderr) = if spec.join {
-        let again = stdout.try_clone().map_err(|e| cant_open(&stdout_path, &e))?;
-        (stdout_path.clone(), again)
-    } else {
-        open_output(work, spec.stderr.as_deref(), 'e', &cwd_path)?
-    };
-    let (program, args, script_name) = command_line(work, script, script_file)?;
-    let text = |p: &Path| p.to_string_lossy().into_owned();
-    let places = Places {
-        cwd,
-        stdin: text(&stdin_path),
-        stdout: text(&stdout_path),
-        stderr: text(&stderr_path),
-        script: script_name,
-        spool: text(dir),
-        tmpdir: text(&super::scratch::path(work)),
-    };
-    let mut command = Command::new(&program);
-    command.args(args).env_clear().envs(environment::build(work, &places));
-    command.stdin(stdin).stdout(stdout).stderr(stderr);
+    command
+}
+
+fn batch_command(
+    work: &Work,
+    places: &mut Places,
+    script: Option<&Path>,
+    file: Option<File>,
+) -> Result<Command, Refusal> {
+    let (program, args, script_name) = script::command_line(work, script, file)?;
+    places.script = script_name;
+    let mut command = Command::new(program);
+    command.args(args);
+    Ok(command)
+}
+
+/// Connects a command to the job's files. An interactive job has none.
+fn redirect(command: &mut Command, work: &Work, places: &mut Places, role: Role) -> Result<(), Refusal> {
+    if work.spec.stream.is_some() {
+        command.stderr(Stdio::null());
+        return Ok(());
+    }
+    // Grid Engine appends to output files. The other two replace them, and a rerun keeps what is there.
+    let replaces = work
+        .spec
+        .dialect
+        .as_ref()
+        .is_some_and(|dialect| !matches!(dialect, Dialect::Slurm(slurm) if slurm.append));
+    let is_first_stage = role == if work.grant.before.is_empty() { Role::Job } else { Role::Before(0) };
+    let files = Files::open(work, places, replaces && is_first_stage && work.key.run == 1)?;
+    command.stdout(files.stdout).stderr(files.stderr);
+    if role == Role::Job {
+        command.stdin(files.stdin);
+    }
+    Ok(())
+}
+
+/// Returns only if that fails.
+fn exec(command: &mut Command, supervisor: Option<&File>) -> Refusal {
     if let Some(supervisor) = supervisor {
         // It only makes the accounting of the job's memory exact.
         let _told = super::memory::tell_stage(supervisor);
     }
     let error = command.exec();
-    Err(Refusal::new(failed::SHELL, format!("can't execute {program}: {error}")))
+    Refusal::new(failed::SHELL, format!("can't execute {}: {error}", command.get_program().to_string_lossy()))
 }
 
-fn cant_open(path: &Path, error: &std::io::Error) -> Refusal {
-    Refusal::new(failed::OUTPUT, format!("can't open {}: {error}", path.display()))
-}
-
-/// The path for this host in `[host:]path,[host:]path`.
-fn local_part<'a>(list: &'a str, host: &str) -> &'a str {
-    let entries = || list.split(',').map(|e| e.split_once(':').unwrap_or(("", e)));
-    let ours = entries().find(|(h, _)| *h == host).or_else(|| entries().find(|(h, _)| h.is_empty()));
-    ours.map_or(list, |(_, path)| path)
-}
-
-/// Opens an output file as the user, to append; `letter` is `o` or `e`.
-fn open_output(
+/// Becomes the server of the run's streams.
+fn serve(
     work: &Work,
-    asked: Option<&str>,
-    letter: char,
-    cwd: &Path,
-) -> Result<(PathBuf, File), Refusal> {
-    let spec = &work.spec;
-    let mut default = format!("{}.{letter}{}", spec.name, work.key.job);
-    if spec.array.is_some() {
-        default = format!("{default}.{}", work.key.task);
-    }
-    let mut path = cwd.join(asked.map_or(default.clone(), |a| expand(local_part(a, &work.host), work)));
-    if asked.is_some_and(|a| a.ends_with('/')) || path.is_dir() {
-        path.push(default);
-    }
-    let open = OpenOptions::new().append(true).create(true).mode(0o666).open(&path);
-    let file = open.map_err(|e| cant_open(&path, &e))?;
-    Ok((path, file))
-}
-
-/// Program, arguments and what `JOB_SCRIPT` says.
-fn command_line(
-    work: &Work,
-    script: Option<&Path>,
-    script_file: Option<File>,
-) -> Result<(String, Vec<String>, String), Refusal> {
-    let spec = &work.spec;
-    let asked = spec.interpreter.as_deref().map(|s| expand(local_part(s, &work.host), work));
-    let shell = || asked.clone().unwrap_or_else(|| work.queue.shell.clone());
-    let (Some(script), Some(file)) = (script, script_file) else {
-        let command = spec.command.clone().unwrap_or_default();
-        if spec.no_shell {
-            return Ok((command.clone(), spec.args.clone(), command));
-        }
-        // The command is the shell's to read; the arguments stay the words they were at submission.
-        let line = if spec.args.is_empty() { command.clone() } else { format!("{command} \"$@\"") };
-        let mut args = vec!["-c".to_owned(), line, command.clone()];
-        args.extend(spec.args.iter().cloned());
-        return Ok((shell(), args, command));
-    };
-    let mut name = script.to_string_lossy().into_owned();
-    if File::open(script).is_err() {
-        // A directory above the spool is closed to the user: the open descriptor still leads there.
-        name = pass_on(&file)
-            .map_err(|e| Refusal::new(failed::BEFORE_JOB, format!("can't pass the script on: {e}")))?;
-        // Lives on in the job.
-        let _kept: i32 = std::os::fd::IntoRawFd::into_raw_fd(OwnedFd::from(file));
-    }
-    let (program, mut args) = match (asked.as_ref(), work.queue.shell_start_mode) {
-        (None, ShellStartMode::UnixBehavior) => {
-            first_line(&name).as_deref().and_then(interpreter_of).unwrap_or_else(|| (shell(), Vec::new()))
-        }
-        _ => (shell(), Vec::new()),
-    };
-    args.push(name.clone());
-    args.extend(spec.args.iter().cloned());
-    Ok((program, args, name))
-}
-
-fn pass_on(file: &File) -> rustix::io::Result<String> {
-    rustix::io::fcntl_setfd(file.as_fd(), FdFlags::empty())?;
-    Ok(format!("/proc/self/fd/{}", file.as_raw_fd()))
-}
-
-fn first_line(path: &str) -> Option<String> {
-    let mut bytes = Vec::new();
-    File::open(path).ok()?.take(4096).read_to_end(&mut bytes).ok()?;
-    let line = bytes.split(|b| *b == b'\n').next()?;
-    String::from_utf8(line.to_vec()).ok()
-}
-
-/// Interpreter and its one optional argument of a `#!` line.
-fn interpreter_of(line: &str) -> Option<(String, Vec<String>)> {
-    let rest = line.strip_prefix("#!")?.trim();
-    let (program, arg) = rest.split_once([' ', '\t']).unwrap_or((rest, ""));
-    let args = Some(arg.trim()).filter(|a| !a.is_empty()).map(str::to_owned);
-    program.starts_with('/').then(|| (program.to_owned(), args.into_iter().collect()))
+    places: &Places,
+    role: Role,
+    supervisor: &mut Option<File>,
+) -> Result<Infallible, Refusal> {
+    let token = work.spec.stream.as_ref().filter(|_| role == Role::Job);
+    let ends =
+        token.map(|token| remote::accept(work, token)).transpose().map_err(|e| before(e.to_string()))?;
+    // The shepherd takes the end of its pipe for the start of the job.
+    let null = File::options().write(true).open("/dev/null");
+    null.and_then(|null| Ok(nix::unistd::dup2_stderr(null)?))
+        .map_err(|e| before(format!("can't open /dev/null: {e}")))?;
+    *supervisor = None;
+    let Some(ends) = ends else { remote::serve_tasks(work, places) };
+    // Without its client the session has ended as by a hangup.
+    std::process::exit(
+        remote::serve(work, places, ends).unwrap_or(128 + rustix::process::Signal::HUP.as_raw()),
+    )
 }
 
 #[cfg(test)]
@@ -259,24 +250,5 @@ mod tests {
         }
         assert_eq!(Refusal::parse(""), None);
         assert_eq!(Refusal::parse("sh: something"), None);
-    }
-
-    #[test]
-    fn output_paths_may_name_hosts() {
-        assert_eq!(local_part("/a", "n1"), "/a");
-        assert_eq!(local_part("n2:/b,n1:/a", "n1"), "/a");
-        assert_eq!(local_part("n2:/b,/c", "n1"), "/c");
-        assert_eq!(local_part(":/c", "n1"), "/c");
-    }
-
-    #[test]
-    fn the_interpreter_line_is_split_as_the_kernel_does() {
-        assert_eq!(interpreter_of("#!/bin/bash"), Some(("/bin/bash".into(), vec![])));
-        assert_eq!(
-            interpreter_of("#! /usr/bin/env python3 -u"),
-            Some(("/usr/bin/env".into(), vec!["python3 -u".into()]))
-        );
-        assert_eq!(interpreter_of("echo"), None);
-        assert_eq!(interpreter_of("#!bash"), None);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! jobs/journal/TERM.PART      ten and six digits
-//! CRC32C {"journal":2,"term":3,"first":121}
+//! CRC32C {"journal":3,"term":3,"first":121}
 //! CRC32C {"seq":121,"record":{...}}
 //! ```
 //!
@@ -26,8 +26,8 @@ use crate::error::{At, Error, Result, shown};
 use crate::plan::Record;
 use crate::store::disk::{self, Disk};
 
-/// Version 2 adds the records `host_state` and `owner_named`.
-const VERSION: u32 = 2;
+/// Version 2 adds the records `host_state` and `owner_named`. Version 3 adds requests, allocations and their records.
+const VERSION: u32 = 3;
 
 #[derive(Serialize, Deserialize)]
 struct Header {
@@ -295,7 +295,7 @@ mod tests {
         journal.append(&[abandoned(121), abandoned(122)]).unwrap();
         let text = std::fs::read_to_string(dir.path().join("0000000003.000001")).unwrap();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(&lines[0][9..], r#"{"journal":2,"term":3,"first":121}"#);
+        assert_eq!(&lines[0][9..], r#"{"journal":3,"term":3,"first":121}"#);
         assert_eq!(&lines[1][9..], r#"{"seq":121,"record":{"abandoned":{"job":121}}}"#);
         for line in lines {
             assert_eq!(line[..8], format!("{:08x}", crc32c::crc32c(&line.as_bytes()[9..])));

@@ -2,26 +2,31 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{QueueConfig, ShellStartMode, plain_name};
-use crate::plan::{Exit, JobId, Ranges, RunKey};
+use crate::config::plain_name;
+use crate::config::queues::{QueueConfig, ShellStartMode};
+use crate::plan::planner::Host;
+use crate::plan::request::is_default;
+use crate::plan::{Command, Exit, Order, RunKey};
+use crate::store::grant::Grant;
 use crate::store::sealed::Kind;
 
 /// Start of a submission's name in `incoming`, before its number.
 pub(crate) const JOB_PREFIX: &str = "job.";
 /// Start of a command's name in `incoming`.
 pub(crate) const COMMAND_PREFIX: &str = "cmd.";
-/// End of a kill request's name, after the run.
-pub(crate) const KILL_SUFFIX: &str = ".kill";
 /// End of the name of a rerunnable run's lock file, after the run.
 pub(crate) const LOCK_SUFFIX: &str = ".lock";
 /// A file among a host's assignments that asks its agent for a heartbeat.
 pub(crate) const PING: &str = "ping";
 
-/// Version 2 adds `rerun`.
-pub(crate) const ASSIGNMENT: Kind = Kind { name: "assignment", version: 2 };
-pub(crate) const REPORT: Kind = Kind { name: "report", version: 1 };
-pub(crate) const COMMAND: Kind = Kind { name: "command", version: 1 };
-pub(crate) const HOST: Kind = Kind { name: "host", version: 1 };
+/// Version 2 adds `rerun`, and version 3 `grant`.
+pub(crate) const ASSIGNMENT: Kind = Kind { name: "assignment", version: 3 };
+/// Version 2 adds `peak_bytes`.
+pub(crate) const REPORT: Kind = Kind { name: "report", version: 2 };
+/// Version 2 is a list, and has more kinds of commands.
+pub(crate) const COMMAND: Kind = Kind { name: "command", version: 2 };
+/// Version 2 adds the fields from `cores` on.
+pub(crate) const HOST: Kind = Kind { name: "host", version: 2 };
 pub(crate) const MASTER: Kind = Kind { name: "master", version: 1 };
 
 /// What an agent must know of the queue to run a job.
@@ -56,6 +61,20 @@ pub(crate) struct Assignment {
     /// The job is queued again if its host goes down, so the run has to hold a guarded lock.
     #[serde(default)]
     pub rerun: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub grant: Grant,
+}
+
+/// The name of an order beside the assignment of its run.
+pub(crate) fn order_name(key: RunKey, order: Order) -> String {
+    format!("{key}.{}", order.name())
+}
+
+/// Reads the name of an assignment, or of an order about one.
+pub(crate) fn parse_assigned(name: &str) -> Option<(RunKey, Option<Order>)> {
+    let (run, suffix) = name.rsplit_once('.')?;
+    let order = Order::ALL.into_iter().find(|order| order.name() == suffix);
+    Some((if order.is_some() { run } else { name }.parse().ok()?, order))
 }
 
 /// The name of a report in `jobs/reports`: `RUN@HOST.started` or `RUN@HOST.ended`.
@@ -89,17 +108,27 @@ pub(crate) enum Report {
     Ended { key: RunKey, exit: Exit },
 }
 
-/// User to master; who it is says the file's owner.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Command {
-    Delete { job: JobId, tasks: Option<Ranges>, force: bool },
-    Hold { job: JobId, hold: bool },
-    Clear { job: JobId, tasks: Option<Ranges> },
+/// The content of a command file.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum Commands {
+    Several(Vec<Command>),
+    /// Version 1.
+    One(Command),
+}
+
+impl Commands {
+    pub fn into_vec(self) -> Vec<Command> {
+        match self {
+            Commands::Several(commands) => commands,
+            Commands::One(command) => vec![command],
+        }
+    }
 }
 
 /// How a host is.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct HostStatus {
     pub host: String,
     pub slots: u32,
@@ -111,6 +140,30 @@ pub(crate) struct HostStatus {
     pub beat: u64,
     /// False when the agent is about to leave.
     pub accepting: bool,
+    /// Logical processors.
+    pub cores: u32,
+    pub physical_cores: u32,
+    pub sockets: u32,
+    pub swap_total_bytes: u64,
+    pub swap_used_bytes: u64,
+    /// Someone uses this workstation.
+    pub in_use: bool,
+}
+
+impl HostStatus {
+    /// The host as the planner sees it.
+    pub fn for_planner(&self, is_alive: bool) -> Host {
+        Host {
+            slots: self.slots,
+            up: is_alive && self.accepting,
+            arch: self.arch.clone(),
+            cores: if self.cores == 0 { self.slots } else { self.cores },
+            load_avg: self.load_avg,
+            memory_bytes: self.mem_total_bytes,
+            available_bytes: self.mem_available_bytes,
+            in_use: self.in_use,
+        }
+    }
 }
 
 /// Who is the master.
@@ -126,7 +179,7 @@ pub(crate) struct Active {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::plan::TaskId;
+    use crate::plan::{JobId, Ranges, TaskId};
     use crate::store::sealed::{open_json, seal, seal_json};
 
     /// What other releases may read: these bytes stay.
@@ -141,13 +194,16 @@ mod tests {
         };
         let started = Report::Started { key, at_ms: 9 };
         assert_eq!(
-            text("report 1", seal_json(REPORT, &started).unwrap()),
+            text("report 2", seal_json(REPORT, &started).unwrap()),
             r#"{"started":{"key":{"job":7,"task":3,"run":2},"at_ms":9}}"#
         );
         let delete = Command::Delete { job: JobId(7), tasks: Some(Ranges::from(vec![(1, 3)])), force: false };
+        let first = r#"{"delete":{"job":7,"tasks":[[1,3]],"force":false}}"#;
+        assert_eq!(text("command 2", seal_json(COMMAND, &[&delete]).unwrap()), format!("[{first}]"));
+        let first = seal(Kind { version: 1, ..COMMAND }, first.as_bytes());
         assert_eq!(
-            text("command 1", seal_json(COMMAND, &delete).unwrap()),
-            r#"{"delete":{"job":7,"tasks":[[1,3]],"force":false}}"#
+            open_json::<Commands>(COMMAND, &first, std::path::Path::new("cmd")).unwrap().into_vec(),
+            [delete]
         );
         let queue = QueueView {
             name: "all.q".into(),
@@ -155,9 +211,10 @@ mod tests {
             shell_start_mode: ShellStartMode::PosixCompliant,
             tmpdir: "/tmp".into(),
         };
-        let assignment = Assignment { key, uid: 1000, digest: "ab".into(), queue, rerun: true };
+        let assignment =
+            Assignment { key, uid: 1000, digest: "ab".into(), queue, rerun: true, grant: Grant::default() };
         assert_eq!(
-            text("assignment 2", seal_json(ASSIGNMENT, &assignment).unwrap()),
+            text("assignment 3", seal_json(ASSIGNMENT, &assignment).unwrap()),
             r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"},"rerun":true}"#
         );
         let first = r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"}}"#;

@@ -3,16 +3,19 @@
 //! | file | format | written by |
 //! |---|---|---|
 //! | `jobs/incoming/job.ID` | [`submission`] | `qsub` |
+//! | `jobs/incoming/cmd.UNIQUE` | [`inbox`] | `q` commands |
 //! | `jobs/ids/N`, `jobs/first-id` | [`claims`] | `qsub`; master |
 //! | `jobs/journal/TERM.PART` | [`journal`] | master |
 //! | `jobs/state` | [`snapshot`] | master |
 //! | `accounting` | [`ledger`] | master |
-//! | assignments, reports, commands, host statuses | [`message`] | master, agent, `q` commands |
+//! | assignments, reports, host statuses | [`message`], [`grant`] | master, agent |
 //!
 //! Everything but the accounting is sealed ([`sealed`]) or, in the journal, has a checksum a line.
 
 pub(crate) mod claims;
 pub(crate) mod disk;
+pub(crate) mod grant;
+pub(crate) mod inbox;
 pub(crate) mod journal;
 pub(crate) mod ledger;
 pub(crate) mod message;

@@ -3,19 +3,20 @@
 //! First line: up to which journal record it goes, and the used-up numbers. Then one line for each job that isn't over, then one
 //! for each that is and is still remembered.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::STATE_MAX;
 use crate::error::{Error, Result, shown};
 use crate::layout::Layout;
-use crate::plan::{Finished, Job, JobId, Queue, Ranges};
+use crate::plan::allocation::{History, QueueSwitches};
+use crate::plan::{Queue, Ranges};
 use crate::store::disk::{self, Disk};
 use crate::store::sealed::{self, Kind};
 
-/// Version 2 adds `down`.
-const KIND: Kind = Kind { name: "state", version: 2 };
+/// Version 2 adds `down`. Version 3 adds requests, allocations, `switches` and `history`.
+const KIND: Kind = Kind { name: "state", version: 3 };
 /// Its name in `jobs/`.
 pub(crate) const NAME: &str = "state";
 
@@ -28,6 +29,10 @@ struct Head {
     finished: usize,
     #[serde(default)]
     down: BTreeSet<String>,
+    #[serde(default)]
+    switches: BTreeMap<String, QueueSwitches>,
+    #[serde(default)]
+    history: History,
 }
 
 /// A queue as it was after a journal record.
@@ -51,6 +56,8 @@ pub(crate) fn publish(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: 
         jobs: queue.jobs.len(),
         finished: queue.finished.len(),
         down: queue.down.clone(),
+        switches: queue.switches.clone(),
+        history: queue.history.clone(),
     };
     push(&mut out, &head)?;
     for job in queue.jobs.values() {
@@ -79,21 +86,19 @@ pub(crate) fn load(layout: &Layout) -> Result<Snapshot> {
     };
     let wrong = |reason: String| Error::Format { path: shown(&path), reason };
     let content = sealed::open(KIND, &found.bytes, &path)?;
-    let mut lines = content.split(|b| *b == b'\n');
-    let mut next = || lines.next().filter(|l| !l.is_empty()).ok_or_else(|| wrong("it ends too early".into()));
+    let mut lines = std::str::from_utf8(content).map_err(|error| wrong(error.to_string()))?.lines();
+    let mut next = || lines.next().ok_or_else(|| wrong("it ends too early".into()));
     let bad = |e: serde_json::Error| wrong(e.to_string());
-    let head: Head = serde_json::from_slice(next()?).map_err(bad)?;
-    let mut jobs: BTreeMap<JobId, Job> = BTreeMap::new();
+    let head: Head = serde_json::from_str(next()?).map_err(bad)?;
+    let mut queue = Queue::default();
+    (queue.accepted, queue.down, queue.switches, queue.history) =
+        (head.accepted, head.down, head.switches, head.history);
     for _ in 0..head.jobs {
-        let job: Job = serde_json::from_slice(next()?).map_err(bad)?;
-        jobs.insert(job.new.id, job);
+        queue.restore(serde_json::from_str(next()?).map_err(bad)?);
     }
-    let mut finished: VecDeque<Finished> = VecDeque::new();
     for _ in 0..head.finished {
-        finished.push_back(serde_json::from_slice(next()?).map_err(bad)?);
+        queue.finished.push_back(serde_json::from_str(next()?).map_err(bad)?);
     }
-    let mut queue = Queue::restore(jobs, head.accepted, finished);
-    queue.down = head.down;
     Ok(Snapshot { term: head.term, seq: head.seq, queue })
 }
 
@@ -101,9 +106,8 @@ pub(crate) fn load(layout: &Layout) -> Result<Snapshot> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::plan::law::Host;
-    use crate::plan::laws::new_job;
-    use crate::plan::{Exit, Record, TaskRange};
+    use crate::plan::testing::{Bench, new_job};
+    use crate::plan::{Command, Exit, Record, Switch, TaskRange, Verdict};
 
     #[test]
     fn what_is_loaded_is_what_was_published() {
@@ -111,24 +115,37 @@ mod tests {
         crate::layout::init(dir.path()).unwrap();
         let layout = Layout::new(dir.path());
         assert_eq!(load(&layout).unwrap().queue, Queue::default());
-        let mut queue = Queue::default();
-        queue.set_host("h", Host { slots: 2, up: true });
-        for new in [new_job(1, None), new_job(2, TaskRange::new(1, 9, 2))] {
-            queue.apply(&queue.submit(new).unwrap()).unwrap();
-        }
+        let mut bench = Bench::with_hosts(&[], &[("g", 2), ("h", 3)]);
+        bench.ask(0, "-pe=mpi:4 h_vmem=1G");
+        bench.submit(new_job(2, TaskRange::new(1, 9, 2)));
         for status in [0, 100, 99] {
-            let record = queue.next_dispatch(5).unwrap();
-            let Record::Dispatched { key, .. } = record else { panic!() };
-            queue.apply(&record).unwrap();
-            let exit = Exit { started_ms: Some(1), exit_status: status, ..Exit::default() };
-            queue.apply(&queue.report_ended(key, exit).unwrap()).unwrap();
+            let key = bench.dispatch().pop().unwrap();
+            bench.end(key, status);
         }
-        queue.apply(&queue.next_dispatch(6).unwrap()).unwrap();
-        publish(&Disk::default(), &layout, 4, 17, &queue).unwrap();
-        let mut loaded = load(&layout).unwrap();
-        assert_eq!((loaded.term, loaded.seq), (4, 17));
-        loaded.queue.set_host("h", Host { slots: 2, up: true });
-        assert_eq!(loaded.queue, queue);
+        let switch = Switch::Disabled(true);
+        bench.command(0, &Command::Switch { queue: "all.q".into(), host: Some("h".into()), switch }).unwrap();
+        publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
+        let loaded = load(&layout).unwrap();
+        assert_eq!((loaded.term, loaded.seq, loaded.queue), (4, 17, bench.queue));
+    }
+
+    #[test]
+    fn a_run_in_format_1_has_one_slot_and_keeps_its_right_to_run_again() {
+        let (_dir, layout) = crate::layout::tests::cluster();
+        let content = r#"{"term":1,"seq":2,"accepted":[[1,1]],"jobs":1,"finished":0}
+{"new":{"id":1,"name":"j","owner":"ann","uid":1000,"group":"g","submitted_ms":0,"priority":0,"rerun":true,"hold":false,"account":"sge","digest":""},"waiting":[],"runs":{"1":{"run":1,"host":"h","phase":"running","since_ms":5}},"over":0}
+"#;
+        std::fs::write(
+            layout.jobs().join(NAME),
+            sealed::seal(Kind { version: 1, ..KIND }, content.as_bytes()),
+        )
+        .unwrap();
+        let mut bench = Bench { queue: load(&layout).unwrap().queue, ..Bench::with_hosts(&[], &[("h", 2)]) };
+        bench.submit(new_job(2, TaskRange::new(1, 2, 1)));
+        assert_eq!(bench.dispatch().len(), 1);
+        let lost =
+            bench.queue.report_ended("1.1.1".parse().unwrap(), "h", Exit::lost(None, 9, String::new()));
+        assert!(matches!(lost, Some(Record::Ended { verdict: Verdict::Requeued, .. })));
     }
 
     #[test]

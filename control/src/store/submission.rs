@@ -8,14 +8,15 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::ARRAY_TASKS_MAX;
 use crate::error::{Error, Result, shown};
-use crate::plan::{JobId, NewJob, TaskRange};
+use crate::plan::request::{Notes, Overrides, Waits, is_default};
+use crate::plan::{JobId, NewJob, Request, TaskRange};
 use crate::store::disk::Found;
 use crate::store::sealed::{self, Kind};
 use crate::users;
 
-const KIND: Kind = Kind { name: "submission", version: 1 };
+/// Version 2 adds the fields from `request` on.
+const KIND: Kind = Kind { name: "submission", version: 2 };
 
 /// Where the job was submitted; becomes the `SGE_O_*` variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +33,7 @@ pub(crate) struct Origin {
 }
 
 /// Everything about a job but its script.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Spec {
     pub id: JobId,
     pub name: String,
@@ -61,18 +62,46 @@ pub(crate) struct Spec {
     pub join: bool,
     pub environment: BTreeMap<String, String>,
     pub origin: Origin,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub request: Request,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: Waits,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notes: Notes,
+    /// `-notify`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notify: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dialect: Option<Dialect>,
+    /// An interactive job gets its command from the stream `ID.TOKEN`. This is the token.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stream: Option<String>,
 }
 
-/// Why a job can't have this name; `None` if it can.
-pub(crate) fn name_fault(name: &str) -> Option<String> {
-    if name.is_empty() || name.len() > 255 {
-        return Some("a job name must have 1 to 255 bytes".into());
-    }
-    if name.starts_with(|c: char| c.is_ascii_digit()) {
-        return Some(format!("\"{name}\" is not a valid object name (cannot start with a digit)"));
-    }
-    let bad = name.chars().find(|c| c.is_control() || "/:@\\*?'\"".contains(*c));
-    bad.map(|c| format!("denied: \"{c}\" is not allowed in the job name \"{}\"", name.escape_debug()))
+/// The other scheduler whose directives a script has, and what its variables need.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Dialect {
+    Slurm(Slurm),
+    Pbs(Pbs),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Slurm {
+    pub tasks: Option<u32>,
+    pub tasks_per_node: Option<u32>,
+    pub cpus_per_task: Option<u32>,
+    /// `--open-mode=append`.
+    pub append: bool,
+    /// `--signal`: the signal, and the seconds before the time limit.
+    pub signal: Option<(i32, u64)>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pbs {
+    /// `mpiprocs`: the lines of `PBS_NODEFILE` for each host, if not its slots.
+    pub ranks_per_host: Option<u32>,
+    pub threads: Option<u32>,
 }
 
 impl Spec {
@@ -81,27 +110,40 @@ impl Spec {
         self.array.unwrap_or(TaskRange::SINGLE)
     }
 
+    /// The reverse of [`Spec::job`], for what `qalter` can change.
+    pub fn take_over(&mut self, new: &NewJob) {
+        let NewJob { name, task_limit, priority, rerun, account, request, waits, notes, overrides, .. } =
+            new.clone();
+        (self.name, self.task_limit, self.priority, self.rerun, self.account) =
+            (name, task_limit, priority, rerun, account);
+        (self.request, self.waits, self.notes) = (Request::clone(&request), waits, notes);
+        overrides.iter().for_each(|overrides| self.apply(overrides));
+    }
+
+    /// Takes over the changes to how the job is started.
+    pub fn apply(&mut self, overrides: &Overrides) {
+        let Overrides { cwd, stdin, stdout, stderr, join, interpreter, notify, environment } =
+            overrides.clone();
+        self.cwd = cwd.or(self.cwd.take());
+        self.stdin = stdin.or(self.stdin.take());
+        self.stdout = stdout.or(self.stdout.take());
+        self.stderr = stderr.or(self.stderr.take());
+        self.interpreter = interpreter.or(self.interpreter.take());
+        self.join = join.unwrap_or(self.join);
+        self.notify = notify.unwrap_or(self.notify);
+        self.environment.extend(environment);
+    }
+
     /// What is wrong with it, whoever wrote it.
     pub fn fault(&self) -> Option<String> {
-        if let Some(fault) = name_fault(&self.name) {
+        if let Some(fault) = self.job(0, Default::default(), String::new()).fault() {
             return Some(fault);
         }
-        if let Some(array) = &self.array {
-            if TaskRange::new(array.first, array.last, array.step).as_ref() != Some(array) {
-                return Some(format!("{array} isn't a range of tasks"));
-            }
-            if array.count() > ARRAY_TASKS_MAX || array.last > i32::MAX.cast_unsigned().into() {
-                return Some(format!("an array job may have {ARRAY_TASKS_MAX} tasks"));
-            }
-        }
-        if !(-1023..=1024).contains(&self.priority) {
-            return Some("the priority must be from -1023 to 1024".into());
-        }
-        if self.account.is_empty()
-            || self.account.len() > 255
-            || self.account.chars().any(|c| c == ':' || c.is_control())
+        let is_token = |token: &String| crate::config::plain_name(token) && self.array.is_none();
+        if self.stream.as_ref().is_some_and(is_token) != self.request.interactive
+            || self.stream.is_some() != self.request.interactive
         {
-            return Some("the account must have 1 to 255 bytes and no colon".into());
+            return Some("an interactive job needs a stream, and cannot be an array".into());
         }
         if self.command.as_ref().is_some_and(String::is_empty) {
             return Some("the command is empty".into());
@@ -148,22 +190,27 @@ pub(crate) fn digest(bytes: &[u8]) -> String {
 }
 
 impl Spec {
-    /// What the queue keeps of this submission, which is in `file`. `rerun` applies if it does not say `-r`.
-    pub(crate) fn into_job(self, file: &Found, (owner, group): (String, String), rerun: bool) -> NewJob {
+    /// What the queue keeps of this submission.
+    pub(crate) fn job(&self, uid: u32, (owner, group): (String, String), digest: String) -> NewJob {
         NewJob {
             id: self.id,
-            name: self.name,
+            name: self.name.clone(),
             owner,
-            uid: file.uid,
+            uid,
             group,
             submitted_ms: self.submitted_ms,
             array: self.array,
             task_limit: self.task_limit,
             priority: self.priority,
-            rerun: self.rerun.unwrap_or(rerun),
+            rerun: self.rerun,
             hold: self.hold,
-            account: self.account,
-            digest: digest(&file.bytes),
+            account: self.account.clone(),
+            digest,
+            system_hold: false,
+            request: self.request.clone().into(),
+            waits: self.waits.clone(),
+            notes: self.notes.clone(),
+            overrides: None,
         }
     }
 }
@@ -173,7 +220,7 @@ pub(crate) fn describe(file: &Found, path: &Path) -> Result<NewJob> {
     let person = users::by_uid(file.uid).ok().flatten();
     let names =
         person.map_or_else(|| (file.uid.to_string(), String::new()), |person| (person.name, person.group));
-    Ok(decode(&file.bytes, path)?.0.into_job(file, names, false))
+    Ok(decode(&file.bytes, path)?.0.job(file.uid, names, digest(&file.bytes)))
 }
 
 #[cfg(test)]
@@ -186,24 +233,9 @@ pub(crate) mod tests {
             id: JobId(id),
             name: "job.sh".into(),
             submitted_ms: 5,
-            array: None,
-            task_limit: 0,
-            priority: 0,
-            rerun: None,
-            hold: false,
             account: "sge".into(),
-            command: None,
-            no_shell: false,
-            interpreter: None,
             script_file: "job.sh".into(),
-            args: vec![],
-            cwd: None,
-            stdin: None,
-            stdout: None,
-            stderr: None,
-            join: false,
-            environment: BTreeMap::new(),
-            origin: Origin::default(),
+            ..Spec::default()
         }
     }
 
@@ -215,16 +247,22 @@ pub(crate) mod tests {
             \"script_file\":\"job.sh\",\"args\":[],\"cwd\":null,\"stdin\":null,\"stdout\":null,\"stderr\":null,\"join\":false,\
             \"environment\":{},\"origin\":{\"home\":\"\",\"host\":\"\",\"log_name\":\"\",\"mail\":\"\",\"path\":\"\",\"shell\":\"\",\"tz\":\"\",\
             \"term\":\"\",\"workdir\":\"\"}}\n#!/bin/sh\n\xff\n";
-        assert_eq!(String::from_utf8_lossy(&bytes), String::from_utf8_lossy(golden));
+        assert_eq!(
+            String::from_utf8_lossy(&bytes),
+            String::from_utf8_lossy(golden).replace("submission 1", "submission 2")
+        );
         let (again, script) = decode(golden, Path::new("f")).unwrap();
         assert_eq!((again, script.as_slice()), (spec(7), b"#!/bin/sh\n\xff\n".as_slice()));
     }
 
     #[test]
     fn impossible_jobs_are_refused_whoever_wrote_them() {
-        let changes: [fn(&mut Spec); 8] = [
+        let changes: [fn(&mut Spec); 11] = [
+            |s| s.stream = Some("../x".into()),
+            |s| s.notes.mail_to = vec!["-oQ/tmp".into()],
+            |s| s.request.parallel = Some(crate::plan::request::Parallel::new("mpi", 0, 0)),
             |s| s.name = "../x".into(),
-            |s| s.name = "7x".into(),
+            |s| s.name = "7.1".into(),
             |s| s.name = "a\nb".into(),
             |s| s.array = Some(TaskRange { first: 1, last: 0, step: 1 }),
             |s| s.array = Some(TaskRange { first: 1, last: 100_000, step: 1 }),

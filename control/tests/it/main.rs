@@ -33,20 +33,16 @@ fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
     let first = args.next().unwrap_or_default();
     let rest: Vec<OsString> = args.collect();
+    if let Some(command) = cli::called(&first) {
+        return command(rest);
+    }
     match first.to_str().unwrap_or_default() {
         "shepherd" => shepherd::main(rest),
-        "qsub" => cli::qsub::main(rest),
-        "qstat" => cli::qstat::main(rest),
-        "qdel" => cli::qdel::main(rest),
-        "qacct" => cli::qacct::main(rest),
-        "qhold" => cli::qhold::main(rest),
-        "qrls" => cli::qrls::main(rest),
-        "qmod" => cli::qmod::main(rest),
         "init" => daemon(layout::init(&PathBuf::from(&rest[0]))),
         "master" => logged(|| master::run(&MasterConfig::new(&PathBuf::from(&rest[0])), &Stop::new())),
         "agent" => {
             let mut config = AgentConfig::new(&PathBuf::from(&rest[0]), &PathBuf::from(&rest[1]));
-            config.hostname = "node1".into();
+            config.hostname = rest.get(3).map_or("node1".into(), |name| name.to_string_lossy().into_owned());
             config.slots = rest.get(2).and_then(|s| s.to_str()?.parse().ok());
             logged(|| agent::run(&config, &Stop::new()))
         }

@@ -1,0 +1,191 @@
+//! The values of options. Each error is one line for the user.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Asked;
+use crate::config::policy::is_mail_address;
+use crate::config::resources::whole;
+use crate::config::{ARRAY_TASKS_MAX, ENTRY_MAX, SLOTS_MAX};
+use crate::plan::TaskRange;
+
+pub(super) fn filled(option: &str, value: String) -> Result<String, String> {
+    if value.is_empty() { Err(format!("option {option} needs a value that isn't empty")) } else { Ok(value) }
+}
+
+pub(super) fn yes_no(option: &str, value: &str) -> Result<bool, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(true),
+        "n" | "no" => Ok(false),
+        _ => Err(format!("option {option} takes y or n, not {value:?}")),
+    }
+}
+
+pub(super) fn number<T: std::str::FromStr>(option: &str, value: &str) -> Result<T, String> {
+    value.parse().map_err(|_| format!("option {option} takes a number, not {value:?}"))
+}
+
+pub(super) fn priority(value: &str) -> Result<i32, String> {
+    let n: i32 = number("-p", value)?;
+    if (-1023..=1024).contains(&n) {
+        Ok(n)
+    } else {
+        Err(format!("invalid priority {n}, must be an integer from -1023 to 1024"))
+    }
+}
+
+pub(super) fn interpreter(value: &str) -> Result<String, String> {
+    let path = value.split(',').next().and_then(|p| p.rsplit(':').next()).unwrap_or_default();
+    if path.starts_with(['/', '$', '~']) {
+        Ok(value.to_owned())
+    } else {
+        Err(format!("option -S takes an absolute path, not {value:?}"))
+    }
+}
+
+/// `n[-m[:s]]`, or `n:m`. The first task is at least `least`.
+///
+/// # Errors
+/// One clear line.
+pub(crate) fn tasks(value: &str, least: u64) -> Result<TaskRange, String> {
+    let range = || match value
+        .split_once('-')
+        .map(|(first, rest)| (first, rest.split_once(':').unwrap_or((rest, "1"))))
+    {
+        Some((first, (last, step))) => TaskRange::new(whole(first)?, whole(last)?, whole(step)?),
+        None => value
+            .split_once(':')
+            .or(Some((value, value)))
+            .and_then(|(a, b)| TaskRange::new(whole(a)?, whole(b)?, 1)),
+    };
+    let wrong =
+        || format!("\"{value}\" is not a valid range of tasks: n[-m[:s]] with {least} <= n <= m and s >= 1");
+    let tasks = range().filter(|tasks| tasks.first >= least).ok_or_else(wrong)?;
+    if tasks.count() > ARRAY_TASKS_MAX || tasks.last > i32::MAX.cast_unsigned().into() {
+        return Err(format!(
+            "job rejected: an array job may have at most {ARRAY_TASKS_MAX} tasks, \"{value}\" has {}",
+            tasks.count()
+        ));
+    }
+    Ok(tasks)
+}
+
+/// The array of Slurm or PBS: `0-15:4%2`, or a list such as `1,3,5`. Returns its tasks and the limit after the `%`.
+pub(super) fn foreign_tasks(value: &str) -> Result<(TaskRange, Option<u32>), String> {
+    let (list, limit) = value.split_once('%').map_or((value, None), |(list, limit)| (list, Some(limit)));
+    let limit = limit.map(|limit| number("%", limit)).transpose()?;
+    let mut numbers = BTreeSet::new();
+    for part in list.split(',').take(ENTRY_MAX) {
+        let range = tasks(part, 0)?;
+        numbers.extend((0..range.count()).map(|index| range.task(index).0));
+    }
+    let numbers: Vec<u64> = numbers.into_iter().collect();
+    let step = numbers.get(1).map_or(1, |second| second - numbers[0]);
+    let is_even =
+        numbers.windows(2).all(|pair| pair[1] - pair[0] == step) && list.split(',').count() <= ENTRY_MAX;
+    let range = TaskRange::new(numbers[0], numbers[numbers.len() - 1], step).filter(|_| is_even);
+    Ok((
+        range.ok_or_else(|| {
+            format!("the tasks {list} are not evenly spaced: submit them as several arrays")
+        })?,
+        limit,
+    ))
+}
+
+/// A positive number of slots, hosts or tasks.
+pub(super) fn count(option: &str, value: &str) -> Result<u32, String> {
+    let count = whole(value)
+        .and_then(|count| u32::try_from(count).ok())
+        .filter(|count| (1..=SLOTS_MAX).contains(count));
+    count.ok_or_else(|| format!("{option} takes a number from 1 to {SLOTS_MAX}, not {value:?}"))
+}
+
+/// The slots of `-pe`: `4`, `2-8`, `4-` or `-8`.
+pub(super) fn slots(value: &str) -> Result<(u32, u32), String> {
+    let bound = |text: &str, open: u32| if text.is_empty() { Some(open) } else { count("", text).ok() };
+    let (min, max) = value.split_once('-').unwrap_or((value, value));
+    let range = bound(min, 1)
+        .zip(bound(max, SLOTS_MAX))
+        .filter(|(min, max)| min <= max && value.len() > value.matches('-').count());
+    range.ok_or_else(|| {
+        format!("option -pe takes slots as N or MIN-MAX, from 1 to {SLOTS_MAX}, not {value:?}")
+    })
+}
+
+/// The entries between commas. Blanks separate too, as in Grid Engine.
+pub(crate) fn list(value: &str) -> Vec<String> {
+    value.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
+}
+
+/// `NAME[=VALUE],...` of `-l`. A name alone means true.
+pub(super) fn requests(value: &str) -> Vec<Asked> {
+    // A blank next to an operator belongs to an expression.
+    let is_expression = |entry: &&str| entry.contains(['|', '&']);
+    let entries = value
+        .split(',')
+        .flat_map(|entry| if is_expression(&entry) { vec![entry.to_owned()] } else { list(entry) });
+    entries
+        .map(|entry| {
+            entry
+                .split_once('=')
+                .map_or_else(|| Asked::new(&entry, "true"), |(name, value)| Asked::new(name.trim(), value))
+        })
+        .collect()
+}
+
+/// The letters of `-m`, added to those given before. `n` drops them.
+pub(super) fn mail_occasions(before: Option<&str>, value: &str) -> Result<String, String> {
+    let mut letters = before.unwrap_or_default().to_owned();
+    for letter in value.to_ascii_lowercase().chars().filter(|letter| *letter != ',') {
+        match letter {
+            'n' => letters.clear(),
+            'b' | 'e' | 'a' | 's' => letters.extend((!letters.contains(letter)).then_some(letter)),
+            _ => return Err(format!("option -m takes letters of beasn, not {value:?}")),
+        }
+    }
+    Ok(letters)
+}
+
+pub(super) fn mail_addresses(value: &str) -> Result<Vec<String>, String> {
+    match list(value) {
+        addresses if !addresses.is_empty() && addresses.iter().all(|address| is_mail_address(address)) => {
+            Ok(addresses)
+        }
+        _ => Err(format!("{value:?} is not a list of mail addresses")),
+    }
+}
+
+/// `NAME[=VALUE],...`; a comma in a value can be written `\,`.
+pub(super) fn variables(list: &str) -> Result<BTreeMap<String, Option<String>>, String> {
+    let mut out = BTreeMap::new();
+    let mut entries = vec![String::new()];
+    let mut escaped = false;
+    for c in list.chars() {
+        match (c, escaped) {
+            (',', false) => entries.push(String::new()),
+            ('\\', false) => {
+                escaped = true;
+                continue;
+            }
+            (c, _) => {
+                if let Some(last) = entries.last_mut() {
+                    if escaped && c != ',' {
+                        last.push('\\');
+                    }
+                    last.push(c);
+                }
+            }
+        }
+        escaped = false;
+    }
+    for entry in entries {
+        let (name, value) = match entry.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_owned())),
+            None => (entry.as_str(), None),
+        };
+        if name.is_empty() || name.contains('\0') {
+            return Err(format!("{entry:?} isn't NAME or NAME=VALUE"));
+        }
+        out.insert(name.to_owned(), value);
+    }
+    Ok(out)
+}

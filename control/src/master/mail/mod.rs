@@ -1,0 +1,147 @@
+//! Mail about jobs (`qsub -m`).
+//!
+//! A thread sends the messages after their events are journaled, so a slow or missing mailer delays no job. A message
+//! is sent at most once: the next master does not know which ones were left.
+
+mod transport;
+
+use std::sync::mpsc::{self, SyncSender};
+
+use crate::cli::local_time;
+use crate::config::policy::{MailConfig, is_mail_address};
+use crate::config::settings::Settings;
+use crate::error::Complaint;
+use crate::plan::record::failed;
+use crate::plan::{Exit, NewJob, Phase, Queue, Record, Run, RunKey, Verdict};
+use transport::Letter;
+
+/// Messages that may wait for the mailer. More are dropped.
+const BACKLOG_MAX: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    /// About the records that are not journaled yet.
+    pending: Vec<Letter>,
+    sender: Option<SyncSender<(MailConfig, Letter)>>,
+    complaint: Complaint,
+}
+
+/// What has happened, and the letters of `-m` that ask to hear of it.
+struct Event {
+    word: &'static str,
+    letters: &'static str,
+}
+
+const STARTED: Event = Event { word: "Started", letters: "b" };
+
+fn event_of(exit: &Exit, verdict: &Verdict) -> Event {
+    let (word, letters) = match verdict {
+        Verdict::Done if matches!(exit.failed, 0 | failed::EPILOG) => {
+            ("Complete", if exit.exit_status == 0 { "e" } else { "ef" })
+        }
+        Verdict::Done | Verdict::Lost => ("Aborted", "aef"),
+        Verdict::Deleted => ("Killed", "aef"),
+        Verdict::Requeued => ("Rescheduled", if exit.unbegun { "" } else { "a" }),
+        Verdict::Error(_) => ("Set in error state", "aef"),
+    };
+    Event { word, letters }
+}
+
+impl Outbox {
+    /// Writes the messages about a record that is about to be applied.
+    pub fn note(&mut self, record: &Record, queue: &Queue, settings: &Settings) {
+        let (Record::Started { key, .. } | Record::Ended { key, .. } | Record::Suspended { key, .. }) =
+            record
+        else {
+            return;
+        };
+        let Some((job, run)) = queue.live(*key).filter(|(job, _)| !job.new.notes.mail_at.is_empty()) else {
+            return;
+        };
+        let mut write = |event: Event, started_ms: Option<i64>, exit: Option<&Exit>| {
+            if job.new.notes.mail_at.contains(|letter| event.letters.contains(letter)) {
+                self.pending.push(letter(settings, &job.new, (*key, run), event.word, started_ms, exit));
+            }
+        };
+        match record {
+            Record::Started { at_ms, .. } => write(STARTED, Some(*at_ms), None),
+            Record::Ended { exit, verdict, .. } => {
+                // A short run reports only its end.
+                if run.phase == Phase::Transferring && exit.started_ms.is_some() {
+                    write(STARTED, exit.started_ms, None);
+                }
+                write(event_of(exit, verdict), exit.started_ms, Some(exit));
+            }
+            Record::Suspended { cause, .. } if cause.is_some() != run.suspension.is_some() => {
+                let word = if cause.is_some() { "Suspended" } else { "Resumed" };
+                write(Event { word, letters: "s" }, Some(run.since_ms), None);
+            }
+            _ => {}
+        }
+    }
+
+    /// Hands the messages to the thread. Their records must be journaled.
+    pub fn send(&mut self, config: &MailConfig, host: &str) {
+        for letter in std::mem::take(&mut self.pending) {
+            let config =
+                MailConfig { domain: config.domain.clone().or_else(|| Some(host.into())), ..config.clone() };
+            let queued = self
+                .sender()
+                .and_then(|sender| sender.try_send((config, letter)).map_err(|error| error.to_string()));
+            if let Err(error) = queued {
+                self.complaint.warn("mail about a job is dropped", &error);
+            }
+        }
+    }
+
+    fn sender(&mut self) -> Result<&SyncSender<(MailConfig, Letter)>, String> {
+        let start = || {
+            let (sender, letters) = mpsc::sync_channel::<(MailConfig, Letter)>(BACKLOG_MAX);
+            let deliver = move || {
+                let mut complaint = Complaint::default();
+                for (config, letter) in letters {
+                    match transport::deliver(&config, &letter) {
+                        Ok(()) => complaint.clear(),
+                        Err(error) => complaint.warn("mail about a job was not sent", &error),
+                    }
+                }
+            };
+            std::thread::Builder::new().name("mail".into()).spawn(deliver).map(|_| sender)
+        };
+        let sender = self.sender.take().map_or_else(start, Ok).map_err(|error| error.to_string())?;
+        Ok(self.sender.insert(sender))
+    }
+}
+
+fn letter(
+    settings: &Settings,
+    new: &NewJob,
+    (key, run): (RunKey, &Run),
+    word: &str,
+    started_ms: Option<i64>,
+    exit: Option<&Exit>,
+) -> Letter {
+    let what = match new.array {
+        Some(_) => format!("Job-array task {}.{}", key.job, key.task),
+        None => format!("Job {}", key.job),
+    };
+    let mut facts = vec![
+        ("User", new.owner.clone()),
+        ("Queue", format!("{}@{}", settings.queue_name(run.allocation.queue()), run.host)),
+        ("Host", run.host.clone()),
+    ];
+    facts.extend(started_ms.map(|started_ms| ("Start Time", local_time::short(started_ms))));
+    if let Some(exit) = exit {
+        facts.push(("End Time", local_time::short(exit.ended_ms)));
+        facts.push(("CPU", format!("{:.1} s", exit.usage.utime_s + exit.usage.stime_s)));
+        facts.push(("Max RSS", format!("{} KiB", exit.usage.maxrss_kib)));
+        facts.push(("Exit Status", exit.exit_status.to_string()));
+        facts.extend((!exit.reason.is_empty()).then(|| ("Reason", exit.reason.clone())));
+    }
+    let subject = format!("{what} ({}) {word}", new.name);
+    let body = facts
+        .iter()
+        .fold(format!("{subject}\n"), |body, (key, value)| format!("{body} {key:<12}= {value}\n"));
+    let to = if new.notes.mail_to.is_empty() { std::slice::from_ref(&new.owner) } else { &new.notes.mail_to };
+    Letter { to: to.iter().filter(|address| is_mail_address(address)).cloned().collect(), subject, body }
+}

@@ -1,0 +1,93 @@
+//! The variables that scripts for Slurm and PBS expect.
+
+use super::scratch;
+use crate::agent::spool::Work;
+use crate::store::submission::{Dialect, Pbs, Slurm};
+
+type Variables = Vec<(&'static str, String)>;
+
+/// The beginnings of their names. A job that was submitted by another job must not inherit that one's.
+pub(super) const PREFIXES: [&str; 2] = ["SLURM_", "PBS_"];
+
+pub(super) fn variables(work: &Work) -> Variables {
+    let own = match &work.spec.dialect {
+        None => return Vec::new(),
+        Some(Dialect::Slurm(slurm)) => of_slurm(work, slurm),
+        Some(Dialect::Pbs(pbs)) => of_pbs(work, pbs),
+    };
+    // These variables would make Open MPI look for the other scheduler's launcher instead of `qrsh`.
+    let open_mpi =
+        ["OMPI_MCA_ras", "OMPI_MCA_plm", "OMPI_MCA_ess", "PRTE_MCA_ras", "PRTE_MCA_plm", "PRTE_MCA_ess"];
+    own.into_iter().chain(open_mpi.map(|name| (name, "^slurm,tm,pbs".to_owned()))).collect()
+}
+
+fn own_slots(work: &Work) -> u32 {
+    work.grant.hosts.iter().find(|(host, _)| *host == work.host).map_or(1, |(_, slots)| *slots)
+}
+
+fn of_slurm(work: &Work, slurm: &Slurm) -> Variables {
+    let (spec, hosts, threads) = (&work.spec, work.hosts(), slurm.cpus_per_task.unwrap_or(1).max(1));
+    let list = |each: &dyn Fn(&(String, u32)) -> String| hosts.iter().map(each).collect::<Vec<_>>().join(",");
+    let tasks = slurm.tasks.unwrap_or_else(|| hosts.iter().map(|(_, slots)| slots / threads).sum());
+    let mut all = Vec::new();
+    let mut set =
+        |names: &[&'static str], value: String| all.extend(names.iter().map(|name| (*name, value.clone())));
+    set(&["SLURM_JOB_ID", "SLURM_JOBID"], work.key.job.to_string());
+    set(&["SLURM_JOB_NAME"], spec.name.clone());
+    set(&["SLURM_JOB_USER"], work.person.name.clone());
+    set(&["SLURM_JOB_ACCOUNT"], spec.account.clone());
+    set(&["SLURM_JOB_PARTITION"], work.queue.name.clone());
+    set(&["SLURM_SUBMIT_DIR"], spec.origin.workdir.clone());
+    set(&["SLURM_SUBMIT_HOST"], spec.origin.host.clone());
+    set(&["SLURM_JOB_NODELIST", "SLURM_NODELIST"], list(&|(host, _)| host.clone()));
+    set(&["SLURM_JOB_NUM_NODES", "SLURM_NNODES"], hosts.len().to_string());
+    set(&["SLURM_JOB_CPUS_PER_NODE"], list(&|(_, slots)| slots.to_string()));
+    set(&["SLURM_TASKS_PER_NODE"], list(&|(_, slots)| (slots / threads).to_string()));
+    set(&["SLURM_CPUS_ON_NODE"], own_slots(work).to_string());
+    set(&["SLURM_NTASKS", "SLURM_NPROCS"], tasks.to_string());
+    set(&["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID"], "0".into());
+    set(&["SLURMD_NODENAME"], work.host.clone());
+    let optional = [
+        ("SLURM_CPUS_PER_TASK", slurm.cpus_per_task.map(u64::from)),
+        ("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node.map(u64::from)),
+        ("SLURM_MEM_PER_NODE", work.grant.memory_limit().map(|bytes| bytes >> 20)),
+        ("SLURM_RESTART_COUNT", (work.key.run > 1).then(|| u64::from(work.key.run - 1))),
+        ("SLURM_ARRAY_JOB_ID", spec.array.map(|_| work.key.job.0)),
+        ("SLURM_ARRAY_TASK_ID", spec.array.map(|_| work.key.task.0)),
+        ("SLURM_ARRAY_TASK_MIN", spec.array.map(|array| array.first)),
+        ("SLURM_ARRAY_TASK_MAX", spec.array.map(|array| array.last)),
+        ("SLURM_ARRAY_TASK_STEP", spec.array.map(|array| array.step)),
+        ("SLURM_ARRAY_TASK_COUNT", spec.array.map(|array| array.count())),
+    ];
+    all.extend(optional.into_iter().filter_map(|(name, value)| Some((name, value?.to_string()))));
+    all
+}
+
+fn of_pbs(work: &Work, pbs: &Pbs) -> Variables {
+    let (spec, origin, hosts, id) = (&work.spec, &work.spec.origin, work.hosts(), work.key.job);
+    let threads = pbs.threads.unwrap_or(own_slots(work) / pbs.ranks_per_host.unwrap_or(1).max(1));
+    let mut all = vec![
+        ("PBS_ENVIRONMENT", "PBS_BATCH".to_owned()),
+        ("PBS_JOBID", spec.array.map_or(id.to_string(), |_| format!("{id}[{}]", work.key.task))),
+        ("PBS_JOBNAME", spec.name.clone()),
+        ("PBS_QUEUE", work.queue.name.clone()),
+        ("PBS_O_QUEUE", work.queue.name.clone()),
+        ("PBS_O_WORKDIR", origin.workdir.clone()),
+        ("PBS_O_HOST", origin.host.clone()),
+        ("PBS_O_HOME", origin.home.clone()),
+        ("PBS_O_LOGNAME", origin.log_name.clone()),
+        ("PBS_O_PATH", origin.path.clone()),
+        ("PBS_O_SHELL", origin.shell.clone()),
+        ("PBS_NODEFILE", scratch::node_file(work).to_string_lossy().into_owned()),
+        ("PBS_NP", hosts.iter().map(|(_, slots)| slots).sum::<u32>().to_string()),
+        ("PBS_NUM_NODES", hosts.len().to_string()),
+        ("PBS_NUM_PPN", own_slots(work).to_string()),
+        ("NCPUS", threads.max(1).to_string()),
+    ];
+    all.extend(pbs.threads.map(|threads| ("OMP_NUM_THREADS", threads.to_string())));
+    if spec.array.is_some() {
+        all.extend(["PBS_ARRAYID", "PBS_ARRAY_INDEX"].map(|name| (name, work.key.task.to_string())));
+        all.push(("PBS_ARRAY_ID", format!("{id}[]")));
+    }
+    all
+}

@@ -1,0 +1,269 @@
+//! When a running job is signalled, stopped and killed. This is a state machine without I/O.
+//!
+//! | cause | signal first | killed after | `failed` |
+//! |---|---|---|---|
+//! | `qdel` | `USR2` with `-notify` | `notify`, or at once | 100 |
+//! | `h_rt` | `USR2` with `-notify` | `notify`, or at once | 37 |
+//! | `s_rt` | `USR1` | `notify` | 37, unless it exits first |
+//! | `h_cpu`, `h_vmem` | | at once | 37 |
+//! | `s_cpu`, `s_vmem` | `XCPU` | never | |
+//! | eviction with `-ckpt` | the checkpoint's | `grace` | 24 |
+//! | eviction without | `USR2` with `-notify` | `notify`, or at once | 25 |
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU};
+
+use super::cgroup::Counters;
+use crate::agent::spool::{Kill, Orders, Work};
+use crate::plan::record::failed;
+use crate::store::grant::Grant;
+use crate::store::submission::{Dialect, Slurm};
+
+/// What the shepherd sees.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Seen {
+    /// Since the job's start.
+    pub elapsed: Duration,
+    pub orders: Orders,
+    pub counters: Counters,
+}
+
+/// What it does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Act {
+    /// To the job's process group.
+    Signal(i32),
+    Checkpoint,
+    /// These three go to all its processes. The first and the last are repeated at every step.
+    Stop,
+    Continue,
+    Kill,
+}
+
+/// Why the job was ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Cause {
+    pub failed: u32,
+    pub reason: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Rules<'a> {
+    grant: &'a Grant,
+    /// `-notify`.
+    warns: bool,
+    /// Signals that are due at a time: `s_rt` and Slurm's `--signal`.
+    alarms: Vec<(Duration, i32)>,
+    /// The limits of wall-clock time that are still to come.
+    hard_time: Option<Duration>,
+    soft_time: Option<Duration>,
+    is_over_soft_limit: bool,
+    next_checkpoint: Option<Duration>,
+    stop_at: Option<Duration>,
+    is_stopped: bool,
+    kill_at: Option<Duration>,
+    pub cause: Option<Cause>,
+}
+
+impl<'a> Rules<'a> {
+    /// Wall-clock limits and warnings belong to the first host. The others follow its end.
+    pub fn new(work: &'a Work) -> Rules<'a> {
+        let (grant, is_first) = (&work.grant, work.is_first_host());
+        let time = |name| grant.limit(&[name]).filter(|_| is_first).map(Duration::from_secs);
+        // A signal would end the relay of an interactive job instead of reaching the command.
+        let takes_signals = is_first && work.spec.stream.is_none();
+        let slurm = match (&work.spec.dialect, time("h_rt")) {
+            (Some(Dialect::Slurm(Slurm { signal: Some((signal, before_s)), .. })), Some(limit)) => {
+                Some((limit.saturating_sub(Duration::from_secs(*before_s)), *signal))
+            }
+            _ => None,
+        };
+        let alarms = time("s_rt").map(|at| (at, SIGUSR1 as i32)).into_iter().chain(slurm);
+        let interval =
+            grant.checkpoint.as_ref().map(|saving| saving.interval_s).filter(|s| *s > 0 && takes_signals);
+        Rules {
+            grant,
+            warns: work.spec.notify && takes_signals,
+            alarms: alarms.filter(|_| takes_signals).collect(),
+            hard_time: time("h_rt"),
+            soft_time: time("s_rt").map(|at| at + Duration::from_secs(grant.notify_s)),
+            is_over_soft_limit: false,
+            next_checkpoint: interval.map(Duration::from_secs),
+            stop_at: None,
+            is_stopped: false,
+            kill_at: None,
+            cause: None,
+        }
+    }
+
+    /// The next time at which something is due.
+    pub fn next_due(&self, elapsed: Duration) -> Option<Duration> {
+        let times = [self.hard_time, self.soft_time, self.next_checkpoint, self.stop_at, self.kill_at];
+        times
+            .into_iter()
+            .flatten()
+            .chain(self.alarms.iter().map(|(at, _)| *at))
+            .filter(|at| *at > elapsed)
+            .min()
+    }
+
+    pub fn step(&mut self, seen: &Seen) -> Vec<Act> {
+        let mut acts = Vec::new();
+        self.check_orders(seen, &mut acts);
+        self.check_limits(seen, &mut acts);
+        if self.kill_at.is_some_and(|at| at <= seen.elapsed) {
+            return vec![Act::Kill];
+        }
+        // A job that is to end must run, or else it could not act on its warning.
+        if !seen.orders.suspend || self.kill_at.is_some() {
+            self.stop_at = None;
+            acts.extend(std::mem::take(&mut self.is_stopped).then_some(Act::Continue));
+        } else if self.stop_at.is_none() {
+            self.stop_at = Some(seen.elapsed + self.warn(SIGUSR1 as i32, &mut acts));
+        }
+        self.is_stopped = self.stop_at.is_some_and(|at| at <= seen.elapsed);
+        if self.is_stopped {
+            acts.push(Act::Stop);
+        } else if self.kill_at.is_none() && self.next_checkpoint.take_if(|at| *at <= seen.elapsed).is_some() {
+            let interval = self.grant.checkpoint.as_ref().map_or(0, |saving| saving.interval_s);
+            self.next_checkpoint = seen.elapsed.checked_add(Duration::from_secs(interval));
+            acts.push(Act::Checkpoint);
+        }
+        acts
+    }
+
+    /// Sends the signal of `-notify`, and returns the time that the job has after it.
+    fn warn(&self, signal: i32, acts: &mut Vec<Act>) -> Duration {
+        acts.extend(self.warns.then_some(Act::Signal(signal)));
+        Duration::from_secs(if self.warns { self.grant.notify_s } else { 0 })
+    }
+
+    /// The first cause is accounted, and the earliest time counts.
+    fn end(&mut self, at: Duration, failed: u32, reason: String) {
+        self.kill_at = Some(self.kill_at.map_or(at, |before| before.min(at)));
+        self.cause.get_or_insert(Cause { failed, reason });
+    }
+
+    fn warn_and_end(&mut self, seen: &Seen, acts: &mut Vec<Act>, failed: u32, reason: String) {
+        if self.kill_at.is_none() {
+            self.end(seen.elapsed + self.warn(SIGUSR2 as i32, acts), failed, reason);
+        }
+    }
+
+    fn check_orders(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
+        match seen.orders.kill {
+            Some(Kill::Now) => self.end(seen.elapsed, 0, String::new()),
+            Some(Kill::AfterWarning) => self.warn_and_end(seen, acts, 0, String::new()),
+            None => {}
+        }
+        if !seen.orders.evict || self.kill_at.is_some() {
+            return;
+        }
+        let Some(saving) = &self.grant.checkpoint else {
+            return self.warn_and_end(seen, acts, failed::RESCHEDULE, "it was rescheduled".into());
+        };
+        acts.push(Act::Checkpoint);
+        self.end(
+            seen.elapsed + Duration::from_secs(saving.grace_s),
+            failed::MIGRATING,
+            "it was moved".into(),
+        );
+    }
+
+    fn check_limits(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
+        let (grant, now, Counters { cpu, anonymous_bytes, is_out_of_memory, .. }) =
+            (self.grant, seen.elapsed, seen.counters);
+        let exceeded =
+            |name: &str| format!("it exceeded its limit {name} of {} s", grant.limit(&[name]).unwrap_or(0));
+        acts.extend(self.alarms.extract_if(.., |(at, _)| *at <= now).map(|(_, signal)| Act::Signal(signal)));
+        if self.hard_time.take_if(|at| *at <= now).is_some() {
+            self.warn_and_end(seen, acts, failed::LIMIT, exceeded("h_rt"));
+        }
+        if self.soft_time.take_if(|at| *at <= now).is_some() {
+            self.end(now, failed::LIMIT, exceeded("s_rt"));
+        }
+        let is_over_cpu = |name| grant.limit(&[name]).is_some_and(|limit| cpu >= Duration::from_secs(limit));
+        if is_over_cpu("h_cpu") {
+            self.end(now, failed::LIMIT, exceeded("h_cpu"));
+        }
+        if let Some(limit) = grant.memory_limit().filter(|_| is_out_of_memory) {
+            self.end(now, failed::LIMIT, format!("it exceeded its memory limit of {limit} bytes"));
+        }
+        let is_over = is_over_cpu("s_cpu")
+            || grant.limit(&["s_vmem", "s_rss"]).is_some_and(|limit| anonymous_bytes > limit);
+        if is_over && !std::mem::replace(&mut self.is_over_soft_limit, true) {
+            acts.push(Act::Signal(SIGXCPU as i32));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shepherd::environment;
+    use crate::store::grant::Saving;
+
+    const USR1: Act = Act::Signal(SIGUSR1 as i32);
+    const USR2: Act = Act::Signal(SIGUSR2 as i32);
+
+    fn work(limits: &[(&str, u64)], notify: bool) -> Work {
+        let mut work = environment::tests::work();
+        work.grant.limits = limits.iter().map(|(name, limit)| ((*name).to_owned(), *limit)).collect();
+        (work.grant.notify_s, work.spec.notify) = (5, notify);
+        work
+    }
+
+    /// Steps once a second with a busy job, and returns each new act with its time, and the `failed` code.
+    fn play(work: &Work, orders: impl Fn(u64) -> Orders) -> (Vec<(u64, Act)>, Option<u32>) {
+        let (mut rules, mut acts) = (Rules::new(work), Vec::new());
+        for second in 0..30 {
+            let elapsed = Duration::from_secs(second);
+            let seen = Seen {
+                elapsed,
+                orders: orders(second),
+                counters: Counters { cpu: elapsed, ..Counters::default() },
+            };
+            acts.extend(rules.step(&seen).into_iter().map(|act| (second, act)));
+        }
+        acts.dedup_by(|later, earlier| later.1 == earlier.1 && matches!(later.1, Act::Stop | Act::Kill));
+        (acts, rules.cause.map(|cause| cause.failed))
+    }
+
+    #[test]
+    fn limits_warn_and_kill_as_in_grid_engine() {
+        for (limits, notify, acts) in [
+            (&[("h_rt", 10)][..], false, &[(10, Act::Kill)][..]),
+            (&[("h_rt", 10)], true, &[(10, USR2), (15, Act::Kill)]),
+            (&[("s_rt", 10)], false, &[(10, USR1), (15, Act::Kill)]),
+            (&[("s_rt", 10), ("h_rt", 12)], false, &[(10, USR1), (12, Act::Kill)]),
+            (&[("s_cpu", 3), ("h_cpu", 7)], true, &[(3, Act::Signal(SIGXCPU as i32)), (7, Act::Kill)]),
+        ] {
+            assert_eq!(
+                play(&work(limits, notify), |_| Orders::default()),
+                (acts.to_vec(), Some(failed::LIMIT)),
+                "{limits:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_suspended_job_is_woken_for_its_warning_and_a_withdrawn_one_gets_none() {
+        let orders = |kill| {
+            move |second| Orders { suspend: second >= 1, kill: (second >= 10).then_some(kill), evict: false }
+        };
+        let warned = [(1, USR1), (6, Act::Stop), (10, USR2), (10, Act::Continue), (15, Act::Kill)];
+        assert_eq!(play(&work(&[], true), orders(Kill::AfterWarning)).0, warned);
+        assert_eq!(play(&work(&[], true), orders(Kill::Now)).0, [(1, USR1), (6, Act::Stop), (10, Act::Kill)]);
+    }
+
+    #[test]
+    fn checkpoints_are_periodic_and_come_once_more_before_a_move() {
+        let mut work = work(&[], false);
+        let evict = |second| Orders { evict: second >= 9, ..Orders::default() };
+        assert_eq!(play(&work, evict), (vec![(9, Act::Kill)], Some(failed::RESCHEDULE)));
+        work.grant.checkpoint = Some(Saving { interval_s: 4, grace_s: 7, ..Saving::default() });
+        let acts = vec![(4, Act::Checkpoint), (8, Act::Checkpoint), (9, Act::Checkpoint), (16, Act::Kill)];
+        assert_eq!(play(&work, evict), (acts, Some(failed::MIGRATING)));
+    }
+}

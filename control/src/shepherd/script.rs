@@ -1,0 +1,167 @@
+//! The files and the command line of a batch job. All of this runs with the user's rights.
+
+use std::fs::{File, OpenOptions};
+use std::io::Read;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use rustix::io::FdFlags;
+
+use super::environment::{Places, expand};
+use super::starter::Refusal;
+use crate::agent::spool::Work;
+use crate::config::queues::ShellStartMode;
+use crate::plan::record::failed;
+use crate::store::submission::Dialect;
+
+fn cant_open(path: &Path, error: &std::io::Error) -> Refusal {
+    Refusal::new(failed::OUTPUT, format!("can't open {}: {error}", path.display()))
+}
+
+/// The path for this host in `[host:]path,[host:]path`.
+fn local_part<'a>(list: &'a str, host: &str) -> &'a str {
+    if !list.contains(':') {
+        return list;
+    }
+    let entries = || list.split(',').map(|e| e.split_once(':').unwrap_or(("", e)));
+    let ours = entries().find(|(h, _)| *h == host).or_else(|| entries().find(|(h, _)| h.is_empty()));
+    ours.map_or(list, |(_, path)| path)
+}
+
+/// The job's standard input, output and error.
+pub(super) struct Files {
+    pub stdin: File,
+    pub stdout: File,
+    pub stderr: File,
+}
+
+impl Files {
+    /// Opens them as the user, and notes their paths. `replace` empties output files that exist.
+    pub fn open(work: &Work, places: &mut Places, replace: bool) -> Result<Files, Refusal> {
+        let (spec, cwd) = (&work.spec, PathBuf::from(&places.cwd));
+        let stdin_path = cwd.join(
+            spec.stdin.as_ref().map_or("/dev/null".into(), |path| expand(local_part(path, &work.host), work)),
+        );
+        let stdin = File::open(&stdin_path).map_err(|e| cant_open(&stdin_path, &e))?;
+        let (stdout_path, stdout) = open_output(work, spec.stdout.as_deref(), 'o', &cwd)?;
+        let (stderr_path, stderr) = if spec.join {
+            (stdout_path.clone(), stdout.try_clone().map_err(|e| cant_open(&stdout_path, &e))?)
+        } else {
+            open_output(work, spec.stderr.as_deref(), 'e', &cwd)?
+        };
+        for (path, file) in [(&stdout_path, &stdout), (&stderr_path, &stderr)] {
+            if replace && file.metadata().is_ok_and(|found| found.is_file() && found.len() > 0) {
+                file.set_len(0).map_err(|e| cant_open(path, &e))?;
+            }
+        }
+        [places.stdin, places.stdout, places.stderr] =
+            [stdin_path, stdout_path, stderr_path].map(|path| path.to_string_lossy().into_owned());
+        Ok(Files { stdin, stdout, stderr })
+    }
+}
+
+/// Opens an output file as the user, to append; `letter` is `o` or `e`.
+fn open_output(
+    work: &Work,
+    asked: Option<&str>,
+    letter: char,
+    cwd: &Path,
+) -> Result<(PathBuf, File), Refusal> {
+    let spec = &work.spec;
+    let mut default = format!("{}.{letter}{}", spec.name, work.key.job);
+    if spec.array.is_some() {
+        default = format!("{default}.{}", work.key.task);
+    }
+    let mut path = cwd.join(asked.map_or(default.clone(), |a| expand(local_part(a, &work.host), work)));
+    if asked.is_some_and(|a| a.ends_with('/')) || path.is_dir() {
+        path.push(default);
+    }
+    let open = OpenOptions::new().append(true).create(true).mode(0o666).open(&path);
+    let file = open.map_err(|e| cant_open(&path, &e))?;
+    Ok((path, file))
+}
+
+/// Program, arguments and what `JOB_SCRIPT` says.
+pub(super) fn command_line(
+    work: &Work,
+    script: Option<&Path>,
+    script_file: Option<File>,
+) -> Result<(String, Vec<String>, String), Refusal> {
+    let spec = &work.spec;
+    let asked = spec.interpreter.as_deref().map(|s| expand(local_part(s, &work.host), work));
+    let default =
+        if matches!(spec.dialect, Some(Dialect::Pbs(_))) { work.login_shell() } else { &work.queue.shell };
+    let shell = || asked.clone().unwrap_or_else(|| default.to_owned());
+    let (Some(script), Some(file)) = (script, script_file) else {
+        let command = spec.command.clone().unwrap_or_default();
+        if spec.no_shell {
+            return Ok((command.clone(), spec.args.clone(), command));
+        }
+        // The command is the shell's to read; the arguments stay the words they were at submission.
+        let line = if spec.args.is_empty() { command.clone() } else { format!("{command} \"$@\"") };
+        let mut args = vec!["-c".to_owned(), line, command.clone()];
+        args.extend(spec.args.iter().cloned());
+        return Ok((shell(), args, command));
+    };
+    let mut name = script.to_string_lossy().into_owned();
+    if File::open(script).is_err() {
+        // A directory above the spool is closed to the user: the open descriptor still leads there.
+        name = pass_on(&file)
+            .map_err(|e| Refusal::new(failed::BEFORE_JOB, format!("can't pass the script on: {e}")))?;
+        // Lives on in the job.
+        let _kept: i32 = std::os::fd::IntoRawFd::into_raw_fd(OwnedFd::from(file));
+    }
+    let reads_first_line =
+        spec.dialect.is_some() || work.queue.shell_start_mode == ShellStartMode::UnixBehavior;
+    let own = (asked.is_none() && reads_first_line).then(|| interpreter_of(&first_line(&name)?)).flatten();
+    let (program, mut args) = own.unwrap_or_else(|| (shell(), Vec::new()));
+    args.push(name.clone());
+    args.extend(spec.args.iter().cloned());
+    Ok((program, args, name))
+}
+
+fn pass_on(file: &File) -> rustix::io::Result<String> {
+    rustix::io::fcntl_setfd(file.as_fd(), FdFlags::empty())?;
+    Ok(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
+fn first_line(path: &str) -> Option<String> {
+    let mut bytes = Vec::new();
+    File::open(path).ok()?.take(4096).read_to_end(&mut bytes).ok()?;
+    let line = bytes.split(|b| *b == b'\n').next()?;
+    String::from_utf8(line.to_vec()).ok()
+}
+
+/// Interpreter and its one optional argument of a `#!` line.
+fn interpreter_of(line: &str) -> Option<(String, Vec<String>)> {
+    let rest = line.strip_prefix("#!")?.trim();
+    let (program, arg) = rest.split_once([' ', '\t']).unwrap_or((rest, ""));
+    let args = Some(arg.trim()).filter(|a| !a.is_empty()).map(str::to_owned);
+    program.starts_with('/').then(|| (program.to_owned(), args.into_iter().collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_paths_may_name_hosts() {
+        assert_eq!(local_part("/a", "n1"), "/a");
+        assert_eq!(local_part("n2:/b,n1:/a", "n1"), "/a");
+        assert_eq!(local_part("n2:/b,/c", "n1"), "/c");
+        assert_eq!(local_part("a,b.log", "n1"), "a,b.log");
+        assert_eq!(local_part(":/c", "n1"), "/c");
+    }
+
+    #[test]
+    fn the_interpreter_line_is_split_as_the_kernel_does() {
+        assert_eq!(interpreter_of("#!/bin/bash"), Some(("/bin/bash".into(), vec![])));
+        assert_eq!(
+            interpreter_of("#! /usr/bin/env python3 -u"),
+            Some(("/usr/bin/env".into(), vec!["python3 -u".into()]))
+        );
+        assert_eq!(interpreter_of("echo"), None);
+        assert_eq!(interpreter_of("#!bash"), None);
+    }
+}

@@ -1,0 +1,69 @@
+//! What a process that the shepherd starts is to become.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde::{Deserialize, Serialize};
+
+use super::STAGE;
+use super::guard::RunLock;
+use crate::agent::spool::Work;
+use crate::error::{Error, Result};
+use crate::ha::held::Held;
+
+const ROLE_VARIABLE: &str = "BRICKYARD_STAGE";
+/// Names the run's lock file, if it has a guarded one.
+pub(super) const LOCK_VARIABLE: &str = "BRICKYARD_RUN_LOCK";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Role {
+    Job,
+    /// The server of `qrsh -inherit`.
+    Tasks,
+    /// A command of [`Grant::before`](crate::store::grant::Grant::before), by its place there.
+    Before(usize),
+    After {
+        index: usize,
+        job_status: i32,
+    },
+    Checkpoint {
+        job_pid: i32,
+    },
+}
+
+impl Role {
+    /// The role that the shepherd has given to this process.
+    pub fn own() -> Option<Role> {
+        serde_json::from_str(&std::env::var(ROLE_VARIABLE).ok()?).ok()
+    }
+
+    /// The administrator's command that it runs.
+    pub fn hook(self, work: &Work) -> Option<&str> {
+        let line = match self {
+            Role::Job | Role::Tasks => None,
+            Role::Before(index) => work.grant.before.get(index),
+            Role::After { index, .. } => work.grant.after.get(index),
+            Role::Checkpoint { .. } => work.grant.checkpoint.as_ref()?.command.as_ref(),
+        };
+        line.map(String::as_str)
+    }
+
+    /// The command that starts it: this same program, even if its file was replaced meanwhile.
+    pub fn command(self, lock: Option<&RunLock>) -> Result<Command> {
+        let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
+        args.insert(args.len().saturating_sub(1), STAGE.into());
+        let role = serde_json::to_string(&self).map_err(|error| Error::Config(error.to_string()))?;
+        let mut command = Command::new(Path::new("/proc/self/exe"));
+        command
+            .args(args)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .env(ROLE_VARIABLE, role)
+            .env_remove(LOCK_VARIABLE);
+        if let Some(lock) = lock.and_then(RunLock::held).and_then(Held::path_for_children) {
+            command.env(LOCK_VARIABLE, lock);
+        }
+        Ok(command)
+    }
+}

@@ -1,0 +1,118 @@
+//! Large queues for the scheduler's benchmark, which could not submit so many jobs in reasonable time.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::clock::now_ms;
+use crate::config::resources::Value;
+use crate::config::settings::InForce;
+use crate::error::{Error, Result};
+use crate::layout::Layout;
+use crate::plan::planner::{self, Groups, Host, World};
+use crate::plan::request::Parallel;
+use crate::plan::{JobId, NewJob, Queue, Record, Request};
+use crate::store::disk::Disk;
+use crate::store::{recover, snapshot};
+
+const USERS: u64 = 20;
+const HOST_SLOTS: u32 = 16;
+
+pub(crate) fn job(id: u64, uid: u32, owner: &str) -> NewJob {
+    NewJob {
+        id: JobId(id),
+        name: format!("job{id}"),
+        owner: owner.into(),
+        uid,
+        group: "staff".into(),
+        submitted_ms: 0,
+        array: None,
+        task_limit: 0,
+        priority: 0,
+        rerun: None,
+        hold: false,
+        account: "sge".into(),
+        digest: "0".repeat(64),
+        system_hold: false,
+        request: Arc::default(),
+        waits: Default::default(),
+        notes: Default::default(),
+        overrides: None,
+    }
+}
+
+pub(crate) fn host(slots: u32) -> Host {
+    let memory_bytes = u64::from(slots) << 32;
+    let arch = crate::agent::host::ARCH.into();
+    Host {
+        slots,
+        up: true,
+        arch,
+        cores: slots,
+        memory_bytes,
+        available_bytes: memory_bytes,
+        ..Host::default()
+    }
+}
+
+/// Adds jobs of 20 users, with 10 time limits and 4 memory sizes. One job in seven has 8 slots, and one in 101 has 64.
+fn add_jobs(queue: &mut Queue, count: u64) -> Result<()> {
+    let first = queue.accepted.first_gap(1);
+    for id in first..first + count {
+        let hard = [("h_rt", 3600 * (1 + id / USERS % 10)), ("h_vmem", 1 << (30 + id / 3 % 4))];
+        let slots = [(101, "mpi", 64), (7, "smp", 8)].into_iter().find(|(every, ..)| id % every == 0);
+        let request = Request {
+            hard: hard.map(|(name, amount)| (name.to_owned(), Value::Amount(amount))).into(),
+            parallel: slots.map(|(_, name, slots)| Parallel::new(name, slots, slots)),
+            ..Request::default()
+        };
+        let user = id % USERS;
+        let new = job(id, 60_000 + user as u32, &format!("user{user}"));
+        apply(
+            queue,
+            &Record::Submitted(NewJob { request: Arc::new(request), submitted_ms: now_ms(), ..new }),
+        )?;
+    }
+    Ok(())
+}
+
+fn apply(queue: &mut Queue, record: &Record) -> Result<()> {
+    queue.apply(record).map(drop).map_err(|contradiction| Error::Law { seq: 0, reason: contradiction.0 })
+}
+
+/// Puts waiting jobs into a control directory that no master has used. They have no scripts, so they cannot run.
+///
+/// # Errors
+/// The directory has been used, or cannot be written.
+pub fn fill(root: &Path, jobs: u64) -> Result<()> {
+    let layout = Layout::new(root);
+    let mut found = recover::view(&layout)?;
+    if found.term > 0 || !found.queue.accepted.is_empty() {
+        return Err(Error::Config(format!("{} has been used by a master", root.display())));
+    }
+    add_jobs(&mut found.queue, jobs)?;
+    snapshot::publish(&Disk::default(), &layout, 0, 0, &found.queue)
+}
+
+/// Times planning passes under the settings of a control directory, each with `jobs` waiting jobs. The first pass finds
+/// the hosts of 16 slots idle. The last finds them so full that it starts nothing.
+///
+/// # Errors
+/// The settings cannot be read.
+pub fn time_passes(root: &Path, jobs: u64, hosts: u32) -> Result<Vec<Duration>> {
+    let settings = InForce::load(&Layout::new(root))?.settings;
+    let hosts = (0..hosts).map(|number| (format!("node{number:03}"), host(HOST_SLOTS))).collect();
+    let (mut queue, groups, mut times) = (Queue::default(), Groups::new(), Vec::new());
+    let mut missing = jobs;
+    while missing > 0 {
+        add_jobs(&mut queue, missing)?;
+        let begun = Instant::now();
+        let world =
+            World { queue: &queue, settings: &settings, hosts: &hosts, groups: &groups, now_ms: now_ms() };
+        let records = planner::plan(world);
+        times.push(begun.elapsed());
+        missing = records.iter().filter(|record| matches!(record, Record::Dispatched { .. })).count() as u64;
+        records.iter().try_for_each(|record| apply(&mut queue, record))?;
+    }
+    Ok(times)
+}
