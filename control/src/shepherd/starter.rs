@@ -152,7 +152,10 @@ fn change_directory(places: &mut Places, role: Role) -> Result<(), Refusal> {
         // A job need not use its other hosts' files at all.
         Err(_) if role == Role::Tasks => places.cwd.clone_from(&places.tmpdir),
         Err(e) => {
-            return Err(Refusal::new(failed::CHDIR, format!("can't change to directory {}: {e}", places.cwd)));
+            return Err(Refusal::new(
+                failed::CHDIR,
+                format!("can't change to directory {}: {e}", places.cwd),
+            ));
         }
         Ok(()) => {}
     }

@@ -1,12 +1,13 @@
 //! A cluster in a temporary directory: its processes, and how tests talk to it.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 /// Longest wait for anything.
-pub const DEADLINE: Duration = Duration::from_secs(30);
+pub const DEADLINE: Duration = Duration::from_secs(60);
 
 /// uid and gid of the user and group that own nothing.
 pub const NOBODY: u32 = 65534;
@@ -24,6 +25,8 @@ pub struct Cluster {
     dir: tempfile::TempDir,
     pub master: Option<Child>,
     pub agent: Option<Child>,
+    /// The agents of the hosts other than `node1`.
+    hosts: BTreeMap<String, Child>,
     slots: u32,
 }
 
@@ -65,7 +68,7 @@ impl Cluster {
         // Jobs of other users must reach it.
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(dir.path(), open).unwrap();
-        let cluster = Cluster { dir, master: None, agent: None, slots };
+        let cluster = Cluster { dir, master: None, agent: None, hosts: BTreeMap::new(), slots };
         std::fs::create_dir_all(cluster.work()).unwrap();
         let status = Command::new(exe()).arg("init").arg(cluster.root()).status().unwrap();
         assert!(status.success());
@@ -77,8 +80,24 @@ impl Cluster {
             std::fs::set_permissions(open_to_all, mode).unwrap();
         }
         let queue = format!("[[queue]]\nname = \"all.q\"\ntmpdir = {:?}\n", tmp.to_str().unwrap());
-        std::fs::write(cluster.root().join("config/queues.toml"), queue).unwrap();
+        cluster.configure("queues.toml", &queue);
         cluster
+    }
+
+    /// With a master, an agent, and the queue of a new cluster. [`Cluster::new`] has the queue of release 0.1.0.
+    pub fn stock(slots: u32) -> Cluster {
+        let cluster = Cluster::running(slots);
+        let stock = include_str!("../../src/config/stock/queues.toml");
+        cluster.configure("queues.toml", &stock.replace("\"/tmp\"", &format!("{:?}", cluster.tmp())));
+        cluster
+    }
+
+    /// Replaces a configuration file in one step.
+    pub fn configure(&self, name: &str, text: &str) {
+        let new = self.dir.path().join(name);
+        std::fs::write(&new, text)
+            .and_then(|()| std::fs::rename(new, self.root().join("config").join(name)))
+            .unwrap();
     }
 
     /// With a master and an agent of that many slots.
@@ -127,17 +146,36 @@ impl Cluster {
         self.master = Some(child.unwrap());
     }
 
-    pub fn start_agent(&mut self) {
-        let log = self.log("agent.log");
-        let child = Command::new(exe())
-            .arg("agent")
-            .args([self.root(), self.spool()])
-            .arg(self.slots.to_string())
+    fn spawn_agent(&self, host: &str, spool: PathBuf, slots: u32) -> Child {
+        let mut agent = Command::new(exe());
+        agent.arg("agent").args([self.root(), spool]).args([&slots.to_string(), host]);
+        agent
             .env("SECRET_OF_THE_AGENT", "1")
             .stdin(Stdio::null())
-            .stderr(log)
-            .spawn();
-        self.agent = Some(child.unwrap());
+            .stderr(self.log("agent.log"))
+            .spawn()
+            .unwrap()
+    }
+
+    pub fn start_agent(&mut self) {
+        self.agent = Some(self.spawn_agent("node1", self.spool(), self.slots));
+    }
+
+    pub fn start_host(&mut self, host: &str, slots: u32) {
+        let agent = self.spawn_agent(host, self.dir.path().join(format!("spool.{host}")), slots);
+        self.hosts.insert(host.to_owned(), agent);
+        eventually("the host is known", || self.root().join("status").join(host).exists().then_some(()));
+    }
+
+    pub fn kill_host(&mut self, host: &str) {
+        kill(self.hosts.remove(host));
+    }
+
+    /// The directories of the runs in all agents' spools.
+    fn runs(&self) -> Vec<PathBuf> {
+        let list =
+            |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        list(self.dir.path().to_owned()).flat_map(|spool| list(spool.join("runs"))).collect()
     }
 
     pub fn kill_master(&mut self) {
@@ -163,16 +201,42 @@ impl Cluster {
         self.command(words).output().unwrap().into()
     }
 
-    /// A `q` command of the user `nobody`. The kernel's link to this program needs no way through its directories.
+    /// A bash script that has the `q` commands, and ends at the first failure.
+    pub fn sh(&self, script: &str) -> Said {
+        let functions = brickyard_control::cli::COMMANDS
+            .map(|(name, _)| format!("{name}() {{ \"$0\" {name} \"$@\"; }}\n"));
+        let mut bash = Command::new("bash");
+        bash.args(["-ec", &(functions.concat() + script)]).arg(exe()).current_dir(self.work());
+        bash.env("BRICKYARD_ROOT", self.dir.path())
+            .env_remove("VISUAL")
+            .stdin(Stdio::null())
+            .output()
+            .unwrap()
+            .into()
+    }
+
+    /// The output of one that has to succeed.
+    #[track_caller]
+    pub fn ok(&self, script: &str) -> String {
+        let said = self.sh(script);
+        assert_eq!(said.code, 0, "{script}: {said:?}\n{}", self.logs());
+        said.out
+    }
+
     pub fn say_as_nobody(&self, words: &[&str]) -> Said {
+        self.say_as(NOBODY, words)
+    }
+
+    /// A `q` command of another user. The kernel's link to this program needs no way through its directories.
+    pub fn say_as(&self, uid: u32, words: &[&str]) -> Said {
         let mut command = Command::new("/proc/self/exe");
         command
             .args(words)
             .current_dir(self.work())
             .env("BRICKYARD_ROOT", self.dir.path())
             .stdin(Stdio::null());
-        std::os::unix::process::CommandExt::uid(&mut command, NOBODY);
-        std::os::unix::process::CommandExt::gid(&mut command, NOBODY);
+        std::os::unix::process::CommandExt::uid(&mut command, uid);
+        std::os::unix::process::CommandExt::gid(&mut command, uid);
         command.output().unwrap().into()
     }
 
@@ -260,6 +324,20 @@ impl Cluster {
         panic!("job {id} is {last:?}, not {state}\n{}", self.logs());
     }
 
+    #[track_caller]
+    pub fn wait_gone(&self, id: u64) {
+        let begin = Instant::now();
+        while !self.states(id).is_empty() {
+            assert!(
+                begin.elapsed() < DEADLINE,
+                "{}\n{}",
+                self.say(&["qstat", "-j", &id.to_string()]).out,
+                self.logs()
+            );
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
     /// What the processes had to say, for a failing test.
     pub fn logs(&self) -> String {
         let read = |p: &Path| std::fs::read_to_string(p).unwrap_or_default();
@@ -267,8 +345,8 @@ impl Cluster {
         for name in ["master.log", "agent.log"] {
             out.push_str(&format!("--- {name}\n{}", read(&self.dir.path().join(name))));
         }
-        for run in std::fs::read_dir(self.spool().join("runs")).into_iter().flatten().flatten() {
-            out.push_str(&format!("--- {}\n{}", run.path().display(), read(&run.path().join("log"))));
+        for run in self.runs() {
+            out.push_str(&format!("--- {}\n{}", run.display(), read(&run.join("log"))));
         }
         out
     }
@@ -284,16 +362,17 @@ pub fn kill(child: Option<Child>) {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Ask every job's supervisor to end before the files go.
-        for run in std::fs::read_dir(self.spool().join("runs")).into_iter().flatten().flatten() {
-            let _gone_is_fine = std::fs::write(run.path().join("kill"), b"");
-        }
         self.kill_master();
         self.kill_agent();
+        std::mem::take(&mut self.hosts).into_values().for_each(|agent| kill(Some(agent)));
+        // Ask every job's supervisor to end before the files go.
+        for run in self.runs() {
+            let _gone_is_fine = std::fs::write(run.join("kill"), b"");
+        }
         let begin = Instant::now();
         let locked = |p: &Path| File::open(p.join("lock")).is_ok_and(|f| f.try_lock().is_err());
-        for run in std::fs::read_dir(self.spool().join("runs")).into_iter().flatten().flatten() {
-            while locked(&run.path()) && begin.elapsed() < DEADLINE {
+        for run in self.runs() {
+            while locked(&run) && begin.elapsed() < DEADLINE {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }

@@ -593,13 +593,13 @@ fn wrong_input_is_refused_in_one_clear_line() {
     let c = Cluster::new(1);
     let script = c.script("s.sh", "true\n");
     let bad = c.script("bad.sh", "#$ -bogus\n");
-    let digit = c.script("7up.sh", "true\n");
+    let digit = c.script("7.1", "true\n");
     for (words, want) in [
         (&["qsub", "-zz", &script][..], "unknown option \"-zz\""),
         (&["qsub", "/no/such/script"], "can't read script /no/such/script"),
         (&["qsub", "/tmp"], "it is a directory"),
         (&["qsub", &bad], "line 1 of the script: unknown option \"-bogus\""),
-        (&["qsub", &digit], "cannot start with a digit"),
+        (&["qsub", &digit], "would be read as a job number"),
         (&["qsub", "-t", "0-3", &script], "not a valid range"),
         (&["qsub", "-t", "3-1", &script], "not a valid range"),
         (&["qsub", "-t", "x", &script], "not a valid range"),
@@ -607,14 +607,15 @@ fn wrong_input_is_refused_in_one_clear_line() {
         (&["qsub", "-sync", "perhaps", &script], "y or n"),
         (&["qsub", "-N", "a/b", &script], "not allowed in the job name"),
         (&["qsub", "-q", "nosuch", &script], "requests unknown queue \"nosuch\""),
-        (&["qsub", "-pe", "mpi", "4", &script], "isn't supported by this release"),
+        (&["qsub", "-pe", "x", "4", &script], "parallel environment \"x\" does not exist"),
+        (&["qsub", "-ar", "4", &script], "isn't supported"),
         (&["qsub", "-b", "y"], "needs a command"),
         (&["qsub", "-N"], "needs a value"),
         (&["qsub"], "standard input is empty"),
         (&["qstat", "-zz"], "unknown option"),
         (&["qstat", "-s", "x"], "letters of prshza"),
         (&["qstat", "-g", "x"], "c or d"),
-        (&["qstat", "-j", "7x"], "neither a job number nor a job name"),
+        (&["qstat", "-j", "7."], "neither a job number nor a job name"),
         (&["qdel"], "which job?"),
         (&["qdel", "-zz"], "unknown option"),
         (&["qdel", "0"], "neither a job number"),
@@ -626,7 +627,7 @@ fn wrong_input_is_refused_in_one_clear_line() {
         (&["qmod", "-cj"], "which job?"),
         (&["qhold"], "which job?"),
         (&["qhold", "-zz"], "unknown option"),
-        (&["qrls", "-h", "s", "1"], "user hold"),
+        (&["qrls", "-h", "x", "1"], "user hold"),
         (&["qstat", "-j", "99"], "do not exist: 99"),
         (&["qacct", "-zz"], "unknown option"),
         (&["qacct", "-j", "99"], "job id 99 not found"),
@@ -636,7 +637,7 @@ fn wrong_input_is_refused_in_one_clear_line() {
         let lines: Vec<&str> = said.err.lines().collect();
         assert!(lines[0].contains(want), "{words:?}: {said:?}");
         // A job that isn't taken as it is asked for is told in Grid Engine's two lines, all else in one.
-        let not_taken = ["-q", "7up.sh"].iter().any(|w| words[1..].iter().any(|word| word.ends_with(w)))
+        let not_taken = ["-q", "-pe", "7.1"].iter().any(|w| words[1..].iter().any(|word| word.ends_with(w)))
             || words.contains(&"a/b");
         if not_taken {
             assert!(lines.len() == 2 && lines[0].starts_with("Unable to run job: "), "{words:?}: {said:?}");
@@ -782,7 +783,7 @@ fn the_users_page_is_true() {
 
 fn every_command_has_help() {
     let c = Cluster::new(1);
-    for name in ["qsub", "qstat", "qdel", "qacct", "qhold", "qrls", "qmod"] {
+    for (name, _) in brickyard_control::cli::COMMANDS {
         for flag in ["--help", "-help"] {
             let said = c.say(&[name, flag]);
             assert_eq!((said.code, said.err.as_str()), (0, ""), "{name} {flag}");

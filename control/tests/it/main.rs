@@ -6,10 +6,16 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod cases;
 mod cluster;
+mod commands;
 mod crash;
 mod hostile;
+mod job_control;
 mod jobs;
+mod limits;
+mod parallel;
+mod reference;
 
 use std::ffi::OsString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,14 +25,10 @@ use std::time::Instant;
 
 use brickyard_control::{AgentConfig, MasterConfig, Stop, agent, cli, layout, master, shepherd};
 
-const TESTS: &[(&str, fn())] = &[];
-
 fn tests() -> Vec<(&'static str, fn())> {
-    let mut all = TESTS.to_vec();
-    all.extend(jobs::TESTS);
-    all.extend(hostile::TESTS);
-    all.extend(crash::TESTS);
-    all
+    let features =
+        [cases::TESTS, commands::TESTS, job_control::TESTS, limits::TESTS, parallel::TESTS, reference::TESTS];
+    [jobs::TESTS, hostile::TESTS, crash::TESTS].into_iter().chain(features).flatten().copied().collect()
 }
 
 fn main() -> ExitCode {

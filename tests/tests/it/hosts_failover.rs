@@ -270,6 +270,17 @@ fn jobs_flow_between_mounts_and_past_dead_masters() -> Result<()> {
     let begun = Instant::now();
     fleet.nodes[0].sh(&format!("for n in $(seq {JOBS}); do {QSUB} -h true; done"))?;
     figure::record("submissions by one client", JOBS as f64 / begun.elapsed().as_secs_f64(), "/s")?;
+    let begun = Instant::now();
+    fleet.nodes[0].sh(&format!(
+        "for c in $(seq 8); do for n in $(seq {}); do {QSUB} -N burst -h true; done & done; wait",
+        JOBS / 8
+    ))?;
+    figure::record(
+        "submissions by eight clients",
+        (JOBS / 8 * 8) as f64 / begun.elapsed().as_secs_f64(),
+        "/s",
+    )?;
+    fleet.nodes[0].sh("brickyard qdel burst")?;
     fleet.nodes[0].until(&format!("echo $(ls {ROOT}/jobs/incoming | wc -l) left"), "0 left")?;
     let begun = Instant::now();
     fleet.nodes[0].sh("brickyard qrls -u root")?;

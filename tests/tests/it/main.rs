@@ -17,6 +17,7 @@ mod hosts_appends;
 mod hosts_behind;
 mod hosts_birth;
 mod hosts_chaos;
+mod hosts_clients;
 mod hosts_disks;
 mod hosts_estates;
 mod hosts_failover;

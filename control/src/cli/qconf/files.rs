@@ -119,6 +119,10 @@ impl Files {
         found.ok_or_else(|| Failure::new(format!("the {} \"{name}\" does not exist", kind.noun)))
     }
 
+    fn trailing(&self) -> &str {
+        self.document.trailing().as_str().unwrap_or_default()
+    }
+
     /// Adds, replaces or removes an entry.
     pub fn put(&mut self, kind: &Kind, name: &str, table: Option<Table>) {
         let mut tables = self.tables(kind);
@@ -127,11 +131,23 @@ impl Files {
             (Some(place), Some(table)) => {
                 tables.get_mut(place).into_iter().for_each(|old| *old = table.clone())
             }
-            (Some(place), None) => _ = tables.remove(place),
+            (Some(place), None) => {
+                // The comments above an entry may be about the whole file.
+                let above = prefix(&tables.remove(place));
+                match tables.get_mut(place) {
+                    Some(next) => {
+                        let own = prefix(next);
+                        next.decor_mut().set_prefix(above + own.trim_start());
+                    }
+                    None => {
+                        let trailing = above + self.trailing().trim_start();
+                        self.document.set_trailing(trailing);
+                    }
+                }
+            }
             (None, Some(mut table)) => {
                 // The comments at the end of the file stay above the new entry.
-                let trailing = self.document.trailing().as_str().unwrap_or_default().to_owned();
-                table.decor_mut().set_prefix(format!("{trailing}\n"));
+                table.decor_mut().set_prefix(format!("{}\n\n", self.trailing().trim_end()));
                 self.document.set_trailing("");
                 tables.push(table);
             }
@@ -153,6 +169,11 @@ impl Files {
         disk.publish_with(&dir, self.name, text.as_bytes(), 0o644, finish)?;
         Ok(disk.sync_dir(&dir)?)
     }
+}
+
+/// The comments and empty lines above a table.
+fn prefix(table: &Table) -> String {
+    table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned()
 }
 
 impl Kind {

@@ -112,10 +112,8 @@ pub(super) fn set(table: &mut Table, attribute: &Attribute, text: &str) -> Resul
     if show(table, attribute) == text {
         return Ok(());
     }
-    if attribute.form != Form::Slots
-        && attribute.form != Form::Text
-        && list(text).iter().any(|entry| entry.starts_with('[') && entry.contains('='))
-    {
+    let is_per_host = |entry: &str| entry.trim_start().starts_with('[') && entry.contains('=');
+    if attribute.form != Form::Slots && text.split(',').skip(1).any(is_per_host) {
         return Err("only slots can differ from host to host; use a queue of its own".into());
     }
     let is_none = text.eq_ignore_ascii_case("NONE");

@@ -3,8 +3,9 @@
 //! `priority = weight_priority * (p + 1024) / 2048 + weight_ticket * tickets / most tickets`
 //!
 //! Each user and each project with jobs gets a part of the functional and of the fair-share tickets. A job gets its
-//! user's and its project's parts, each divided by one more than the slots that they use. So every start lowers the
-//! priority of the next job of the same user, and the order has to be worked out while the pass goes on.
+//! user's and its project's parts, each divided by `2 * slots in use + 1`. This is the Sainte-Laguë method, which rounds
+//! each part to the nearest slot. Every start lowers the priority of the same user's next job, so the pass has to work
+//! out the order as it goes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -120,7 +121,7 @@ impl<'a> Tickets<'a> {
     /// The functional and the fair-share tickets of the next job to start.
     fn of(&self, new: &NewJob) -> (f64, f64) {
         accounts(new).filter_map(|account| self.standings.get(&account)).fold((0.0, 0.0), |sum, standing| {
-            let divisor = f64::from(standing.slots) + 1.0;
+            let divisor = 2.0 * f64::from(standing.slots) + 1.0;
             (sum.0 + standing.functional / divisor, sum.1 + standing.fair_share / divisor)
         })
     }

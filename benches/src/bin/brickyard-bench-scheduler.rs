@@ -1,0 +1,132 @@
+//! The scheduler with large queues: planning passes, `qstat`, and the master's memory.
+
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+use control::{layout, synthetic};
+use rustix::process::{Pid, Signal};
+
+const SAMPLES: usize = 11;
+const MASTER_WITHIN: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Parser)]
+#[command(about = "The scheduler with large queues")]
+struct Options {
+    /// The `brickyard` program
+    #[arg(long)]
+    program: PathBuf,
+    /// An empty directory for a cluster and its mount
+    #[arg(long)]
+    dir: PathBuf,
+}
+
+/// A role of the program. It is stopped in good order when this is dropped.
+struct Role(Child);
+
+impl Drop for Role {
+    fn drop(&mut self) {
+        let stopped = rustix::process::kill_process(Pid::from_child(&self.0), Signal::TERM);
+        if let Err(error) = stopped.map_err(Into::into).and_then(|()| self.0.wait()) {
+            eprintln!("process {} may still run: {error}", self.0.id());
+        }
+    }
+}
+
+impl Options {
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(args).env("BRICKYARD_LOG", "warn").stdin(Stdio::null());
+        command
+    }
+
+    fn mount(&self) -> Result<(Role, PathBuf)> {
+        let mount = self.dir.join("mnt");
+        std::fs::create_dir_all(&mount)?;
+        let mut up = self.command(&["up", "--shared", "--no-scheduler", "--bricks", "2"]);
+        let mut up = Role(
+            up.arg("--data")
+                .arg(self.dir.join("data"))
+                .arg("--mount")
+                .arg(&mount)
+                .stdout(Stdio::piped())
+                .spawn()?,
+        );
+        let mut line = String::new();
+        BufReader::new(up.0.stdout.as_mut().context("no output")?).read_line(&mut line)?;
+        ensure!(line.starts_with("ready: "), "the cluster has not started");
+        Ok((up, mount))
+    }
+
+    /// The median time of a command, and the lines that it prints.
+    fn time(&self, root: &Path, args: &[&str]) -> Result<(Duration, usize)> {
+        let once = |_| {
+            let (begun, output) = (Instant::now(), self.command(args).env("BRICKYARD_ROOT", root).output()?);
+            ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+            Ok((begun.elapsed(), output.stdout.iter().filter(|byte| **byte == b'\n').count()))
+        };
+        let mut samples = (0..SAMPLES).map(once).collect::<Result<Vec<_>>>()?;
+        samples.sort_unstable();
+        Ok(samples[SAMPLES / 2])
+    }
+
+    /// The master's peak memory in MiB, once it has loaded the queue and written it again.
+    fn master_memory(&self, root: &Path) -> Result<f64> {
+        let snapshot = || std::fs::metadata(root.join("jobs/state")).and_then(|state| state.modified());
+        let (before, begun) = (snapshot()?, Instant::now());
+        let master = Role(self.command(&["master", "--root"]).arg(root).stdout(Stdio::null()).spawn()?);
+        let held = self
+            .command(&["qhold", "-u", "user?"])
+            .env("BRICKYARD_ROOT", root)
+            .stdout(Stdio::null())
+            .status()?;
+        ensure!(held.success(), "qhold has failed");
+        while snapshot()? == before {
+            ensure!(begun.elapsed() < MASTER_WITHIN, "the master writes no snapshot");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        let status = std::fs::read_to_string(format!("/proc/{}/status", master.0.id()))?;
+        let kib = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<f64>().ok());
+        Ok(kib.context("no VmHWM")? / 1024.0)
+    }
+}
+
+fn control_directory(root: PathBuf, jobs: u64) -> Result<PathBuf> {
+    layout::init(&root)?;
+    std::fs::write(root.join("config/scheduler.toml"), "functional_tickets = 10000\n")?;
+    synthetic::fill(&root, jobs)?;
+    Ok(root)
+}
+
+fn report(value: f64, unit: &str, what: &str) {
+    println!("{value:9.1} {unit:<4} {what}");
+}
+
+fn main() -> Result<()> {
+    let options = Options::parse();
+    let (_up, mount) = options.mount()?;
+    let ms = |time: Duration| time.as_secs_f64() * 1e3;
+    let root = control_directory(mount.join("small"), 10_000)?;
+    let passes = synthetic::time_passes(&root, 10_000, 500)?;
+    for (what, time) in
+        [("idle", passes.first()), ("full", passes.last()), ("worst case of filling", passes.iter().max())]
+    {
+        report(
+            ms(*time.context("no pass")?),
+            "ms",
+            &format!("one planning pass, 10,000 jobs, 500 hosts: {what}"),
+        );
+    }
+    for user in ["*", "user1"] {
+        let (time, lines) = options.time(&root, &["qstat", "-u", user])?;
+        report(ms(time), "ms", &format!("qstat -u '{user}' with 10,000 jobs waiting, {lines} lines"));
+    }
+    let memory = options.master_memory(&control_directory(mount.join("large"), 100_000)?)?;
+    report(memory, "MiB", "peak memory of the master with 100,000 jobs waiting");
+    Ok(())
+}
