@@ -106,16 +106,20 @@ impl Changes {
     }
 
     /// Sets or releases holds, by the letters of `qalter -h`.
-    pub fn change_holds(&mut self, job: JobId, letters: &str) {
+    pub fn change_holds(&mut self, meant: Meant, letters: &str) {
+        let job = meant.job;
         let changes =
             letters.chars().map(|letter| (letter.is_lowercase() && letter != 'n', !"uUn".contains(letter)));
         for (hold, system) in changes {
-            match self.attempt(Command::Hold { job, hold, system }) {
+            match self.attempt(Command::Hold { job, hold, system, tasks: meant.tasks() }) {
                 Ok(()) | Err(Refusal::AlreadyDone) => {}
                 Err(refusal) => return self.refuse(job, "modify", refusal, ""),
             }
         }
-        self.say(format!("modified hold of job {job}"));
+        self.say(match meant.range {
+            Some(range) => format!("modified hold of job-array tasks {job}.{range}"),
+            None => format!("modified hold of job {job}"),
+        });
     }
 
     pub fn finish(self, out: &mut Output) -> Result<(), Failure> {

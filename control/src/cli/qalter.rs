@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use super::job_command::Changes;
+use super::job_command::{Changes, Meant};
 use super::options::{self, Options, Tool, Validation};
-use super::{Failure, Output, find, request, run, submit, view, warn};
+use super::{Failure, Output, find, request, run, submit, view};
 use crate::plan::request::Overrides;
 use crate::plan::{Command, JobId, NewJob, Refusal};
 use crate::users;
@@ -32,7 +32,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 fn qalter(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let (options, words) = options::parse(Tool::Alter, args).map_err(Failure::new)?;
     let (mut changes, jobs) = Changes::of_jobs(&words, &options.users)?;
-    options.warnings.iter().for_each(|warning| warn(warning));
+    request::warn_of_pitfalls(&options, &changes.view.settings);
     let overrides = request::overrides(&options, &find::working_directory()?);
     for meant in jobs {
         match meant.range {
@@ -78,7 +78,7 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
         }
     }
     if !options.hold_changes.is_empty() {
-        changes.change_holds(job, &options.hold_changes);
+        changes.change_holds(Meant { job, range: None }, &options.hold_changes);
     }
     Ok(())
 }

@@ -11,14 +11,14 @@ const HOLD_HELP: &str = "\
 usage: qhold [-h u|o|s] [-u USER,...] JOB,...
 
 Holds waiting jobs: they don't begin until qrls releases them. What runs goes on.
-JOB: number, name or pattern. -h o and -h s set a hold that only an operator can release.
+JOB: number, ID.TASKS, name or pattern. -h o and -h s set a hold that only an operator can release.
 ";
 
 const RELEASE_HELP: &str = "\
 usage: qrls [-h u|o|s] [-u USER,...] JOB,...
 
 Releases jobs that qhold or qsub -h has held.
-JOB: number, name or pattern. -h o and -h s release an operator's hold.
+JOB: number, ID.TASKS, name or pattern. -h o and -h s release an operator's hold.
 ";
 
 /// Runs `qhold` with the arguments behind its name.
@@ -47,6 +47,6 @@ fn change(name: &str, args: Vec<String>, out: &mut Output, case: fn(&str) -> Str
         return Err(Failure::new(format!("option -h takes u (user hold), o or s, not {kinds:?}")));
     }
     let (mut changes, jobs) = Changes::of_jobs(&words, &users)?;
-    jobs.iter().for_each(|meant| changes.change_holds(meant.job, &case(&kinds)));
+    jobs.iter().for_each(|meant| changes.change_holds(*meant, &case(&kinds)));
     changes.finish(out)
 }

@@ -5,13 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::options::{Asked, ContextEdit, Options};
-use crate::config::resources::Value;
+use super::warn;
+use crate::config::resources::{self, RESERVE_MEMORY, Value};
 use crate::config::settings::Settings;
 use crate::pattern;
 use crate::plan::admission::Rejection;
 use crate::plan::ids::plain_number;
 use crate::plan::request::{Checkpointing, Overrides};
 use crate::plan::{JobId, NewJob, Queue, Request};
+use crate::shepherd::environment::PLACEHOLDERS;
 
 fn set<T: Clone>(field: &mut T, given: Option<&T>) {
     if let Some(given) = given {
@@ -22,7 +24,15 @@ fn set<T: Clone>(field: &mut T, given: Option<&T>) {
 /// The options about how the job is started. `here` is the directory that relative ones begin in.
 pub(super) fn overrides(options: &Options, here: &str) -> Overrides {
     let directory = |dir: &String| {
-        if dir == "." { here.into() } else { Path::new(here).join(dir).to_string_lossy().into_owned() }
+        // No shell has seen a directive.
+        let below_home =
+            ["~", "$HOME", "${HOME}"].iter().find_map(|home| Path::new(dir).strip_prefix(home).ok());
+        let path = match below_home.zip(std::env::home_dir()) {
+            Some((rest, home)) => home.join(rest),
+            None if dir == "." => here.into(),
+            None => Path::new(here).join(dir),
+        };
+        path.to_string_lossy().into_owned()
     };
     let variable = |(name, value): (&String, &Option<String>)| {
         Some((name.clone(), value.clone().or_else(|| std::env::var(name).ok())?))
@@ -106,14 +116,52 @@ fn requests(
     asked: &[Asked],
     settings: &Settings,
 ) -> Result<(BTreeMap<String, Value>, BTreeSet<String>), Rejection> {
-    let (mut values, mut per_host) = (BTreeMap::new(), BTreeSet::new());
+    let mut all = BTreeMap::new();
     for asked in asked {
         let parsed = settings.parse_request(&asked.name, &asked.value);
         let (name, value) = parsed.map_err(|text| Rejection { text, subject: asked.name.clone() })?;
-        _ = if asked.per_host { per_host.insert(name.clone()) } else { per_host.remove(&name) };
-        values.insert(name, value);
+        all.insert(name, (value, asked));
     }
-    Ok((values, per_host))
+    // Memory has several names. What the job asks for under any of them replaces a default under another.
+    let own = RESERVE_MEMORY.iter().filter_map(|name| all.get(*name)).filter(|(_, asked)| !asked.is_default);
+    if let Some(largest) = own.max_by_key(|(value, _)| value.amount()).cloned() {
+        let defaults = all
+            .iter_mut()
+            .filter(|(name, (_, asked))| asked.is_default && RESERVE_MEMORY.contains(&name.as_str()));
+        defaults.for_each(|(_, default)| *default = largest.clone());
+    }
+    let per_host =
+        all.iter().filter(|(_, (_, asked))| asked.per_host).map(|(name, _)| name.clone()).collect();
+    Ok((all.into_iter().map(|(name, (value, _))| (name, value)).collect(), per_host))
+}
+
+/// Warns of the options that are taken, but do not do what their user probably expects.
+pub(super) fn warn_of_pitfalls(options: &Options, settings: &Settings) {
+    options.warnings.iter().for_each(|warning| warn(warning));
+    for (name, _) in options.soft.iter().filter_map(|asked| settings.resource(&asked.name)) {
+        let is_consumed = settings.resources.get(name).is_some_and(|resource| resource.per.is_some());
+        if is_consumed || resources::builtin(name).is_some_and(|builtin| builtin.is_limit) {
+            warn(&format!("{name} is neither reserved nor enforced after -soft: put -hard before it"));
+        }
+    }
+    let is_unset =
+        |(name, value): &(&String, &Option<String>)| value.is_none() && std::env::var(name).is_err();
+    for (name, _) in options.variables.iter().filter(is_unset) {
+        warn(&format!("-v {name} has no effect: it is not set here (a comma in a value is written \\,)"));
+    }
+    for path in [&options.stdin, &options.stdout, &options.stderr].into_iter().flatten() {
+        let names = path.split('$').skip(1).filter_map(|rest| {
+            rest.trim_start_matches('{')
+                .split(|char: char| !char.is_ascii_alphanumeric() && char != '_')
+                .next()
+        });
+        for name in names.filter(|name| !name.is_empty() && !PLACEHOLDERS.contains(name)) {
+            warn(&format!(
+                "${name} stays as it is in {path}; these are replaced: ${}",
+                PLACEHOLDERS.join(" $")
+            ));
+        }
+    }
 }
 
 /// The numbers in a list of jobs. A name or pattern means the owner's jobs that exist now.

@@ -88,7 +88,7 @@ impl Submitter {
 
     /// Puts the options into a job, and checks it.
     pub fn complete(&self, spec: &mut Spec, options: &Options) -> Result<(), Failure> {
-        options.warnings.iter().for_each(|warning| warn(warning));
+        request::warn_of_pitfalls(options, &self.settings);
         spec.submitted_ms = now_ms();
         spec.array = options.array.or(spec.array);
         spec.hold |= options.hold;

@@ -75,7 +75,7 @@ impl<'a> Start<'a> {
             Some(_) => {
                 let view = super::view::View::load(self.layout.clone())?;
                 let reasons = view.queue.jobs.get(&self.job).map(|job| view.why_waiting(job)).transpose()?;
-                format!("{}; try again later, or wait with -now n", reasons.unwrap_or_default().join("; "))
+                format!("{} (with -now n a job waits)", reasons.unwrap_or_default().join("; "))
             }
         };
         delete(self.layout, self.job)?;
@@ -200,7 +200,10 @@ fn report_end(finished: &Finished) -> Result<(), Failure> {
                         1
                     }
                     Verdict::Done if end.failed == failed::LIMIT => {
-                        writeln!(err, "{what} was killed: it exceeded its limit of time or memory.")?;
+                        writeln!(
+                            err,
+                            "{what} was killed: it exceeded its limit of time or memory (qacct -j {id} says which)."
+                        )?;
                         1
                     }
                     Verdict::Deleted => {

@@ -30,7 +30,8 @@ fn line_of(bytes: &[u8], offset: usize) -> usize {
 /// # Errors
 /// [`Error::Config`] if it is something else; [`Error::Io`] if it cannot be read.
 pub(crate) fn read(path: &Path) -> Result<String> {
-    let mut bytes = Vec::new();
+    // Without room, `read_to_end` begins with many small reads.
+    let mut bytes = Vec::with_capacity(8 << 10);
     if path.is_dir() {
         return Err(refuse(path, None, "it is a directory"));
     }

@@ -222,6 +222,12 @@ pub(crate) fn builtin(name: &str) -> Option<&'static Builtin> {
     BUILTINS.iter().find(|builtin| builtin.name == name)
 }
 
+/// The built-in resource that has this name or alias, in any case.
+pub(crate) fn builtin_called(name: &str) -> Option<&'static Builtin> {
+    let is = |known: &&str| known.eq_ignore_ascii_case(name);
+    BUILTINS.iter().find(|builtin| is(&builtin.name) || builtin.aliases.iter().any(is))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

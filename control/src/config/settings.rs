@@ -10,7 +10,7 @@ use std::path::Path;
 use super::hosts::{self, ALL_HOSTS, HostConfig, HostSet, HostsFile};
 use super::policy::{self, Policy};
 use super::queues::{self, Checkpoint, ParallelEnvironment, QueueConfig, QueuesFile};
-use super::resources::{self, BUILTINS, Kind, Resource, Value};
+use super::resources::{self, Kind, Resource, Value};
 use super::users::{self, Project, UserConfig, UsersFile};
 use super::{MESSAGE_MAX, SLOTS_MAX, file, plain_name};
 use crate::error::{Error, Result};
@@ -163,9 +163,13 @@ impl Settings {
             return Err(format!("it has more than {SLOTS_MAX} slots"));
         }
         normalize("memory", Kind::Memory, &mut host.memory)?;
-        host.resources = self.values(&host.resources, "define it with [[resource]]", |name| {
-            self.resources.contains_key(name)
-        })?;
+        if host.memory.as_ref().and_then(Value::amount).is_some_and(|bytes| bytes < 1 << 20) {
+            return Err("memory is less than 1M: write it with its unit, such as \"64G\"".into());
+        }
+        host.resources =
+            self.values(&host.resources, "only one that a [[resource]] defines can", |name| {
+                self.resources.contains_key(name)
+            })?;
         Ok(())
     }
 
@@ -258,13 +262,9 @@ impl Settings {
 
     /// The proper name and the type of a resource, which may be given by an alias and in any case.
     pub fn resource(&self, name: &str) -> Option<(&str, Kind)> {
-        let is = |known: &str| known.eq_ignore_ascii_case(name);
-        let own = self.resources.values().find(|resource| is(&resource.name));
-        own.map(|resource| (resource.name.as_str(), resource.kind)).or_else(|| {
-            let builtin =
-                BUILTINS.iter().find(|known| is(known.name) || known.aliases.iter().any(|a| is(a)))?;
-            Some((builtin.name, builtin.kind))
-        })
+        let own = self.resources.values().find(|resource| resource.name.eq_ignore_ascii_case(name));
+        own.map(|resource| (resource.name.as_str(), resource.kind))
+            .or_else(|| resources::builtin_called(name).map(|builtin| (builtin.name, builtin.kind)))
     }
 
     /// Reads one entry of `-l`.
@@ -317,8 +317,8 @@ fn normalize(key: &str, kind: Kind, value: &mut Option<Value>) -> Result<(), Str
 }
 
 fn check_resource(resource: &mut Resource) -> Result<(), String> {
-    if resources::builtin(&resource.name.to_ascii_lowercase()).is_some() {
-        return Err("every cluster has this resource already".into());
+    if let Some(builtin) = resources::builtin_called(&resource.name) {
+        return Err(format!("every cluster has this resource already, as {}", builtin.name));
     }
     normalize("total", resource.kind, &mut resource.total)?;
     normalize("default", resource.kind, &mut resource.default)?;
@@ -448,7 +448,13 @@ pub(crate) mod tests {
             (queues::FILE, "[[queue]]\nname = 'a'\nxuser_lists = ['x']", "no access list \"x\""),
             (queues::FILE, "[[queue]]\nname = 'a'\nsubordinates = ['a']", "its own subordinate"),
             (queues::FILE, "[[queue]]\nname = 'a'\nlimits = { h_rt = '1h' }", "h_rt takes seconds"),
-            (hosts::FILE, "[[host]]\nname = 'n'\nresources = { ssd = true }", "define it with [[resource]]"),
+            (
+                hosts::FILE,
+                "[[host]]\nname = 'n'\nresources = { ssd = true }",
+                "only one that a [[resource]] defines",
+            ),
+            (hosts::FILE, "[[resource]]\nname = 'Exclusive'", "has this resource already, as excl"),
+            (hosts::FILE, "[[host]]\nname = 'n'\nmemory = 64", "with its unit"),
             (hosts::FILE, "[[resource]]\nname = 'h_rt'", "every cluster has"),
             (users::FILE, "[[user]]\nname = 'ann'\ndefault_project = 'x'", "no project \"x\""),
             (policy::FILE, "weight_ticket = –1", "not a hyphen"),

@@ -333,8 +333,8 @@ impl World {
                 self.deleted.insert(job);
                 Command::Delete { job, tasks: None, force: false }
             }
-            2 => Command::Hold { job, hold: true, system: false },
-            3 => Command::Hold { job, hold: false, system: false },
+            2 => Command::Hold { job, hold: true, system: false, tasks: None },
+            3 => Command::Hold { job, hold: false, system: false, tasks: None },
             4 | 5 => Command::Suspend { job, tasks: None, on: self.dice.one_in(2) },
             _ => Command::Clear { job, tasks: None },
         };
@@ -376,7 +376,8 @@ impl World {
                 .values()
                 .flat_map(|j| {
                     let job = j.new.id;
-                    let release = j.new.hold.then_some(Command::Hold { job, hold: false, system: false });
+                    let release =
+                        j.new.hold.then_some(Command::Hold { job, hold: false, system: false, tasks: None });
                     let clear = (!j.errors.is_empty()).then_some(Command::Clear { job, tasks: None });
                     release.into_iter().chain(clear)
                 })

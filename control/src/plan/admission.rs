@@ -28,7 +28,7 @@ pub fn selects_host(settings: &Settings, wanted: &str, host: &str) -> bool {
         return groups.any(|(name, group)| pattern::matches(wanted, name) && group.contains(host));
     }
     let short = host.split_once('.').filter(|_| !wanted.contains('.')).map_or(host, |(short, _)| short);
-    pattern::meets(wanted, short)
+    pattern::meets(wanted, short) || wanted.eq_ignore_ascii_case(short)
 }
 
 /// Whether an entry of `-q`, such as `all.q`, `all.q@node1` or `*@@group`, means a queue. Without a host, its part of

@@ -29,6 +29,8 @@ pub enum Command {
         hold: bool,
         #[serde(default, skip_serializing_if = "is_default")]
         system: bool,
+        #[serde(default, skip_serializing_if = "is_default")]
+        tasks: Option<Ranges>,
     },
     Clear {
         job: JobId,
@@ -111,11 +113,17 @@ impl Queue {
                     at_ms: now_ms,
                 })
             }
-            Command::Hold { job, hold, system: false } => {
-                require(self.job_of(actor, *job)?.new.hold != *hold, Refusal::AlreadyDone)?;
-                Ok(Record::Held { job: *job, hold: *hold })
+            Command::Hold { job, hold, system: false, tasks } => {
+                let old = self.job_of(actor, *job)?;
+                let (whole, single) = old.holds_after(*hold, tasks.as_ref());
+                require(whole != old.new.hold || single != old.held, Refusal::AlreadyDone)?;
+                Ok(Record::Held { job: *job, hold: *hold, tasks: tasks.clone() })
             }
-            Command::Hold { job, hold, system: true } => {
+            Command::Hold { job, hold, system: true, tasks } => {
+                require(
+                    tasks.is_none(),
+                    Refusal::Invalid("denied: an operator's hold is for a whole job".into()),
+                )?;
                 let new = &self.job_of(actor, *job)?.new;
                 require(actor.is_operator, Refusal::NotPermitted)?;
                 require(new.system_hold != *hold, Refusal::AlreadyDone)?;
@@ -127,9 +135,13 @@ impl Queue {
                 Ok(Record::Cleared { job: *job, tasks: tasks.clone() })
             }
             Command::Suspend { job, tasks, on } => {
-                let keys =
-                    runs(self.job_of(actor, *job)?, tasks.as_ref(), |run| run.suspension_asked != *on)?;
-                Ok(Record::SuspensionAsked { keys, on: *on })
+                let (job, by_operator) = (self.job_of(actor, *job)?, *on && actor.is_operator);
+                let is_own = job.runs_among(tasks.as_ref()).all(|(_, run)| !run.suspended_by_operator);
+                require(is_own || actor.is_operator, Refusal::NotPermitted)?;
+                let keys = runs(job, tasks.as_ref(), |run| {
+                    (run.suspension_asked, run.suspended_by_operator) != (*on, by_operator)
+                })?;
+                Ok(Record::SuspensionAsked { keys, on: *on, by_operator })
             }
             Command::Reschedule { job, tasks, force } => {
                 let job = self.job_of(actor, *job)?;
@@ -173,7 +185,7 @@ impl Queue {
             overrides,
             ..old.clone()
         };
-        require(actor.is_operator || new.priority <= old.priority.max(0), Refusal::NotPermitted)?;
+        require(actor.is_operator || new.priority <= old.priority, Refusal::NotPermitted)?;
         // These decide what runs under the owner's uid, and which files it writes.
         let starts_alike = new.overrides == old.overrides && new.name == old.name;
         require(starts_alike || actor.uid == old.uid || actor.uid == 0, Refusal::NotPermitted)?;

@@ -76,6 +76,13 @@ pub struct TaskRange {
 }
 
 impl TaskRange {
+    /// The first and the last place of the tasks among the numbers `first..=last`.
+    pub(super) fn places(&self, first: u64, last: u64) -> Option<(u64, u64)> {
+        let from = first.saturating_sub(self.first).div_ceil(self.step);
+        let to = last.min(self.last).checked_sub(self.first)? / self.step;
+        (from <= to).then_some((from, to))
+    }
+
     /// What a job that isn't an array has.
     pub const SINGLE: TaskRange = TaskRange { first: 1, last: 1, step: 1 };
 

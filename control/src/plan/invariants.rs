@@ -28,7 +28,7 @@ fn command() -> impl Strategy<Value = Command> {
         let (job, tasks) = (JobId(job), only.map(|task| Ranges::from(vec![(task, task)])));
         match kind {
             0 => Command::Delete { job, tasks, force: flag },
-            1 => Command::Hold { job, hold: flag, system: false },
+            1 => Command::Hold { job, hold: flag, system: false, tasks: None },
             2 => Command::Suspend { job, tasks, on: flag },
             3 => Command::Reschedule { job, tasks, force: flag },
             _ => Command::Clear { job, tasks },
@@ -153,7 +153,7 @@ proptest! {
         bench.hosts.insert("h0".into(), host(3));
         for _ in 0..200 {
             for job in bench.queue.jobs.keys().copied().collect::<Vec<_>>() {
-                _ = bench.command(0, &Command::Hold { job, hold: false, system: false });
+                _ = bench.command(0, &Command::Hold { job, hold: false, system: false, tasks: None });
                 _ = bench.command(0, &Command::Clear { job, tasks: None });
             }
             bench.dispatch();
@@ -266,8 +266,27 @@ fn qalter_gives_nobody_a_right_that_they_lack() {
     );
     assert_eq!(bench.queue.jobs[&first].new, NewJob { priority: 5, ..old });
     let switch = Command::Switch { queue: "all.q".into(), host: None, switch: Switch::Disabled(true) };
-    for command in [switch, Command::Hold { job: first, hold: true, system: true }] {
+    for command in [switch, Command::Hold { job: first, hold: true, system: true, tasks: None }] {
         assert_eq!(bench.command(1000, &command), Err(Refusal::NotPermitted));
         assert!(bench.command(1002, &command).is_ok());
+    }
+}
+
+#[test]
+fn an_owner_cannot_undo_what_an_operator_has_done() {
+    let mut bench = Bench::with_hosts(&[], &[("a", 1)]);
+    let job = bench.submit(new_job(1, None));
+    bench.dispatch();
+    let old = bench.queue.jobs[&job].new.clone();
+    let priority = |priority| Command::Alter(Box::new(NewJob { priority, ..old.clone() }));
+    let suspend = |on| Command::Suspend { job, tasks: None, on };
+    for (uid, command) in
+        [(old.uid, suspend(true)), (old.uid, suspend(false)), (0, suspend(true)), (0, priority(-500))]
+    {
+        assert!(bench.command(uid, &command).is_ok(), "{command:?}");
+    }
+    for command in [suspend(false), priority(0)] {
+        assert_eq!(bench.command(old.uid, &command), Err(Refusal::NotPermitted));
+        assert!(bench.command(0, &command).is_ok());
     }
 }

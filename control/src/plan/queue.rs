@@ -122,14 +122,27 @@ impl Job {
     pub fn new(new: NewJob) -> Job {
         let mut waiting = Ranges::default();
         waiting.insert_range(0, new.tasks().count() - 1);
-        let (runs, errors, attempts, bad_ends) = Default::default();
-        Job { new, waiting, runs, errors, attempts, over: 0, bad_ends, reserved: false }
+        let (held, runs, errors, attempts, bad_ends) = Default::default();
+        Job { new, waiting, held, runs, errors, attempts, over: 0, bad_ends, reserved: false }
     }
 
     /// Its runs that a command means.
     pub fn runs_among<'a>(&'a self, tasks: Option<&'a Ranges>) -> impl Iterator<Item = (RunKey, &'a Run)> {
         let runs = self.runs.iter().filter(move |(task, _)| is_meant(**task, tasks));
         runs.map(|(task, run)| (RunKey { job: self.new.id, task: *task, run: run.run }, run))
+    }
+
+    /// The user hold of the whole job and those of single tasks, after `qhold` or `qrls`.
+    pub(super) fn holds_after(&self, hold: bool, tasks: Option<&Ranges>) -> (bool, Ranges) {
+        let Some(tasks) = tasks else { return (hold, Ranges::default()) };
+        let (range, mut held) = (self.new.tasks(), self.held.clone());
+        if self.new.hold {
+            held.insert_range(0, range.count() - 1);
+        }
+        for (first, last) in tasks.intervals().filter_map(|(first, last)| range.places(first, last)) {
+            if hold { held.insert_range(first, last) } else { held.remove_range(first, last) }
+        }
+        if held.len() == range.count() { (true, Ranges::default()) } else { (false, held) }
     }
 
     fn run_mut(&mut self, key: RunKey) -> Result<&mut Run, Contradiction> {
@@ -174,6 +187,7 @@ impl Job {
             allocation,
             evicting: false,
             suspension_asked: false,
+            suspended_by_operator: false,
             suspension: None,
             ended_on: Vec::new(),
         };
@@ -325,7 +339,9 @@ impl Queue {
             }
             Record::Abandoned { job } => self.use_up(*job).map(|()| Vec::new()),
             Record::Altered(new) => self.edit(new.id, |job| (job.new, job.reserved) = (new.clone(), false)),
-            Record::Held { job, hold } => self.edit(*job, |job| job.new.hold = *hold),
+            Record::Held { job, hold, tasks } => {
+                self.edit(*job, |job| (job.new.hold, job.held) = job.holds_after(*hold, tasks.as_ref()))
+            }
             Record::Cleared { job, tasks } => self.edit(*job, |job| job.clear(tasks.as_ref())),
             Record::Reserved { job } => self.edit(*job, |job| job.reserved = true),
             Record::OwnerNamed { job, owner, group } => {
@@ -347,9 +363,9 @@ impl Queue {
             Record::Started { key, at_ms } => {
                 self.edit_runs(&[*key], None, |run| (run.phase, run.since_ms) = (Phase::Running, *at_ms))
             }
-            Record::SuspensionAsked { keys, on } => {
-                self.edit_runs(keys, None, |run| run.suspension_asked = *on)
-            }
+            Record::SuspensionAsked { keys, on, by_operator } => self.edit_runs(keys, None, |run| {
+                (run.suspension_asked, run.suspended_by_operator) = (*on, *by_operator)
+            }),
             Record::Suspended { key, cause } => {
                 self.edit_runs(&[*key], Some(Order::Suspend), |run| run.suspension = *cause)
             }

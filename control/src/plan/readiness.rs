@@ -20,13 +20,14 @@ impl Queue {
         id < before.new.id && !self.accepted.contains(id.0)
     }
 
-    /// The waiting tasks that no other job holds, by their place in the array.
+    /// The waiting tasks that have no hold of their own and that no other job holds, by their place in the array.
     pub fn unblocked(&self, job: &Job) -> Ranges {
         let arrays = &job.new.waits.arrays;
         if self.predecessors(job).next().is_some() || arrays.iter().any(|id| self.is_on_its_way(*id, job)) {
             return Ranges::default();
         }
         let (mut free, own) = (job.waiting.clone(), job.new.tasks());
+        job.held.intervals().for_each(|(first, last)| free.remove_range(first, last));
         for other in arrays.iter().filter_map(|id| self.jobs.get(id)) {
             let theirs = other.new.tasks();
             let waiting =

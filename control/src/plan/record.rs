@@ -296,7 +296,7 @@ pub enum Record {
         half_life_s: u64,
     },
     /// `qmod -sj` or `qmod -usj`.
-    SuspensionAsked { keys: Vec<RunKey>, on: bool },
+    SuspensionAsked { keys: Vec<RunKey>, on: bool, by_operator: bool },
     /// The run's hosts are to stop it, or to let it go on.
     Suspended { key: RunKey, cause: Option<Suspension> },
     /// The runs are to end and be queued again.
@@ -323,6 +323,9 @@ pub enum Record {
         job: JobId,
         /// Set?
         hold: bool,
+        /// `None`: all.
+        #[serde(default, skip_serializing_if = "is_default")]
+        tasks: Option<Ranges>,
     },
     /// The error state of tasks was cleared.
     Cleared {
@@ -382,6 +385,9 @@ pub struct Run {
     /// `qmod -sj` is in force.
     #[serde(default, skip_serializing_if = "is_default")]
     pub suspension_asked: bool,
+    /// Then only an operator can resume it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub suspended_by_operator: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub suspension: Option<Suspension>,
     /// The hosts on which it is over, in the order of their reports.
@@ -433,6 +439,9 @@ pub struct Job {
     pub new: NewJob,
     /// Tasks that wait, by their place in the array counted from 0.
     pub waiting: Ranges,
+    /// The places of the tasks that have a user hold of their own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub held: Ranges,
     /// Tasks that run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<TaskId, Run>,

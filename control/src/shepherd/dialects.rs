@@ -25,10 +25,28 @@ fn own_slots(work: &Work) -> u32 {
     work.grant.hosts.iter().find(|(host, _)| *host == work.host).map_or(1, |(_, slots)| *slots)
 }
 
+/// The processes that an MPI launcher is to start on each host. A job may have more slots than that.
+pub(super) fn ranks(work: &Work) -> Vec<(String, u32)> {
+    let mut hosts = work.hosts();
+    match &work.spec.dialect {
+        Some(Dialect::Slurm(slurm)) => {
+            hosts.iter_mut().for_each(|(_, slots)| *slots /= slurm.cpus_per_task.unwrap_or(1).max(1));
+            let room: u32 = hosts.iter().map(|(_, ranks)| ranks).sum();
+            for _ in slurm.tasks.unwrap_or(room)..room {
+                hosts.iter_mut().map(|(_, ranks)| ranks).max().into_iter().for_each(|most| *most -= 1);
+            }
+        }
+        Some(Dialect::Pbs(Pbs { ranks_per_host: Some(ranks), .. })) => {
+            hosts.iter_mut().for_each(|(_, slots)| *slots = (*slots).min(*ranks));
+        }
+        _ => {}
+    }
+    hosts
+}
+
 fn of_slurm(work: &Work, slurm: &Slurm) -> Variables {
-    let (spec, hosts, threads) = (&work.spec, work.hosts(), slurm.cpus_per_task.unwrap_or(1).max(1));
+    let (spec, hosts, ranks) = (&work.spec, work.hosts(), ranks(work));
     let list = |each: &dyn Fn(&(String, u32)) -> String| hosts.iter().map(each).collect::<Vec<_>>().join(",");
-    let tasks = slurm.tasks.unwrap_or_else(|| hosts.iter().map(|(_, slots)| slots / threads).sum());
     let mut all = Vec::new();
     let mut set =
         |names: &[&'static str], value: String| all.extend(names.iter().map(|name| (*name, value.clone())));
@@ -42,9 +60,12 @@ fn of_slurm(work: &Work, slurm: &Slurm) -> Variables {
     set(&["SLURM_JOB_NODELIST", "SLURM_NODELIST"], list(&|(host, _)| host.clone()));
     set(&["SLURM_JOB_NUM_NODES", "SLURM_NNODES"], hosts.len().to_string());
     set(&["SLURM_JOB_CPUS_PER_NODE"], list(&|(_, slots)| slots.to_string()));
-    set(&["SLURM_TASKS_PER_NODE"], list(&|(_, slots)| (slots / threads).to_string()));
+    set(
+        &["SLURM_TASKS_PER_NODE"],
+        ranks.iter().map(|(_, ranks)| ranks.to_string()).collect::<Vec<_>>().join(","),
+    );
     set(&["SLURM_CPUS_ON_NODE"], own_slots(work).to_string());
-    set(&["SLURM_NTASKS", "SLURM_NPROCS"], tasks.to_string());
+    set(&["SLURM_NTASKS", "SLURM_NPROCS"], ranks.iter().map(|(_, ranks)| ranks).sum::<u32>().to_string());
     set(&["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID"], "0".into());
     set(&["SLURMD_NODENAME"], work.host.clone());
     let optional = [
@@ -65,7 +86,7 @@ fn of_slurm(work: &Work, slurm: &Slurm) -> Variables {
 
 fn of_pbs(work: &Work, pbs: &Pbs) -> Variables {
     let (spec, origin, hosts, id) = (&work.spec, &work.spec.origin, work.hosts(), work.key.job);
-    let threads = pbs.threads.unwrap_or(own_slots(work) / pbs.ranks_per_host.unwrap_or(1).max(1));
+    let threads = pbs.threads.unwrap_or(pbs.cpus.unwrap_or(1) / pbs.ranks_per_host.unwrap_or(1).max(1));
     let mut all = vec![
         ("PBS_ENVIRONMENT", "PBS_BATCH".to_owned()),
         ("PBS_JOBID", spec.array.map_or(id.to_string(), |_| format!("{id}[{}]", work.key.task))),

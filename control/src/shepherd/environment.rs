@@ -148,18 +148,13 @@ pub(crate) fn for_hook(work: &Work, places: &Places) -> BTreeMap<String, String>
     env
 }
 
-/// Replaces `$HOME $USER $JOB_ID $JOB_NAME $HOSTNAME $TASK_ID` and a leading `~` in a path.
+pub(crate) const PLACEHOLDERS: [&str; 6] = ["HOME", "USER", "JOB_ID", "JOB_NAME", "HOSTNAME", "TASK_ID"];
+
+/// Replaces the [`PLACEHOLDERS`] and a leading `~` in a path.
 pub(crate) fn expand(path: &str, work: &Work) -> String {
     let task = if work.spec.array.is_some() { work.key.task.0 } else { 0 };
     let (id, task) = (work.key.job.to_string(), task.to_string());
-    let known = [
-        ("HOME", work.person.home.as_str()),
-        ("USER", &work.person.name),
-        ("JOB_ID", &id),
-        ("JOB_NAME", &work.spec.name),
-        ("HOSTNAME", &work.host),
-        ("TASK_ID", &task),
-    ];
+    let values = [work.person.home.as_str(), &work.person.name, &id, &work.spec.name, &work.host, &task];
     let mut out = String::new();
     let mut rest = path;
     if let Some(after) = path.strip_prefix('~')
@@ -177,7 +172,7 @@ pub(crate) fn expand(path: &str, work: &Work) -> String {
             name_start.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(name_start.len());
         let name = &name_start[..len];
         let closed = !braced || name_start[len..].starts_with('}');
-        match known.iter().find(|(k, _)| *k == name).filter(|_| closed) {
+        match PLACEHOLDERS.into_iter().zip(values).find(|(known, _)| *known == name).filter(|_| closed) {
             Some((_, value)) => {
                 out.push_str(value);
                 rest = &name_start[len + usize::from(braced)..];

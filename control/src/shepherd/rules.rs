@@ -34,6 +34,9 @@ pub(super) struct Seen {
 pub(super) enum Act {
     /// To the job's process group.
     Signal(i32),
+    /// To its first process alone, or to the rest of the group.
+    SignalShell(i32),
+    SignalPrograms(i32),
     Checkpoint,
     /// These three go to all its processes. The first and the last are repeated at every step.
     Stop,
@@ -54,7 +57,7 @@ pub(super) struct Rules<'a> {
     /// `-notify`.
     warns: bool,
     /// Signals that are due at a time: `s_rt` and Slurm's `--signal`.
-    alarms: Vec<(Duration, i32)>,
+    alarms: Vec<(Duration, Act)>,
     /// The limits of wall-clock time that are still to come.
     hard_time: Option<Duration>,
     soft_time: Option<Duration>,
@@ -74,12 +77,16 @@ impl<'a> Rules<'a> {
         // A signal would end the relay of an interactive job instead of reaching the command.
         let takes_signals = is_first && work.spec.stream.is_none();
         let slurm = match (&work.spec.dialect, time("h_rt")) {
-            (Some(Dialect::Slurm(Slurm { signal: Some((signal, before_s)), .. })), Some(limit)) => {
-                Some((limit.saturating_sub(Duration::from_secs(*before_s)), *signal))
+            (
+                Some(Dialect::Slurm(Slurm { signal: Some((signal, before_s)), signals_shell, .. })),
+                Some(limit),
+            ) => {
+                let act = if *signals_shell { Act::SignalShell } else { Act::SignalPrograms };
+                Some((limit.saturating_sub(Duration::from_secs(*before_s)), act(*signal)))
             }
             _ => None,
         };
-        let alarms = time("s_rt").map(|at| (at, SIGUSR1 as i32)).into_iter().chain(slurm);
+        let alarms = time("s_rt").map(|at| (at, Act::Signal(SIGUSR1 as i32))).into_iter().chain(slurm);
         let interval =
             grant.checkpoint.as_ref().map(|saving| saving.interval_s).filter(|s| *s > 0 && takes_signals);
         Rules {
@@ -176,7 +183,7 @@ impl<'a> Rules<'a> {
             (self.grant, seen.elapsed, seen.counters);
         let exceeded =
             |name: &str| format!("it exceeded its limit {name} of {} s", grant.limit(&[name]).unwrap_or(0));
-        acts.extend(self.alarms.extract_if(.., |(at, _)| *at <= now).map(|(_, signal)| Act::Signal(signal)));
+        acts.extend(self.alarms.extract_if(.., |(at, _)| *at <= now).map(|(_, act)| act));
         if self.hard_time.take_if(|at| *at <= now).is_some() {
             self.warn_and_end(seen, acts, failed::LIMIT, exceeded("h_rt"));
         }

@@ -218,6 +218,8 @@ impl Run<'_> {
         };
         match (act, &self.work.grant.checkpoint) {
             (Act::Signal(number), _) => signal(number),
+            (Act::SignalShell(number), _) => signal_members(job, number, |pid| pid == job),
+            (Act::SignalPrograms(number), _) => signal_members(job, number, |pid| pid != job),
             (Act::Stop, _) => family::stop_all(),
             (Act::Continue, _) => family::signal_all(Signal::CONT),
             (Act::Kill, _) => family::signal_all(Signal::KILL),
@@ -244,6 +246,15 @@ impl Run<'_> {
         self.watch.wait(pause, &fds);
         // Drained only: what a signal means is found by looking (reap), and orders come by file.
         while let Ok(Some(_)) = self.signals.read_signal() {}
+    }
+}
+
+/// Signals some processes of a process group.
+fn signal_members(group: Pid, number: i32, is_meant: impl Fn(Pid) -> bool) {
+    let is_member = |pid: &Pid| is_meant(*pid) && rustix::process::getpgid(Some(*pid)) == Ok(group);
+    for pid in family::descendants().into_iter().filter(is_member) {
+        // It fails only if the process has just ended.
+        let _ = Signal::from_named_raw(number).map(|signal| rustix::process::kill_process(pid, signal));
     }
 }
 

@@ -55,10 +55,9 @@ pub(super) fn make(work: &Work) -> Result<()> {
     let Some(dir) = lists(work) else { return Ok(()) };
     make_empty(dir, 0o755)?;
     let (mut hosts, mut nodes) = (String::new(), String::new());
-    for (host, slots) in work.hosts() {
-        hosts += &format!("{host} {slots} {}@{host} UNDEFINED\n", work.queue.name);
-        let ranks = if let Some(Dialect::Pbs(pbs)) = &work.spec.dialect { pbs.ranks_per_host } else { None };
-        nodes += &format!("{host}\n").repeat(ranks.unwrap_or(slots).min(slots) as usize);
+    for (host, ranks) in super::dialects::ranks(work) {
+        hosts += &format!("{host} {ranks} {}@{host} UNDEFINED\n", work.queue.name);
+        nodes += &format!("{host}\n").repeat(ranks as usize);
     }
     [(host_file(work), hosts), (node_file(work), nodes)]
         .iter()

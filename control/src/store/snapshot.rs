@@ -3,7 +3,8 @@
 //! First line: up to which journal record it goes, and the used-up numbers. Then one line for each job that isn't over, then one
 //! for each that is and is still remembered.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,7 @@ use crate::config::STATE_MAX;
 use crate::error::{Error, Result, shown};
 use crate::layout::Layout;
 use crate::plan::allocation::{History, QueueSwitches};
-use crate::plan::{Queue, Ranges};
+use crate::plan::{Job, Queue, Ranges, Request};
 use crate::store::disk::{self, Disk};
 use crate::store::sealed::{self, Kind};
 
@@ -93,8 +94,15 @@ pub(crate) fn load(layout: &Layout) -> Result<Snapshot> {
     let mut queue = Queue::default();
     (queue.accepted, queue.down, queue.switches, queue.history) =
         (head.accepted, head.down, head.switches, head.history);
+    // Most jobs have a request that another has too, and a request takes more memory than the rest of a job.
+    let mut requests = HashSet::<Arc<Request>>::new();
     for _ in 0..head.jobs {
-        queue.restore(serde_json::from_str(next()?).map_err(bad)?);
+        let mut job: Job = serde_json::from_str(next()?).map_err(bad)?;
+        match requests.get(&job.new.request) {
+            Some(same) => job.new.request = Arc::clone(same),
+            None => _ = requests.insert(Arc::clone(&job.new.request)),
+        }
+        queue.restore(job);
     }
     for _ in 0..head.finished {
         queue.finished.push_back(serde_json::from_str(next()?).map_err(bad)?);

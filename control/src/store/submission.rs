@@ -95,6 +95,8 @@ pub(crate) struct Slurm {
     pub append: bool,
     /// `--signal`: the signal, and the seconds before the time limit.
     pub signal: Option<(i32, u64)>,
+    /// Its `B:`: the signal is for the script's shell, and not for the programs that it runs.
+    pub signals_shell: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +104,8 @@ pub(crate) struct Pbs {
     /// `mpiprocs`: the lines of `PBS_NODEFILE` for each host, if not its slots.
     pub ranks_per_host: Option<u32>,
     pub threads: Option<u32>,
+    /// The processors of one chunk.
+    pub cpus: Option<u32>,
 }
 
 impl Spec {

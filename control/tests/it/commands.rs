@@ -5,6 +5,8 @@ use crate::cluster::{Cluster, NOBODY, eventually, is_root};
 pub const TESTS: &[(&str, fn())] = &[
     ("commands::qconf_takes_over_grid_engines_objects", qconf_takes_over_grid_engines_objects),
     ("commands::qconf_changes_nothing_that_would_be_wrong", qconf_changes_nothing_that_would_be_wrong),
+    ("commands::qconf_means_what_grid_engine_means", qconf_means_what_grid_engine_means),
+    ("commands::pitfalls_in_options_are_named", pitfalls_in_options_are_named),
     ("commands::a_mistake_in_the_settings_stops_no_job", a_mistake_in_the_settings_stops_no_job),
     ("commands::altered_and_copied_jobs_run_as_changed", altered_and_copied_jobs_run_as_changed),
     ("commands::listings_show_queues_hosts_and_requests", listings_show_queues_hosts_and_requests),
@@ -112,6 +114,7 @@ fn a_mistake_in_the_settings_stops_no_job() {
         said.code == 0 && said.err.contains("hosts.toml, line 2") && said.err.contains("typographic quote"),
         "{said:?}"
     );
+    assert!(c.sh("qconf -sql").err.contains("not in force"));
 }
 
 fn altered_and_copied_jobs_run_as_changed() {
@@ -149,7 +152,7 @@ fn listings_show_queues_hosts_and_requests() {
         &c.ok("qstat -r"),
         &[&format!("Full jobname: {name}\n"), "Granted PE: smp 2\n", "Hard Resources: h_vmem=1G\n"],
     );
-    assert_has(&c.ok("qstat -ext"), &["ntckts name user project", " p defaultdep r NA NA NA 300 0 0 300 0 "]);
+    assert_has(&c.ok("qstat -ext"), &["ntckts name user project", " p defaultdep r NA NA NA 180 0 0 180 0 "]);
     assert_has(&c.ok("qstat -g c | cut -c1-10,40-"), &["all.q 2 0 2 4 0 0\nother.q 0 0 0 4 0 4\n"]);
     assert_eq!(c.ok("for q in all.q other.q; do qstat -q $q | awk 'NR > 2 { print $1 }'; done"), "1\n2\n");
     assert_has(
@@ -188,4 +191,34 @@ fn a_job_is_in_qacct_as_soon_as_it_leaves_qstat() {
     assert_eq!((c.ok("qacct -j 1"), c.sh("qstat -j 1").code), (whole, 1));
     let unreadable = c.sh("BRICKYARD_ROOT=/no/such/mount qstat -j 1");
     assert!(unreadable.code == 2 && unreadable.err.contains("qmaster"), "{unreadable:?}");
+}
+
+fn qconf_means_what_grid_engine_means() {
+    let mut c = Cluster::stock(2);
+    c.start_host("node2", 2);
+    c.wait_gone(c.submit(&["-pe", "mpi", "4"], "true\n"));
+    c.ok("qconf -mattr exechost complex_values exclusive=true,ram_free=1G node2");
+    assert_has(&c.ok("qconf -se node2; qconf -sq all.q"), &["complex_values h_vmem=1G\n", "slots ALL\n"]);
+    c.ok("qconf -rattr queue slots '0,[node2=1]' all.q");
+    assert_has(
+        &c.ok("qconf -sq all.q; qstat -f"),
+        &["slots 0,[node2=1]\n", "node1 BIP 0/0/0 ", "node2 BIP 0/0/1 "],
+    );
+    c.ok("qconf -rattr queue slots ALL all.q");
+    assert_has(&c.ok("qstat -f"), &["node1 BIP 0/0/2 "]);
+    assert!(c.sh("qconf -de node2").err.contains("still has a running agent"));
+}
+
+fn pitfalls_in_options_are_named() {
+    let c = Cluster::stock(1);
+    c.script(
+        "s",
+        "#$ -wd ~/x -soft -l h=node1\n#$ -l h_rt=2 -o o.$SGE_TASK_ID -v 'LIST=a,unset_here'\ntrue\n",
+    );
+    let said = c.sh("HOME=/home/ann qsub -verify s");
+    assert_has(&said.out, &["cwd: /home/ann/x\n"]);
+    assert_has(
+        &said.err,
+        &["h_rt is neither reserved nor enforced", "$SGE_TASK_ID stays", "-v unset_here has no effect"],
+    );
 }

@@ -8,6 +8,11 @@ use crate::cluster::{Cluster, eventually};
 pub const TESTS: &[(&str, fn())] = &[
     ("job_control::jobs_wait_for_jobs_tasks_and_times", jobs_wait_for_jobs_tasks_and_times),
     ("job_control::a_suspended_job_stays_stopped_over_restarts", a_suspended_job_stays_stopped_over_restarts),
+    ("job_control::single_tasks_are_held_and_released", single_tasks_are_held_and_released),
+    (
+        "job_control::slurms_signal_goes_to_the_shell_or_to_its_programs",
+        slurms_signal_goes_to_the_shell_or_to_its_programs,
+    ),
     ("job_control::prolog_and_epilog_frame_the_job", prolog_and_epilog_frame_the_job),
     ("job_control::a_job_saves_its_state_and_moves", a_job_saves_its_state_and_moves),
     ("job_control::mail_goes_through_sendmail", mail_goes_through_sendmail),
@@ -159,4 +164,32 @@ fn mail_goes_through_a_relay() {
     ] {
         assert!(heard.contains(part), "{heard}");
     }
+}
+
+fn single_tasks_are_held_and_released() {
+    let c = Cluster::stock(1);
+    c.submit(&["-h", "-t", "1-11:2"], "echo $SGE_TASK_ID >>ran\n");
+    c.ok("qrls 1.2-5");
+    c.wait_accounted(1, 2);
+    assert!(c.ok("qstat -s h").contains(" 1,7-11:2") && c.ok("qstat -j 1").contains("held by the user"));
+    c.ok("qhold 1; qrls 1.7-99");
+    c.wait_accounted(1, 5);
+    assert_eq!(c.text("ran").unwrap(), "3\n5\n7\n9\n11\n");
+    c.ok("qrls 1");
+    c.wait_gone(1);
+}
+
+fn slurms_signal_goes_to_the_shell_or_to_its_programs() {
+    let c = Cluster::stock(2);
+    let script = |how: &str, name: &str| {
+        format!(
+            "#!/bin/bash\n#SBATCH -t 1:00 --signal={how}USR1@58 -o {name}\ntrap 'echo trap; kill $!' USR1\nsleep 300 &\n\
+             wait $! || wait $!; echo program $? >>{name}\n"
+        )
+    };
+    let jobs = [c.submit(&[], &script("B:", "shell")), c.submit(&[], &script("", "programs"))];
+    jobs.into_iter().for_each(|job| c.wait_gone(job));
+    let (shell, programs) = (c.text("shell").unwrap(), c.text("programs").unwrap());
+    assert!(shell.contains("trap\n") && shell.ends_with("program 143\n"), "{shell}");
+    assert!(!programs.contains("trap\n") && programs.ends_with("program 138\n"), "{programs}");
 }

@@ -9,6 +9,10 @@ pub const TESTS: &[(&str, fn())] = &[
         a_job_over_its_memory_is_killed_with_all_its_processes,
     ),
     ("limits::time_limits_kill_and_notify_warns", time_limits_kill_and_notify_warns),
+    (
+        "limits::own_memory_replaces_a_default_under_another_name",
+        own_memory_replaces_a_default_under_another_name,
+    ),
     ("limits::a_job_sees_only_its_own_gpus", a_job_sees_only_its_own_gpus),
     ("limits::a_wide_job_is_not_starved_by_narrow_ones", a_wide_job_is_not_starved_by_narrow_ones),
     ("limits::an_impossible_request_waits_with_its_reason", an_impossible_request_waits_with_its_reason),
@@ -103,7 +107,7 @@ fn an_impossible_request_waits_with_its_reason() {
     let id = c.submit(&["-l", "h_vmem=900T"], "true\n");
     assert!(
         c.ok(&format!("qstat -j {id}"))
-            .contains("cannot run in all.q@node1 because it does not offer the requested h_vmem")
+            .contains("cannot run in all.q@node1 because it has less h_vmem than the job requests")
     );
     let refused = c.sh("qsub -w e -pe smp 3 -b y true");
     assert!(
@@ -145,4 +149,15 @@ fn unknown_names_and_excessive_sizes_are_refused() {
     }
     assert!(c.sh("qsub /dev/zero").err.contains("more than 16 MiB"));
     assert_eq!(std::fs::read_dir(c.root().join("jobs/ids")).unwrap().count(), 0);
+}
+
+fn own_memory_replaces_a_default_under_another_name() {
+    let c = Cluster::stock(1);
+    c.configure("sge_request", "-l h_vmem=100M\n");
+    for (asked, granted) in
+        [("-l mem_free=500M", "h_vmem=500M,mem_free=500M\n"), ("-l h_rt=9", "h_rt=9,h_vmem=100M\n")]
+    {
+        let shown = c.ok(&format!("qsub -verify {asked} -b y true"));
+        assert!(shown.contains(granted), "{shown}");
+    }
 }

@@ -9,6 +9,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("parallel::tasks_run_on_the_jobs_hosts_and_end_with_it", tasks_run_on_the_jobs_hosts_and_end_with_it),
     ("parallel::a_limit_or_a_loss_on_one_host_ends_the_job", a_limit_or_a_loss_on_one_host_ends_the_job),
     ("parallel::qrsh_is_like_the_command_itself", qrsh_is_like_the_command_itself),
+    ("parallel::launchers_get_the_requested_number_of_ranks", launchers_get_the_requested_number_of_ranks),
     ("parallel::qlogin_has_a_terminal", qlogin_has_a_terminal),
     (
         "parallel::an_interactive_job_and_its_client_end_together",
@@ -115,4 +116,14 @@ fn an_interactive_job_and_its_client_end_together() {
     let mut client = start(2);
     c.ok("qdel 2");
     assert_eq!(client.wait().unwrap().code(), Some(255));
+}
+
+fn launchers_get_the_requested_number_of_ranks() {
+    let mut c = Cluster::stock(4);
+    c.start_host("node2", 4);
+    let show = "echo $SLURM_TASKS_PER_NODE$NCPUS $(cut -d' ' -f2 $PE_HOSTFILE) >>seen";
+    for directive in ["#SBATCH -N 2 -n 3", "#SBATCH -N 2 -n 3 -c 2", "#PBS -l select=4:ncpus=1"] {
+        c.wait_gone(c.submit(&["-cwd"], &format!("{directive}\n{show}\n")));
+    }
+    assert_eq!(c.text("seen").unwrap(), "2,1 2 1\n2,1 2 1\n1 4\n");
 }

@@ -43,11 +43,13 @@ pub(super) struct Asked {
     pub value: String,
     /// It counts once on each host, whatever the resource says.
     pub per_host: bool,
+    /// It comes from a request file.
+    pub is_default: bool,
 }
 
 impl Asked {
     fn new(name: &str, value: impl ToString) -> Asked {
-        Asked { name: name.to_owned(), value: value.to_string(), per_host: false }
+        Asked { name: name.to_owned(), value: value.to_string(), per_host: false, is_default: false }
     }
 
     fn per_host(name: &str, value: impl ToString) -> Asked {
@@ -207,5 +209,6 @@ pub(super) fn defaults(layout: &Layout, home: &str, here: &str) -> Result<Option
         parser.file(path)?;
         all.merge(parser.options);
     }
+    all.hard.iter_mut().for_each(|asked| asked.is_default = true);
     Ok(all)
 }

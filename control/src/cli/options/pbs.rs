@@ -70,7 +70,7 @@ impl Translator for PbsScript {
             "-P" => o.project = Some(value()?),
             "-p" => o.priority = Some(values::priority(&value()?)?),
             "-r" => o.rerun = Some(yes_no(option, &value()?)?),
-            "-a" => o.start_ms = Some(local_time::parse_compact(&value()?, now_ms())?),
+            "-a" => o.start_ms = Some(start_time(&value()?, now_ms())?),
             "-m" => o.mail_at = Some(values::mail_occasions(o.mail_at.as_deref(), &value()?)?),
             "-M" => o.mail_to = Some(values::mail_addresses(&value()?)?),
             "-t" | "-J" => {
@@ -111,7 +111,7 @@ impl Translator for PbsScript {
         for path in [&mut o.stdout, &mut o.stderr] {
             *path = Some(self.output(path.as_deref().unwrap_or_default(), here));
         }
-        o.dialect = Some(Dialect::Pbs(self.pbs));
+        o.dialect = Some(Dialect::Pbs(Pbs { cpus: self.cpus, ..self.pbs }));
         Ok(())
     }
 }
@@ -226,6 +226,17 @@ fn attribute(entry: &str, o: &mut Options) -> Result<(), String> {
         _ => return Err(format!("-W {entry} cannot be honoured: only depend=afterany and block can")),
     }
     Ok(())
+}
+
+/// `hhmm[.SS]` within the next 24 hours, or Grid Engine's forms.
+fn start_time(value: &str, now_ms: i64) -> Result<i64, String> {
+    let on_day = |day_ms: i64| {
+        let day = local_time::iso(day_ms).get(..10)?.replace('-', "");
+        local_time::parse_compact(&format!("{day}{value}"), now_ms).ok().filter(|at| *at >= now_ms)
+    };
+    on_day(now_ms)
+        .or_else(|| on_day(now_ms + 86_400_000))
+        .map_or_else(|| local_time::parse_compact(value, now_ms), Ok)
 }
 
 /// `[[[D:]H:]M:]S`.

@@ -154,7 +154,10 @@ impl Translator for SlurmScript {
             "nice" => {
                 o.priority = Some(values::number::<i32>(&option, &value)?.saturating_neg().clamp(-1023, 1024))
             }
-            "signal" => self.slurm.signal = Some(signal(&value).ok_or_else(wrong)?),
+            "signal" => {
+                (self.slurm.signal, self.slurm.signals_shell) =
+                    (Some(signal(&value).ok_or_else(wrong)?), value.starts_with("B:"))
+            }
             "wait" => o.sync = Some(true),
             "parsable" => o.terse = true,
             "qos" => return Err(format!("{}: choose a queue with --partition", wrong())),
@@ -169,6 +172,11 @@ impl Translator for SlurmScript {
 
     fn finish(self, o: &mut Options, outside: &Options, _here: &str) -> Result<(), String> {
         let nodes = self.nodes.or((self.hosts.len() > 1).then_some(self.hosts.len() as u32));
+        if let Some(nodes) = nodes.filter(|nodes| (1..*nodes as usize).contains(&self.hosts.len())) {
+            return Err(format!(
+                "--nodelist with fewer hosts than --nodes={nodes} cannot be honoured: name all of them"
+            ));
+        }
         o.parallel = parallel(&self.slurm, nodes, self.gpus.is_some());
         if let Some(gpus) = self.gpus {
             let nodes = o.parallel.as_ref().and_then(|pe| Some(pe.min / pe.per_host?)).unwrap_or(1).max(1);
@@ -363,7 +371,7 @@ fn dependencies(value: &str, o: &mut Options) -> Option<()> {
     Some(())
 }
 
-/// `now+TIME`, a date with or without a time, or a time of the next 24 hours.
+/// `now+TIME`, `tomorrow`, a date with or without a time, or a time of the next 24 hours.
 fn begin(value: &str, now_ms: i64) -> Option<i64> {
     if let Some(delay) = value.strip_prefix("now") {
         let delay = if delay.is_empty() { "0" } else { delay.strip_prefix('+')? };
@@ -372,6 +380,9 @@ fn begin(value: &str, now_ms: i64) -> Option<i64> {
     }
     let on_day =
         |day_ms: i64| local_time::parse_iso(&format!("{}T{value}", local_time::iso(day_ms).get(..10)?));
+    if value == "tomorrow" {
+        return local_time::parse_iso(local_time::iso(now_ms + 86_400_000).get(..10)?);
+    }
     local_time::parse_iso(value)
         .or_else(|| on_day(now_ms).filter(|at| *at >= now_ms))
         .or_else(|| on_day(now_ms + 86_400_000))

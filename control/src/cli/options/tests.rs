@@ -180,3 +180,28 @@ fn line_ends_are_converted_only_where_they_are_the_files_style() {
     assert_eq!(clean(request).unwrap(), request);
     assert!(clean(b"\xff\xfe#\0").unwrap_err().contains("UTF-16"));
 }
+
+#[test]
+fn quoted_values_of_variables_stay_whole() {
+    let values = |options: Options| options.variables.into_values().flatten().collect::<Vec<_>>();
+    let of_toil = ["-v", "A=x,B='y z',C='a,b',D=it's"].map(str::to_owned).to_vec();
+    assert_eq!(values(parse(Tool::Submit, of_toil).unwrap().0), ["x", "y z", "a,b", "it's"]);
+    for line in [
+        "#$ -v A=\"x,y\",B=z",
+        "#PBS -v \"A='x,y',B=z\"",
+        "#PBS -v A=\"'x,y'\",B=z",
+        "#SBATCH --export=A=\"'x,y'\",B=z",
+    ] {
+        assert_eq!(values(script(line).unwrap()), ["x,y", "z"], "{line}");
+    }
+}
+
+#[test]
+fn a_node_list_names_all_nodes_and_a_start_may_be_relative() {
+    assert!(script("#SBATCH -w node2 -N 2").unwrap_err().contains("--nodelist"));
+    let now_ms = crate::clock::now_ms();
+    for line in ["#PBS -a 1600", "#SBATCH --begin=tomorrow"] {
+        let in_ms = script(line).unwrap().start_ms.unwrap() - now_ms;
+        assert!((0..=25 * 3_600_000).contains(&in_ms), "{line}");
+    }
+}

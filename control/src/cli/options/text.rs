@@ -9,18 +9,21 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// # Errors
 /// When a quote isn't closed.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
-    let mut words = Vec::new();
+    let mut words: Vec<String> = Vec::new();
     let mut word: Option<String> = None;
-    let mut quote = None;
+    let (mut quote, mut is_value) = (None, false);
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         match (quote, c) {
             (Some(q), c) if c == q => quote = None,
             (Some('"') | None, '\\') => word.get_or_insert_default().extend(chars.next()),
+            (Some(_), ',') if is_value => word.get_or_insert_default().push_str("\\,"),
             (Some(_), c) => word.get_or_insert_default().push(c),
             (None, '"' | '\'') => {
-                quote = Some(c);
-                word.get_or_insert_default();
+                // The commas of `-v LIST="a,b"` must not separate variables when the quotes are gone.
+                let takes_variables =
+                    words.last().is_some_and(|option| ["-v", "-ac", "-sc"].contains(&option.as_str()));
+                (quote, is_value) = (Some(c), word.get_or_insert_default().ends_with('=') && takes_variables);
             }
             (None, '#') => break,
             (None, c) if c.is_whitespace() => words.extend(word.take()),

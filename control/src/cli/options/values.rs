@@ -154,30 +154,33 @@ pub(super) fn mail_addresses(value: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// `NAME[=VALUE],...`; a comma in a value can be written `\,`.
+/// The entries between the commas of `-v`. A comma is part of a value after a backslash, or in quotes around the value.
+fn assignments(mut list: &str) -> Vec<String> {
+    let mut entries = Vec::new();
+    loop {
+        let quoted = || {
+            let (name, value) = list.split_once('=').filter(|(name, _)| !name.contains(','))?;
+            let quote = value.chars().next().filter(|first| matches!(first, '"' | '\''))?;
+            let (inside, rest) = value[1..].split_once(quote)?;
+            (rest.is_empty() || rest.starts_with(',')).then(|| (format!("{name}={inside}"), rest))
+        };
+        let (entry, rest) = quoted().unwrap_or_else(|| {
+            let end = list
+                .match_indices(',')
+                .find(|(at, _)| !list[..*at].ends_with('\\'))
+                .map_or(list.len(), |(at, _)| at);
+            (list[..end].to_owned(), &list[end..])
+        });
+        entries.push(entry.replace("\\,", ","));
+        let Some(next) = rest.strip_prefix(',') else { return entries };
+        list = next;
+    }
+}
+
+/// `NAME[=VALUE],...`.
 pub(super) fn variables(list: &str) -> Result<BTreeMap<String, Option<String>>, String> {
     let mut out = BTreeMap::new();
-    let mut entries = vec![String::new()];
-    let mut escaped = false;
-    for c in list.chars() {
-        match (c, escaped) {
-            (',', false) => entries.push(String::new()),
-            ('\\', false) => {
-                escaped = true;
-                continue;
-            }
-            (c, _) => {
-                if let Some(last) = entries.last_mut() {
-                    if escaped && c != ',' {
-                        last.push('\\');
-                    }
-                    last.push(c);
-                }
-            }
-        }
-        escaped = false;
-    }
-    for entry in entries {
+    for entry in assignments(list) {
         let (name, value) = match entry.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (entry.as_str(), None),

@@ -10,7 +10,7 @@ use crate::cli::{Failure, view};
 use crate::config::file;
 use crate::config::hosts::ALL_HOSTS;
 use crate::config::queues::ParallelEnvironment;
-use crate::config::settings::{self, Settings, Texts};
+use crate::config::settings::{self, InForce, Settings, Texts};
 use crate::error::At;
 use crate::layout::Layout;
 use crate::store::disk::Disk;
@@ -80,7 +80,7 @@ impl Files {
         };
         Ok(match kind.table {
             table if table == kinds::HOST.table => {
-                view::host_names(&self.layout, &view::settings(&self.layout)?)?
+                view::host_names(&self.layout, &InForce::load(&self.layout)?.settings)?
                     .iter()
                     .map(|name| blank(name))
                     .collect()

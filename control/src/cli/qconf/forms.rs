@@ -4,7 +4,10 @@ use toml_edit::{Array, InlineTable, Item, Table, Value};
 
 use super::kinds::Attribute;
 use crate::cli::options::values::list;
-use crate::config::resources::{Kind, RESERVE_MEMORY};
+use crate::config::resources::{Kind, RESERVE_MEMORY, builtin_called};
+
+/// A queue that has as many slots as each of its hosts.
+pub(super) const ALL_SLOTS: &str = "ALL";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
@@ -64,8 +67,11 @@ pub(super) fn show(table: &Table, attribute: &Attribute) -> String {
         Form::Threshold => text_of(item).map(|load| format!("np_load_avg={load}")),
         Form::QueueType => (item.and_then(Item::as_bool) == Some(false)).then(|| "BATCH".into()),
         Form::Slots => {
-            let others = pairs(table.get("host_slots")).into_iter().map(|pair| format!("[{pair}]"));
-            joined([text_of(item).unwrap_or("0".into())].into_iter().chain(others).collect(), ",")
+            let mut others = pairs(table.get("host_slots"));
+            let anywhere =
+                others.extract_if(.., |pair| pair.starts_with("*=")).last().map(|pair| pair[2..].to_owned());
+            let all = anywhere.or(text_of(item).filter(|slots| slots != "0")).unwrap_or(ALL_SLOTS.into());
+            joined([all].into_iter().chain(others.iter().map(|pair| format!("[{pair}]"))).collect(), ",")
         }
         Form::Limit => text_of(table.get("limits").and_then(|limits| limits.get(attribute.key))),
         Form::Values => joined(pairs(item), ","),
@@ -134,12 +140,16 @@ pub(super) fn set(table: &mut Table, attribute: &Attribute, text: &str) -> Resul
             let mut values = split_pairs(given)?;
             let mut take = |names: &[&str]| {
                 values
-                    .extract_if(.., |(name, _)| names.contains(&name.as_str()))
+                    .extract_if(.., |(name, _)| {
+                        builtin_called(name).is_some_and(|known| names.contains(&known.name))
+                    })
                     .last()
                     .map(|(_, value)| value)
             };
             put(table, "slots", take(&["slots"]));
             put(table, "memory", take(&RESERVE_MEMORY));
+            // Every host can be used exclusively.
+            take(&["excl"]);
             inline(values)
         }
         _ if text == attribute.default => None,
@@ -173,7 +183,12 @@ fn scalar(form: Form, text: &str) -> Result<Value, String> {
 
 fn set_slots(table: &mut Table, text: &str) -> Result<(), String> {
     let (all, others) = text.split_once(',').unwrap_or((text, ""));
-    put(table, "slots", Some(scalar(Form::Number, all.trim())?));
-    put(table, "host_slots", inline(split_pairs(&others.replace(['[', ']'], ""))?));
+    let mut others = split_pairs(&others.replace(['[', ']'], ""))?;
+    let slots =
+        if all.trim().eq_ignore_ascii_case(ALL_SLOTS) { 0.into() } else { scalar(Form::Number, all.trim())? };
+    // Grid Engine's 0 means none, and that of the key `slots` means all.
+    others.extend((all.trim().parse() == Ok(0)).then(|| ("*".to_owned(), 0.into())));
+    put(table, "slots", Some(slots));
+    put(table, "host_slots", inline(others));
     Ok(())
 }

@@ -61,7 +61,7 @@ pub(super) const QUEUE: Kind = Kind {
         same("ckpt_list", Form::List, "*"),
         same("pe_list", Form::List, "*"),
         same("rerun", Form::Flag, "FALSE"),
-        same("slots", Form::Slots, "0"),
+        same("slots", Form::Slots, super::forms::ALL_SLOTS),
         same("max_slots_per_user", Form::Number, NONE),
         same("tmpdir", Form::Text, "/tmp"),
         same("shell", Form::Text, "/bin/sh"),

@@ -16,8 +16,9 @@ use toml_edit::{Array, Table};
 
 use super::options::values::list;
 use super::view::{self, View};
-use super::{Failure, Output, find, run, unknown_option};
+use super::{Failure, Output, find, run, unknown_option, warn};
 use crate::config::resources::{BUILTINS, RESERVE_MEMORY};
+use crate::config::settings::InForce;
 use crate::config::{self, policy, users};
 use crate::layout::Layout;
 use crate::store::disk::Disk;
@@ -121,6 +122,12 @@ impl Qconf<'_> {
     fn on_object(&mut self, option: &str, values: &[&str]) -> Result<(), Failure> {
         let unknown = || unknown_option("qconf", option);
         let (verb, suffix) = option.split_at_checked(2).ok_or_else(unknown)?;
+        if let Some(mistake) = InForce::load(&self.layout)
+            .map_or_else(Some, |in_force| in_force.mistake)
+            .filter(|_| verb == "-s")
+        {
+            warn(&format!("this is what the files say, but it is not in force: {mistake}"));
+        }
         let find = |suffix: &str| kinds::ALL.into_iter().find(|kind| kind.suffix == suffix);
         if let Some(kind) = suffix.strip_suffix('l').and_then(find).filter(|_| verb == "-s") {
             return self.lines(Files::read(&self.layout, kind.file)?.names(kind)?);
@@ -188,6 +195,9 @@ impl Qconf<'_> {
                 () if is_host && sets.any(|set| set.names.contains(name)) => {
                     "is still named by a host group or a queue"
                 }
+                () if is_host && view.hosts()?.get(name).is_some_and(|host| host.up) => {
+                    "still has a running agent"
+                }
                 () if !is_host && files.entry(kind, name).is_none() => "is built in",
                 () => {
                     files.put(kind, name, None);
@@ -197,7 +207,6 @@ impl Qconf<'_> {
             return Err(Failure::new(format!("denied: the {} \"{name}\" {obstacle}", kind.noun)));
         }
         files.commit()?;
-        // An agent that still runs brings its host back.
         names
             .iter()
             .filter(|_| is_host)

@@ -168,10 +168,14 @@ impl<'a> Cluster<'a> {
 
     fn slots(&self, queue: &QueueConfig, host: &str) -> Option<u32> {
         let is_meant = |(hosts, _): &(&String, &u32)| selects_host(self.world.settings, hosts, host);
-        let own = queue
-            .host_slots
-            .get(host)
-            .or_else(|| queue.host_slots.iter().find(is_meant).map(|(_, slots)| slots));
+        let own = queue.host_slots.get(host).or_else(|| {
+            queue
+                .host_slots
+                .iter()
+                .filter(is_meant)
+                .min_by_key(|(hosts, _)| *hosts == "*")
+                .map(|(_, slots)| slots)
+        });
         own.copied().or((queue.slots > 0).then_some(queue.slots))
     }
 

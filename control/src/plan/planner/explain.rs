@@ -43,7 +43,7 @@ pub(crate) fn explain(world: World<'_>, job: &Job, show_time: fn(i64) -> String)
     }
     let bounds = pass.bounds(&job.new);
     let mut reasons = obstacles(&cluster, &Bounds { reservations: &[], ..bounds });
-    let need = Need::new(&cluster, &job.new);
+    let need = Need::new(&cluster, &job.new, &mut Default::default());
     if reasons.is_empty() && place::place(&cluster, &need, &bounds).is_some() {
         let reason =
             if has_turn { "it can start, and waits for the master" } else { "other jobs come first" };
@@ -78,8 +78,9 @@ fn own_reasons(world: World<'_>, job: &Job, show_time: fn(i64) -> String) -> Vec
     }
     let until_ms = new.waits.until_ms.filter(|until_ms| *until_ms > world.now_ms);
     let is_throttled = new.task_limit > 0 && job.runs.len() >= new.task_limit as usize;
+    let is_each_held = !job.held.is_empty() && job.waiting.iter().all(|place| job.held.contains(place));
     let reasons = [
-        new.hold.then(|| "held by the user (qrls releases it)".to_owned()),
+        (new.hold || is_each_held).then(|| "held by the user (qrls releases it)".to_owned()),
         new.system_hold.then(|| {
             "held by an operator or by the limit of jobs per user (qrls -h s releases it)".to_owned()
         }),
@@ -111,11 +112,12 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
     };
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut note = |place: String, why: String| found.entry(why).or_default().push(place);
-    let need = Need::explained(cluster, bounds.new, &mut |queue, instance, obstacle| {
-        if obstacle != Obstacle::NotRequested {
-            note(name(queue, instance), obstacle.to_string());
-        }
-    });
+    let need =
+        Need::explained(cluster, bounds.new, &mut Default::default(), &mut |queue, instance, obstacle| {
+            if obstacle != Obstacle::NotRequested {
+                note(name(queue, instance), obstacle.to_string());
+            }
+        });
     if place::place(cluster, &need, bounds).is_some() {
         return Vec::new();
     }
@@ -126,7 +128,7 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
             continue;
         }
         let (least, mut offered) = (least_per_host(&need, choice), 0);
-        for candidate in &choice.candidates {
+        for candidate in choice.candidates.iter() {
             match room(cluster, &need, bounds.load, candidate.instance, least) {
                 Ok(slots) => offered += slots,
                 Err(obstacle) => note(name(choice.queue, Some(candidate.instance)), obstacle.to_string()),

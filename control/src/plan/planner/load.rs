@@ -15,7 +15,7 @@ pub(super) fn end_ms(start_ms: i64, duration_s: Option<u64>) -> i64 {
 /// An allocation in the numbers of a [`Cluster`].
 #[derive(Debug, Clone)]
 pub(super) struct Holding {
-    pub since_ms: i64,
+    since_ms: i64,
     pub end_ms: i64,
     exclusive: bool,
     claims: Vec<Claim>,
@@ -41,6 +41,15 @@ impl Holding {
         // A run that is over its limit is about to end.
         let end_ms = end_ms(since_ms, allocation.duration_s).max(cluster.world.now_ms);
         Holding { since_ms, end_ms, exclusive: allocation.exclusive, claims: claims.collect() }
+    }
+
+    pub fn sites(&self) -> impl Iterator<Item = usize> {
+        self.claims.iter().filter_map(|claim| claim.site)
+    }
+
+    /// Runs without a time limit are assumed to end last, the oldest first.
+    pub fn ending_order(&self) -> (i64, i64) {
+        (self.end_ms, self.since_ms)
     }
 }
 

@@ -35,7 +35,7 @@ use crate::config::DISPATCH_MAX;
 use crate::config::settings::{Member, Settings};
 use cluster::Cluster;
 use load::{Holding, Load};
-use need::Need;
+use need::{KnownCandidates, Need};
 use order::Order;
 use place::{Bounds, Placement};
 use quota::Quota;
@@ -101,6 +101,7 @@ struct Pass<'a> {
     reservations: Vec<Reservation>,
     /// What each request needs. `None`: it did not fit, and nothing is freed within a pass.
     needs: HashMap<(u32, &'a Request), Option<Need<'a>>>,
+    candidates: KnownCandidates<'a>,
     /// The tasks of each job that may still start.
     startable: BTreeMap<JobId, Startable>,
     records: Vec<Record>,
@@ -143,9 +144,11 @@ impl<'a> Pass<'a> {
                 }
             }
         }
-        let (reservations, needs, startable, records) = Default::default();
+        // Each reservation sorts them, which is quick when they are nearly in order.
+        holdings.sort_by_key(Holding::ending_order);
+        let (reservations, needs, candidates, startable, records) = Default::default();
         let load = Load::now(cluster, &holdings);
-        Pass { cluster, holdings, load, quota, devices, reservations, needs, startable, records }
+        Pass { cluster, holdings, load, quota, devices, reservations, needs, candidates, startable, records }
     }
 
     /// Plans until nothing more can start, or until it is the turn of the job `until`. True in that case.
@@ -194,7 +197,7 @@ impl<'a> Pass<'a> {
         let category = (job.new.uid, &*job.new.request);
         let need = match self.needs.get_mut(&category) {
             Some(known) => known.take()?,
-            None => Need::new(self.cluster, &job.new),
+            None => Need::new(self.cluster, &job.new, &mut self.candidates),
         };
         let Some(placement) = place::place(self.cluster, &need, &self.bounds(&job.new)) else {
             self.reserve(job, &need);

@@ -1,10 +1,12 @@
 //! What a job needs, and which queue instances could give it when they are idle.
 
+use std::collections::HashMap;
 use std::fmt;
+use std::rc::Rc;
 
 use super::cluster::{Cluster, Site};
 use crate::config::queues::{AllocationRule, ParallelEnvironment, QueueConfig};
-use crate::config::resources::{RESERVE_MEMORY, Scope, Value};
+use crate::config::resources::{LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value};
 use crate::config::settings::Settings;
 use crate::pattern;
 use crate::plan::admission::{self, any_selects, is_listed, selects_host};
@@ -19,6 +21,7 @@ pub(super) enum Obstacle<'a> {
     Plain(&'static str),
     Limit(&'a str),
     Lacks(&'a str),
+    Less(&'a str),
     Forced(&'a str),
     Short(&'a str),
 }
@@ -30,6 +33,7 @@ impl fmt::Display for Obstacle<'_> {
             Obstacle::Plain(text) => f.write_str(text),
             Obstacle::Limit(name) => write!(f, "its limit {name} is below the request"),
             Obstacle::Lacks(name) => write!(f, "it does not offer the requested {name}"),
+            Obstacle::Less(name) => write!(f, "it has less {name} than the job requests"),
             Obstacle::Forced(name) => write!(f, "it takes only jobs that request {name}"),
             Obstacle::Short(MEMORY) => f.write_str("it has too little free memory"),
             Obstacle::Short(name) => write!(f, "it has too little free {name}"),
@@ -98,8 +102,11 @@ pub(super) struct Choice<'a> {
     pub environment: Option<&'a ParallelEnvironment>,
     pub rule: AllocationRule,
     pub duration_s: Option<u64>,
-    pub candidates: Vec<Candidate>,
+    pub candidates: Rc<[Candidate]>,
 }
+
+/// The candidates for a request in a queue, which are the same for all users.
+pub(super) type KnownCandidates<'a> = HashMap<(&'a Request, usize), Rc<[Candidate]>>;
 
 #[derive(Debug)]
 pub(super) struct Need<'a> {
@@ -114,14 +121,15 @@ pub(super) struct Need<'a> {
 }
 
 impl<'a> Need<'a> {
-    pub fn new(cluster: &Cluster<'a>, new: &'a NewJob) -> Need<'a> {
-        Need::explained(cluster, new, &mut |_, _, _| {})
+    pub fn new(cluster: &Cluster<'a>, new: &'a NewJob, known: &mut KnownCandidates<'a>) -> Need<'a> {
+        Need::explained(cluster, new, known, &mut |_, _, _| {})
     }
 
-    /// Also calls `excluded` with each queue, or instance of a queue, that does not suit the job.
+    /// Also calls `excluded` with each queue that does not suit the job, and each such instance that is not `known`.
     pub fn explained(
         cluster: &Cluster<'a>,
         new: &'a NewJob,
+        known: &mut KnownCandidates<'a>,
         excluded: &mut impl FnMut(usize, Option<usize>, Obstacle<'a>),
     ) -> Need<'a> {
         let (request, settings) = (&*new.request, cluster.world.settings);
@@ -139,7 +147,9 @@ impl<'a> Need<'a> {
                     .map_err(|why| excluded(queue, Some(*instance), why))
                     .ok()
             };
-            let candidates: Vec<Candidate> = cluster.by_queue[queue].iter().filter_map(judge).collect();
+            let candidates = known
+                .entry((request, queue))
+                .or_insert_with(|| cluster.by_queue[queue].iter().filter_map(judge).collect());
             choices.extend(environments.into_iter().map(|environment| Choice {
                 queue,
                 environment,
@@ -225,9 +235,19 @@ fn environments<'a>(
     }
     let slots_per_host = request.parallel.as_ref().and_then(|pe| pe.per_host).unwrap_or(request.slots().0);
     let is_exceeded = |(name, limit): &(&String, &Value)| {
-        let slots = if request.per_host.contains(*name) { slots_per_host } else { 1 };
-        let limit = limit.amount().filter(|limit| *limit > 0).map(|limit| limit.saturating_mul(slots.into()));
-        limit.zip(request.hard.get(*name)).is_some_and(|(limit, asked)| !covers(&Value::Amount(limit), asked))
+        let exceeds = |name: &&str| {
+            let slots = if request.per_host.contains(*name) { slots_per_host } else { 1 };
+            let limit =
+                limit.amount().filter(|limit| *limit > 0).map(|limit| limit.saturating_mul(slots.into()));
+            limit
+                .zip(request.hard.get(*name))
+                .is_some_and(|(limit, asked)| !covers(&Value::Amount(limit), asked))
+        };
+        if LIMIT_MEMORY.contains(&name.as_str()) {
+            RESERVE_MEMORY.iter().any(exceeds)
+        } else {
+            exceeds(&name.as_str())
+        }
     };
     if let Some((name, _)) = queue.limits.iter().find(is_exceeded) {
         return Err(Obstacle::Limit(name));
@@ -291,8 +311,12 @@ fn candidate<'a>(
     if !is_among(&request.queues) {
         return Err(Obstacle::NotRequested);
     }
-    if let Some((name, _)) = request.hard.iter().find(is_unmet) {
-        return Err(if name == "hostname" { Obstacle::NotRequested } else { Obstacle::Lacks(name) });
+    if let Some((name, asked)) = request.hard.iter().find(is_unmet) {
+        return Err(match asked {
+            _ if name == "hostname" => Obstacle::NotRequested,
+            Value::Amount(_) => Obstacle::Less(name),
+            _ => Obstacle::Lacks(name),
+        });
     }
     if request.interactive && site.config.is_some_and(|config| config.workstation) {
         return Err(Obstacle::Plain("workstations take no interactive jobs"));

@@ -98,9 +98,12 @@ fn place_in(
     bounds: &Bounds<'_>,
 ) -> Option<Vec<Offer>> {
     let end_ms = end_ms(cluster.world.now_ms, choice.duration_s);
-    let later = bounds.reservations.iter().filter_map(|reservation| reservation.load_before(end_ms));
-    let loads: Vec<&Load> = [bounds.load].into_iter().chain(later).collect();
-    let left = |consumable| loads.iter().filter_map(|load| load.left_in_cluster(cluster, consumable)).min();
+    let later = bounds
+        .reservations
+        .iter()
+        .filter_map(|reservation| Some((reservation, reservation.load_before(end_ms)?)));
+    let loads = [bounds.load].into_iter().chain(later.clone().map(|(_, load)| load));
+    let left = |consumable| loads.clone().filter_map(|load| load.left_in_cluster(cluster, consumable)).min();
     let within_totals =
         need.demands.iter().filter_map(|demand| Some(demand.slots_within(left(demand.consumable)?)));
     let max = within_totals.fold(need.max.min(bounds.quota.slots_left(bounds.new, choice)), u32::min);
@@ -108,11 +111,21 @@ fn place_in(
         return None;
     }
     let least = least_per_host(need, choice);
+    // A reservation matters only on its own hosts.
+    let mut reserved: Vec<(usize, &Load)> = later
+        .clone()
+        .flat_map(|(reservation, load)| reservation.sites().map(move |site| (site, load)))
+        .collect();
+    reserved.sort_unstable_by_key(|(site, _)| *site);
     let offers = choice.candidates.iter().filter_map(|candidate| {
-        let room = |slots: u32, load: &&Load| {
+        let room = |slots: u32, load: &Load| {
             Some(slots.min(room(cluster, need, load, candidate.instance, least).ok()?))
         };
-        let slots = loads.iter().try_fold(max, room)?;
+        let (now, here) = (room(max, bounds.load)?, cluster.instances[candidate.instance].site);
+        let own = reserved[reserved.partition_point(|(site, _)| *site < here)..]
+            .iter()
+            .take_while(|(site, _)| *site == here);
+        let slots = own.map(|(_, load)| *load).try_fold(now, room)?;
         let site = cluster.site_of(candidate.instance);
         let busy: i64 = site.instances.iter().map(|instance| i64::from(bounds.load.used(*instance))).sum();
         Some(Offer { candidate: *candidate, slots, idle: i64::from(site.slots) - busy })

@@ -25,6 +25,10 @@ impl Reservation {
         (end_ms > self.start_ms || end_ms == NEVER).then_some(&self.load)
     }
 
+    pub fn sites(&self) -> impl Iterator<Item = usize> {
+        self.holding.sites()
+    }
+
     pub fn note_start(&mut self, holding: &Holding) {
         if self.load_before(holding.end_ms).is_some() {
             self.load.add(holding);
@@ -36,7 +40,7 @@ impl Pass<'_> {
     /// Reserves resources for a job that does not fit now, if a later job could take them away.
     pub(super) fn reserve(&mut self, job: &Job, need: &Need<'_>) {
         let policy = &self.cluster.world.settings.policy;
-        let mut candidates = need.choices.iter().flat_map(|choice| &choice.candidates);
+        let mut candidates = need.choices.iter().flat_map(|choice| choice.candidates.iter());
         if self.reservations.len() >= policy.reservations
             || job.new.request.no_reservation
             || job.new.request.interactive
@@ -61,7 +65,7 @@ impl Pass<'_> {
         let mut load = self.load.clone();
         earlier.clone().for_each(|holding| load.add(holding));
         let mut ending: Vec<&Holding> = self.holdings.iter().chain(earlier).collect();
-        ending.sort_by_key(|holding| (holding.end_ms, holding.since_ms));
+        ending.sort_by_key(|holding| holding.ending_order());
 
         let mut ended = 0;
         let mut let_end = |load: &mut Load, count: usize| {
@@ -71,7 +75,8 @@ impl Pass<'_> {
         };
         let (mut low, mut high) = (0, ending.len());
         while low < high {
-            let middle = low.midpoint(high);
+            // Usually few have to end, and each one that is taken out costs time.
+            let middle = low.midpoint(high).min(2 * low);
             let_end(&mut load, middle);
             if place(&load).is_some() { high = middle } else { low = middle + 1 }
         }

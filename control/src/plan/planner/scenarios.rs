@@ -98,7 +98,7 @@ fn a_request_that_no_host_can_meet_waits_with_its_reason_and_blocks_nothing() {
     let mut bench = Bench::with_hosts(&[], &[("a", 2)]);
     let (huge, wide) = (bench.ask(0, "mem_free=900T"), bench.ask(0, "-pe=mpi:3"));
     assert!(
-        bench.why(huge).contains("does not offer the requested mem_free")
+        bench.why(huge).contains("has less mem_free than the job requests")
             && bench.why(huge).contains("even if")
     );
     assert!(bench.why(wide).contains("its 2 usable slots do not give 3"), "{}", bench.why(wide));
@@ -271,7 +271,8 @@ fn a_subordinate_queue_gives_back_as_many_slots_as_the_owners_take() {
 #[test]
 fn a_job_that_can_save_its_state_is_moved_from_a_drained_overloaded_or_reclaimed_host() {
     let queues = "[[queue]]\nname = 'q'\nsuspend_threshold = 2\n[[checkpoint]]\nname = 'app'";
-    let causes: [(fn(&mut Bench), Option<Suspension>); 3] = [
+    type Cause = fn(&mut Bench);
+    let causes: [(Cause, Option<Suspension>); 3] = [
         (|bench| bench.switch("q", Some("a"), Switch::Disabled(true)), None),
         (|bench| bench.hosts.get_mut("a").unwrap().load_avg = 99.0, Some(Suspension::Threshold)),
         (|bench| bench.hosts.get_mut("a").unwrap().in_use = true, Some(Suspension::Queue)),
@@ -328,4 +329,13 @@ fn dependencies_and_start_times_hold_jobs_and_single_tasks() {
     assert_eq!(jobs(&bench.dispatch()), [2]);
     bench.now_ms = 2_000_000;
     assert_eq!(jobs(&bench.dispatch()), [3]);
+}
+
+#[test]
+fn a_queues_memory_limit_keeps_out_larger_requests_under_any_name() {
+    let mut bench =
+        Bench::with_hosts(&[(QUEUES, "[[queue]]\nname = 'q'\nlimits = { h_vmem = '100M' }")], &[("a", 4)]);
+    ["m_mem_free=500M", "mem_free=500M", "h_rss=100M"].into_iter().for_each(|asks| _ = bench.ask(0, asks));
+    assert_eq!(jobs(&bench.dispatch()), [3]);
+    assert!(bench.why(JobId(1)).contains("its limit h_vmem is below the request"));
 }
