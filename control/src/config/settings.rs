@@ -347,8 +347,17 @@ fn check_resource(resource: &mut Resource) -> Result<(), String> {
 
 /// Reads the files as they are.
 pub(crate) fn read_texts(layout: &Layout) -> Result<Texts> {
-    let read = |name: &str| disk::optional(file::read(&layout.config().join(name)));
-    STOCK.iter().map(|(name, _)| Ok(((*name).to_owned(), read(name)?.unwrap_or_default()))).collect()
+    let read = |name: &str| {
+        Ok((name.to_owned(), disk::optional(file::read(&layout.config().join(name)))?.unwrap_or_default()))
+    };
+    // Every command reads them, and each costs a round trip to the namespace.
+    std::thread::scope(|scope| {
+        let readers = STOCK.map(|(name, _)| scope.spawn(move || read(name)));
+        readers
+            .into_iter()
+            .map(|reader| reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
 }
 
 fn read_accepted(layout: &Layout) -> Result<Option<Texts>> {

@@ -84,6 +84,7 @@ fn qconf_changes_nothing_that_would_be_wrong() {
         ("printf 'qname x\\ncalendar night\\n' >q; qconf -Aq q", "line 2: calendar: night is not supported"),
         ("printf 'qname x\\ntmpdir /tmp,[node1=/scratch]\\n' >q; qconf -Aq q", "line 2: tmpdir: only slots"),
         ("printf 'qname a\"]]\\n' >q; qconf -Aq q", "queue name"),
+        ("printf 'qname x\\rqtype BATCH INTERACTIV\\r' >q; qconf -Aq q", "line 2: qtype"),
         (": >q; qconf -Aq q", "has no line with qname"),
         ("EDITOR=false qconf -mq all.q", "nothing is changed"),
         ("qconf -dq all.q", "still has running jobs"),

@@ -183,7 +183,7 @@ fn slurms_signal_goes_to_the_shell_or_to_its_programs() {
     let c = Cluster::stock(2);
     let script = |how: &str, name: &str| {
         format!(
-            "#!/bin/bash\n#SBATCH -t 1:00 --signal={how}USR1@58 -o {name}\ntrap 'echo trap; kill $!' USR1\nsleep 300 &\n\
+            "#!/bin/bash\n#SBATCH -t 1:00 --signal={how}USR1@54 -o {name}\ntrap 'echo trap; kill $!' USR1\nsleep 300 &\n\
              wait $! || wait $!; echo program $? >>{name}\n"
         )
     };

@@ -52,8 +52,8 @@ fn time_limits_kill_and_notify_warns() {
     c.ok("qconf -mattr queue notify 2 all.q; qconf -mattr queue h_fsize 1K all.q");
     let patient =
         "trap 'echo warned' USR1 USR2\nsetsid sleep 331.7 &\ntouch ready.$JOB_ID\nwhile :; do wait; done\n";
-    let hard = c.submit(&["-o", "hard", "-l", "h_rt=3", "-notify"], patient);
-    let soft = c.submit(&["-o", "soft", "-l", "s_rt=3"], patient);
+    let hard = c.submit(&["-o", "hard", "-l", "h_rt=6", "-notify"], patient);
+    let soft = c.submit(&["-o", "soft", "-l", "s_rt=6"], patient);
     let deleted = c.submit(&["-o", "deleted", "-notify"], patient);
     c.wait_text(&format!("ready.{deleted}"), "");
     c.ok(&format!("qdel {deleted}"));

@@ -7,7 +7,7 @@
 use super::grid_engine::Parser;
 use super::pbs::PbsScript;
 use super::slurm::SlurmScript;
-use super::{Options, Tool, text};
+use super::{Options, Tool, Translator, text};
 use crate::typography;
 
 const GRID_ENGINE: &str = "#$";
@@ -15,20 +15,6 @@ const SLURM: &str = "#SBATCH";
 const PBS: &str = "#PBS";
 /// Warnings about ignored lines, so that a generated script cannot fill the screen.
 const WARNINGS_MAX: usize = 10;
-
-/// Turns the directives of another scheduler into options.
-pub(super) trait Translator: Default {
-    /// Takes one option, and its value from `words` if it has one there.
-    fn option(
-        &mut self,
-        word: &str,
-        words: &mut dyn Iterator<Item = String>,
-        options: &mut Options,
-    ) -> Result<(), String>;
-    /// Adds what depends on several directives, and the scheduler's defaults. `outside` has the options of the command
-    /// line and the request files.
-    fn finish(self, options: &mut Options, outside: &Options, here: &str) -> Result<(), String>;
-}
 
 /// A line and its place, for messages.
 type Line<'a> = (String, &'a str);

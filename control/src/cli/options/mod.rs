@@ -190,6 +190,20 @@ impl Options {
     }
 }
 
+/// Turns the directives of another scheduler into options.
+trait Translator: Default {
+    /// Takes one option, and its value from `words` if it has one there.
+    fn option(
+        &mut self,
+        word: &str,
+        words: &mut dyn Iterator<Item = String>,
+        options: &mut Options,
+    ) -> Result<(), String>;
+    /// Adds what depends on several directives, and the scheduler's defaults. `outside` has the options of the command
+    /// line and the request files.
+    fn finish(self, options: &mut Options, outside: &Options, here: &str) -> Result<(), String>;
+}
+
 /// Reads a command line. Also returns the words that are no options: for `qalter` all of them, and otherwise the
 /// first one with all that follow it.
 pub(super) fn parse(tool: Tool, words: Vec<String>) -> Result<(Options, Vec<String>), String> {

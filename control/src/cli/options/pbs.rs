@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use super::directives::Translator;
 use super::values::{self, count, list, yes_no};
-use super::{Asked, Options};
+use super::{Asked, Options, Translator};
 use crate::cli::local_time;
 use crate::clock::now_ms;
 use crate::config::queues::ParallelEnvironment;

@@ -1,8 +1,7 @@
 //! `#SBATCH` lines.
 
-use super::directives::Translator;
 use super::values::{self, count, list};
-use super::{Asked, ContextEdit, Options};
+use super::{Asked, ContextEdit, Options, Translator};
 use crate::cli::local_time;
 use crate::clock::now_ms;
 use crate::config::ENTRIES_MAX;

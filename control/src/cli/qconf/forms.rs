@@ -2,12 +2,21 @@
 
 use toml_edit::{Array, InlineTable, Item, Table, Value};
 
-use super::kinds::Attribute;
 use crate::cli::options::values::list;
 use crate::config::resources::{Kind, RESERVE_MEMORY, builtin_called};
 
 /// A queue that has as many slots as each of its hosts.
 pub(super) const ALL_SLOTS: &str = "ALL";
+
+#[derive(Debug)]
+pub(super) struct Attribute {
+    /// Grid Engine's name.
+    pub name: &'static str,
+    pub key: &'static str,
+    pub form: Form,
+    /// What is shown while the key is missing.
+    pub default: &'static str,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
@@ -175,7 +184,11 @@ fn scalar(form: Form, text: &str) -> Result<Value, String> {
         Form::QueueType => {
             let kinds = list(&text.to_ascii_uppercase());
             let has = |kind: &str| kinds.iter().any(|given| given == kind);
-            has("BATCH").then(|| has("INTERACTIVE")).ok_or_else(|| not("BATCH, or BATCH INTERACTIVE"))?.into()
+            let is_known = kinds.len() == 1 + usize::from(has("INTERACTIVE"));
+            (has("BATCH") && is_known)
+                .then(|| has("INTERACTIVE"))
+                .ok_or_else(|| not("BATCH, or BATCH INTERACTIVE"))?
+                .into()
         }
         _ => text.into(),
     })

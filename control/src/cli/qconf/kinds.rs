@@ -1,17 +1,7 @@
 //! The kinds of objects that `qconf` manages, and how Grid Engine's attributes map to keys of the TOML files.
 
-use super::forms::Form;
+use super::forms::{ALL_SLOTS, Attribute, Form};
 use crate::config::{hosts, queues, users};
-
-#[derive(Debug)]
-pub(super) struct Attribute {
-    /// Grid Engine's name.
-    pub name: &'static str,
-    pub key: &'static str,
-    pub form: Form,
-    /// What is shown while the key is missing.
-    pub default: &'static str,
-}
 
 #[derive(Debug)]
 pub(super) struct Kind {
@@ -61,7 +51,7 @@ pub(super) const QUEUE: Kind = Kind {
         same("ckpt_list", Form::List, "*"),
         same("pe_list", Form::List, "*"),
         same("rerun", Form::Flag, "FALSE"),
-        same("slots", Form::Slots, super::forms::ALL_SLOTS),
+        same("slots", Form::Slots, ALL_SLOTS),
         same("max_slots_per_user", Form::Number, NONE),
         same("tmpdir", Form::Text, "/tmp"),
         same("shell", Form::Text, "/bin/sh"),

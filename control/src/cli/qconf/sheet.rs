@@ -5,8 +5,8 @@ use std::process::Command;
 
 use toml_edit::Table;
 
-use super::forms;
-use super::kinds::{Attribute, Kind};
+use super::forms::{self, Attribute};
+use super::kinds::Kind;
 use crate::cli::Failure;
 use crate::config::file;
 use crate::store::disk::{self, Disk};
@@ -41,8 +41,11 @@ pub(super) struct Sheet {
 
 impl Sheet {
     pub fn read(kind: &Kind, path: &Path) -> Result<Sheet, Failure> {
-        let (text, mut lines, mut is_continued) =
-            (file::read(path)?, Vec::<(String, String, String)>::new(), false);
+        let (text, mut lines, mut is_continued) = (
+            file::read(path)?.replace("\r\n", "\n").replace('\r', "\n"),
+            Vec::<(String, String, String)>::new(),
+            false,
+        );
         for (number, line) in text
             .lines()
             .map(str::trim)
