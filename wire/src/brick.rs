@@ -4,8 +4,6 @@
 //! write is in the memory of every in-sync member (*unstable*); [`BrickRequest::Commit`] makes
 //! it durable on the brick asked (NFS version 3's idea). Payloads travel beside the header.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +57,12 @@ pub enum Change {
         /// How much, in bytes.
         len: u32,
     },
+    /// The whole chunk gets the content of another chunk of the same chain, and shares its blocks. If that chunk does not
+    /// exist, the whole chunk becomes a hole.
+    Clone {
+        /// The source.
+        from: ChunkKey,
+    },
 }
 
 /// The payload of a write that goes along the chain ahead of its change.
@@ -70,54 +74,6 @@ pub struct Feed {
     pub number: u64,
     /// Of the whole payload, in bytes.
     pub len: u32,
-}
-
-/// When a change that is sent again was acknowledged.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Again {
-    /// The version that it made then, or when it was sent again last.
-    pub version: ChunkVersion,
-    /// The version that it made first: of changes that are sent again the later one counts.
-    pub first: ChunkVersion,
-    /// Who took it over at that version, in which lives.
-    pub took: Vec<(BrickId, BootId)>,
-}
-
-/// How long after its acknowledgement a change may be sent again as such: bricks remember no longer what it has to be held against.
-pub const AGAIN_WITHIN: Duration = Duration::from_secs(540);
-
-/// What is known of a copy of a chunk whose brick has started a short time ago, or was given it by one that has: which of the changes that were
-/// acknowledged before are in it.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Lineage {
-    /// These are.
-    pub floor: Floor,
-    /// What was written over it since: in order, none within another.
-    pub written: Vec<Run>,
-    /// If those are not all: on what was first written as this version or an earlier one, something else may lie.
-    pub forgotten: Option<ChunkVersion>,
-}
-
-/// Changes that are in a copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Floor {
-    /// All up to this version,
-    pub version: ChunkVersion,
-    /// of those that this life of a brick took over: what came from its disk later. Of all, if there is none.
-    pub of: Option<(BrickId, BootId)>,
-}
-
-/// Bytes written since a copy was at its floor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
-    /// Where in the chunk, in bytes.
-    pub from: u32,
-    /// Up to where.
-    pub to: u32,
-    /// The version that it made.
-    pub made: ChunkVersion,
-    /// The one that it made first, of what was sent again: that lies beneath all that was not.
-    pub first: Option<ChunkVersion>,
 }
 
 /// A chunk, for comparison.
@@ -172,8 +128,6 @@ pub struct PatchPart {
     pub last: bool,
     /// Blocks of this part, in order, that nobody can read any more. It is one range then, from a block on.
     pub lost: Vec<LostBlock>,
-    /// With the last part: what is known of the head's copy.
-    pub lineage: Option<Lineage>,
 }
 
 /// Keys that a [`BrickRequest::Survey`] asks about: from behind the span before it.
@@ -275,7 +229,7 @@ pub enum BrickRequest {
         /// How much, in bytes.
         len: u32,
     },
-    /// To the head: changes a chunk on all in-sync members. -> `Changed`, or `ThereAgain`
+    /// To the head: changes a chunk on all in-sync members. -> `Changed`
     Change {
         /// The chain.
         chain: ChainRef,
@@ -288,9 +242,6 @@ pub enum BrickRequest {
         answered_below: CallSeq,
         /// What.
         change: Change,
-        /// It was acknowledged before, by bricks of which some have restarted since: it is only done where it is lost, and beneath what was
-        /// written since.
-        again: Option<Again>,
     },
     /// Makes everything this brick has acknowledged durable. -> `Committed`
     Commit,
@@ -316,10 +267,6 @@ pub enum BrickRequest {
         to: ChunkVersion,
         /// What.
         change: Change,
-        /// Of one that is sent again: the version that it made first.
-        again: Option<ChunkVersion>,
-        /// The head's [`Lineage::floor`], if it keeps one of this chunk.
-        floor: Option<Floor>,
         /// The payload does not come with this call: it was fed. -> `NotFed` if the member does not have it
         fed: Option<Feed>,
     },
@@ -438,22 +385,6 @@ pub enum BrickRequest {
         to: BrickId,
         /// What: the postcard of a [`BrickRequest`]. Not the request itself, which could have any number of relays within each other.
         request: Bytes,
-    },
-    /// To the head: a hole is about to be made over these chunks. In those of them that are not there nothing is to appear that was
-    /// acknowledged before, lost, and is sent again. -> `Done`
-    Vacate {
-        /// The chain.
-        chain: ChainRef,
-        /// The file.
-        ino: Ino,
-        /// Index of the first chunk.
-        from: u64,
-        /// Index of the first one behind them.
-        until: u64,
-        /// Who makes the hole.
-        session: SessionId,
-        /// By the head, to a member.
-        passed_on: bool,
     },
     /// From a client that finds nobody who leads the namespace, to a brick that has lost it, too: what the chain had when the brick heard
     /// of it last. -> as the request it stands for; [`Status::Busy`] from a brick that is in touch
@@ -609,13 +540,6 @@ pub enum BrickReply {
         /// Who has it, and in which life: to be committed there.
         members: Vec<(BrickId, BootId)>,
     },
-    /// As `Changed`, of what is sent again.
-    ThereAgain {
-        /// Its bytes, in order, and since which version of the chunk they are there, or what others have written over them since.
-        parts: Vec<(Extent, ChunkVersion)>,
-        /// Who has it, and in which life: to be committed there.
-        members: Vec<(BrickId, BootId)>,
-    },
     /// Everything acknowledged by this brick in this life until the call is durable.
     Committed {
         /// Which life. Writes acknowledged in another one may be lost.
@@ -657,8 +581,6 @@ pub enum BrickReply {
         digests: Option<Vec<[u8; 32]>>,
         /// Where it has blocks.
         extents: Vec<Extent>,
-        /// What is known of the copy.
-        lineage: Option<Lineage>,
     },
     /// The scrubber.
     Scrub(ScrubReport),

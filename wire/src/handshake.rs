@@ -25,7 +25,8 @@ use crate::id::{ClusterId, NodeId, ParseIdError};
 /// | version | since | why |
 /// |---|---|---|
 /// | 1 | 0.1.0 | the first |
-pub const PROTOCOL_VERSION: u16 = 1;
+/// | 2 | 0.2.0 | file leases and clones |
+pub const PROTOCOL_VERSION: u16 = 2;
 /// Begins every hello and every answer.
 pub const MAGIC: [u8; 4] = *b"BRYD";
 /// Longest hello or answer, in bytes.

@@ -105,6 +105,10 @@ number_id!(
     /// Position in a directory's listing; stable while entries come and go.
     DirCookie(u64), "directory cookie"
 );
+number_id!(
+    /// Counts the grants of a file's write lease. A file starts at 0, the grant to its creator.
+    DataVersion(u64), "data version"
+);
 
 macro_rules! uuid_id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {

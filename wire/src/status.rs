@@ -115,13 +115,6 @@ pub enum Status {
          it can be reached"
     )]
     Unreached,
-    /// What is sent again may have been lost by bricks that have started or been away several times since, or not, and somebody has written to that part of the
-    /// file in between: doing it could undo that.
-    #[error(
-        "bricks have restarted or been away more than once since this was written, and the file was changed there meanwhile: it may be lost, and is not written \
-         again over what came later; compare the file with what you have"
-    )]
-    Overtaken,
 }
 
 impl Status {
@@ -145,8 +138,7 @@ impl Status {
             | Status::Forbidden
             | Status::NotAlone
             | Status::OtherDisk
-            | Status::SetBack
-            | Status::Overtaken => Advice::GiveUp,
+            | Status::SetBack => Advice::GiveUp,
         }
     }
 }
@@ -212,6 +204,9 @@ pub enum FsError {
     /// The quota of a directory or of a user is used up.
     #[error("quota used up")]
     QuotaExceeded,
+    /// Another client is executing the file.
+    #[error("text file busy")]
+    TextBusy,
 }
 
 impl From<FsError> for Status {

@@ -14,7 +14,7 @@ use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, 
 use crate::join::TokenHash;
 use crate::map::ClusterMap;
 use crate::mark::MapMark;
-use crate::meta::{Access, Journal, JournalChange, LockWaiter, Recall, Timestamp};
+use crate::meta::{Access, Journal, JournalChange, LockWaiter, Recall, Recalls, Timestamp};
 use crate::net::Endpoint;
 use crate::status::Status;
 
@@ -385,8 +385,8 @@ pub enum ClusterRequest {
     /// Ends the session of the call, cleanly: nothing is unreported. -> `Done`
     CloseSession,
     /// The map, once it is newer than `after`, or after `wait_ms` (at most 30,000) whatever it
-    /// is then; at once where a lock of the call's session is broken, or the end of a file is wanted that it may have. -> `Map`, `Recalls` or
-    /// `Ends`
+    /// is then; at once if a lock, a write lease or a delegation of the call's session is recalled. -> `Map`, `Recalls` or
+    /// `Wanted`
     GetMap {
         /// Epoch the caller has.
         after: MapEpoch,
@@ -706,14 +706,11 @@ pub enum ClusterReply {
         /// Numbers and calls.
         calls: Vec<(u64, BrickRequest)>,
     },
-    /// The map, for a session that may have what others want.
+    /// Other clients wait for something that the session holds.
     Wanted {
-        /// The map.
-        map: ClusterMap,
-        /// Files of which it may have the end, see [`FsRequest::TakeEnd`](crate::meta::FsRequest::TakeEnd), each with the number of the turn that is
-        /// to end: [`FsRequest::GiveEnd`](crate::meta::FsRequest::GiveEnd) says it again.
-        ends: Vec<(Ino, u64)>,
-        /// Its estates, see [`FsRequest::TakeEstate`](crate::meta::FsRequest::TakeEstate).
+        /// Its write leases.
+        files: Recalls,
+        /// Its directory delegations, see [`FsRequest::TakeEstate`](crate::meta::FsRequest::TakeEstate).
         estates: Vec<Ino>,
     },
     /// Whether a member of the namespace hears others.

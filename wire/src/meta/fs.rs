@@ -10,8 +10,8 @@ use crate::id::{
 };
 use crate::layout::FileLayout;
 use crate::meta::{
-    Attr, Changes, FileKind, Limits, LockHeld, LockKind, LockPlace, LockRange, LockWish, Name, PastCuts,
-    Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule, TrashSetting,
+    Attr, Changes, FileKind, FileState, LeaseRequest, Limits, LockHeld, LockKind, LockPlace, LockRange,
+    LockWish, Name, Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule, TrashSetting,
 };
 use crate::status::FsError;
 
@@ -20,8 +20,10 @@ use crate::status::FsError;
 pub enum Access {
     /// Reading: keeps the inode alive while it is open.
     Read,
-    /// Writing too: the namespace remembers that bytes beyond the recorded size may exist.
+    /// Writing too.
     Write,
+    /// Executing: no other session gets the write lease.
+    Execute,
 }
 
 /// How `rename` treats an existing target.
@@ -80,7 +82,7 @@ pub struct AttrChanges {
     pub mtime: Option<SetTime>,
 }
 
-/// What a writer has done to a file since it last said so.
+/// The attribute flush of protocol 1, see [`FsRequest::is_retired`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteReport {
     /// End of the furthest byte written; the size becomes the larger of this and itself.
@@ -101,17 +103,6 @@ impl WriteReport {
         allocated_delta_bytes: 0,
         knew: Timestamp { secs: i64::MAX, nanos: 0 },
     };
-
-    /// These writes and others.
-    #[must_use]
-    pub fn and(self, other: WriteReport) -> WriteReport {
-        WriteReport {
-            end: self.end.max(other.end),
-            mtime: self.mtime.max(other.mtime),
-            allocated_delta_bytes: self.allocated_delta_bytes.saturating_add(other.allocated_delta_bytes),
-            knew: self.knew.min(other.knew),
-        }
-    }
 }
 
 /// A `setattr` that is told together with the writes before it.
@@ -171,16 +162,15 @@ pub enum FsRequest {
         /// The inode.
         ino: Ino,
     },
-    /// -> `Attr` after the change
+    /// Changes attributes other than the size, which needs a [`Flush`](crate::meta::Flush). -> `Attr` after the change
     SetAttr {
         /// The inode.
         ino: Ino,
         /// What to change.
         changes: AttrChanges,
     },
-    /// Makes a regular file and opens it for `access` in this session. With
-    /// `exclusive`, fails if the name exists; else an existing regular file is opened (and
-    /// not changed). -> `Created`
+    /// Makes a regular file and opens it in this session. With [`Access::Write`] the session gets the write lease, under
+    /// data version 0, and `exclusive` must be set. Without `exclusive`, an existing regular file is opened. -> `Created`
     Create {
         /// Directory.
         parent: Ino,
@@ -312,32 +302,15 @@ pub enum FsRequest {
     },
     /// -> `StatFs`
     StatFs,
-    /// This session has the inode open for `access` from now on; said once an inode and
-    /// access, however many handles there are. -> `Attr`
-    Open {
-        /// The inode.
-        ino: Ino,
-        /// What for.
-        access: Access,
-    },
-    /// This session has it open for `access` no more. -> `Done`
-    Close {
-        /// The inode.
-        ino: Ino,
-        /// What for.
-        access: Access,
-    },
-    /// What was written. The data it speaks of need not be durable yet. -> `Attr`, or `BeenCut`: nothing was done
-    ReportWrite {
-        /// The file.
-        ino: Ino,
-        /// What was done.
-        report: WriteReport,
-        /// Attributes changed after those writes.
-        then: Option<LateChanges>,
-        /// The last writing handle of the session is gone: also a `Close` for writing.
-        closes: bool,
-    },
+    /// Retired.
+    #[allow(missing_docs)]
+    Open { ino: Ino, access: Access },
+    /// Retired.
+    #[allow(missing_docs)]
+    Close { ino: Ino, access: Access },
+    /// Retired.
+    #[allow(missing_docs)]
+    ReportWrite { ino: Ino, report: WriteReport, then: Option<LateChanges>, closes: bool },
     /// Takes a lock, if no other owner's is in the way; what the owner held there becomes this. Of `flock` what the owner
     /// held goes first, and is gone if another one's is in the way. -> `Locked` or `LockedBy`
     Lock(LockWish),
@@ -432,20 +405,14 @@ pub enum FsRequest {
         /// The inode.
         ino: Ino,
     },
-    /// All that a small file is to have from now on, for the namespace to keep. It does if nobody else has the file open for writing, and it was
-    /// empty, or is kept and has not changed since `of`. -> `Attr`, or `NotKept`
+    /// Retired.
+    #[allow(missing_docs)]
     KeepContent {
-        /// The file.
         ino: Ino,
-        /// The content; at most [`crate::meta::MAX_KEPT_BYTES`], and not empty.
         content: Bytes,
-        /// The `ctime` of the content that it comes from.
         of: Timestamp,
-        /// Time of the last write.
         mtime: Timestamp,
-        /// Attributes changed after those writes.
         then: Option<LateChanges>,
-        /// The last writing handle of the session is gone: also a `Close` for writing.
         closes: bool,
     },
     /// The content of a file that the namespace keeps. -> `Content`, or `Attr` if bricks have it
@@ -453,18 +420,12 @@ pub enum FsRequest {
         /// The file.
         ino: Ino,
     },
-    /// The same for who is to write to it on bricks, and puts there what it has: one session at a time. -> `Content`, or `Attr`
-    TakeContent {
-        /// The file.
-        ino: Ino,
-    },
-    /// Bricks have the content, durably: the namespace keeps it no longer, if it has not changed meanwhile and this session had taken it. -> `Attr`
-    DropContent {
-        /// The file.
-        ino: Ino,
-        /// The `ctime` of the content that they have.
-        of: Timestamp,
-    },
+    /// Retired.
+    #[allow(missing_docs)]
+    TakeContent { ino: Ino },
+    /// Retired.
+    #[allow(missing_docs)]
+    DropContent { ino: Ino, of: Timestamp },
     /// Waits until a lease of this session is recalled, or for so long. -> `Recalled`
     AwaitRecall {
         /// Of the last answer; 0: nothing was recalled yet.
@@ -474,23 +435,14 @@ pub enum FsRequest {
         /// How long, in milliseconds; at most 5,000.
         wait_ms: u32,
     },
-    /// Each a `Close`; at most [`MAX_CLOSES`]. -> `Done`
+    /// Retired.
     CloseAll(Vec<(Ino, Access)>),
-    /// Asks for the end of a file that this session has open for writing: nobody else appends anything until it is given up. Waits until whoever
-    /// has it has done so. [`FsError::Invalid`] if the session does not have the file open. -> `End`
-    TakeEnd {
-        /// The file.
-        ino: Ino,
-        /// The session in which this mount has appended something without hearing that it is known.
-        appended_in: Option<SessionId>,
-    },
-    /// This session does not have the end of a file, or not any more, and has told all that it appended. -> `Done`
-    GiveEnd {
-        /// The file.
-        ino: Ino,
-        /// The turn that it was asked for, see [`ClusterReply::Wanted`](crate::meta::ClusterReply::Wanted).
-        turn: u64,
-    },
+    /// Retired.
+    #[allow(missing_docs)]
+    TakeEnd { ino: Ino, appended_in: Option<SessionId> },
+    /// Retired.
+    #[allow(missing_docs)]
+    GiveEnd { ino: Ino, turn: u64 },
     /// Asks for a directory: from then on nobody but this session changes or sees anything there, nor in what is made in it, until it gives it up.
     /// -> `Estate`, or `Attr`: it can't have it now
     TakeEstate {
@@ -531,20 +483,14 @@ pub enum FsRequest {
         /// The open file.
         handle: LockHandle,
     },
-    /// What was cut out of a file. Only who leads says that: see [`PastCuts`]. -> `Cuts`
-    GetCuts {
-        /// The file.
-        ino: Ino,
-    },
-    /// A hole was made that bricks may keep no trace of. -> `Noted`
-    NoteHole {
-        /// The file.
-        ino: Ino,
-        /// Where.
-        bytes: Range<u64>,
-        /// The `ctime` that the file had before the hole was begun.
-        knew: Timestamp,
-    },
+    /// Retired.
+    #[allow(missing_docs)]
+    GetCuts { ino: Ino },
+    /// Retired.
+    #[allow(missing_docs)]
+    NoteHole { ino: Ino, bytes: Range<u64>, knew: Timestamp },
+    /// Opens, write leases and attribute flushes.
+    Lease(LeaseRequest),
 }
 
 /// Numbers for inodes that are to be made, in this order.
@@ -556,10 +502,7 @@ pub struct Numbers {
     pub count: u32,
 }
 
-/// Most files closed by one call.
-pub const MAX_CLOSES: usize = 1024;
-
-/// Answers to [`FsRequest`].
+/// Answers to [`FsRequest`]. The namespace stores the answers to changes, so those keep their shapes and positions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FsReply {
     /// Nothing to tell.
@@ -607,18 +550,12 @@ pub enum FsReply {
     },
     /// What changed in a directory.
     Changes(Changes),
-    /// While it was written another session had the file cut, and what was reported may be gone behind that: it has to be written
-    /// again there, and to be reported then.
-    BeenCut {
-        /// Attributes.
-        attr: Attr,
-        /// What lies behind this may be gone.
-        size: u64,
-    },
+    /// The answer to a retired request.
+    #[allow(missing_docs)]
+    BeenCut { attr: Attr, size: u64 },
     /// Directories that say what becomes of files.
     Trashes(Vec<TrashSetting>),
-    /// As `Attr`, of a file opened for writing or written to; and a quota that it counts for is used up: nothing more is to be stored
-    /// in it.
+    /// The answer to a retired request.
     Full(Attr),
     /// Usage and limits.
     Quotas(Vec<Quota>),
@@ -644,15 +581,8 @@ pub enum FsReply {
         /// Inodes, and names in them.
         inodes: Vec<Ino>,
     },
-    /// This session has the end of a file from now on.
-    End {
-        /// Attributes: what is appended lies behind this size.
-        attr: Attr,
-        /// By this map whoever had it before is blocked, if that one is over.
-        map: MapEpoch,
-        /// The size in bytes at which that session left the file, if it ended while it had it open: what lies behind that is others'.
-        left_at: Option<u64>,
-    },
+    /// The state of a regular file.
+    File(Box<FileState>),
     /// A directory belongs to this session from now on.
     Estate {
         /// Its attributes.
@@ -677,18 +607,38 @@ pub enum FsReply {
         /// Somebody who made something is near a limit: from now on it is to be asked each time.
         is_scarce: bool,
     },
-    /// Of a file.
-    Cuts {
-        /// Attributes.
-        attr: Attr,
-        /// At least those up to their `ctime`.
-        cuts: PastCuts,
-    },
-    /// A hole is among the cuts of its file, since the time of this map.
+    /// The grant in the request is not the session's any more. Nothing was done.
+    Superseded,
+    /// The answer to a retired request.
     Noted(MapEpoch),
 }
 
+impl FsReply {
+    /// The attributes of the one inode that the answer is about.
+    pub fn attr(&self) -> Option<&Attr> {
+        match self {
+            FsReply::Attr(attr) | FsReply::Created { attr, .. } => Some(attr),
+            FsReply::File(file) => Some(&file.attr),
+            _ => None,
+        }
+    }
+}
+
 impl FsRequest {
+    /// Whether only protocol 1 had it, because it bypasses the write lease. The namespace refuses such a request from a
+    /// client. It still applies one that it finds in its log.
+    pub fn is_retired(&self) -> bool {
+        use FsRequest::*;
+        match self {
+            SetAttr { changes, .. } => changes.size.is_some(),
+            Create { exclusive, access, .. } => *access == Access::Write && !exclusive,
+            Open { .. } | Close { .. } | CloseAll(_) | ReportWrite { .. } => true,
+            KeepContent { .. } | TakeContent { .. } | DropContent { .. } => true,
+            TakeEnd { .. } | GiveEnd { .. } | GetCuts { .. } | NoteHole { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Whether it only asks for what is in the namespace's state: also a member that hears no other one can say what that was.
     pub fn looks_back(&self) -> bool {
         use FsRequest::*;
@@ -738,6 +688,7 @@ impl FsRequest {
             | TakeEnd { .. }
             | GiveEnd { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
+            Lease(request) => request.is_change(),
             CloseAll(closes) => closes.iter().any(|(_, access)| *access == Access::Write),
             SetAttr { .. }
             | Create { .. }
@@ -803,21 +754,13 @@ impl FsRequest {
             | SetXattr { ino, .. }
             | ListXattr { ino }
             | RemoveXattr { ino, .. }
-            | Open { ino, .. }
-            | Close { ino, .. }
-            | ReportWrite { ino, .. }
             | Unlock { ino, .. }
             | DropLocks { ino, .. }
             | ListLocks { ino }
             | BreakLock { ino, .. }
             | Room { ino }
-            | KeepContent { ino, .. }
-            | GetContent { ino }
-            | GetCuts { ino }
-            | NoteHole { ino, .. }
-            | TakeContent { ino }
-            | DropContent { ino, .. }
-            | TakeEnd { ino, .. } => Some(*ino),
+            | GetContent { ino } => Some(*ino),
+            Lease(request) => request.inode(),
             Lock(wish) | TestLock(wish) | AwaitLock { wish, .. } => Some(wish.ino),
             Watch { dir, .. } => Some(*dir),
             GetQuota(QuotaOf::Dir(ino)) | SetQuota { of: QuotaOf::Dir(ino), .. } => Some(*ino),

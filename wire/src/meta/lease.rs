@@ -20,13 +20,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
-use crate::meta::Attr;
+use crate::meta::{Attr, FileVersions};
 use crate::status::Status;
 
 /// How long a mount may use what it was told, from when it asked the last question that was answered under the lease.
 pub const LEASE: Duration = Duration::from_millis(300);
 /// How long the namespace counts on that, from its answer: clocks may differ in speed by a tenth.
 pub const LEASE_COUNTED: Duration = Duration::from_millis(330);
+/// For so long after its leases have lapsed, a client can resume them: the leader goes on recalling, without waiting for it.
+pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
 
 /// Beside a request: the caller keeps what it is told.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -50,6 +52,8 @@ pub struct Leased {
     /// Directories in which nothing else has changed since they were given back: the names that the caller knew there are those of now, but for
     /// what it has changed itself.
     pub undisturbed: Vec<Ino>,
+    /// The versions of the regular files that are leased. No other session holds their write leases.
+    pub versions: Vec<(Ino, FileVersions)>,
 }
 
 /// What goes beside a request or an answer.

@@ -6,8 +6,9 @@
 mod attr;
 mod check;
 mod cluster;
-mod cuts;
 mod estate;
+mod file_lease;
+mod flags;
 mod fs;
 mod lease;
 mod lock;
@@ -29,13 +30,17 @@ pub use cluster::{
     ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MapMemory, MemberInfo, MemberRefusal, NewBrick,
     RefusedBrick, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
 };
-pub use cuts::{PastCut, PastCuts};
 pub use estate::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
-pub use fs::{
-    Access, AttrChanges, DirEntry, FsReply, FsRequest, LateChanges, MAX_CLOSES, NewInode, Numbers,
-    RenameMode, StatFs, WriteReport, XattrMode,
+pub use file_lease::{
+    Denial, FileLease, FileState, FileVersions, Flush, LeaseRequest, MAX_LEASE_BATCH, RecalledFor, Recalls,
+    Storage, WriteMode, Written,
 };
-pub use lease::{Beside, Keeper, LEASE, LEASE_COUNTED, Leased};
+pub use flags::{FLAGS_XATTR, FileFlags};
+pub use fs::{
+    Access, AttrChanges, DirEntry, FsReply, FsRequest, LateChanges, NewInode, Numbers, RenameMode, StatFs,
+    WriteReport, XattrMode,
+};
+pub use lease::{Beside, Keeper, LEASE, LEASE_COUNTED, LEASE_RESUMABLE, Leased};
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockWaiter, LockWish, Recall};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};

@@ -1,0 +1,311 @@
+//! File leases: the messages, and the rules by which the namespace grants them (`docs/internals/leases.md`).
+//!
+//! A client buffers or replays writes to a file only while it holds the file's write lease. It releases the lease only
+//! after the bricks have committed those writes and the namespace has stored the size and mtime.
+//!
+//! 1. An exclusive lease has one holder (`an_exclusive_lease_excludes_all_others`).
+//! 2. Every grant raises the data version (`every_grant_raises_the_data_version`).
+//! 3. A client that lost an exclusive lease resumes it only if nobody else has had a grant since
+//!    (`a_lease_is_resumed_only_if_nobody_else_had_it`).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::id::{DataVersion, Ino, MapEpoch, SessionId};
+use crate::layout::FileLayout;
+use crate::meta::{Access, Attr, FileFlags, LateChanges, Timestamp};
+
+/// Most files in one [`LeaseRequest::Opens`], [`LeaseRequest::Release`] or [`LeaseRequest::Glimpsed`].
+pub const MAX_LEASE_BATCH: usize = 1024;
+
+/// The kind of a write lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum WriteMode {
+    /// The only holder may buffer, append and truncate.
+    #[default]
+    Exclusive,
+    /// Several holders write at fixed offsets. Each commits a write before the write returns.
+    Shared,
+}
+
+/// The counters by which a client knows whether a file's data has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FileVersions {
+    /// Rises with each grant of a write lease. It also identifies that grant.
+    pub data: DataVersion,
+    /// Rises with each change of the size by `truncate`.
+    pub truncations: u64,
+}
+
+/// Why a write lease is not granted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Denial {
+    /// These grants have to be released first.
+    Conflict(Vec<(SessionId, DataVersion)>),
+    /// Another client has had the lease since the grant that is to be resumed.
+    Superseded,
+}
+
+/// The write lease of one file. The namespace stores it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FileLease {
+    /// The file's counters.
+    pub versions: FileVersions,
+    /// The last grant that resumed no earlier one. All later grants went to the same client.
+    pub first: DataVersion,
+    /// The mode of the last grant.
+    pub mode: WriteMode,
+    /// The holders and their grants.
+    pub grants: BTreeMap<SessionId, DataVersion>,
+}
+
+impl FileLease {
+    /// The grants of all sessions but one.
+    pub fn others(&self, session: Option<SessionId>) -> Vec<(SessionId, DataVersion)> {
+        let grants = self.grants.iter().map(|(holder, grant)| (*holder, *grant));
+        grants.filter(|(holder, _)| Some(*holder) != session).collect()
+    }
+
+    /// Whether a session holds the lease under this grant.
+    pub fn holds(&self, session: SessionId, grant: DataVersion) -> bool {
+        self.grants.get(&session) == Some(&grant)
+    }
+
+    /// Grants the lease. `resume` is an exclusive grant under which the client has writes left.
+    ///
+    /// # Errors
+    /// The lease is unchanged after a [`Denial`].
+    pub fn grant(
+        &mut self,
+        session: SessionId,
+        mode: WriteMode,
+        resume: Option<DataVersion>,
+    ) -> Result<DataVersion, Denial> {
+        let is_unbroken = |grant| (self.first..=self.versions.data).contains(&grant);
+        if resume.is_some_and(|grant| self.mode == WriteMode::Shared || !is_unbroken(grant)) {
+            return Err(Denial::Superseded);
+        }
+        let others = self.others(Some(session));
+        if !others.is_empty() && (self.mode, mode) != (WriteMode::Shared, WriteMode::Shared) {
+            return Err(Denial::Conflict(others));
+        }
+        self.versions.data.0 += 1;
+        if resume.is_none() {
+            self.first = self.versions.data;
+        }
+        self.mode = mode;
+        self.grants.insert(session, self.versions.data);
+        Ok(self.versions.data)
+    }
+}
+
+/// The state of a regular file, as the replies to a [`LeaseRequest`] give it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileState {
+    /// The stored attributes.
+    pub attr: Attr,
+    /// The file's counters. After `Acquire`, the data version is the grant.
+    pub versions: FileVersions,
+    /// The mode of the last grant.
+    pub mode: WriteMode,
+    /// Another session holds a write lease, so the data may change under this version.
+    pub others_write: bool,
+    /// The data of a file that the namespace stores inline. Zeros follow up to the size.
+    pub inline: Option<Bytes>,
+    /// The flags of `chattr`.
+    pub flags: FileFlags,
+    /// A quota of the file is used up. Only replies to writers say so.
+    pub is_full: bool,
+    /// This cluster map blocks every earlier holder that was evicted.
+    pub map: MapEpoch,
+}
+
+/// The effect of a holder's writes on the attributes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Written {
+    /// The size becomes at least this.
+    pub end: u64,
+    /// The time of the last write.
+    pub mtime: Timestamp,
+    /// The change in the bytes allocated for one replica.
+    pub allocated_delta_bytes: i64,
+}
+
+impl Written {
+    /// Shows writes in attributes that do not include them yet.
+    pub fn apply_to(&self, attr: &mut Attr) {
+        attr.size = attr.size.max(self.end);
+        attr.mtime = self.mtime;
+        attr.ctime = attr.ctime.max(self.mtime);
+        attr.allocated_bytes = attr.allocated_bytes.saturating_add_signed(self.allocated_delta_bytes);
+    }
+}
+
+/// A change of where a file's data is stored. It needs the exclusive lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Storage {
+    /// The namespace stores all data of an empty or inline file: 1 to [`MAX_KEPT_BYTES`](super::MAX_KEPT_BYTES) bytes.
+    /// It may decline with `NotKept`.
+    Inline(Bytes),
+    /// The holder is about to copy the inline data to the bricks.
+    Moving,
+    /// The bricks have committed that copy, and the namespace drops its own.
+    Moved,
+    /// An empty file takes another layout, so that it can share blocks with a file that has it.
+    Layout(FileLayout),
+}
+
+/// An attribute flush. The namespace applies its parts in the order of the fields, all or none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flush {
+    /// The file.
+    pub ino: Ino,
+    /// The grant under which the client wrote.
+    pub grant: DataVersion,
+    /// Where the data is from now on.
+    pub storage: Option<Storage>,
+    /// Writes since the last flush. They need not be durable yet.
+    pub written: Option<Written>,
+    /// Attribute changes after those writes. A new size needs the exclusive lease.
+    pub then: Option<LateChanges>,
+    /// The client releases the lease. The bricks have committed all its writes.
+    pub release: bool,
+}
+
+/// Requests about the data of regular files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseRequest {
+    /// Opens a file, which then outlives its last link. Only the leader's memory records it. -> `File`
+    ///
+    /// [`Access::Write`] fails with `TextBusy` while another session executes the file. [`Access::Execute`] waits as
+    /// [`LeaseRequest::Read`] does.
+    Open {
+        /// The file.
+        ino: Ino,
+        /// What it is opened for.
+        access: Access,
+    },
+    /// Names files that the client has opened without asking, and files that it has closed. -> `Done`
+    Opens {
+        /// These are open.
+        opened: Vec<(Ino, Access)>,
+        /// These are not.
+        closed: Vec<(Ino, Access)>,
+    },
+    /// Recalls the write leases of other sessions, so that the bricks have every write that has returned. -> `File`
+    Read {
+        /// The file.
+        ino: Ino,
+    },
+    /// Takes the write lease, after recalling conflicting ones. Inline files are leased exclusively.
+    /// -> `File`, or `Superseded`
+    Acquire {
+        /// The file.
+        ino: Ino,
+        /// The mode that the client wants.
+        mode: WriteMode,
+        /// See [`FileLease::grant`].
+        resume: Option<DataVersion>,
+    },
+    /// -> `File`, `NotKept`, or `Superseded` if the session does not hold that grant
+    Flush(Box<Flush>),
+    /// Releases grants that have nothing to flush. A grant that the session does not hold is ignored. -> `Done`
+    Release(Vec<(Ino, DataVersion)>),
+    /// Answers [`Recalls::glimpses`]. -> `Done`
+    Glimpsed(Vec<(u64, Option<Written>)>),
+}
+
+impl LeaseRequest {
+    /// The one file that the request is about.
+    pub fn inode(&self) -> Option<Ino> {
+        match self {
+            Self::Open { ino, .. } | Self::Read { ino } | Self::Acquire { ino, .. } => Some(*ino),
+            Self::Flush(flush) => Some(flush.ino),
+            Self::Opens { .. } | Self::Release(_) | Self::Glimpsed(_) => None,
+        }
+    }
+
+    /// Whether it goes through the log.
+    pub fn is_change(&self) -> bool {
+        matches!(self, Self::Acquire { .. } | Self::Flush(_) | Self::Release(_))
+    }
+}
+
+/// Who wants a write lease back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum RecalledFor {
+    /// A reader, or a change of attributes.
+    Reader,
+    /// Another writer.
+    Writer,
+}
+
+/// What the leader asks of a holder of write leases. It asks again every second until it has an answer.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Recalls {
+    /// Grants to release.
+    pub leases: Vec<(Ino, DataVersion, RecalledFor)>,
+    /// Files whose unflushed size and mtime another client's `stat` waits for, each with the number of the question.
+    pub glimpses: Vec<(u64, Ino)>,
+}
+
+impl Recalls {
+    /// Whether nothing is asked.
+    pub fn is_empty(&self) -> bool {
+        self.leases.is_empty() && self.glimpses.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::WriteMode::{Exclusive, Shared};
+    use super::*;
+
+    const A: SessionId = SessionId(1);
+    const B: SessionId = SessionId(2);
+    const C: SessionId = SessionId(3);
+
+    #[test]
+    fn an_exclusive_lease_excludes_all_others() {
+        for (held, wanted, is_granted) in [
+            (Exclusive, Exclusive, false),
+            (Exclusive, Shared, false),
+            (Shared, Exclusive, false),
+            (Shared, Shared, true),
+        ] {
+            let mut lease = FileLease::default();
+            assert_eq!(lease.grant(A, held, None), Ok(DataVersion(1)));
+            let conflict = Err(Denial::Conflict(vec![(A, DataVersion(1))]));
+            assert_eq!(lease.grant(B, wanted, None), if is_granted { Ok(DataVersion(2)) } else { conflict });
+        }
+    }
+
+    #[test]
+    fn every_grant_raises_the_data_version() {
+        let mut lease = FileLease::default();
+        let grants = [None, None, Some(DataVersion(2))].map(|resume| lease.grant(A, Exclusive, resume));
+        assert_eq!(grants, [1, 2, 3].map(|grant| Ok(DataVersion(grant))));
+        assert!(lease.holds(A, DataVersion(3)) && !lease.holds(A, DataVersion(2)));
+    }
+
+    #[test]
+    fn a_lease_is_resumed_only_if_nobody_else_had_it() {
+        let mut lease = FileLease::default();
+        let lost = lease.grant(A, Exclusive, None).ok();
+        for session in [B, C] {
+            // The client never hears of the grant to B, and asks with the first one again.
+            lease.grants.clear();
+            assert!(lease.grant(session, Exclusive, lost).is_ok());
+        }
+        lease.grants.clear();
+        let shared = lease.grant(A, Shared, None).ok();
+        lease.grants.clear();
+        for grant in [lost, shared] {
+            assert_eq!(lease.grant(B, Exclusive, grant), Err(Denial::Superseded));
+        }
+        let rolled_back = FileLease::default().grant(A, Exclusive, lost);
+        assert_eq!(rolled_back, Err(Denial::Superseded));
+    }
+}
