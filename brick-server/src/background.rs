@@ -22,7 +22,6 @@ pub mod scrub;
 pub mod settle;
 pub mod sync;
 pub mod trails;
-pub mod vouch;
 
 /// All loops of a brick; each runs until `stop`.
 pub fn loops(brick: &Arc<Brick>, stop: &watch::Receiver<bool>) -> Vec<BoxFuture<'static, ()>> {
@@ -39,6 +38,5 @@ pub fn loops(brick: &Arc<Brick>, stop: &watch::Receiver<bool>) -> Vec<BoxFuture<
         Box::pin(holdings::run(brick.clone(), stop.clone())),
         Box::pin(remember::run(brick.clone(), stop.clone())),
         Box::pin(trails::run(brick.clone(), stop.clone())),
-        Box::pin(vouch::run(brick.clone(), stop.clone())),
     ]
 }

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, ChunkSummary, Lineage};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, ChunkSummary};
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, ChainId, ChunkVersion, MapEpoch, SessionId, StoreId};
 use wire::map::{Chain, ClusterMap, MemberState};
@@ -29,7 +29,6 @@ use crate::chain::copied::Copied;
 use crate::chain::feeds::Feeds;
 use crate::chain::flights::Flights;
 use crate::chain::gates::{Gates, Passage};
-use crate::chain::lineages::{Beginning, Lineages};
 use crate::chain::lost::Lost;
 use crate::chain::marks::Marks;
 use crate::chain::pace::Pace;
@@ -82,7 +81,6 @@ pub struct Brick {
     /// By which epoch of the map the head of a chain had nothing left of blocked sessions.
     pub(crate) cleared: Mutex<BTreeMap<ChainId, MapEpoch>>,
     pub(crate) lost: Mutex<Lost>,
-    pub(crate) lineages: Arc<Mutex<Lineages>>,
     pub(crate) trails: Mutex<Trails>,
     pub(crate) syncs: Syncs,
     pub(crate) reach: Reach,
@@ -100,7 +98,7 @@ pub struct Brick {
     pub(crate) memory: Memory,
     store_id: StoreId,
     /// On its disk; none in a simulation.
-    lives: Arc<Mutex<Option<Lives>>>,
+    lives: Mutex<Option<Lives>>,
     /// Its directory; none in a simulation.
     pub(crate) held: Option<Held>,
     endpoint: Endpoint,
@@ -152,8 +150,6 @@ pub(crate) struct Parts {
     pub(crate) namespaces: Namespaces,
     pub(crate) endpoint: Endpoint,
     pub(crate) boot: BootId,
-    /// How its life began.
-    pub(crate) beginning: Beginning,
     pub(crate) lives: Option<Lives>,
     /// The map its disk remembers.
     pub(crate) seen: Option<ClusterMap>,
@@ -167,12 +163,6 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Brick {
     pub(crate) fn new(parts: Parts) -> Brick {
-        let lineages = Lineages::new(parts.config.brick, parts.beginning, Instant::now());
-        let lineages = Arc::new(Mutex::new(lineages));
-        let on_entry = {
-            let lineages = lineages.clone();
-            move |chain| lock(&lineages).enter(chain, Instant::now())
-        };
         Brick {
             id: parts.config.brick,
             boot: parts.boot,
@@ -192,7 +182,6 @@ impl Brick {
             feeds: Mutex::default(),
             cleared: Mutex::default(),
             lost: Mutex::default(),
-            lineages,
             trails: Mutex::new(parts.trails),
             syncs: Syncs::default(),
             reach: Reach::default(),
@@ -203,11 +192,11 @@ impl Brick {
             progress: Progress::default(),
             net: parts.net,
             namespaces: parts.namespaces,
-            maps: Arc::new(Maps::new(parts.config.cluster, parts.config.brick, on_entry)),
+            maps: Arc::new(Maps::new(parts.config.cluster, parts.config.brick)),
             config: parts.config,
             memory: Memory::new(parts.seen),
             store_id: parts.store_id,
-            lives: Arc::new(Mutex::new(parts.lives)),
+            lives: Mutex::new(parts.lives),
             held: parts.held,
             endpoint: parts.endpoint,
             fetching: tokio::sync::Mutex::default(),
@@ -558,36 +547,6 @@ impl Brick {
         if let Some(Err(error)) = lock(&self.lives).as_mut().map(Lives::counts) {
             tracing::warn!(brick = %self.id, %error, "could not note that this life was taken note of");
         }
-    }
-
-    /// It is about to be given a copy of which this is known: in its next life it does not vouch for what it took over in this one.
-    ///
-    /// # Errors
-    /// [`Status::DiskFailed`].
-    pub(crate) async fn given(&self, lineage: Option<&Lineage>) -> Result<(), Status> {
-        if lineage.is_none() || lock(&self.lineages).doubt_longer(Instant::now()) {
-            return Ok(());
-        }
-        let (lives, lineages) = (self.lives.clone(), self.lineages.clone());
-        let noted = move |_: &dyn ChunkStore| {
-            let mut lives = lock(&lives);
-            let noted = lives.as_mut().map_or(Ok(()), |lives| lives.vouch(false));
-            lock(&lineages).doubt(Instant::now());
-            noted.map_err(|e| StoreError::Failed(e.to_string()))
-        };
-        self.disk(noted).await
-    }
-
-    /// It vouches for its changes again, if the time for that has come. Waits for the disk.
-    ///
-    /// # Errors
-    /// What the disk says.
-    pub(crate) fn vouch_again(&self) -> std::io::Result<()> {
-        let mut lives = lock(&self.lives);
-        if lock(&self.lineages).vouch_again(Instant::now()) {
-            lives.as_mut().map_or(Ok(()), |lives| lives.vouch(true))?;
-        }
-        Ok(())
     }
 
     /// Whether some chain has nobody else that serves.

@@ -152,11 +152,6 @@ pub const PATCHING_FOR: Duration = Duration::from_secs(2);
 pub const LIST_MAX: u32 = 4096;
 /// Chunks a trim takes at a time.
 pub const TRIM_PAGE: usize = 256;
-/// Versions that a life makes are above the time at which it began, in milliseconds, with so many bits for their number: no brick makes a
-/// million changes of a chunk in one, so those of a later life are higher.
-pub const ERA_BITS: u32 = 20;
-/// What a cut adds to the version of a chunk: an era (see [`crate::chain::lineages`]).
-pub const VERSIONS_A_CUT: u64 = 1 << ERA_BITS;
 /// Chains of one brick that are compared at the same time.
 pub const COMPARISONS: usize = 3;
 /// Wait before something that failed in the background is tried again.

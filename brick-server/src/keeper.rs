@@ -12,7 +12,7 @@
 //! 3. It ends when it is stopped, whatever the disk does.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -25,7 +25,6 @@ use wire::net::{Endpoint, Net};
 use crate::background;
 use crate::background::commit::Committer;
 use crate::brick::{Brick, Parts};
-use crate::chain::lineages::Beginning;
 use crate::chain::trails::Trails;
 use crate::config::{self, Config};
 use crate::error::Error;
@@ -164,14 +163,6 @@ impl Keeper {
             pool: Pool::start(&name, self.config.threads, config::POOL_JOBS).map_err(Error::Thread)?,
             namespaces: Namespaces::new(self.config.namespaces.clone()),
             boot,
-            beginning: Beginning {
-                boot,
-                is_first: lives.is_first(),
-                vouching: lives.before(),
-                began_ms: SystemTime::now()
-                    .duration_since(UNIX_EPOCH)
-                    .map_or(0, |since| since.as_millis() as u64),
-            },
             lives: Some(lives),
             seen,
             trails,

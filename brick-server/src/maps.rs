@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use tokio::sync::{Notify, watch};
 use wire::brick::ChainRef;
 use wire::id::{BrickId, ChainId, ClusterId, MapEpoch};
-use wire::map::{Chain, ClusterMap, MemberState};
+use wire::map::{Chain, ClusterMap};
 use wire::mark::MapMark;
 
 use crate::chain::rules::{self, Standings};
@@ -31,7 +31,6 @@ pub(crate) struct Maps {
     /// Waits for nothing.
     view: Mutex<View>,
     epoch: watch::Sender<MapEpoch>,
-    on_entry: Box<dyn Fn(ChainId) + Send + Sync>,
     /// Another map was taken.
     pub(crate) changed: Notify,
     /// Something in the background may have to be done.
@@ -39,13 +38,8 @@ pub(crate) struct Maps {
 }
 
 impl Maps {
-    /// Of a brick that has heard of none yet. `on_entry` hears of each epoch of a chain in which it is to be brought up to date, before anything
-    /// is done in that.
-    pub(crate) fn new(
-        cluster: ClusterId,
-        brick: BrickId,
-        on_entry: impl Fn(ChainId) + Send + Sync + 'static,
-    ) -> Maps {
+    /// Of a brick that has heard of none yet.
+    pub(crate) fn new(cluster: ClusterId, brick: BrickId) -> Maps {
         let mut map = ClusterMap::new(cluster, 0);
         map.epoch = MapEpoch(0);
         Maps {
@@ -53,7 +47,6 @@ impl Maps {
             stands: RwLock::new(()),
             view: Mutex::new(View { map: Arc::new(map), mark: None, standings: Standings::new() }),
             epoch: watch::Sender::new(MapEpoch(0)),
-            on_entry: Box::new(on_entry),
             changed: Notify::new(),
             stir: Notify::new(),
         }
@@ -123,13 +116,6 @@ impl Maps {
         if map.epoch <= view.map.epoch {
             return;
         }
-        for chain in
-            map.chains.values().filter(|chain| chain.state_of(self.brick) == Some(MemberState::Syncing))
-        {
-            if view.map.epoch_of(chain.id) != Some(chain.epoch) {
-                (self.on_entry)(chain.id);
-            }
-        }
         let epoch = map.epoch;
         view.standings = rules::next_standings(&view.standings, &map, self.brick);
         view.mark = Some(MapMark::of(&map));
@@ -190,7 +176,7 @@ mod tests {
     /// On the one thread of this runtime: who waits for a job that hangs leaves it to others, who see the map of before.
     #[tokio::test]
     async fn a_job_that_hangs_holds_up_no_other_brick() {
-        let maps = Arc::new(Maps::new(ClusterId([1; 16]), BrickId(1), drop));
+        let maps = Arc::new(Maps::new(ClusterId([1; 16]), BrickId(1)));
         maps.take(map(1)).await;
         let (begun, has_begun) = tokio::sync::oneshot::channel();
         let (go_on, may_go_on) = mpsc::channel();

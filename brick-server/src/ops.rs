@@ -19,4 +19,3 @@ pub mod repair;
 pub mod settle;
 pub mod survey;
 pub mod trim;
-pub mod vacate;

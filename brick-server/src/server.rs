@@ -17,7 +17,7 @@ use crate::brick::Brick;
 use crate::config::FEED_DEADLINE;
 use crate::ops::feed::{self, Fed, Windows};
 use crate::ops::{
-    change, dropping, forward, inspect, look_back, mend, patch, read, relay, settle, survey, trim, vacate,
+    change, dropping, forward, inspect, look_back, mend, patch, read, relay, settle, survey, trim,
 };
 
 /// How a brick of this process is.
@@ -98,7 +98,7 @@ pub(crate) fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::LookBack { .. }
         | R::Ping => anybody,
         // From a brick: one that hands on what a client asked, who was looked at there.
-        R::Change { .. } | R::Vacate { .. } => matches!(role, Role::Client | Role::Admin | Role::Brick),
+        R::Change { .. } => matches!(role, Role::Client | Role::Admin | Role::Brick),
         // What is handed on is looked at when it has been understood.
         R::Relay { .. } => matches!(role, Role::Client | Role::Admin),
         R::Forward { .. }
@@ -198,17 +198,17 @@ async fn dispatch(
         R::ReadLeft { chain, key, offset, len } => {
             return read::read_left(brick, map, chain, key, Extent { offset, len }).await;
         }
-        R::Change { chain, key, writer, answered_below, change, again } => {
+        R::Change { chain, key, writer, answered_below, change } => {
             let call = change::Call { chain, key, writer, answered_below, change, fed };
-            change::change(brick, map, call, again, payload).await
+            change::change(brick, map, call, payload).await
         }
         R::Commit => {
             brick.metrics.commits.add(1);
             brick.commit().await.map(|()| BrickReply::Committed { boot: brick.boot })
         }
         R::Extents { chain, key } => inspect::extents(brick, map, chain, key).await,
-        R::Forward { chain, key, writer, base, to, change, again, floor, fed } => {
-            let call = forward::Call { chain, key, writer, base, to, change, again, floor, fed };
+        R::Forward { chain, key, writer, base, to, change, fed } => {
+            let call = forward::Call { chain, key, writer, base, to, change, fed };
             forward::forward(brick, map, call, payload).await
         }
         R::Feed { chain, feed, offset } => feed::follow(brick, chain, feed, offset, payload).await,
@@ -240,10 +240,6 @@ async fn dispatch(
         R::Ping => return Ok((BrickReply::Done, payload)),
         R::Mend { chain, key, offset } => mend::mend(brick, map, chain, key, offset, payload).await,
         R::Verify { key } => inspect::verify(brick, key).await,
-        R::Vacate { chain, ino, from, until, session, passed_on } => {
-            vacate::vacate(brick, map, vacate::Call { chain, ino, chunks: from..until, session, passed_on })
-                .await
-        }
         R::LookBack { chain, look } => return look_back::look_back(brick, chain, look).await,
         R::Relay { to, request } => return relay::relay(brick, role, map, to, &request, payload).await,
     };

@@ -105,25 +105,25 @@ fn cut_threes_survive_everything() {
     simulate("cut threes", Work::Cuts, 3, 500_001);
 }
 
-/// Chains of two, with clients that send again late.
+/// Chains of two, with clients that replay late.
 #[test]
 fn pairs_with_naps_survive_everything() {
     simulate("pairs with naps", Work::CellsWithNaps, 2, 600_001);
 }
 
-/// Chains of three, with clients that send again late.
+/// Chains of three, with clients that replay late.
 #[test]
 fn threes_with_naps_survive_everything() {
     simulate("threes with naps", Work::CellsWithNaps, 3, 700_001);
 }
 
-/// Chains of two whose files are cut, with clients that send again late.
+/// Chains of two whose files are cut, with clients that replay late.
 #[test]
 fn cut_pairs_with_naps_survive_everything() {
     simulate("cut pairs with naps", Work::CutsWithNaps, 2, 800_001);
 }
 
-/// Chains of three whose files are cut, with clients that send again late.
+/// Chains of three whose files are cut, with clients that replay late.
 #[test]
 fn cut_threes_with_naps_survive_everything() {
     simulate("cut threes with naps", Work::CutsWithNaps, 3, 900_001);

@@ -4,6 +4,7 @@
 //! it would bring the chunk back; so a member makes none anew at a version that is buried, and a head that means it names a higher one.
 //!
 //! 1. A tombstone stands for [`STANDS_FOR`], unless [`MOST`] later ones have pushed it out (`tombstones_stand_for_a_while`).
+//! 2. A new chunk starts above every version that this incarnation has removed (`a_new_chunk_starts_above_removed_versions`).
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -22,6 +23,8 @@ const MOST: usize = 1 << 18;
 pub struct Tombstones {
     last: HashMap<ChunkKey, (ChunkVersion, Instant)>,
     in_order: VecDeque<(ChunkKey, Instant)>,
+    /// The highest version of any removed chunk. It does not expire.
+    highest: ChunkVersion,
 }
 
 impl Tombstones {
@@ -38,6 +41,17 @@ impl Tombstones {
         let version = self.over(key, version, now).unwrap_or(version);
         self.last.insert(key, (version, now));
         self.in_order.push_back((key, now));
+        self.reserve(version);
+    }
+
+    /// Keeps new chunks above `version`, which a replica is about to remove.
+    pub fn reserve(&mut self, version: ChunkVersion) {
+        self.highest = self.highest.max(version);
+    }
+
+    /// The version that a write makes of `base`. A base of 0 is a new chunk.
+    pub fn next_version(&self, base: ChunkVersion) -> ChunkVersion {
+        ChunkVersion(1 + if base.0 == 0 { self.highest.0 } else { base.0 })
     }
 
     /// Up to which version a chunk is buried, if this one is.
@@ -52,6 +66,17 @@ mod tests {
     use wire::id::Ino;
 
     use super::*;
+
+    #[test]
+    fn a_new_chunk_starts_above_removed_versions() {
+        let (mut stones, at) = (Tombstones::default(), ChunkVersion);
+        assert_eq!(stones.next_version(at(0)), at(1));
+        stones.set(ChunkKey { ino: Ino(1), index: 0 }, at(5), Instant::now());
+        stones.reserve(at(3));
+        assert_eq!([0, 2].map(|base| stones.next_version(at(base))), [at(6), at(3)]);
+        stones.reserve(at(1 << 61));
+        assert_eq!(stones.next_version(at(0)), at((1 << 61) + 1));
+    }
 
     #[test]
     fn tombstones_stand_for_a_while() {

@@ -19,7 +19,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use wire::brick::{Again, BrickReply, BrickRequest, ChainRef, Change, Extent, Feed, Floor, WriterId};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, Feed, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::{BootId, BrickId, CallSeq, ChainId, ChunkVersion, MapEpoch};
 use wire::map::MemberState;
@@ -27,9 +27,7 @@ use wire::net::{CallError, Delivery};
 use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, Place, lock, version_of};
-use crate::chain::lineages::{Chunk, InDoubt};
 use crate::chain::rules::{self, Wish};
-use crate::chain::runs::{Changed, Part};
 use crate::chain::trails::{Stamp, Step};
 use crate::chain::writers::Answer;
 use crate::error::status_of;
@@ -75,6 +73,7 @@ pub fn check_range(change: &Change, payload: &Bytes) -> Result<(), Status> {
         Change::Punch { offset, len } => {
             payload.is_empty() && u64::from(*offset) + u64::from(*len) <= u64::from(MAX_CHUNK_BYTES)
         }
+        Change::Clone { .. } => false,
     };
     if fits { Ok(()) } else { Err(Status::Malformed) }
 }
@@ -126,24 +125,19 @@ pub struct Shown {
     pub writer: WriterId,
     /// What the copy is so far.
     pub before: Option<Header>,
-    /// See [`changed_by`].
-    pub changed: Changed,
-    /// The head's floor.
-    pub floor: Option<Floor>,
+    /// The version that it makes.
+    pub to: ChunkVersion,
+    /// The bytes that it changes.
+    pub bytes: Range<u32>,
 }
 
-/// Shows a prepared change, and notes it in the chunk's [lineage](crate::chain::lineages) and [trail](crate::chain::trails).
+/// Shows a prepared change, and notes it in the chunk's [trail](crate::chain::trails).
 ///
 /// # Errors
 /// As [`Brick::disk_in`].
 pub async fn publish(brick: &Brick, prepared: Prepared, shown: Shown) -> Result<Header, Status> {
-    let Shown { chain, key, writer, before, changed, floor } = shown;
-    let (lineages, bytes) = (brick.lineages.clone(), changed.range.clone());
-    let publish = move |store: &dyn ChunkStore| {
-        let header = store.publish(prepared, chain.id, Some(writer), changed.made)?;
-        lock(&lineages).changed(Chunk::of(chain.id, key), &changed, floor, Instant::now());
-        Ok(header)
-    };
+    let Shown { chain, key, writer, before, to, bytes } = shown;
+    let publish = move |store: &dyn ChunkStore| store.publish(prepared, chain.id, Some(writer), to);
     let after = brick.disk_in(chain, Some(writer.session), publish).await?;
     leave_trail(brick, chain.id, key, [before, Some(after)], bytes);
     Ok(after)
@@ -179,7 +173,7 @@ pub struct Call<'a> {
     pub fed: Option<&'a Fed>,
 }
 
-/// See the module's head. `again`: it was acknowledged before.
+/// See the module's head.
 ///
 /// # Errors
 /// As a status.
@@ -187,7 +181,6 @@ pub async fn change(
     brick: &Brick,
     map: MapEpoch,
     call: Call<'_>,
-    again: Option<Again>,
     payload: Bytes,
 ) -> Result<BrickReply, Status> {
     let Call { chain, key, writer, change, .. } = call;
@@ -200,10 +193,7 @@ pub async fn change(
     let place = brick.admit_now(chain, Wish::Change)?;
     brick.check_session(&place, writer.session)?;
     let mut under_way = UnderWay { brick, call, over: false };
-    let done = match again {
-        Some(again) => do_again(brick, &place, call, &again, payload).await,
-        None => carry_out(brick, &place, call, payload).await,
-    };
+    let done = carry_out(brick, &place, call, payload).await;
     under_way.over = true;
     done
 }
@@ -230,103 +220,18 @@ fn check_wanted(brick: &Brick, call: &Call<'_>) -> Result<(), Status> {
     if wanted { Ok(()) } else { Err(Status::Malformed) }
 }
 
-/// One that was acknowledged before: does what of it is not there, where nothing later was written (see [`crate::chain::lineages`]). So
-/// it may be repeated, as a whole or after some of it was done.
-async fn do_again(
-    brick: &Brick,
-    place: &Place,
-    call: Call<'_>,
-    again: &Again,
-    payload: Bytes,
-) -> Result<BrickReply, Status> {
-    let key = call.key;
-    check_wanted(brick, &call)?;
-    let whole = range_of(&call.change, &payload);
-    let now_at = version_of(brick.chunk(key).await?.as_ref());
-    let judged = lock(&brick.lineages).judge(
-        Chunk::of(place.chain.id, key),
-        again,
-        whole.clone(),
-        now_at,
-        Instant::now(),
-    );
-    let parts = judged.map_err(|InDoubt| Status::Overtaken)?;
-    let (mut there, mut members) = (Vec::with_capacity(parts.len()), None);
-    for Part { range, there_at } in parts {
-        let extent = Extent { offset: range.start, len: range.end - range.start };
-        let version = match there_at {
-            Some(version) => version,
-            None => {
-                let (change, payload) = part_of(&call.change, &payload, &whole, &range);
-                match carry_out_part(brick, place, Call { change, fed: None, ..call }, again.first, payload)
-                    .await?
-                {
-                    Some(done) => {
-                        members = Some(done.members);
-                        done.version
-                    }
-                    None => now_at,
-                }
-            }
-        };
-        there.push((extent, version));
-    }
-    let members = match members {
-        Some(members) => members,
-        None => level_all(brick, place, key).await?,
-    };
-    brick.metrics.changes.add(1);
-    Ok(BrickReply::ThereAgain { parts: there, members: with_me(brick, members) })
-}
-
-/// A part of a change of the bytes `whole`.
-fn part_of(change: &Change, payload: &Bytes, whole: &Range<u32>, range: &Range<u32>) -> (Change, Bytes) {
-    let Range { start, end } = *range;
-    match change {
-        Change::Write { .. } => {
-            let of_payload = (start - whole.start) as usize..(end - whole.start) as usize;
-            (Change::Write { offset: start }, payload.slice(of_payload))
-        }
-        Change::Punch { .. } => (Change::Punch { offset: start, len: end - start }, Bytes::new()),
-    }
-}
-
-/// Does a part of what is sent again; nothing, if there is nothing to do.
-async fn carry_out_part(
-    brick: &Brick,
-    place: &Place,
-    call: Call<'_>,
-    first: ChunkVersion,
-    payload: Bytes,
-) -> Result<Option<Done>, Status> {
-    let header = brick.chunk(call.key).await?;
-    if is_void(&call.change, header.as_ref()) {
-        return Ok(None);
-    }
-    carry_out_at(brick, place, call, header, Some(first), payload).await.map(Some)
-}
-
 /// Whether a change would change nothing.
 fn is_void(change: &Change, header: Option<&Header>) -> bool {
     matches!(*change, Change::Punch { offset, len } if len == 0 || header.is_none_or(|h| offset >= h.len))
 }
 
 /// The bytes that a change changes.
-fn range_of(change: &Change, payload: &Bytes) -> Range<u32> {
+pub fn range_of(change: &Change, payload: &Bytes) -> Range<u32> {
     match *change {
         Change::Write { offset } => offset..offset + payload.len() as u32,
         Change::Punch { offset, len } => offset..offset + len,
+        Change::Clone { .. } => 0..MAX_CHUNK_BYTES,
     }
-}
-
-/// What a change that makes version `made` means to what is sent again; `first`: the version that it made first, if it is so itself.
-pub fn changed_by(
-    change: &Change,
-    payload: &Bytes,
-    made: ChunkVersion,
-    first: Option<ChunkVersion>,
-) -> Changed {
-    Changed { range: range_of(change, payload), made, first }
 }
 
 /// What was done.
@@ -364,9 +269,7 @@ async fn carry_out(
         let members = level_all(brick, place, key).await?;
         return Ok(finish(brick, &call, Done::of(&header, members, 0)));
     }
-    // Where something may have been sent and lost before it leaves a trace all the same.
-    let is_void = is_void(&change, header.as_ref());
-    if is_void && !lock(&brick.lineages).keeps_traces(Chunk::of(place.chain.id, key), Instant::now()) {
+    if is_void(&change, header.as_ref()) {
         // Remembered like any other: should it come once more, there may be something to take by then.
         return Ok(finish(
             brick,
@@ -374,28 +277,22 @@ async fn carry_out(
             Done { version: base, allocated_delta_bytes: 0, members: Vec::new(), bytes: 0 },
         ));
     }
-    let done = carry_out_at(brick, place, call, header, None, payload).await?;
+    let done = carry_out_at(brick, place, call, header, payload).await?;
     Ok(finish(brick, &call, done))
 }
 
-/// Has a change made by all members on what this copy is. `again`: the version that it made first, of one that is sent again.
+/// Has a change made by all members on what this copy is.
 async fn carry_out_at(
     brick: &Brick,
     place: &Place,
     call: Call<'_>,
     header: Option<Header>,
-    again: Option<ChunkVersion>,
     payload: Bytes,
 ) -> Result<Done, Status> {
     let Call { chain, key, writer, change, .. } = call;
     let base = version_of(header.as_ref());
-    let chunk = Chunk::of(chain.id, key);
-    let (to, floor) = {
-        let lineages = lock(&brick.lineages);
-        (lineages.next(chunk, base, Instant::now()), lineages.floor(chunk, base, Instant::now()))
-    };
-    let forward =
-        |fed| BrickRequest::Forward { chain: place.chain, key, writer, base, to, change, again, floor, fed };
+    let to = lock(&brick.tombstones).next_version(base);
+    let forward = |fed| BrickRequest::Forward { chain: place.chain, key, writer, base, to, change, fed };
     let bytes = payload.len();
     let others = place.others(brick.id)?;
     let (prepared, acks) =
@@ -427,12 +324,9 @@ async fn carry_out_at(
         return Err(undo(brick, place, &call, &acks, status).await);
     }
     // The members may have taken long: the map may have blocked the session meanwhile, or this
-    // process may have stood still until others took over. Or a hole was made over what is sent again.
-    let vacated = || again.is_some() && lock(&brick.lineages).is_vacated(chunk, base, Instant::now());
-    if let Err(status) = brick
-        .admit_now(chain, Wish::Change)
-        .and_then(|now| brick.check_session(&now, writer.session))
-        .and_then(|()| if vacated() { Err(Status::Busy) } else { Ok(()) })
+    // process may have stood still until others took over.
+    if let Err(status) =
+        brick.admit_now(chain, Wish::Change).and_then(|now| brick.check_session(&now, writer.session))
     {
         return Err(undo(brick, place, &call, &acks, status).await);
     }
@@ -440,14 +334,7 @@ async fn carry_out_at(
         Ok(prepared) => prepared,
         Err(status) => return take_over(brick, place, &call, to, &acks, status).await,
     };
-    let shown = Shown {
-        chain,
-        key,
-        writer,
-        before: header,
-        changed: changed_by(&change, &payload, to, again),
-        floor,
-    };
+    let shown = Shown { chain, key, writer, before: header, to, bytes: range_of(&change, &payload) };
     let header = match publish(brick, prepared, shown).await {
         Ok(header) => header,
         Err(status) => {
@@ -475,14 +362,9 @@ fn reply(answer: Answer) -> BrickReply {
     }
 }
 
-/// The members that have a change, this one first.
-fn with_me(brick: &Brick, others: Vec<(BrickId, BootId)>) -> Vec<(BrickId, BootId)> {
-    [(brick.id, brick.boot)].into_iter().chain(others).collect()
-}
-
 fn finish(brick: &Brick, call: &Call<'_>, done: Done) -> BrickReply {
     let Done { version, allocated_delta_bytes, members, bytes } = done;
-    let members = with_me(brick, members);
+    let members = [(brick.id, brick.boot)].into_iter().chain(members).collect();
     let answer = Answer { epoch: call.chain.epoch, version, allocated_delta_bytes, members };
     lock(&brick.writers).record(call.key, call.writer, answer.clone());
     brick.metrics.changes.add(1);

@@ -2,17 +2,14 @@
 //! chunk's gate here.
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, Lineage, LostBlock};
+use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, LostBlock};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::id::{BootId, BrickId, ChunkVersion, Ino};
 use wire::net::CallError;
 use wire::status::Status;
 
-use crate::brick::{Brick, Place, lock};
-use crate::chain::lineages::Chunk;
+use crate::brick::{Brick, Place};
 use crate::chain::pieces::{self, Digest};
-use crate::chain::runs;
 use crate::chain::trails::Stamp;
 use crate::error::status_of;
 use crate::ops::assembly::are_extents_of;
@@ -70,7 +67,6 @@ pub(super) struct Theirs {
     /// None if something in it is beyond repair.
     pub(super) digests: Option<Vec<Digest>>,
     pub(super) extents: Vec<Extent>,
-    pub(super) lineage: Option<Lineage>,
 }
 
 /// Digests of a member's copy, and what it is then.
@@ -82,12 +78,11 @@ pub(super) async fn their_pieces(
 ) -> Result<Theirs, Status> {
     let request = BrickRequest::Pieces { chain: place.chain, key };
     match brick.ask(place, member, request, Bytes::new()).await {
-        Ok((BrickReply::Pieces { chunk, digests, extents, lineage }, _))
-            if lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written))
-                && are_extents_of(chunk.map_or(0, |chunk| chunk.len), &extents) =>
+        Ok((BrickReply::Pieces { chunk, digests, extents }, _))
+            if are_extents_of(chunk.map_or(0, |chunk| chunk.len), &extents) =>
         {
             brick.metrics.resync_bytes.add(digests.as_deref().map_or(0, size_of_val) as u64);
-            Ok(Theirs { chunk, digests, extents, lineage })
+            Ok(Theirs { chunk, digests, extents })
         }
         Ok(_) => Err(Status::Busy),
         Err(error) => Err(status_of_call(&error)),
@@ -208,12 +203,8 @@ async fn raise(
     above: ChunkVersion,
 ) -> Result<(), Status> {
     let chain = place.chain.id;
-    let next = lock(&brick.lineages).next(Chunk::of(chain, key), above.max(version), Instant::now());
-    let lineages = brick.lineages.clone();
-    let raise = move |store: &dyn ChunkStore| {
-        lock(&lineages).raised(Chunk::of(chain, key), version, Instant::now());
-        store.set_version(key, chain, next)
-    };
+    let next = ChunkVersion(above.max(version).0 + 1);
+    let raise = move |store: &dyn ChunkStore| store.set_version(key, chain, next);
     brick.disk_in(place.chain, None, raise).await?;
     // Members that were equal are behind by a number now.
     if place.others(brick.id)?.len() > 1 {

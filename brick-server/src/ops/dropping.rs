@@ -11,19 +11,18 @@
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use wire::brick::{BrickReply, BrickRequest, ChainRef, Lineage};
+use wire::brick::{BrickReply, BrickRequest, ChainRef};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion, MapEpoch};
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
 use crate::chain::gates::Passage;
-use crate::chain::lineages::Chunk;
 use crate::chain::rules::Wish;
 use crate::chain::spans::Pair;
 use crate::config::PEER_PATIENCE;
 use crate::ops::copy::status_of_call;
-use crate::store::{ChunkStore, Shrunk};
+use crate::store::ChunkStore;
 
 /// Tells the other members that a chunk which was trimmed here is gone, unless something of it is left or it was made anew.
 ///
@@ -54,7 +53,7 @@ pub async fn drop_there(
     to: BrickId,
     version: ChunkVersion,
 ) -> Result<(), Status> {
-    lock(&brick.lineages).removed(version);
+    lock(&brick.tombstones).reserve(version);
     ask(brick, place, to, BrickRequest::Drop { chain: place.chain, key, version }).await
 }
 
@@ -75,7 +74,7 @@ pub async fn spent(
 ) -> Result<BrickReply, Status> {
     check(version)?;
     let _gate = gate_soon(brick, map, chain, key).await?;
-    lock(&brick.lineages).removed(version);
+    lock(&brick.tombstones).reserve(version);
     Ok(BrickReply::Done)
 }
 
@@ -171,23 +170,7 @@ async fn drop_here(
     if changes == Changes::TakenBack {
         lock(&brick.writers).forget(key);
     }
-    let lineages = brick.lineages.clone();
-    let remove = move |store: &dyn ChunkStore| {
-        let Some(Shrunk { before, .. }) = store.remove(key, version)? else { return Ok(0) };
-        let mut lineages = lock(&lineages);
-        if changes == Changes::StayDone {
-            lineages.cut(Chunk::of(chain.id, key), 0, before.version, Instant::now());
-        } else {
-            lineages.removed(before.version);
-            lineages.taken(
-                Chunk::of(chain.id, key),
-                Some(Lineage::default()),
-                ChunkVersion(0),
-                Instant::now(),
-            );
-        }
-        Ok(1)
-    };
+    let remove = move |store: &dyn ChunkStore| Ok(u64::from(store.remove(key, version)?.is_some()));
     brick.metrics.dropped_chunks.add(brick.disk_in(chain, None, remove).await?);
     Ok(())
 }

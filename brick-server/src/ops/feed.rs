@@ -100,9 +100,7 @@ impl Fed {
 /// At the head: passes the payload of a large write on as it comes. `None` if the call is another one, or nobody was fed; what is wrong
 /// with it is told when it is carried out.
 pub async fn lead(brick: &Brick, windows: &Windows, call: &BrickCall, payload: &mut Arriving) -> Option<Fed> {
-    let BrickRequest::Change { chain, key, writer, change: Change::Write { .. }, again: None, .. } =
-        call.request
-    else {
+    let BrickRequest::Change { chain, key, writer, change: Change::Write { .. }, .. } = call.request else {
         return None;
     };
     let len = payload.total_bytes();

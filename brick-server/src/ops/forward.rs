@@ -2,17 +2,16 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, Change, Feed, Floor, WriterId};
+use wire::brick::{BrickReply, ChainRef, Change, Feed, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{ChunkVersion, MapEpoch};
 use wire::map::MemberState;
 use wire::status::Status;
 
 use crate::brick::{Brick, lock, version_of};
-use crate::chain::lineages::Chunk;
 use crate::chain::rules::Wish;
 use crate::chain::writers::Answer;
-use crate::ops::change::{Shown, changed_by, check_range, prepare_with_repair, publish};
+use crate::ops::change::{Shown, check_range, prepare_with_repair, publish, range_of};
 
 /// What the head passes on; see [`wire::brick::BrickRequest::Forward`].
 #[derive(Debug, Clone, Copy)]
@@ -29,10 +28,6 @@ pub struct Call {
     pub to: ChunkVersion,
     /// What.
     pub change: Change,
-    /// Of one that is sent again: the version that it made first.
-    pub again: Option<ChunkVersion>,
-    /// The head's floor.
-    pub floor: Option<Floor>,
     /// Its payload, if that came ahead.
     pub fed: Option<Feed>,
 }
@@ -42,7 +37,7 @@ pub struct Call {
 /// # Errors
 /// [`Status::Behind`] with the version held, or another status; nothing has changed then.
 pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -> Result<BrickReply, Status> {
-    let Call { chain, key, writer, base, to, change, again, floor, fed } = call;
+    let Call { chain, key, writer, base, to, change, fed } = call;
     let payload = match fed.map(|feed| lock(&brick.feeds).take(feed)) {
         None => payload,
         Some(None) => return Ok(BrickReply::NotFed),
@@ -71,12 +66,8 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
         return Ok(done(header.version, header.delta_blocks));
     }
     let serving = place.chain()?.state_of(brick.id) == Some(MemberState::Serving);
-    // A lineage that the head keeps and this brick does not comes with a copy.
-    let knows = floor.is_none_or(|floor| {
-        lock(&brick.lineages).can_follow(Chunk::of(chain.id, key), base, floor, Instant::now())
-    });
     let is_buried = header.is_none() && lock(&brick.tombstones).over(key, to, Instant::now()).is_some();
-    if version != base || !knows || is_buried {
+    if version != base || is_buried {
         if serving {
             // Others may have more, or less.
             brick.mark(key, chain, to);
@@ -90,19 +81,15 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
     if serving {
         brick.mark(key, chain, to);
     }
-    let changed = changed_by(&change, &payload, to, again);
-    let header =
-        publish(brick, prepared, Shown { chain, key, writer, before: header, changed, floor }).await?;
+    let bytes = range_of(&change, &payload);
+    let header = publish(brick, prepared, Shown { chain, key, writer, before: header, to, bytes }).await?;
     brick.metrics.forwards.add(1);
-    // Of what is sent again this may be a part only.
-    if again.is_none() {
-        let answer = Answer {
-            epoch: chain.epoch,
-            version: header.version,
-            allocated_delta_bytes: i64::from(header.delta_blocks) * i64::from(wire::chunk::BLOCK_BYTES),
-            members: Vec::new(),
-        };
-        lock(&brick.writers).record(key, writer, answer);
-    }
+    let answer = Answer {
+        epoch: chain.epoch,
+        version: header.version,
+        allocated_delta_bytes: i64::from(header.delta_blocks) * i64::from(wire::chunk::BLOCK_BYTES),
+        members: Vec::new(),
+    };
+    lock(&brick.writers).record(key, writer, answer);
     Ok(done(header.version, header.delta_blocks))
 }

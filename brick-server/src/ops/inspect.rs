@@ -1,7 +1,6 @@
 //! Questions about chunks: where data is, which there are, whether they are good.
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ChunkSummary, Extent};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, LastChunks};
 use wire::id::{ChainId, Ino, MapEpoch};
@@ -9,7 +8,6 @@ use wire::status::Status;
 
 use crate::background::scrub;
 use crate::brick::{Brick, lock, version_of};
-use crate::chain::lineages::Chunk;
 use crate::chain::pieces::Digest;
 use crate::chain::rules::Wish;
 use crate::chain::sectors::{self, Window};
@@ -69,13 +67,11 @@ pub async fn pieces(
         Err(status) => return Err(status),
     };
     let version = version_of(header.as_ref());
-    let lineage = lock(&brick.lineages).of(Chunk::of(chain.id, key), version, Instant::now());
-    // What is published is noted in the same breath.
     let (now, extents) = brick.disk(move |store| store.extents(key)).await?;
     if version_of(now.as_ref()) != version {
         return Err(Status::Busy);
     }
-    Ok(BrickReply::Pieces { chunk: header.map(|header| summary(key, &header)), digests, extents, lineage })
+    Ok(BrickReply::Pieces { chunk: header.map(|header| summary(key, &header)), digests, extents })
 }
 
 /// Short digests of the [units](sectors::UNITS) of some ranges, for the same.

@@ -17,9 +17,8 @@ use wire::map::MemberState;
 use wire::status::{FsError, Status};
 
 use crate::brick::{Brick, lock, version_of};
-use crate::chain::lineages::Chunk;
 use crate::chain::rules::Wish;
-use crate::chain::{runs, sectors};
+use crate::chain::sectors;
 use crate::config::{PATCHING_FOR, STAGED_CHUNKS, STAGED_FOR};
 use crate::ops::assembly::{Assembly, are_extents_of};
 use crate::ops::inspect;
@@ -76,7 +75,6 @@ fn is_fit(part: &PatchPart) -> bool {
         && part.to.len <= MAX_CHUNK_BYTES
         && are_lost_fit
         && part.first.as_ref().is_none_or(|extents| are_extents_of(part.to.len, extents))
-        && part.lineage.as_ref().is_none_or(|lineage| runs::are_in_order(&lineage.written))
 }
 
 /// Takes the parts one after the other. No chunk is begun once that has taken [`PATCHING_FOR`], or one has found no room.
@@ -134,19 +132,12 @@ async fn take(brick: &Brick, chain: ChainRef, mut part: PatchPart, payload: Byte
     {
         return Err(Status::Behind(buried));
     }
-    let lineage = part.lineage.take();
-    brick.given(lineage.as_ref()).await?;
     let is_alike = here.is_some_and(|here| (here.digest, here.len) == (part.to.digest, part.to.len));
     let is_empty = part.last && part.ranges.is_empty();
     if is_alike && is_empty && part.first == Some(brick.disk(move |store| store.extents(key)).await?.1) {
         // Only the number differs: that takes no space, which a full brick does not have.
         let version = part.to.version;
-        let lineages = brick.lineages.clone();
-        let number = move |store: &dyn ChunkStore| {
-            store.set_version(key, chain.id, version)?;
-            lock(&lineages).taken(Chunk::of(chain.id, key), lineage, version, Instant::now());
-            Ok(())
-        };
+        let number = move |store: &dyn ChunkStore| store.set_version(key, chain.id, version);
         brick.disk_in(chain, None, number).await?;
         lock(&brick.writers).forget(key);
         return Ok(());
@@ -185,12 +176,7 @@ async fn take(brick: &Brick, chain: ChainRef, mut part: PatchPart, payload: Byte
         brick.mark(key, chain, version);
     }
     let (to, staged) = copy.assembly.done();
-    let lineages = brick.lineages.clone();
-    let switch = move |store: &dyn ChunkStore| {
-        store.switch(key, chain.id, to.version, to.len, staged)?;
-        lock(&lineages).taken(Chunk::of(chain.id, key), lineage, to.version, Instant::now());
-        Ok(())
-    };
+    let switch = move |store: &dyn ChunkStore| store.switch(key, chain.id, to.version, to.len, staged);
     brick.disk_in(chain, None, switch).await?;
     Ok(())
 }

@@ -3,10 +3,8 @@
 //! 1. Only pieces of 64 KiB that differ travel.
 //! 2. What was taken has the digest of its source before it is shown.
 //! 3. Where either copy has rotted, all that is left of the member's is taken (`a_newer_copy_is_taken_though_a_block_of_it_is_lost`).
-//!    So is its lineage (`rot_in_a_copy_that_is_taken_lets_nothing_be_undone`).
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, LostBlock};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
@@ -14,7 +12,6 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
-use crate::chain::lineages::Chunk;
 use crate::chain::pieces::Digest;
 use crate::ops::assembly::Assembly;
 use crate::ops::copy::{ATTEMPTS, Theirs, differing, everything, status_of_call, their_pieces, unlike};
@@ -34,26 +31,15 @@ pub async fn pull(
     // Digests that were noted earlier hide rot until the bytes are read.
     let mut has_met_rot = false;
     for _ in 0..ATTEMPTS {
-        let Theirs { chunk: summary, digests, extents, lineage } =
-            their_pieces(brick, place, key, from).await?;
+        let Theirs { chunk: summary, digests, extents } = their_pieces(brick, place, key, from).await?;
         let digests = digests.filter(|_| !has_met_rot);
-        brick.given(lineage.as_ref()).await?;
-        let (lineages, chain) = (brick.lineages.clone(), place.chain.id);
-        let version = summary.map_or(ChunkVersion(0), |summary| summary.version);
-        let note = move || lock(&lineages).taken(Chunk::of(chain, key), lineage, version, Instant::now());
         let Some(summary) = summary else {
-            let remove = move |store: &dyn ChunkStore| {
-                store.remove(key, ChunkVersion(u64::MAX))?;
-                note();
-                Ok(())
-            };
+            let remove = move |store: &dyn ChunkStore| store.remove(key, ChunkVersion(u64::MAX));
             brick.disk_in(place.chain, None, remove).await?;
             brick.metrics.dropped_chunks.add(1);
             return Ok(None);
         };
-        match pull_version(brick, place, from, Assembly::new(summary, extents), digests.as_deref(), note)
-            .await
-        {
+        match pull_version(brick, place, from, Assembly::new(summary, extents), digests.as_deref()).await {
             Ok(Some(header)) => {
                 brick.metrics.pulled_chunks.add(1);
                 return Ok(Some(header));
@@ -103,7 +89,6 @@ async fn pull_version(
     from: BrickId,
     mut assembly: Assembly,
     digests: Option<&[Digest]>,
-    note: impl FnOnce() + Send + 'static,
 ) -> Result<Option<Header>, Status> {
     let summary = *assembly.to();
     let key = summary.key;
@@ -145,11 +130,7 @@ async fn pull_version(
     }
     let (to, staged) = assembly.done();
     let chain = place.chain.id;
-    let switch = move |store: &dyn ChunkStore| {
-        store.switch(key, chain, to.version, to.len, staged)?;
-        note();
-        Ok(())
-    };
+    let switch = move |store: &dyn ChunkStore| store.switch(key, chain, to.version, to.len, staged);
     brick.disk_in(place.chain, None, switch).await?;
     brick.chunk(key).await
 }

@@ -10,15 +10,13 @@
 use std::convert::identity;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, Lineage, PatchPart};
+use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, PatchPart};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::BrickId;
 use wire::net::CallError;
 use wire::status::Status;
 
 use crate::brick::{Brick, Place, lock};
-use crate::chain::lineages::Chunk;
 use crate::chain::sectors::{self, Window};
 use crate::chain::trails::Stamp;
 use crate::ops::copy::{
@@ -29,7 +27,7 @@ use crate::store::PIECE_BYTES;
 
 /// Digests are not asked for of so few bytes: the call costs some 300 on the link.
 const NOT_WORTH_A_CALL: usize = 512;
-/// What an extent, or a run of a lineage, takes of a header at most, in bytes.
+/// What an extent takes of a header at most, in bytes.
 const NAMING_BYTES: usize = 32;
 
 /// What is known of the ranges outside of which two copies are equal.
@@ -99,8 +97,7 @@ pub(super) async fn pack(
 ) -> Result<Option<Packed>, Status> {
     let push = Push::of(brick, place, key, to, theirs).await?;
     let Some((ranges, found)) = push.known_ranges() else { return Ok(None) };
-    let runs = push.lineage.as_ref().map_or(0, |lineage| lineage.written.len());
-    let weight = sectors::bytes_in(&ranges) + NAMING_BYTES * (ranges.len() + push.extents.len() + runs);
+    let weight = sectors::bytes_in(&ranges) + NAMING_BYTES * (ranges.len() + push.extents.len());
     if weight > most {
         return Ok(None);
     }
@@ -168,8 +165,6 @@ struct Push<'a> {
     mine: ChunkSummary,
     /// Where that has blocks.
     extents: Vec<Extent>,
-    /// What is known of it.
-    lineage: Option<Lineage>,
     theirs: Option<ChunkSummary>,
 }
 
@@ -187,8 +182,7 @@ impl<'a> Push<'a> {
         };
         // A copy that is taken over has no writer.
         let mine = ChunkSummary { writer: None, ..inspect::summary(key, &header) };
-        let lineage = lock(&brick.lineages).of(Chunk::of(place.chain.id, key), mine.version, Instant::now());
-        Ok(Push { brick, place, to, mine, extents, lineage, theirs })
+        Ok(Push { brick, place, to, mine, extents, theirs })
     }
 
     /// The ranges outside of which both copies are equal, unless their pieces have to be compared for that.
@@ -250,7 +244,6 @@ impl<'a> Push<'a> {
             first: (at == 0).then(|| self.extents.clone()),
             last: at == last,
             lost: Vec::new(),
-            lineage: (at == last).then(|| self.lineage.clone()).flatten(),
         };
         batches.into_iter().enumerate().map(part).collect()
     }

@@ -21,7 +21,6 @@ fn is_relayed(request: &BrickRequest) -> bool {
         request,
         R::Read { .. }
             | R::Change { .. }
-            | R::Vacate { passed_on: false, .. }
             | R::Commit
             | R::Extents { .. }
             | R::ListFile { .. }

@@ -5,9 +5,7 @@
 //!    (`a_trim_waits_for_the_comparison`).
 //! 2. A session that was blocked before the trim writes nothing after it
 //!    (`a_trim_comes_with_its_map`).
-//! 3. What was lost whole before the trim, and is sent again after it, stays away (`brick-server/tests`:
-//!    `what_was_lost_whole_and_cut_stays_away`).
-//! 4. What comes late takes nothing that was written since a trim was answered: not one that its caller has given up for a later one
+//! 3. What comes late takes nothing that was written since a trim was answered: not one that its caller has given up for a later one
 //!    (`an_older_trim_takes_nothing`), nor the same once more, by another way or out of a queue (`a_trim_that_comes_twice_takes_nothing_more`),
 //!    nor one by an earlier map, by which others were asked (`a_trim_by_an_earlier_map_takes_nothing`).
 
@@ -23,7 +21,6 @@ use wire::map::Chain;
 use wire::status::{Advice, Status};
 
 use crate::brick::{Brick, Place, lock};
-use crate::chain::lineages::Chunk;
 use crate::config::TRIM_PAGE;
 use crate::error::status_of;
 use crate::ops::repair::Unanswered;
@@ -130,12 +127,6 @@ async fn file(brick: &Brick, map: MapEpoch, order: TrimOrder, cut: Cut) -> Resul
     wish.is_due()?;
     let first = ChunkKey { ino, index: size / u64::from(chunk_bytes) };
     let inside = (size % u64::from(chunk_bytes)) as u32;
-    // What bricks have lost whole is not there to be cut, and may be sent again.
-    let whole = first.index + u64::from(inside > 0);
-    lock(&brick.lineages).vacate(ino, whole..u64::MAX, Instant::now());
-    if inside > 0 {
-        cut_what_is_lost(&wish, first, inside).await?;
-    }
     let mut after = copy::before(first);
     let (mut freed_bytes, mut cut_chunks) = (0, 0);
     loop {
@@ -170,7 +161,7 @@ struct Wish<'a> {
 }
 
 impl Wish<'_> {
-    /// Rule 4. To be asked with the gate of what is cut: who writes there by a later map has brought that map.
+    /// Rule 3. To be asked with the gate of what is cut: who writes there by a later map has brought that map.
     fn is_due(&self) -> Result<(), Status> {
         let is_due =
             self.brick.map().epoch <= self.map && lock(&self.brick.trims).is_due(self.ino, self.order);
@@ -191,20 +182,6 @@ async fn compared(brick: &Brick) -> Result<(), Status> {
     Ok(())
 }
 
-/// Of a chunk that is not there: what is sent again of it ends here.
-async fn cut_what_is_lost(wish: &Wish<'_>, key: ChunkKey, len: u32) -> Result<(), Status> {
-    let brick = wish.brick;
-    let _gate = brick.alone(key).await?;
-    wish.is_due()?;
-    if brick.chunk(key).await?.is_none() {
-        let (mut lineages, chunk) = (lock(&brick.lineages), Chunk { chain: None, key });
-        if lineages.keeps_traces(chunk, Instant::now()) {
-            lineages.cut(chunk, len, ChunkVersion(0), Instant::now());
-        }
-    }
-    Ok(())
-}
-
 /// Cuts or removes one chunk. Returns the bytes that became free if this is the head's copy, and 0 of others; nothing if there was nothing
 /// to cut.
 async fn one(wish: &Wish<'_>, key: ChunkKey, cut: Option<u32>) -> Result<Option<u64>, Status> {
@@ -216,7 +193,6 @@ async fn one(wish: &Wish<'_>, key: ChunkKey, cut: Option<u32>) -> Result<Option<
         None => brick.disk(move |store| store.remove(key, ChunkVersion(u64::MAX))).await?,
     };
     let Some(Shrunk { before, freed_blocks }) = shrunk else { return Ok(None) };
-    lock(&brick.lineages).cut(Chunk::of(before.chain, key), cut.unwrap_or(0), before.version, Instant::now());
     if cut.is_none() {
         lock(&brick.tombstones).set(key, before.version, Instant::now());
     }
@@ -253,7 +229,7 @@ async fn shorten(brick: &Brick, key: ChunkKey, len: u32) -> Result<Option<Shrunk
 mod tests {
     use super::*;
 
-    /// Rule 4; and what was long ago is forgotten, so that a clock that was set back keeps nothing from being trimmed for long.
+    /// Rule 3; and what was long ago is forgotten, so that a clock that was set back keeps nothing from being trimmed for long.
     #[test]
     fn the_last_order_counts() {
         let (mut orders, start) = (Orders::default(), Instant::now());

@@ -1,5 +1,8 @@
-//! Clients: each writes its own cells and, in turn, those of all, reads everybody's, commits, and does what the client
-//! library does about every answer.
+//! Simulated clients. Each file is one chunk, with a cell for each client and one cell that all of them write.
+//!
+//! A client obeys the lease invariant. Under a file's write lease it writes any of its cells, replays them blindly, and
+//! returns the lease when they are durable. Under a shared write lease it makes one write to its own cell durable.
+//! Readers take no lease, so they also see unstable writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use wire::brick::{Again, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, WriterId};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, WriterId};
 use wire::chunk::ChunkKey;
 use wire::durability::{Holders, Verdict};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, Ino, SessionId};
@@ -46,8 +49,8 @@ pub struct Shared {
     pub sessions: Arc<AtomicU64>,
     pub stop: AtomicBool,
     pub naps: bool,
-    /// Who may write the cell of all, of each chunk.
-    pub turns: Vec<tokio::sync::Mutex<()>>,
+    /// The lease of each file: exclusive for the write lease, shared for shared write.
+    pub leases: Vec<tokio::sync::RwLock<()>>,
 }
 
 pub struct Client {
@@ -57,8 +60,6 @@ pub struct Client {
     pub map: ClusterMap,
     pub session: SessionId,
     pub seq: u64,
-    /// What it has written last to the cells of all, and does not know to be durable.
-    pub held: BTreeMap<CellId, Acked>,
 }
 
 pub enum Wrote {
@@ -66,8 +67,6 @@ pub enum Wrote {
     /// Refused for good.
     No,
     SessionGone,
-    /// It may be lost, and others have written since.
-    Overtaken,
 }
 
 /// What a read has found, and where.
@@ -138,11 +137,11 @@ impl Client {
         ChainRef { id: CHAIN, epoch: self.map.chains[&CHAIN].epoch }
     }
 
-    /// Writes a value; `again`: when it was acknowledged before.
-    async fn write_value(&mut self, cell: CellId, value: u64, again: Option<Again>) -> Wrote {
+    /// Writes a value.
+    async fn write_value(&mut self, cell: CellId, value: u64) -> Wrote {
         let words = 2 + self.world().dice.below(5) as usize;
         let payload: Bytes = value.to_le_bytes().repeat(words).into();
-        let wrote = self.change(cell.0, Change::Write { offset: cell.1 }, &payload, value, again).await;
+        let wrote = self.change(cell.0, Change::Write { offset: cell.1 }, &payload, value).await;
         if let Wrote::Done(acked) = &wrote {
             self.oracle().acked(cell, acked.clone());
         }
@@ -150,18 +149,11 @@ impl Client {
     }
 
     /// Sends a change that puts a value into a cell, again and again until it is done or refused for good.
-    pub async fn change(
-        &mut self,
-        key: ChunkKey,
-        change: Change,
-        payload: &Bytes,
-        value: u64,
-        again: Option<Again>,
-    ) -> Wrote {
+    pub async fn change(&mut self, key: ChunkKey, change: Change, payload: &Bytes, value: u64) -> Wrote {
         self.seq += 1;
         let writer = WriterId { session: self.session, seq: CallSeq(self.seq) };
         let mut first = true;
-        tracing::info!(%key, ?change, value, ?writer, ?again, "writes");
+        tracing::info!(%key, ?change, value, ?writer, "writes");
         loop {
             if let Some(head) = self.map.chains[&CHAIN].head() {
                 let request = BrickRequest::Change {
@@ -170,23 +162,16 @@ impl Client {
                     writer,
                     answered_below: writer.seq,
                     change,
-                    again: again.clone(),
                 };
                 match self.call(head, request, payload.clone()).await {
-                    Ok((reply @ (BrickReply::Changed { .. } | BrickReply::ThereAgain { .. }), _)) => {
-                        let (version, members) = match reply {
-                            BrickReply::Changed { version, members, .. } => (version, members),
-                            // What is read of a cell lies in the first part: every write of it covers that.
-                            BrickReply::ThereAgain { parts, members } => (parts[0].1, members),
-                            other => panic!("{other:?}"),
-                        };
-                        let holders = Holders::of(&self.map.chains[&CHAIN], &members);
-                        let first_version = again.as_ref().map_or(version, |again| again.first);
-                        return Wrote::Done(Acked::new(value, version, first_version, holders));
+                    Ok((BrickReply::Changed { members, .. }, _)) => {
+                        return Wrote::Done(Acked::new(
+                            value,
+                            Holders::of(&self.map.chains[&CHAIN], &members),
+                        ));
                     }
                     Ok(other) => panic!("{other:?}"),
                     Err(CallError::Status(Status::SessionGone)) => return Wrote::SessionGone,
-                    Err(CallError::Status(Status::Overtaken)) => return Wrote::Overtaken,
                     Err(CallError::Status(Status::Fs(FsError::NoSpace))) if first => return Wrote::No,
                     Err(CallError::Status(Status::Malformed | Status::Forbidden)) => panic!("refused"),
                     Err(_) => {}
@@ -198,31 +183,13 @@ impl Client {
     }
 
     /// Writes the next value of a cell.
-    async fn write(&mut self, cell: CellId) -> Option<Acked> {
+    async fn write(&mut self, cell: CellId) {
         let value = self.oracle().invoke(cell);
-        self.put(cell, value, None).await
-    }
-
-    /// Writes the next value of a cell of all.
-    async fn write_shared(&mut self, chunk: u64) {
-        let (shared, cell) = (self.shared.clone(), shared_cell(chunk));
-        let _turn = shared.turns[chunk as usize].lock().await;
-        if let Some(acked) = self.write(cell).await {
-            self.held.insert(cell, acked);
-        }
-    }
-
-    /// `again`: it was written before, and may be there.
-    async fn put(&mut self, cell: CellId, value: u64, again: Option<Again>) -> Option<Acked> {
-        let is_new = again.is_none();
-        match self.write_value(cell, value, again).await {
-            Wrote::Done(acked) => return Some(acked),
-            Wrote::No if !is_new => {}
+        match self.write_value(cell, value).await {
+            Wrote::Done(_) => {}
             Wrote::No => self.oracle().forbid(cell, value, "no space"),
-            Wrote::Overtaken => self.oracle().given_up(cell, value),
-            Wrote::SessionGone => return self.begin_anew(cell, value).await,
+            Wrote::SessionGone => self.recover(cell, value).await,
         }
-        None
     }
 
     async fn renew_session(&mut self) {
@@ -234,21 +201,18 @@ impl Client {
     }
 
     /// A new session looks first what became of the old one's last write.
-    async fn begin_anew(&mut self, cell: CellId, value: u64) -> Option<Acked> {
+    async fn recover(&mut self, cell: CellId, value: u64) {
         self.renew_session().await;
-        let found = self.read(cell).await;
-        if found < value {
-            self.oracle().forbid(cell, value, "blocked");
-            None
-        } else {
-            // It is there, though nobody was told so: the new session makes it its own. Were it
-            // given up for want of room, an older one might be sent again over what was seen.
-            loop {
-                match self.write_value(cell, value, None).await {
-                    Wrote::Done(acked) => return Some(acked),
-                    Wrote::No | Wrote::Overtaken => self.pause().await,
-                    Wrote::SessionGone => return Box::pin(self.begin_anew(cell, value)).await,
-                }
+        if self.read(cell).await < value {
+            return self.oracle().forbid(cell, value, "blocked");
+        }
+        // The value is there without an acknowledgement, so the new session writes it too. Otherwise a replay of an
+        // older value could replace what a reader has seen.
+        loop {
+            match self.write_value(cell, value).await {
+                Wrote::Done(_) => return,
+                Wrote::No => self.pause().await,
+                Wrote::SessionGone => return Box::pin(self.recover(cell, value)).await,
             }
         }
     }
@@ -302,88 +266,80 @@ impl Client {
         acked.holders.judge(self.map.chains.get(&CHAIN), |brick| committed.get(&brick).copied().flatten())
     }
 
-    /// One round of commits over everything this client holds, as the client library does it.
-    /// Whether all is durable.
-    async fn commit(&mut self) -> bool {
-        let cells: Vec<CellId> = (0..CHUNKS).map(|chunk| cell_of(self.number, chunk)).collect();
-        let held: Vec<_> = cells
-            .iter()
-            .flat_map(|cell| self.oracle().uncommitted(*cell).into_iter().map(|a| (*cell, a)))
-            .collect();
-        let all_cells = self.held.clone();
-        let committed = self
-            .commit_at(held.iter().map(|(_, acked)| acked).chain(all_cells.values()).collect::<Vec<_>>())
-            .await;
-        let mut all = true;
-        for (cell, acked) in held {
-            match self.judge(&acked, &committed) {
-                Verdict::Durable => self.oracle().committed(cell, &acked),
-                Verdict::Unknown => all = false,
-                Verdict::Again => {
-                    all = false;
-                    // A later one may have been refused for good: then this is still what is to be there.
-                    let newest = self.oracle().uncommitted(cell).iter().map(|a| a.value).max();
-                    if newest == Some(acked.value) {
-                        self.put(cell, acked.value, Some(acked.again())).await;
-                    }
+    /// Commits and replays the last write of each cell until all are durable.
+    async fn make_durable(&mut self, cells: &[CellId]) {
+        loop {
+            let last = |cell: &CellId| Some((*cell, self.oracle().uncommitted(*cell).pop()?));
+            let unstable: Vec<_> = cells.iter().filter_map(last).collect();
+            if unstable.is_empty() {
+                return;
+            }
+            let committed = self.commit_at(unstable.iter().map(|(_, acked)| acked).collect::<Vec<_>>()).await;
+            for (cell, acked) in unstable {
+                match self.judge(&acked, &committed) {
+                    Verdict::Durable => self.oracle().committed(cell, &acked),
+                    Verdict::Unknown => self.pause().await,
+                    Verdict::Again => match self.write_value(cell, acked.value).await {
+                        Wrote::Done(_) => {}
+                        Wrote::No => self.pause().await,
+                        Wrote::SessionGone => self.renew_session().await,
+                    },
                 }
             }
         }
-        for (cell, acked) in all_cells {
-            match self.judge(&acked, &committed) {
-                Verdict::Durable => {
-                    self.oracle().committed(cell, &acked);
-                    self.held.remove(&cell);
-                }
-                Verdict::Unknown => all = false,
-                Verdict::Again => {
-                    all = false;
-                    self.send_shared_again(cell, &acked).await;
-                }
-            }
-        }
-        if !all {
-            self.pause().await;
-        }
-        all
     }
 
-    /// Others may have written the cell since, and it is not this one's turn.
-    async fn send_shared_again(&mut self, cell: CellId, acked: &Acked) {
-        match self.write_value(cell, acked.value, Some(acked.again())).await {
-            Wrote::Done(acked) => {
-                self.held.insert(cell, acked);
+    /// Reads some cell of a file.
+    async fn read_any(&mut self, chunk: u64) {
+        let owner = self.world().dice.below(u64::from(CLIENTS) + 1) as u32;
+        self.read(if owner < CLIENTS { cell_of(owner, chunk) } else { shared_cell(chunk) }).await;
+    }
+
+    /// Writes and reads a file under its write lease.
+    async fn write_under_lease(&mut self, chunk: u64) {
+        let cells = [cell_of(self.number, chunk), shared_cell(chunk)];
+        for _ in 0..=self.world().dice.below(8) {
+            match self.world().dice.below(4) {
+                cell @ 0..2 => self.write(cells[cell as usize]).await,
+                _ => self.read_any(chunk).await,
             }
-            Wrote::No => {}
-            Wrote::Overtaken => drop(self.held.remove(&cell)),
-            Wrote::SessionGone => self.renew_session().await,
         }
+        self.nap().await;
+        self.make_durable(&cells).await;
+    }
+
+    /// Writes this client's cell under a shared write lease.
+    async fn write_through(&mut self, chunk: u64) {
+        let cell = cell_of(self.number, chunk);
+        self.write(cell).await;
+        self.make_durable(&[cell]).await;
     }
 
     pub async fn run(mut self) {
-        while !self.shared.stop.load(Ordering::Relaxed) {
+        let shared = self.shared.clone();
+        while !shared.stop.load(Ordering::Relaxed) {
             let chunk = self.world().dice.below(CHUNKS);
-            match self.world().dice.below(10) {
-                0..=2 => drop(self.write(cell_of(self.number, chunk)).await),
-                3 => self.write_shared(chunk).await,
-                4..=8 => {
-                    let owner = self.world().dice.below(u64::from(CLIENTS) + 1) as u32;
-                    let cell = if owner < CLIENTS { cell_of(owner, chunk) } else { shared_cell(chunk) };
-                    self.read(cell).await;
-                }
-                _ => {
-                    self.nap().await;
-                    self.commit().await;
-                }
+            let lease = &shared.leases[chunk as usize];
+            // A client that does not get the lease reads instead.
+            let kind = self.world().dice.below(10);
+            if kind < 2
+                && let Ok(_lease) = lease.try_write()
+            {
+                self.write_under_lease(chunk).await;
+            } else if kind < 4
+                && let Ok(_lease) = lease.try_read()
+            {
+                self.write_through(chunk).await;
+            } else {
+                self.read_any(chunk).await;
             }
             if self.world().dice.one_in(4) {
                 sleep(self.world().dice.ms(1, 20)).await;
             }
         }
-        // The end: everything is written once more and made durable.
         for chunk in 0..CHUNKS {
-            self.write(cell_of(self.number, chunk)).await;
+            let _lease = shared.leases[chunk as usize].read().await;
+            self.write_through(chunk).await;
         }
-        while !self.commit().await {}
     }
 }

@@ -22,7 +22,6 @@ use wire::status::Status;
 
 use crate::background::{self, commit::Committer};
 use crate::brick::{Brick, Parts, lock};
-use crate::chain::lineages::Beginning;
 use crate::chain::trails::Trails;
 use crate::config::{Config, TRAIL_STEPS};
 use crate::metrics::Metrics;
@@ -128,10 +127,6 @@ struct Cluster {
     running: BTreeMap<u32, Running>,
     graves: Vec<Serving>,
     boots: u64,
-    /// When the run began.
-    begun: Instant,
-    /// The last life of each brick.
-    lives: BTreeMap<u32, BootId>,
     shared_sessions: Arc<AtomicU64>,
 }
 
@@ -163,7 +158,6 @@ impl Cluster {
         net.disconnect();
         self.boots += 1;
         let boot = BootId(self.boots);
-        let before = self.lives.insert(number, boot);
         world.born(id, boot);
         let process = Arc::new(Process::default());
         let door = Arc::new(Door { server: RwLock::new(None), process: process.clone() });
@@ -190,12 +184,6 @@ impl Cluster {
             pool: Pool::simulated(move || for_pool.disk_delay(id)),
             namespaces: Namespaces::new(vec![self.namespace_at]),
             boot,
-            beginning: Beginning {
-                boot,
-                is_first: !lock(&self.disks).contains_key(&number),
-                vouching: before,
-                began_ms: self.begun.elapsed().as_millis() as u64 + 1,
-            },
             lives: None,
             seen: None,
             trails: Trails::new(TRAIL_STEPS),
@@ -230,9 +218,6 @@ impl Cluster {
         // Whoever still has its address finds nobody; it is let go of in the end, so that what
         // ran there ends in its own order.
         self.graves.push(life.serving);
-        if lock(&life.brick.lineages).is_doubtful() {
-            self.lives.remove(&number);
-        }
         let disk = life.store.crash(&self.world);
         lock(&self.disks).insert(number, disk);
         self.world.died(BrickId(number));
@@ -410,8 +395,6 @@ async fn story(plan: Plan) -> Done {
         running: BTreeMap::new(),
         graves: Vec::new(),
         boots: 0,
-        begun: Instant::now(),
-        lives: BTreeMap::new(),
         shared_sessions: Arc::new(AtomicU64::new(CLIENTS.into())),
     };
     for number in 0..plan.bricks {
@@ -430,7 +413,7 @@ async fn story(plan: Plan) -> Done {
         sessions: cluster.shared_sessions.clone(),
         stop: AtomicBool::new(false),
         naps: matches!(plan.work, Work::CellsWithNaps | Work::CutsWithNaps),
-        turns: (0..CHUNKS).map(|_| tokio::sync::Mutex::default()).collect(),
+        leases: (0..CHUNKS).map(|_| tokio::sync::RwLock::default()).collect(),
     });
     let mut clients = JoinSet::new();
     let client = |number: u32, session: u64| Client {
@@ -440,7 +423,6 @@ async fn story(plan: Plan) -> Done {
         map: namespace.map(),
         session: SessionId(session),
         seq: 0,
-        held: BTreeMap::new(),
     };
     for number in 0..CLIENTS {
         match plan.work {

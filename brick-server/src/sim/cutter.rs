@@ -99,9 +99,9 @@ impl Cutter {
 
 /// Makes a change, and sees to it that it is durable. `false`: it was refused for good.
 async fn durably(client: &mut Client, key: ChunkKey, change: Change, payload: Bytes, value: u64) -> bool {
-    let (mut again, mut was_taken) = (None, false);
+    let mut was_taken = false;
     loop {
-        match client.change(key, change, &payload, value, again.clone()).await {
+        match client.change(key, change, &payload, value).await {
             Wrote::Done(acked) => loop {
                 if !std::mem::replace(&mut was_taken, true) {
                     client.nap().await;
@@ -110,15 +110,11 @@ async fn durably(client: &mut Client, key: ChunkKey, change: Change, payload: By
                 match client.judge(&acked, &committed) {
                     Verdict::Durable => return true,
                     Verdict::Unknown => client.pause().await,
-                    Verdict::Again => {
-                        again = Some(acked.again());
-                        break;
-                    }
+                    Verdict::Again => break,
                 }
             },
             Wrote::No if !was_taken => return false,
             Wrote::No => client.pause().await,
-            Wrote::Overtaken => again = None,
             Wrote::SessionGone => panic!("nobody has blocked it"),
         }
     }

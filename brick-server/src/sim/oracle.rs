@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
-use wire::brick::Again;
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
-use wire::id::{BrickId, ChunkVersion};
+use wire::id::BrickId;
 
 use crate::brick::lock;
 use crate::sim::world::World;
@@ -21,22 +20,13 @@ pub const SHARED: u32 = 2000;
 pub struct Acked {
     pub value: u64,
     at: Instant,
-    pub version: ChunkVersion,
-    /// Of the first time.
-    pub first: ChunkVersion,
     pub holders: Holders,
     committed: bool,
 }
 
 impl Acked {
-    pub fn new(value: u64, version: ChunkVersion, first: ChunkVersion, holders: Holders) -> Acked {
-        Acked { value, at: Instant::now(), version, first, holders, committed: false }
-    }
-
-    /// What bricks are told when it is sent again.
-    pub fn again(&self) -> Again {
-        let took = self.holders.members.iter().map(|holder| (holder.brick, holder.boot)).collect();
-        Again { version: self.version, first: self.first, took }
+    pub fn new(value: u64, holders: Holders) -> Acked {
+        Acked { value, at: Instant::now(), holders, committed: false }
     }
 }
 
@@ -101,11 +91,6 @@ impl Oracle {
             // What was lost before may not be written again.
             cell.acked.retain(|acked| acked.value != value);
         });
-    }
-
-    /// Its writer was told that it may be lost.
-    pub fn given_up(&self, cell: CellId, value: u64) {
-        self.with(cell, |cell| cell.acked.retain(|acked| acked.committed || acked.value != value));
     }
 
     /// What is not known to be committed.

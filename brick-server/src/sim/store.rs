@@ -9,11 +9,10 @@ use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
 use crate::brick::lock;
-use crate::config::VERSIONS_A_CUT;
 use crate::sim::world::World;
 use crate::store::{
     ChunkStore, Header, PIECE_BYTES, PieceDigest, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged,
-    StoreCounters, StoreError, Usage, checksum,
+    StoreCounters, StoreError, TRUNCATION_STEP, Usage, checksum,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -180,6 +179,7 @@ impl ChunkStore for SimStore {
         }
         let offset = match change {
             Change::Write { offset } => offset,
+            Change::Clone { .. } => return Err(StoreError::Range),
             // Of whole blocks.
             Change::Punch { offset, len } => {
                 let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(|block| (block, None));
@@ -333,7 +333,7 @@ impl ChunkStore for SimStore {
             return Ok(None);
         };
         let freed_blocks = blocks.split_off(&(len / BLOCK_BYTES)).len() as u32;
-        let version = ChunkVersion(before.version.0 + VERSIONS_A_CUT);
+        let version = ChunkVersion(before.version.0 + TRUNCATION_STEP);
         let header = Header {
             version,
             len,

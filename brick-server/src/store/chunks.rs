@@ -18,9 +18,9 @@ use super::index::Index;
 use super::pieces::PieceDigest;
 use super::record::{BLOCK, Header};
 use super::{
-    ChunkStore, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged, StoreCounters, StoreError, Usage,
+    ChunkStore, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged, StoreCounters, StoreError,
+    TRUNCATION_STEP, Usage,
 };
-use crate::config::VERSIONS_A_CUT;
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
@@ -187,7 +187,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
             blocks.slots.push((block, None));
         }
         let header = Header {
-            version: ChunkVersion(before.version.0 + VERSIONS_A_CUT),
+            version: ChunkVersion(before.version.0 + TRUNCATION_STEP),
             len,
             delta_blocks: 0,
             ..before

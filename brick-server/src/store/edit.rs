@@ -55,6 +55,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 let to = offset.saturating_add(len).min(end);
                 self.prepare_punch(key, base, from, to)
             }
+            Change::Clone { .. } => Err(StoreError::Range),
         }
     }
 

@@ -7,12 +7,10 @@
 //! 1. A life is on stable storage before anybody hears of it (`a_life_is_known_after_a_crash`).
 //! 2. Of many lives the last [`KEPT`] stay, and before them as many of those that the namespace took note of
 //!    (`lives_that_counted_are_kept_longer`).
-//! 3. A life that was given copies by others which may have lost something says so before it has them
-//!    (`a_doubtful_life_vouches_for_nothing`, [`crate::chain::lineages`]).
-//! 4. A list that is gone or can't be read knows of no life before the present one, and so does one beside a journal that has lost its end
+//! 3. A list that is gone or can't be read knows of no life before the present one, and so does one beside a journal that has lost its end
 //!    ([`wire::reached`]): such a brick lacks something that it had, and counts as one whose disk was set back, until somebody says that it
 //!    is to be let in all the same (`a_damaged_file_knows_of_no_life`, `a_journal_that_lost_its_end_is_known`).
-//! 5. A new brick has a list with no life in it, so that a disk set back to before its first start does not know the last one
+//! 4. A new brick has a list with no life in it, so that a disk set back to before its first start does not know the last one
 //!    either (`a_new_list_knows_of_no_life`).
 
 use std::fs::{File, OpenOptions};
@@ -40,13 +38,10 @@ struct Life {
     boot: BootId,
     /// The namespace knows it.
     counted: bool,
-    /// It was given copies by others that may have lost something.
-    doubtful: bool,
 }
 
-/// Flags of a life in the file.
+/// A flag of a life in the file. Flag 2 is reserved: release 0.1.0 sets it, and readers ignore it.
 const COUNTED: u8 = 1;
-const DOUBTFUL: u8 = 2;
 
 /// See the module's head.
 #[derive(Debug)]
@@ -54,7 +49,6 @@ pub struct Lives {
     file: File,
     number: u64,
     lives: Vec<Life>,
-    is_first: bool,
 }
 
 fn encode(number: u64, lives: &[Life]) -> Vec<u8> {
@@ -64,7 +58,7 @@ fn encode(number: u64, lives: &[Life]) -> Vec<u8> {
     slot.extend_from_slice(&(lives.len() as u32).to_le_bytes());
     for life in lives {
         slot.extend_from_slice(&life.boot.0.to_le_bytes());
-        slot.push(if life.counted { COUNTED } else { 0 } | if life.doubtful { DOUBTFUL } else { 0 });
+        slot.push(if life.counted { COUNTED } else { 0 });
     }
     slot.resize(SLOT_BYTES - SUM_BYTES, 0);
     let sum = crc32c::crc32c(&slot);
@@ -88,7 +82,7 @@ fn decode(slot: &[u8]) -> Option<(u64, Vec<Life>)> {
     let life = |entry: &[u8]| {
         let boot = BootId(u64::from_le_bytes(entry.get(..8)?.try_into().ok()?));
         let flags = *entry.get(8)?;
-        Some(Life { boot, counted: flags & COUNTED != 0, doubtful: flags & DOUBTFUL != 0 })
+        Some(Life { boot, counted: flags & COUNTED != 0 })
     };
     let lives: Option<Vec<Life>> = list.chunks(9).map(life).collect();
     Some((number, lives?))
@@ -106,7 +100,7 @@ impl Lives {
             .truncate(true)
             .mode(0o600)
             .open(dir.join(LIVES_FILE))?;
-        let mut this = Lives { file, number: 0, lives: Vec::new(), is_first: true };
+        let mut this = Lives { file, number: 0, lives: Vec::new() };
         this.write_both()?;
         Reached::begin(this.file.try_clone()?, REACHED_AT, 0)?;
         this.file.sync_all()
@@ -136,13 +130,12 @@ impl Lives {
             tracing::error!(file = %path.display(),
                 "is gone or damaged: whether this disk has all that it had can't be known, and it counts as one that was set back");
         }
-        let is_first = lost_end.is_none() && found.as_ref().is_some_and(|(_, lives)| lives.is_empty());
         let (number, mut lives) = found.unwrap_or_default();
         if lost_end.is_some() {
             lives.clear();
         }
-        let mut this = Lives { file, number, lives, is_first };
-        this.lives.push(Life { boot, counted: false, doubtful: false });
+        let mut this = Lives { file, number, lives };
+        this.lives.push(Life { boot, counted: false });
         this.forget();
         if is_new {
             this.write_both()?;
@@ -194,37 +187,9 @@ impl Lives {
         }
     }
 
-    /// Whether the present life vouches for its changes: it is given a copy by one that may have lost something, or that is long ago. On stable
-    /// storage when this returns.
-    ///
-    /// # Errors
-    /// What the disk says.
-    pub fn vouch(&mut self, vouches: bool) -> io::Result<()> {
-        match self.lives.last_mut() {
-            Some(last) if last.doubtful == vouches => {
-                last.doubtful = !vouches;
-                self.write()?;
-                self.file.sync_data()
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// The life before the present one, if it is known, and was given nothing by one that may have lost something: what it took over and
-    /// the disk has is on the disk for good.
-    pub fn before(&self) -> Option<BootId> {
-        let before = self.lives.iter().rev().nth(1).filter(|life| !life.doubtful);
-        before.map(|life| life.boot)
-    }
-
     /// The lives it is known to have had, the present one last.
     pub fn known(&self) -> Vec<BootId> {
         self.lives.iter().map(|life| life.boot).collect()
-    }
-
-    /// Whether the present life is the first one of a new brick.
-    pub fn is_first(&self) -> bool {
-        self.is_first
     }
 }
 
@@ -242,23 +207,13 @@ mod tests {
     }
 
     #[test]
-    fn a_doubtful_life_vouches_for_nothing() {
-        let dir = tempfile::tempdir().unwrap();
-        Lives::create(dir.path()).unwrap();
-        let mut first = begin(dir.path(), 1);
-        assert_eq!(first.before(), None);
-        first.counts().unwrap();
-        let mut second = begin(dir.path(), 2);
-        assert_eq!(second.before(), Some(BootId(1)));
-        second.vouch(false).unwrap();
-        second.vouch(false).unwrap();
-        let third = begin(dir.path(), 3);
-        assert_eq!((third.before(), boots(&third)), (None, vec![1, 2, 3]));
-        let mut fourth = begin(dir.path(), 4);
-        assert_eq!(fourth.before(), Some(BootId(3)));
-        fourth.vouch(false).unwrap();
-        fourth.vouch(true).unwrap();
-        assert_eq!(begin(dir.path(), 5).before(), Some(BootId(4)));
+    fn the_reserved_flag_is_ignored() {
+        let lives = [Life { boot: BootId(9), counted: true }];
+        let mut slot = encode(3, &lives);
+        slot[HEAD_BYTES + 8] |= 2;
+        let (body, sum) = slot.split_at_mut(SLOT_BYTES - SUM_BYTES);
+        sum.copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
+        assert_eq!(decode(&slot), Some((3, lives.to_vec())));
     }
 
     #[test]
@@ -316,18 +271,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(LIVES_FILE);
         Lives::create(dir.path()).unwrap();
-        assert!(begin(dir.path(), 1).is_first());
-        assert!(!begin(dir.path(), 2).is_first());
+        begin(dir.path(), 1);
+        begin(dir.path(), 2);
         let good = std::fs::read(&file).unwrap();
         for damaged in [vec![7; 3 * SLOT_BYTES], Vec::new(), good[..100].to_vec()] {
             std::fs::write(&file, damaged).unwrap();
             let third = begin(dir.path(), 3);
-            assert_eq!((boots(&third), third.is_first(), third.before()), (vec![3], false, None));
+            assert_eq!(boots(&third), [3]);
             assert_eq!(boots(&begin(dir.path(), 4)), [3, 4]);
         }
         std::fs::remove_file(&file).unwrap();
         let third = begin(dir.path(), 3);
-        assert_eq!((boots(&third), third.is_first()), (vec![3], false));
+        assert_eq!(boots(&third), [3]);
         // One of before the journal's end was noted.
         std::fs::write(&file, &good[..2 * SLOT_BYTES]).unwrap();
         assert_eq!(boots(&begin(dir.path(), 3)), [1, 2, 3]);
@@ -344,7 +299,7 @@ mod tests {
         assert_eq!(boots(&second), [1, 2]);
         reached.note(12).unwrap();
         let (third, _) = Lives::begin(dir.path(), BootId(3), 11).unwrap();
-        assert_eq!((boots(&third), third.is_first(), third.before()), (vec![3], false, None));
+        assert_eq!(boots(&third), [3]);
         // It is told once, and not forgotten: the lives before stay unknown.
         let (fourth, _) = Lives::begin(dir.path(), BootId(4), 11).unwrap();
         assert_eq!(boots(&fourth), [3, 4]);
@@ -354,8 +309,8 @@ mod tests {
     #[test]
     fn a_slot_is_what_it_always_was() {
         let lives = [
-            Life { boot: BootId(0x0102_0304_0506_0708), counted: true, doubtful: false },
-            Life { boot: BootId(9), counted: false, doubtful: false },
+            Life { boot: BootId(0x0102_0304_0506_0708), counted: true },
+            Life { boot: BootId(9), counted: false },
         ];
         let slot = encode(3, &lives);
         assert_eq!(slot.len(), SLOT_BYTES);

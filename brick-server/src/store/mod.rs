@@ -101,6 +101,10 @@ pub use open::Medium;
 pub use pieces::{PIECE_BYTES, PieceDigest};
 pub use record::Header;
 
+/// What shortening a chunk adds to its version. Each replica truncates by itself. A step of one could give a
+/// truncated copy the version of another copy that applied a write instead.
+pub const TRUNCATION_STEP: u64 = 1 << 20;
+
 /// What a store could not do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
@@ -330,7 +334,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Failed`].
     fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Shrunk>, StoreError>;
 
-    /// Shortens a chunk to `len`, if it is longer; its version grows by an era then, and not by one as with a write.
+    /// Shortens a chunk to `len`, if it is longer; its version then grows by [`TRUNCATION_STEP`].
     ///
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::NoSpace`], [`StoreError::Failed`].

@@ -12,7 +12,7 @@
 //! | version | since | why |
 //! |---|---|---|
 //! | 1 | 0.1.0 | the first |
-//! | 2 | 0.1.0 | all bits of a version: it tells the time of a brick's start, and its low 48 begin anew every three days. What 1 wrote reads as it did |
+//! | 2 | 0.1.0 | all bits of a version: release 0.1.0 stores a time in the high bits. What 1 wrote reads as it did |
 //!
 //! 1. Whatever the journal does not tell any more, the table tells: it is flushed before the
 //!    journal is trimmed (`owners_are_there_after_a_trim`).

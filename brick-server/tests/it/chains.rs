@@ -172,8 +172,6 @@ async fn a_blocked_session_changes_nothing() {
         base: ChunkVersion(1),
         to: ChunkVersion(2),
         change,
-        again: None,
-        floor: None,
         fed: None,
     };
     let net = cluster.net(Role::Brick);
@@ -210,7 +208,6 @@ async fn misdirected_calls_are_refused() {
         writer: cluster.writer(),
         answered_below: CallSeq(0),
         change,
-        again: None,
     };
     let member = cluster.call(1, request, Bytes::from_static(b"x")).await;
     assert_eq!(status(member), Status::WrongMember);
@@ -228,8 +225,6 @@ async fn misdirected_calls_are_refused() {
         base: ChunkVersion(1),
         to: ChunkVersion(2),
         change,
-        again: None,
-        floor: None,
         fed: None,
     };
     assert_eq!(status(cluster.call(1, forward.clone(), Bytes::from_static(b"x")).await), Status::Forbidden);
@@ -356,7 +351,6 @@ async fn a_trim_comes_with_its_map() {
         writer,
         answered_below: CallSeq(0),
         change,
-        again: None,
     };
     let late =
         cluster.raw(&cluster.net(Role::Client), head, before, request, Bytes::from_static(b"late")).await;

@@ -66,7 +66,6 @@ impl HalfWrite {
             writer: cluster.writer(),
             answered_below: CallSeq(0),
             change: Change::Write { offset: 0 },
-            again: None,
         };
         let (net, call) =
             (cluster.net(Role::Client), BrickCall { brick: BrickId(0), map: map.epoch, request });

@@ -260,8 +260,6 @@ async fn a_change_nobody_acknowledged_is_levelled() {
         base: ChunkVersion(1),
         to: ChunkVersion(2),
         change: Change::Write { offset: 0 },
-        again: None,
-        floor: None,
         fed: None,
     };
     let net = cluster.net(Role::Brick);

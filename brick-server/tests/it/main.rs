@@ -4,7 +4,6 @@
 
 extern crate brickyard_brick_server as brick_server;
 
-mod again;
 mod chains;
 mod cut_through;
 mod dropping;
@@ -15,6 +14,7 @@ mod naming;
 mod patches;
 mod races;
 mod refusals;
+mod replay;
 mod resync;
 mod salvage;
 mod scrubbing;

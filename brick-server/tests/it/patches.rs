@@ -21,7 +21,6 @@ fn part(from: ChunkSummary, to: ChunkSummary, len: u32) -> PatchPart {
         first: Some(extents(&[(0, to.len)])),
         last: true,
         lost: Vec::new(),
-        lineage: None,
     }
 }
 

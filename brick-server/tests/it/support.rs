@@ -10,8 +10,8 @@ use brick_server::{Config, Running};
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{
-    Again, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Cut,
-    TrimOrder, WriterId,
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Cut, TrimOrder,
+    WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::id::{
@@ -310,6 +310,24 @@ impl Cluster {
         self.bricks.remove(&brick).unwrap().crash().await.unwrap();
     }
 
+    /// Crashes these bricks of a pair, starts them again and waits until both serve.
+    pub async fn restart(&mut self, bricks: &[u32]) {
+        for brick in bricks {
+            self.crash(*brick).await;
+        }
+        for brick in bricks {
+            self.up(*brick).await;
+        }
+        self.until_readable(&[0, 1]).await;
+    }
+
+    /// Commits on every running brick.
+    pub async fn commit_all(&self) {
+        for brick in self.bricks.keys() {
+            self.commit(*brick).await;
+        }
+    }
+
     pub fn metrics(&self, brick: u32) -> brick_server::Snapshot {
         self.bricks[&brick].metrics()[0].1
     }
@@ -360,25 +378,12 @@ impl Cluster {
         change: Change,
         data: &[u8],
     ) -> Result<BrickReply, CallError> {
-        self.try_change_again(key, writer, change, data, None).await
-    }
-
-    /// `again`: when it was acknowledged first.
-    pub async fn try_change_again(
-        &self,
-        key: ChunkKey,
-        writer: WriterId,
-        change: Change,
-        data: &[u8],
-        again: Option<Again>,
-    ) -> Result<BrickReply, CallError> {
         let request = BrickRequest::Change {
             chain: self.chain(CHAIN),
             key,
             writer,
             answered_below: CallSeq(0),
             change,
-            again,
         };
         let sent = self.call(self.head(CHAIN), request, Bytes::copy_from_slice(data)).await;
         sent.map(|(reply, _)| reply)
@@ -391,28 +396,12 @@ impl Cluster {
         change: Change,
         data: &[u8],
     ) -> (ChunkVersion, i64, Vec<(BrickId, BootId)>) {
-        self.change_again(key, change, data, None).await
-    }
-
-    /// [`Cluster::change`] of one that was acknowledged before, perhaps.
-    pub async fn change_again(
-        &self,
-        key: ChunkKey,
-        change: Change,
-        data: &[u8],
-        again: Option<Again>,
-    ) -> (ChunkVersion, i64, Vec<(BrickId, BootId)>) {
         let writer = self.writer();
         let begun = Instant::now();
         loop {
-            match self.try_change_again(key, writer, change, data, again.clone()).await {
+            match self.try_change(key, writer, change, data).await {
                 Ok(BrickReply::Changed { version, allocated_delta_bytes, members }) => {
                     return (version, allocated_delta_bytes, members);
-                }
-                Ok(BrickReply::ThereAgain { parts, members }) => {
-                    // The one that is lost first.
-                    let version = parts.iter().map(|(_, version)| *version).max().unwrap();
-                    return (version, 0, members);
                 }
                 Ok(other) => panic!("{other:?}"),
                 Err(error) if begun.elapsed() > PATIENCE => panic!("not done in time: {error}"),
@@ -435,17 +424,7 @@ impl Cluster {
         data: &[u8],
     ) {
         let (chain, writer, change) = (self.chain(CHAIN), self.writer(), Change::Write { offset: 0 });
-        let request = BrickRequest::Forward {
-            chain,
-            key,
-            writer,
-            base,
-            to,
-            change,
-            again: None,
-            floor: None,
-            fed: None,
-        };
+        let request = BrickRequest::Forward { chain, key, writer, base, to, change, fed: None };
         let (net, map) = (self.net(Role::Brick), self.namespace.map().epoch);
         let (reply, _) = self.raw(&net, brick, map, request, Bytes::copy_from_slice(data)).await.unwrap();
         assert!(matches!(reply, BrickReply::Changed { .. }), "{reply:?}");

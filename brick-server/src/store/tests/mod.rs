@@ -24,8 +24,9 @@ use wire::id::{CallSeq, ChainId, ChunkVersion, Ino, SessionId};
 use super::faulty::{FaultyDisk, Machine, MemIndex, Random};
 use super::index::IndexError;
 use super::record::{BLOCK, GROUP_BLOCKS, Group, Slot};
-use super::{ChunkStore, Engine, Header, Io, Limits, PIECE_BYTES, PieceDigest, Staged, StoreError};
-use crate::config::VERSIONS_A_CUT;
+use super::{
+    ChunkStore, Engine, Header, Io, Limits, PIECE_BYTES, PieceDigest, Staged, StoreError, TRUNCATION_STEP,
+};
 
 type TestStore = Engine<FaultyDisk, MemIndex>;
 
@@ -125,7 +126,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
             assert_eq!(done.is_some(), bytes.len() > len);
             if done.is_some() {
                 bytes.truncate(len);
-                model.insert(key, (version + VERSIONS_A_CUT, bytes));
+                model.insert(key, (version + TRUNCATION_STEP, bytes));
             }
         }
         9 => {
