@@ -33,9 +33,9 @@ use crate::soft::bricks::Bricks;
 use crate::soft::clock::SteadyClock;
 use crate::soft::closings::Closings;
 use crate::soft::doubts::Doubts;
-use crate::soft::ends::Ends;
 use crate::soft::errands::Errands;
 use crate::soft::estates::Estates;
+use crate::soft::file_leases::FileLeases;
 use crate::soft::leases::Leases;
 use crate::soft::lock_waits::LockWaits;
 use crate::soft::opens::Opens;
@@ -78,14 +78,14 @@ pub struct Watchers {
     pub closings: Mutex<Closings>,
     /// Grows whenever locks were given up: whoever broke one looks again.
     pub unlocked: watch::Sender<u64>,
-    /// Grows whenever sessions ended, or one gave up a directory or the end of a file: whoever needs what one had looks again.
+    /// Grows whenever sessions ended, or one gave up a directory or a write lease: whoever needs what one had looks again.
     pub ended: watch::Sender<u64>,
-    /// Rung for sessions of which locks were broken, or ends of files or directories are wanted.
+    /// Rung for sessions of which locks were broken, or write leases or directories are wanted.
     pub bells: Bells,
     /// Sessions of which locks were broken, and since when they were told.
     pub recalls: Mutex<BTreeMap<SessionId, Instant>>,
-    /// Who has the ends of files that are appended to.
-    pub ends: Mutex<Ends>,
+    /// Who waits for write leases, and what their holders are asked.
+    pub file_leases: Mutex<FileLeases>,
     /// Who has which directory for itself.
     pub estates: Mutex<Estates>,
     /// Who waits for changes of directories.
@@ -159,11 +159,11 @@ impl Watchers {
         for (session, class) in effects.begun {
             lock(&self.sessions).began(session, class, now);
         }
-        let any_ended = !effects.ended.is_empty() || effects.estates.is_some();
+        let any_ended = !effects.ended.is_empty() || effects.estates.is_some() || effects.released;
         for session in effects.ended {
             lock(&self.sessions).ended(session);
             lock(&self.opens).end(session);
-            lock(&self.ends).ended(session);
+            lock(&self.file_leases).ended(session);
         }
         if let Some(estates) = effects.estates {
             lock(&self.estates).set(estates);
@@ -287,10 +287,8 @@ impl Namespace {
         })?;
         let map = Arc::new(decode_map(keys::MAP, &map)?);
         let mut sessions = Sessions::new(self.config.session_ttls(), map.epoch);
-        let mut before = BTreeSet::new();
         for (key, _) in self.db.all(b"S")? {
             let session = SessionId(keys::first(&key).unwrap_or_default());
-            before.insert(session);
             sessions.known(session, sessions::class(&*self.db, session)?, Instant::now());
         }
         let mut recalls = BTreeMap::new();
@@ -302,7 +300,7 @@ impl Namespace {
         *lock(&self.watchers.sessions) = sessions;
         // Answers may come to what was asked in earlier reigns, of any member: each begins with a later map, and has numbers of its own.
         let first_number = map.epoch.0 << 32;
-        *lock(&self.watchers.ends) = Ends::new(before, first_number);
+        *lock(&self.watchers.file_leases) = FileLeases::after(first_number);
         lock(&self.watchers.leases).begin(map.reign);
         lock(&self.watchers.estates).set(Arc::new(estates::read(&*self.db)?));
         *lock(&self.watchers.opens) = Opens::default();

@@ -13,8 +13,8 @@ use tracing::{info, warn};
 use wire::id::{CallSeq, MapEpoch, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{
-    Access, CheckRequest, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaProtocol,
-    MetaReply, MetaRequest, Timestamp,
+    CheckRequest, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaProtocol, MetaReply,
+    MetaRequest, Timestamp,
 };
 use wire::net::typed::Typed;
 use wire::net::{BoxFuture, Endpoint, Net, Peer, Role, Service, Serving, TypedHandler};
@@ -144,7 +144,7 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
         ended: watch::Sender::new(0),
         bells: Bells::default(),
         recalls: Mutex::default(),
-        ends: Mutex::default(),
+        file_leases: Mutex::default(),
         estates: Mutex::default(),
         watches: Mutex::new(Watches::new(WATCHES)),
         apart: Mutex::default(),
@@ -482,6 +482,13 @@ impl Namespace {
     /// A call about files, whoever may know what without asking.
     pub(crate) async fn fs(&self, who: Numbered, request: FsRequest) -> Result<FsReply, Status> {
         let Numbered { session, seq, answered_below } = who;
+        if request.is_retired() {
+            return Err(Status::Malformed);
+        }
+        if let FsRequest::Lease(request) = request {
+            let session = self.session(session)?;
+            return self.lease_request(Caller { session, seq, answered_below }, request).await;
+        }
         if request.is_change() {
             let session = self.session(session)?;
             return self.change(Caller { session, seq, answered_below }, request).await;
@@ -489,18 +496,6 @@ impl Namespace {
         // Tools may look without a session; one that is told must live.
         let session = session.map(|s| self.session(Some(s))).transpose()?;
         match request {
-            FsRequest::Open { access: Access::Read, .. } => {
-                let reply = self.open_for_read(session.ok_or(Status::Malformed)?, seq, &request)?;
-                // Only who leads knows for others what is open.
-                self.log.read_lease().await?;
-                Ok(reply)
-            }
-            FsRequest::Close { access: Access::Read, ino } => {
-                self.close_for_read(session.ok_or(Status::Malformed)?, seq, ino)
-            }
-            FsRequest::CloseAll(closes) => {
-                self.close_all_for_read(session.ok_or(Status::Malformed)?, seq, &closes)
-            }
             FsRequest::TestLock(wish) => self.test_lock(session.ok_or(Status::Malformed)?, &wish).await,
             FsRequest::AwaitLock { wish, wait_ms } => {
                 self.await_lock(session.ok_or(Status::Malformed)?, wish, wait_ms).await
@@ -509,13 +504,7 @@ impl Namespace {
                 Ok(self.may_drop_locks(session.ok_or(Status::Malformed)?, handle))
             }
             FsRequest::Watch { dir, after, most, wait_ms } => self.watch(dir, after, most, wait_ms).await,
-            FsRequest::TakeEnd { ino, appended_in } => {
-                self.take_end(session.ok_or(Status::Malformed)?, ino, appended_in).await
-            }
-            FsRequest::GiveEnd { ino, turn } => {
-                Ok(self.give_end(session.ok_or(Status::Malformed)?, ino, turn))
-            }
-            _ => self.look(&request).await,
+            _ => self.look_at(session, &request).await,
         }
     }
 

@@ -11,13 +11,14 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use wire::id::Ino;
-use wire::meta::Timestamp;
+use wire::meta::{RecalledFor, Timestamp};
 
 use crate::background::{Stop, stopped};
 use crate::config::RECLAIM_INODES;
 use crate::cuts::pace::Pace;
 use crate::error::Error;
 use crate::machine::command::Op;
+use crate::machine::file_leases;
 use crate::machine::txn::load;
 use crate::namespace::{Namespace, lock};
 use crate::store::records::Inode;
@@ -80,8 +81,13 @@ async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result
         }
         let mut unwritten = Vec::with_capacity(orphans.len());
         for ino in orphans {
-            if !namespace.db.any(&keys::writers(ino))? && !is_young(namespace, ino)? {
+            let holders = file_leases::get(&*namespace.db, ino)?.others(None);
+            if holders.is_empty() && !is_young(namespace, ino)? {
                 unwritten.push(ino);
+            } else if !lock(&namespace.watchers.opens).is_open(ino) {
+                holders
+                    .into_iter()
+                    .for_each(|grant| namespace.ask_to_release(ino, grant, RecalledFor::Reader));
             }
         }
         let free = lock(&namespace.watchers.opens).free(&unwritten);
@@ -99,8 +105,12 @@ async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result
     }
 }
 
-/// Whether it may have lost its name just now.
+/// Whether it may have lost its name just now. A client that held a read lease on it may have opened it without asking,
+/// and has a second to say so.
 fn is_young(namespace: &Namespace, ino: Ino) -> Result<bool, Error> {
+    if lock(&namespace.watchers.leases).was_just_recalled(ino, Instant::now()) {
+        return Ok(true);
+    }
     let now = SystemTime::now();
     // What lies ahead was written by another clock.
     let young = Timestamp::from(now - TOGETHER)..=Timestamp::from(now);

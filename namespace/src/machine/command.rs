@@ -292,6 +292,8 @@ pub struct Effects {
     pub begun: Vec<(SessionId, SessionClass)>,
     /// Sessions that ended.
     pub ended: Vec<SessionId>,
+    /// A write lease was released or granted.
+    pub released: bool,
     /// Inodes of which locks were given up.
     pub unlocked: Vec<Ino>,
     /// Sessions of which locks were broken.

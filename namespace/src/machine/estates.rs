@@ -30,7 +30,7 @@ use crate::machine::command::Op;
 use crate::machine::content::{self, Brought};
 use crate::machine::tellers::Telling;
 use crate::machine::txn::{Do, Txn};
-use crate::machine::{dirs, files, inodes, rename, repair, trash, usage};
+use crate::machine::{dirs, file_leases, files, flags, inodes, rename, repair, trash, usage};
 use crate::store::records::{Estates, Inode, decode};
 use crate::store::{Read, keys};
 
@@ -71,6 +71,7 @@ pub fn take(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, numbers: 
         || inode.size > MAX_ESTATE_NAMES
         || txn.trashes.contains_key(&dir)
         || trash::is_in_trash(txn, dir)?
+        || flags::any_in(txn, dir)?
         || usage::is_scarce(txn, &BTreeSet::from([dir]), &BTreeSet::from([uid]), unseen)?;
     if is_refused {
         return Ok(FsReply::Attr(inode.attr(dir)));
@@ -365,7 +366,10 @@ fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<
     match &step.deed {
         Deed::Create { parent, ino, is_open: true, .. } => {
             if let Some(mut inode) = txn.load::<Inode>(&keys::inode(*ino))? {
-                files::add_writer(txn, session, *ino, &mut inode)?;
+                // Another session may have had the write lease since.
+                if file_leases::is_unleased(txn, *ino)? {
+                    files::add_writer(txn, session, *ino, &mut inode)?;
+                }
                 return Ok(Some((*ino, inode.layout)));
             }
             // Removed by others since. Who writes to it learns that as with any file: when its bytes have gone somewhere, and that is reported.

@@ -1,20 +1,18 @@
 //! Attributes, and files being written.
 
-use std::ops::Range;
-
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, PastCut, PastCuts, SetTime,
-    Timestamp, What, WriteReport,
+    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, SetTime, Timestamp, What,
+    WriteReport,
 };
 use wire::status::FsError;
 
 use crate::machine::estates;
 use crate::machine::trims::{self, Targets};
 use crate::machine::txn::{Do, Txn};
-use crate::machine::{acl, content, dirs, journal};
-use crate::store::records::{Cut, Freeing, Inode};
+use crate::machine::{acl, content, dirs, journal, retired};
+use crate::store::records::{Freeing, Inode};
 use crate::store::{Read, keys};
 
 /// Something of the inode changed: `ctime` becomes now, or the next point after it was.
@@ -48,9 +46,7 @@ fn set_attr_at(
     at: Timestamp,
 ) -> Do<FsReply> {
     if let Some(size) = changes.size {
-        if size < inode.size && !inode.is_kept() {
-            note_cut(txn, session, ino, &inode, size)?;
-        }
+        retired::note_truncation(txn, session, ino, &inode, size)?;
         resize(txn, session, ino, &mut inode, size)?;
     }
     if let Some(mode) = changes.mode {
@@ -121,67 +117,6 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     Ok(())
 }
 
-/// The file is about to be cut, at its `ctime`. Who writes to it may not know that yet, nor who has written and may send that again.
-fn note_cut(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, size: u64) -> Do<()> {
-    keep_cut(txn, ino, inode, PastCut { at: inode.ctime, bytes: size..u64::MAX, by: session })?;
-    let before = txn.load::<Cut>(&keys::cut(ino))?;
-    if before.is_some() || txn.any(&keys::writers(ino))? {
-        let size = before.map_or(size, |cut| cut.size.min(size));
-        txn.put(keys::cut(ino), &Cut { size, by: session, at: inode.ctime, over: None })?;
-    }
-    Ok(())
-}
-
-/// A hole was made over what had been reported when the file had the `ctime` that its maker `knew`.
-pub fn note_hole(
-    txn: &mut Txn<'_>,
-    by: SessionId,
-    ino: Ino,
-    bytes: &Range<u64>,
-    knew: Timestamp,
-) -> Do<FsReply> {
-    let inode = txn.inode(ino)?;
-    if inode.kind != FileKind::File || bytes.is_empty() || bytes.end > MAX_FILE_BYTES {
-        return Err(FsError::Invalid.into());
-    }
-    // No later report is answered with less than this, whatever the mount's clock says.
-    let at = valid(knew)?.min(inode.ctime).next();
-    keep_cut(txn, ino, &inode, PastCut { at, bytes: bytes.clone(), by })?;
-    Ok(FsReply::Noted(txn.map.epoch))
-}
-
-fn keep_cut(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, cut: PastCut) -> Do<()> {
-    if !inode.written {
-        return Ok(());
-    }
-    let mut past: PastCuts = txn.load(&keys::past_cuts(ino))?.unwrap_or_default();
-    past.note(cut);
-    txn.put(keys::past_cuts(ino), &past)
-}
-
-/// Whether what was written may have been cut behind the back of who reports it, and behind which size. Nobody can tell its bytes from those
-/// that were to be cut: so all that was begun before the cuts were known to be over counts as gone.
-fn been_cut(
-    txn: &mut Txn<'_>,
-    session: SessionId,
-    ino: Ino,
-    inode: &mut Inode,
-    report: &WriteReport,
-) -> Do<Option<u64>> {
-    let Some(cut) = txn.load::<Cut>(&keys::cut(ino))? else { return Ok(None) };
-    let knew = |since: Timestamp| report.knew >= since;
-    if report.end <= cut.size || cut.over.is_some_and(knew) || (cut.by == session && knew(cut.at)) {
-        return Ok(None);
-    }
-    if cut.over.is_none() && !trims::is_under_way(txn, &txn.map, ino)? {
-        let at = txn.at;
-        changed(inode, at);
-        txn.put_inode(ino, inode)?;
-        txn.put(keys::cut(ino), &Cut { over: Some(inode.ctime), ..cut })?;
-    }
-    Ok(Some(cut.size))
-}
-
 /// `open` with O_CREAT: makes a file, or takes the one that is there.
 pub fn create(
     txn: &mut Txn<'_>,
@@ -222,7 +157,7 @@ pub fn create_unnamed(txn: &mut Txn<'_>, session: SessionId, parent: Ino, new: &
     Ok(FsReply::Created { attr: inode.attr(ino), new: true })
 }
 
-/// The session may write to the file from now on.
+/// Makes a session a holder of the write lease.
 pub fn add_writer(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> Do<()> {
     txn.put(keys::writer(ino, session), &())?;
     if !inode.written && !inode.is_kept() {
@@ -232,25 +167,17 @@ pub fn add_writer(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut I
     Ok(())
 }
 
-/// `open` for writing.
-pub fn open_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> Do<FsReply> {
-    let mut inode = txn.inode(ino)?;
-    match inode.kind {
-        FileKind::File => {}
-        FileKind::Directory => return Err(FsError::IsDirectory.into()),
-        _ => return Err(FsError::Invalid.into()),
-    }
-    add_writer(txn, session, ino, &mut inode)?;
-    Ok(FsReply::Attr(inode.attr(ino)))
-}
-
-/// The session writes to it no more, and has told all it wrote.
+/// Releases the write lease of a session that has flushed all its writes.
 pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> Do<FsReply> {
     let key = keys::writer(ino, session);
     if txn.get(&key)?.is_none() {
         return Ok(FsReply::Done);
     }
     txn.delete(key);
+    txn.effects.released = true;
+    if txn.get(&keys::orphan(ino))?.is_some() {
+        txn.effects.orphans = true;
+    }
     if txn.get(&keys::cut(ino))?.is_some() && !txn.any(&keys::writers(ino))? {
         txn.delete(keys::cut(ino));
     }
@@ -291,9 +218,6 @@ pub fn report(
     }
     if report.end > MAX_FILE_BYTES {
         return Err(FsError::TooLarge.into());
-    }
-    if let Some(size) = been_cut(txn, session, ino, &mut inode, report)? {
-        return Ok(FsReply::BeenCut { attr: inode.attr(ino), size });
     }
     let before = inode.clone();
     let is_written = *report != WriteReport { knew: report.knew, ..WriteReport::NOTHING };

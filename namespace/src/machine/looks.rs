@@ -10,7 +10,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use wire::id::{DirCookie, Ino};
-use wire::meta::{DirEntry, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, QuotaOf};
+use wire::meta::{
+    DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, QuotaOf,
+};
 use wire::status::{FsError, Status};
 
 use crate::error::Error;
@@ -39,10 +41,6 @@ pub fn look(state: &dyn Read, request: &FsRequest) -> Do<FsReply> {
         FsRequest::GetQuota(of) => Ok(FsReply::Quotas(vec![usage::get(state, *of)?])),
         FsRequest::ListQuotas => list_quotas(state),
         FsRequest::GetContent { ino } => content::get(state, *ino),
-        FsRequest::GetCuts { ino } => {
-            let attr = inode(state, *ino)?.attr(*ino);
-            Ok(FsReply::Cuts { attr, cuts: load(state, &keys::past_cuts(*ino))?.unwrap_or_default() })
-        }
         FsRequest::ListTrashes { of } => trash::list(state, *of),
         _ => Err(Status::Malformed.into()),
     }
@@ -179,7 +177,9 @@ fn list_xattr(state: &dyn Read, ino: Ino) -> Do<FsReply> {
     let prefix = keys::xattr(ino, &[]);
     let mut names = Vec::new();
     state.scan(&prefix, &keys::after(&prefix), &mut |key, _| {
-        names.push(Bytes::copy_from_slice(keys::rest(key)));
+        if keys::rest(key) != FLAGS_XATTR {
+            names.push(Bytes::copy_from_slice(keys::rest(key)));
+        }
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(FsReply::Names(names))

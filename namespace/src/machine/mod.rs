@@ -21,16 +21,18 @@ pub mod command;
 pub mod content;
 pub mod dirs;
 pub mod estates;
+pub mod file_leases;
 pub mod files;
+pub mod flags;
 pub mod inodes;
 pub mod journal;
-pub mod left_open;
 pub mod lineage;
 pub mod locks;
 pub mod looks;
 pub mod reached;
 pub mod rename;
 pub mod repair;
+pub mod retired;
 pub mod sessions;
 pub mod tellers;
 pub mod tokens;
@@ -49,9 +51,7 @@ use bytes::Bytes;
 use wire::id::{CallSeq, ClusterId, DirCookie, Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
-use wire::meta::{
-    Access, BrickRefusal, FileKind, FsReply, FsRequest, Journal, SessionClass, Timestamp, Wishes,
-};
+use wire::meta::{BrickRefusal, FileKind, FsReply, FsRequest, Journal, SessionClass, Timestamp, Wishes};
 use wire::status::Status;
 
 use crate::config::ANSWERS_A_SESSION;
@@ -61,7 +61,6 @@ use crate::store::records::{Counters, Estates, Inode, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
 
 use command::{Answer, Applied, Caller, Command, LogIndex, NewSession, Op, Outcome};
-use content::Brought;
 use tellers::Telling;
 use txn::{Do, Fail, Txn, load};
 
@@ -247,7 +246,7 @@ impl<S: Write> Machine<S> {
             .and_then(|outcome| estates::guard(txn, &estates, session, &command.op).map(|()| outcome))
             .and_then(|outcome| trims::follow(txn, &before).map(|()| outcome))
             .and_then(|outcome| usage::follow(txn, &command.op).map(|()| outcome))
-            .and_then(|outcome| usage::tell(txn, &command.op, outcome));
+            .and_then(|outcome| usage::tell(txn, outcome));
         let answer = match done {
             Ok(outcome) => {
                 txn.keep(mark, session);
@@ -357,6 +356,7 @@ fn run(txn: &mut Txn<'_>, who: Option<Caller>, op: &Op) -> Do<Outcome> {
         }
         Op::BeginReign(reign) => {
             inodes::skip(txn, *reign)?;
+            retired::drop_records(txn)?;
             txn.change_map().reign = *reign;
             Ok(Outcome::Done)
         }
@@ -373,6 +373,7 @@ fn told(refusal: Option<BrickRefusal>) -> Outcome {
 /// A verb that changes something.
 fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsReply> {
     use FsRequest as F;
+    flags::check(txn, request)?;
     match request {
         F::SetAttr { ino, changes } => files::set_attr(txn, session, *ino, changes),
         F::Create { parent, name, new, exclusive, access } => {
@@ -390,28 +391,11 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         }
         F::SetXattr { ino, name, value, mode } => xattrs::set(txn, *ino, name, value, *mode),
         F::RemoveXattr { ino, name } => xattrs::remove(txn, *ino, name),
-        F::Open { ino, .. } => files::open_for_write(txn, session, *ino),
-        F::Close { ino, .. } => files::close_for_write(txn, session, *ino),
-        F::CloseAll(closes) => {
-            for (ino, _) in closes.iter().filter(|(_, access)| *access == Access::Write) {
-                files::close_for_write(txn, session, *ino)?;
-            }
-            Ok(FsReply::Done)
-        }
-        F::ReportWrite { ino, report, then, closes } => {
-            files::report(txn, session, *ino, report, then.as_ref(), *closes)
-        }
-        F::NoteHole { ino, bytes, knew } => files::note_hole(txn, session, *ino, bytes, *knew),
+        F::Lease(request) => file_leases::apply(txn, session, request),
         F::Lock(wish) => locks::lock(txn, session, wish),
         F::Unlock { ino, kind, owner, range } => locks::unlock(txn, (session, *owner), *ino, *kind, *range),
         F::BreakLock { ino, generation } => locks::break_lock(txn, *ino, *generation),
         F::DropLocks { ino, handle } => locks::drop_handle(txn, session, *ino, *handle),
-        F::KeepContent { ino, content, of, mtime, then, closes } => {
-            let (of, mtime, then, closes) = (*of, *mtime, then.as_ref(), *closes);
-            content::keep(txn, session, *ino, &Brought { bytes: content, of, mtime, then, closes })
-        }
-        F::TakeContent { ino } => content::take(txn, session, *ino),
-        F::DropContent { ino, of } => content::put_on_bricks(txn, session, *ino, *of),
         F::SetQuota { of, limits } => usage::set(txn, *of, *limits),
         F::SetTrash { ino, rule } => trash::set(txn, *ino, *rule),
         F::TakeEstate { dir, uid, numbers } => estates::take(txn, session, *dir, *uid, *numbers),
@@ -421,6 +405,14 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
             let telling = Telling::begin(txn, session, *life, *first)?;
             estates::follow(txn, session, Some(telling), steps, *numbers)
         }
+        F::Open { .. }
+        | F::Close { .. }
+        | F::CloseAll(_)
+        | F::ReportWrite { .. }
+        | F::NoteHole { .. }
+        | F::KeepContent { .. }
+        | F::TakeContent { .. }
+        | F::DropContent { .. } => retired::apply(txn, session, request),
         F::TestLock(_)
         | F::AwaitLock { .. }
         | F::MayDropLocks { .. }

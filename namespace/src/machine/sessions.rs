@@ -1,7 +1,5 @@
 //! Sessions begin and end.
 
-use std::collections::BTreeMap;
-
 use wire::id::{Ino, SessionId};
 use wire::meta::{SessionClass, Sharing};
 use wire::status::Status;
@@ -12,7 +10,6 @@ use crate::machine::content;
 use crate::machine::estates;
 use crate::machine::files;
 use crate::machine::inodes;
-use crate::machine::left_open;
 use crate::machine::locks;
 use crate::machine::tellers;
 use crate::machine::trims::Targets;
@@ -113,7 +110,6 @@ fn give_up(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
     if clean {
         inodes::take_back(txn, session)?;
     }
-    let mut sizes = BTreeMap::new();
     for ino in written_by(txn, session)? {
         if clean {
             files::close_for_write(txn, session, ino)?;
@@ -121,7 +117,6 @@ fn give_up(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
         }
         txn.delete(keys::writer(ino, session));
         let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
-        sizes.insert(ino, inode.size);
         if inode.is_kept() {
             content::let_go(txn, session, ino)?;
             continue;
@@ -134,7 +129,6 @@ fn give_up(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
             files::cut_tail(txn, ino, &mut inode, Targets::AllBricks)?;
         }
     }
-    left_open::note(txn, session, sizes)?;
     // Also one that said goodbye: nothing of it is under way, and so the list stays short.
     let map = txn.change_map();
     map.blocked.insert(session, map.epoch);

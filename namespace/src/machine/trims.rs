@@ -343,8 +343,8 @@ pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     if inode.is_kept() {
         txn.delete(keys::content(ino));
     }
-    if inode.written {
-        txn.delete(keys::past_cuts(ino));
+    if inode.kind == FileKind::File {
+        txn.delete(keys::file_lease(ino));
     }
     locks::drop_inode(txn, ino)?;
     txn.delete(keys::inode(ino));

@@ -177,6 +177,7 @@ impl<'a> Txn<'a> {
         self.effects.trims.extend(new.trims);
         self.effects.trimmed |= new.trimmed;
         self.effects.orphans |= new.orphans;
+        self.effects.released |= new.released;
         if self.map_changed {
             self.effects.map = Some(self.map.clone());
         }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
 use wire::id::Ino;
-use wire::meta::{Access, FileKind, FsReply, FsRequest, Limits, Quota, QuotaOf, Usage};
+use wire::meta::{FileKind, FsReply, FsRequest, Limits, Quota, QuotaOf, Usage};
 use wire::status::{FsError, Status};
 
 use crate::error::Error;
@@ -107,7 +107,8 @@ pub fn follow(txn: &mut Txn<'_>, op: &Op) -> Do<()> {
 /// What removes something, or gives it another name in its directory, may make directories of a trash, and is done all the same.
 fn may_be_refused(request: &FsRequest) -> bool {
     match request {
-        FsRequest::ReportWrite { .. }
+        FsRequest::Lease(_)
+        | FsRequest::ReportWrite { .. }
         | FsRequest::KeepContent { .. }
         | FsRequest::DropContent { .. }
         | FsRequest::Unlink { .. }
@@ -305,7 +306,10 @@ fn limits_of(state: &dyn Read, uid: u32, owned: &Owned) -> Result<Limits, Error>
 }
 
 /// Whether a quota that a file counts for is used up.
-fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
+///
+/// # Errors
+/// The state cannot be read.
+pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
     let owned: Owned = load(state, &keys::owned(uid))?.unwrap_or_default();
     if limits_of(state, uid, &owned)?.is_reached(&owned.usage) {
         return Ok(true);
@@ -374,21 +378,11 @@ fn limits_above(state: &dyn Read, ino: Ino, see: &mut dyn FnMut(&Tree)) -> Resul
 }
 
 /// Tells who writes to a file that nothing more is to be stored in it, where that is so.
-pub fn tell(txn: &Txn<'_>, op: &Op, outcome: Outcome) -> Do<Outcome> {
-    let writes = matches!(
-        op,
-        Op::Fs(
-            FsRequest::ReportWrite { .. }
-                | FsRequest::KeepContent { .. }
-                | FsRequest::Open { access: Access::Write, .. }
-        )
-    );
-    match outcome {
-        Outcome::Fs(FsReply::Attr(attr)) if writes && is_full(txn, attr.ino, attr.uid)? => {
-            Ok(Outcome::Fs(FsReply::Full(attr)))
-        }
-        outcome => Ok(outcome),
+pub fn tell(txn: &Txn<'_>, mut outcome: Outcome) -> Do<Outcome> {
+    if let Outcome::Fs(FsReply::File(file)) = &mut outcome {
+        file.is_full = is_full(txn, file.attr.ino, file.attr.uid)?;
     }
+    Ok(outcome)
 }
 
 /// Sets what may be used.

@@ -1,11 +1,14 @@
 //! Extended attributes.
 
 use wire::id::Ino;
-use wire::meta::{FsReply, MAX_XATTR_LIST_BYTES, MAX_XATTR_VALUE_BYTES, OWN_XATTRS, What, XattrMode};
+use wire::meta::{
+    FLAGS_XATTR, FsReply, MAX_XATTR_LIST_BYTES, MAX_XATTR_VALUE_BYTES, OWN_XATTRS, What, XattrMode,
+};
 use wire::status::FsError;
 
 use crate::machine::acl;
 use crate::machine::files::changed;
+use crate::machine::flags;
 use crate::machine::journal;
 use crate::machine::txn::{Do, Txn};
 use crate::store::records::Inode;
@@ -38,6 +41,9 @@ pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8], mode: XattrMo
         return acl::set(txn, ino, name, value);
     }
     let mut inode = txn.inode(ino)?;
+    if name == FLAGS_XATTR {
+        flags::before_set(txn, ino, &inode, value)?;
+    }
     match (txn.get(&keys::xattr(ino, name))?.is_some(), mode) {
         (true, XattrMode::Create) => return Err(FsError::Exists.into()),
         (false, XattrMode::Replace) => return Err(FsError::NoAttribute.into()),

@@ -57,10 +57,10 @@ impl Namespace {
         loop {
             recalled.borrow_and_update();
             if let Some(session) = session {
-                let ends = lock(&self.watchers.ends).wanted(session);
+                let files = lock(&self.watchers.file_leases).take(session);
                 let estates = lock(&self.watchers.estates).wanted(session);
-                if !ends.is_empty() || !estates.is_empty() {
-                    return Ok(ClusterReply::Wanted { map: self.map().as_ref().clone(), ends, estates });
+                if !files.is_empty() || !estates.is_empty() {
+                    return Ok(ClusterReply::Wanted { files, estates });
                 }
             }
             let recalls = session.map(|session| recalls(&*self.db, session)).transpose();

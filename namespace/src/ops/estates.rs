@@ -3,17 +3,13 @@
 //! 1. Nobody else looks at one, or changes it, before its session has told all that it has done there and given it up
 //!    (`who_looks_into_an_estate_sees_all_that_was_done`).
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::meta::FsRequest;
 use wire::status::Status;
 
+use super::file_leases::{ASK_AGAIN, PATIENCE};
 use crate::namespace::{Namespace, lock};
-
-/// How long somebody waits for a directory, before the mount has to ask again: less than that waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
 
 /// What a call is about that may belong to somebody.
 pub(super) fn concerned(request: &FsRequest) -> Vec<Ino> {
@@ -47,12 +43,12 @@ impl Namespace {
                 return Ok(true);
             }
             // Those that are not heard any more lose what they have for themselves.
-            let needed = Instant::now() + super::ends::AGAIN * 2;
+            let needed = Instant::now() + ASK_AGAIN * 2;
             for holder in holders {
                 lock(&self.watchers.sessions).need_estates(holder, needed);
                 self.watchers.bells.ring(holder);
             }
-            self.until_one_is_given_up(&mut ended, until).await?;
+            self.until_something_is_released(&mut ended, until).await?;
         }
     }
 }

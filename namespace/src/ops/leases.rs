@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
-use wire::meta::{Beside, FsReply, FsRequest, Keeper, Leased};
+use wire::meta::{Attr, Beside, FileKind, FileVersions, FsReply, FsRequest, Keeper, LeaseRequest, Leased};
 use wire::status::Status;
 
 use crate::namespace::{Namespace, lock};
@@ -80,6 +80,10 @@ impl Namespace {
             let renewed = if is_quiet && wait_ms == 0 { self.renew_leases(session).await } else { None };
             return (told, renewed.map(|leased| leased.to_payload()).unwrap_or_default());
         }
+        if matches!(request, FsRequest::Lease(LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. })) {
+            // These show the client nothing.
+            return (self.fs(who, request).await, Bytes::new());
+        }
         let concerned = estates::concerned(&request);
         if let Err(status) = self.until_everybodys(who.session, &concerned).await {
             return (Err(status), Bytes::new());
@@ -88,10 +92,8 @@ impl Namespace {
         let question = matches!(request, FsRequest::Lookup { .. } | FsRequest::LookupParent { .. })
             .then(|| request.clone());
         let mut about = match &request {
-            FsRequest::Lookup { parent: ino, .. }
-            | FsRequest::GetAttr { ino }
-            | FsRequest::TakeEnd { ino, .. }
-            | FsRequest::GiveEnd { ino, .. } => vec![*ino],
+            FsRequest::Lookup { parent: ino, .. } | FsRequest::GetAttr { ino } => vec![*ino],
+            FsRequest::Lease(request) => request.inode().into_iter().collect(),
             _ => Vec::new(),
         };
         let (mut reply, mut leased) = match (who.session, keeper) {
@@ -142,10 +144,8 @@ impl Namespace {
             let mut given_back = GivenBack::new(self, session, keeper);
             let reply = self.fs(who, request).await;
             given_back.answered();
-            let made = match &reply {
-                Ok(FsReply::Created { attr, .. } | FsReply::Attr(attr)) => Some(attr.ino),
-                Ok(_) => None,
-                Err(_) => return (reply, None),
+            let Ok(made) = reply.as_ref().map(|reply| reply.attr().map(|attr| attr.ino)) else {
+                return (reply, None);
             };
             let leased = self.lease_anew(session, keeper, made);
             return (reply, leased);
@@ -153,18 +153,28 @@ impl Namespace {
         let mut inodes = match &request {
             FsRequest::Lookup { parent, .. } => vec![*parent],
             FsRequest::GetAttr { .. } => Vec::new(),
+            FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
             _ => return (self.fs(who, request).await, None),
         };
         let read = lock(&self.watchers.leases).now();
         let reply = self.fs(who, request).await;
-        let row = match &reply {
-            Ok(FsReply::Attr(attr)) => {
-                inodes.push(attr.ino);
-                self.give_lease((session, keeper.asked), &inodes, read)
-            }
-            _ => None,
-        };
-        (reply, row.map(|row| Leased { row, ..Leased::default() }))
+        let leased = reply.as_ref().ok().and_then(FsReply::attr).and_then(|attr| {
+            let versions = self.versions_if_leasable(session, attr)?.into_iter().collect();
+            inodes.push(attr.ino);
+            let row = self.give_lease((session, keeper.asked), &inodes, read)?;
+            Some(Leased { row, versions, ..Leased::default() })
+        });
+        (reply, leased)
+    }
+
+    /// The versions of an inode, if it is a regular file. `None` if another session writes to it, so that it gets no
+    /// read lease. A grant after this check changes the inode, which also prevents or recalls the lease.
+    fn versions_if_leasable(&self, session: SessionId, attr: &Attr) -> Option<Option<(Ino, FileVersions)>> {
+        if attr.kind != FileKind::File {
+            return Some(None);
+        }
+        let lease = self.file_lease(attr.ino).ok()?;
+        lease.others(Some(session)).is_empty().then_some(Some((attr.ino, lease.versions)))
     }
 
     /// Gives a session leases on inodes that were read after `read`, unless one of them is another's estate: see [`give`](crate::soft::leases::Leases::give).
@@ -198,14 +208,15 @@ impl Namespace {
             let read = lock(&self.watchers.leases).now();
             // Where it is gone with the change, or somebody else is at work there, it is asked for when it is needed.
             let Ok(FsReply::Attr(attr)) = self.get_attr(ino) else { continue };
-            // What has no name is about to go. And who knew the new size of a file that is being cut would write behind it what goes a moment later.
-            if attr.nlink == 0 || self.is_being_cut(ino) != Ok(false) {
+            // An inode without a link is about to be freed.
+            let Some(versions) = self.versions_if_leasable(session, &attr).filter(|_| attr.nlink > 0) else {
                 continue;
-            }
+            };
             if let Some(row) = self.give_lease((session, asked), &[ino], read) {
                 let leased = leased.get_or_insert_default();
                 leased.row = row;
                 leased.inodes.push(attr);
+                leased.versions.extend(versions);
                 if lock(&self.watchers.leases).is_undisturbed(session, ino) {
                     leased.undisturbed.push(ino);
                 }

@@ -4,10 +4,11 @@
 pub mod behind;
 pub mod check;
 pub mod cluster;
-mod ends;
 mod errands;
 mod estates;
+mod file_leases;
 pub mod fs;
+mod glimpse;
 pub mod join;
 mod leases;
 mod locks;

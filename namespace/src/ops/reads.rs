@@ -23,24 +23,7 @@ impl Namespace {
         if matches!(request, FsRequest::StatFs | FsRequest::Room { .. }) {
             self.until_room_is_known().await;
         }
-        let mut reply = self.by_state(request)?;
-        if let FsReply::Entries { entries, .. } = &mut reply {
-            for entry in entries {
-                if let Some(attr) = &entry.attr
-                    && self.is_being_cut(attr.ino)?
-                {
-                    entry.attr = None;
-                }
-            }
-        }
-        if let FsReply::Attr(attr) = &reply
-            && self.is_being_cut(attr.ino)?
-        {
-            // Who knew the new size would write behind it what is cut a moment later. Not for ever: the size is true.
-            let waited = self.wait_for_trims(attr.ino).await;
-            tracing::debug!(ino = %attr.ino, ?waited, "asked for a file that is being cut");
-        }
-        Ok(reply)
+        self.by_state(request)
     }
 
     /// Returns when all living bricks have said how much room they have: who begins to lead has heard none yet, and programs would be told that the

@@ -57,7 +57,7 @@ impl Namespace {
         let told = open.is_some().then_some(map);
         // First what is open: once all have told, orphans are freed.
         for (ino, access) in open.into_iter().flatten() {
-            if access == Access::Read && !lock(&self.watchers.opens).open(session, seq, ino) {
+            if !lock(&self.watchers.opens).open(session, seq, ino, access) {
                 tracing::warn!(%session, %ino, "a session told too late that it has a removed file open");
             }
         }
@@ -66,6 +66,10 @@ impl Namespace {
             lock(&self.watchers.opens).end(session);
             return Err(Status::SessionGone);
         };
+        if told.is_some() {
+            // Writers of executable files wait for this after an election.
+            self.watchers.ended.send_modify(|n| *n += 1);
+        }
         Ok(ClusterReply::Renewed { map: self.map().epoch, tell_open })
     }
 

@@ -8,6 +8,8 @@
 //! 4. Who changes an inode itself has given it back before it asks, and is not waited for (`who_changes_it_has_given_it_back`); a request
 //!    that comes late gives back nothing newer (`a_late_request_gives_back_nothing_newer`).
 //! 5. It is told whether anything else has changed there since; where that is not certain, it has (`names_outlast_only_changes_of_ones_own`).
+//! 6. A session can resume leases that have lapsed, once it has acknowledged every recall since
+//!    (`lapsed_leases_are_resumed_after_their_recalls`). Nobody waits for it meanwhile.
 //!
 //! In memory only, and of the leader: when the next one leads, all that this one gave are over ([`crate::background::reign::outlast`]).
 
@@ -18,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
-use wire::meta::LEASE_COUNTED;
+use wire::meta::{LEASE_COUNTED, LEASE_RESUMABLE};
 
 /// Inodes share places by their number: those that do seem to change together.
 const PLACES: usize = 1 << 16;
@@ -50,6 +52,8 @@ struct Holder {
     /// With the number of the question that each was an answer to.
     inodes: HashMap<Ino, u64>,
     is_full: bool,
+    /// A change has had to wait for one of `recalls`.
+    is_awaited: bool,
     /// What it may still use, by the change that is to be told.
     recalls: BTreeMap<u64, Vec<Ino>>,
     recalled: Arc<Notify>,
@@ -58,6 +62,12 @@ struct Holder {
 impl Holder {
     fn owes(&self, now: Instant) -> bool {
         self.until > now && !self.recalls.is_empty()
+    }
+
+    /// Whether its leases have lapsed and cannot be resumed.
+    fn is_over(&self, now: Instant) -> bool {
+        let is_resumable = self.row != 0 && !self.is_full && !self.is_awaited;
+        now >= self.until + if is_resumable { LEASE_RESUMABLE } else { Duration::ZERO }
     }
 }
 
@@ -150,13 +160,13 @@ impl Leases {
             for session in self.by_inode.remove(&ino).unwrap_or_default() {
                 let Some(holder) = self.holders.get_mut(&session) else { continue };
                 holder.inodes.remove(&ino);
-                if holder.until <= now {
-                    continue;
-                }
+                holder.is_awaited |= holder.until > now;
                 holder.recalls.entry(self.changes).or_default().push(ino);
                 holder.recalled.notify_one();
                 self.owed_until = self.owed_until.max(Some(holder.until));
-                self.place(ino).busy_until = Some(now + BUSY);
+                if now < holder.until + BUSY {
+                    self.place(ino).busy_until = Some(now + BUSY);
+                }
             }
         }
     }
@@ -170,6 +180,11 @@ impl Leases {
             place.writing = place.writing.saturating_sub(1);
             place.changed = changes;
         }
+    }
+
+    /// Whether a lease on the inode was recalled, or had just lapsed, at a change within the last second.
+    pub fn was_just_recalled(&mut self, ino: Ino, now: Instant) -> bool {
+        self.place(ino).busy_until.is_some_and(|until| now < until)
     }
 
     /// Number of the last change: to be asked for before something is read that a lease is to be given on.
@@ -214,16 +229,19 @@ impl Leases {
                 && place.busy_until.is_none_or(|until| until <= now)
                 && own.and_then(|own| own.get(&session)).is_none_or(|own| own.requests == 0)
         });
-        let must_wait = |holder: &Holder| holder.owes(now) || (holder.is_full && holder.until > now);
+        let must_wait =
+            |holder: &Holder| !holder.is_over(now) && (holder.is_full || !holder.recalls.is_empty());
         if !may || self.holders.get(&session).is_some_and(must_wait) {
             return None;
         }
-        let begins = self.holders.get(&session).is_none_or(|holder| holder.until <= now);
+        let begins = self.holders.get(&session).is_none_or(|holder| holder.is_over(now));
         if begins {
             self.forget_those_over(now);
             self.rows += 1;
         }
-        if self.silent.contains_key(&session) || self.paused_until.is_some_and(|until| until > now) {
+        if self.silent.get(&session).is_some_and(|until| *until > now)
+            || self.paused_until.is_some_and(|until| until > now)
+        {
             return None;
         }
         let (reign, rows) = (self.reign, self.rows);
@@ -250,7 +268,7 @@ impl Leases {
     /// Lengthens the leases of a session that has some and is to forget nothing: which row they are of.
     pub fn renew(&mut self, session: SessionId, now: Instant) -> Option<(u64, u64)> {
         let holder = self.holders.get(&session)?;
-        let has_any = holder.until > now && !holder.inodes.is_empty();
+        let has_any = !holder.is_over(now) && !holder.inodes.is_empty();
         if has_any { self.give((session, 0), &[], self.changes, now) } else { None }
     }
 
@@ -260,6 +278,7 @@ impl Leases {
             until: now,
             inodes: HashMap::new(),
             is_full: false,
+            is_awaited: false,
             recalls: BTreeMap::new(),
             recalled: Arc::default(),
         })
@@ -270,16 +289,16 @@ impl Leases {
         let Self { holders, by_inode, silent, .. } = self;
         silent.retain(|_, until| *until > now);
         holders.retain(|session, holder| {
-            if holder.until > now {
+            if !holder.is_over(now) {
                 return true;
             }
-            if !holder.recalls.is_empty() {
+            if holder.is_awaited {
                 silent.insert(*session, holder.until + SILENT);
             }
             holder.inodes.keys().for_each(|ino| no_more(by_inode, *ino, *session));
             // Somebody may be asking for what is recalled: it is told by the same bell.
             holder.inodes.clear();
-            holder.is_full = false;
+            (holder.row, holder.is_full, holder.is_awaited) = (0, false, false);
             holder.recalls.clear();
             Arc::strong_count(&holder.recalled) > 1
         });
@@ -292,7 +311,7 @@ impl Leases {
             if let Some(holder) = self.holders.get_mut(&session)
                 && holder.inodes.get(ino).is_some_and(|number| *number <= asked)
             {
-                had = holder.until > now;
+                had = !holder.is_over(now);
                 holder.inodes.remove(ino);
                 no_more(&mut self.by_inode, *ino, session);
             }
@@ -336,6 +355,7 @@ impl Leases {
             return false;
         };
         let left = holder.recalls.split_off(&number.saturating_add(1));
+        holder.is_awaited &= !left.is_empty();
         !std::mem::replace(&mut holder.recalls, left).is_empty()
     }
 

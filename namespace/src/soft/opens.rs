@@ -1,4 +1,4 @@
-//! What sessions have open for reading, so that inodes without a name live on.
+//! The files that sessions have open, so that inodes without a link live on and running programs are not written.
 //!
 //! 1. An inode that somebody has open is not freed, also when the opening and the freeing
 //!    meet: whoever comes second sees the first (`opening_and_freeing_exclude_each_other`).
@@ -9,6 +9,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use wire::id::{CallSeq, Ino, SessionId};
+use wire::meta::Access;
 
 /// A `create` under way that will open what it finds.
 #[derive(Debug, PartialEq, Eq)]
@@ -18,8 +19,8 @@ pub struct Creating(u64);
 #[derive(Debug, Default)]
 pub struct Opens {
     /// Each with the last call that opened it.
-    by_session: HashMap<SessionId, HashMap<Ino, CallSeq>>,
-    holders: HashMap<Ino, u32>,
+    by_session: HashMap<SessionId, HashMap<(Ino, Access), CallSeq>>,
+    holders: HashMap<Ino, BTreeSet<(Access, SessionId)>>,
     freeing: HashSet<Ino>,
     next_create: u64,
     creating: BTreeSet<u64>,
@@ -27,48 +28,64 @@ pub struct Opens {
     seen: HashMap<Ino, u64>,
 }
 
+/// Files that are open for writing count as open for reading: the write lease says who writes.
+fn kind(access: Access) -> Access {
+    if access == Access::Write { Access::Read } else { access }
+}
+
 impl Opens {
     /// The session has it open now, by this call; false if it is being freed.
     #[must_use]
-    pub fn open(&mut self, session: SessionId, seq: CallSeq, ino: Ino) -> bool {
+    pub fn open(&mut self, session: SessionId, seq: CallSeq, ino: Ino, access: Access) -> bool {
         if self.freeing.contains(&ino) {
             return false;
         }
-        let opened = self.by_session.entry(session).or_default().entry(ino).or_insert_with(|| {
-            *self.holders.entry(ino).or_default() += 1;
-            seq
-        });
+        let opened = self.by_session.entry(session).or_default().entry((ino, kind(access))).or_insert(seq);
         *opened = seq.max(*opened);
+        self.holders.entry(ino).or_default().insert((kind(access), session));
         true
     }
 
     /// The session has it open no more, unless a later call than this has opened it.
-    pub fn close(&mut self, session: SessionId, seq: CallSeq, ino: Ino) {
-        if let Some(inos) = self.by_session.get_mut(&session)
-            && inos.get(&ino).is_some_and(|opened| *opened <= seq)
+    pub fn close(&mut self, session: SessionId, seq: CallSeq, ino: Ino, access: Access) {
+        let key = (ino, kind(access));
+        if let Some(files) = self.by_session.get_mut(&session)
+            && files.get(&key).is_some_and(|opened| *opened <= seq)
         {
-            inos.remove(&ino);
-            if inos.is_empty() {
+            files.remove(&key);
+            if files.is_empty() {
                 self.by_session.remove(&session);
             }
-            self.release(ino);
+            self.release(session, key);
         }
     }
 
     /// The session is over.
     pub fn end(&mut self, session: SessionId) {
-        for ino in self.by_session.remove(&session).unwrap_or_default().into_keys() {
-            self.release(ino);
+        for key in self.by_session.remove(&session).unwrap_or_default().into_keys() {
+            self.release(session, key);
         }
     }
 
-    fn release(&mut self, ino: Ino) {
-        if let Some(count) = self.holders.get_mut(&ino) {
-            *count -= 1;
-            if *count == 0 {
+    fn release(&mut self, session: SessionId, (ino, access): (Ino, Access)) {
+        if let Some(holders) = self.holders.get_mut(&ino) {
+            holders.remove(&(access, session));
+            if holders.is_empty() {
                 self.holders.remove(&ino);
             }
         }
+    }
+
+    /// Whether any session has a file open.
+    pub fn is_open(&self, ino: Ino) -> bool {
+        self.holders.contains_key(&ino)
+    }
+
+    /// The sessions that execute a file.
+    pub fn executors(&self, ino: Ino) -> Vec<SessionId> {
+        let holders =
+            self.holders.get(&ino).into_iter().flat_map(|all| all.range((Access::Execute, SessionId(0))..));
+        holders.map(|(_, session)| *session).collect()
     }
 
     /// A create begins; hand what it gives to [`Opens::created`].
@@ -120,17 +137,21 @@ mod tests {
     #[test]
     fn opening_and_freeing_exclude_each_other() {
         let mut opens = Opens::default();
-        assert!(opens.open(A, CALL, X) && opens.open(A, CALL, X) && opens.open(B, CALL, X));
+        assert!(
+            opens.open(A, CALL, X, Access::Read)
+                && opens.open(A, CALL, X, Access::Read)
+                && opens.open(B, CALL, X, Access::Read)
+        );
         assert!(opens.free(&[X]).is_empty());
-        opens.close(A, CALL, X);
-        opens.close(A, CALL, X);
+        opens.close(A, CALL, X, Access::Read);
+        opens.close(A, CALL, X, Access::Read);
         assert!(opens.free(&[X]).is_empty());
         opens.end(B);
         assert_eq!(opens.free(&[X]), [X]);
-        assert!(!opens.open(A, CALL, X));
+        assert!(!opens.open(A, CALL, X, Access::Read));
         assert!(opens.free(&[X]).is_empty());
         opens.freed(&[X]);
-        assert!(opens.open(A, CALL, X));
+        assert!(opens.open(A, CALL, X, Access::Read));
     }
 
     /// Invariant 2.

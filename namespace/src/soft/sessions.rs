@@ -127,6 +127,11 @@ impl Sessions {
         self.live.values().all(|live| live.told)
     }
 
+    /// The same, leaving out unresponsive sessions.
+    pub fn have_responsive_told(&self, now: Instant) -> bool {
+        self.live.values().all(|live| live.told || self.is_late(live, now))
+    }
+
     /// Somebody needs what it has, until then.
     pub fn need(&mut self, session: SessionId, until: Instant) {
         if let Some(live) = self.live.get_mut(&session) {

@@ -58,8 +58,10 @@ pub const ESTATES: &[u8] = b"d";
 pub const MARKS: &[u8] = b"M";
 /// Before every mount that has told what it did in estates.
 pub const TELLERS: &[u8] = b"t";
-/// Before every session that left files open.
-pub const LEFT_OPEN: &[u8] = b"w";
+/// Prefixes of the records of protocol 1 that nothing reads. They must not be used again.
+pub const RETIRED: [&[u8]; 3] = [b"p", b"q", b"w"];
+/// Exists once any inode has had the immutable or append-only flag.
+pub const FLAGS_USED: &[u8] = b"Cflags";
 
 fn numbered(tag: u8, number: u64, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(9 + rest.len());
@@ -161,11 +163,6 @@ pub fn lost_estates(session: SessionId) -> Vec<u8> {
     numbered(b'e', session.0, &[])
 }
 
-/// `w session`.
-pub fn left_open(session: SessionId) -> Vec<u8> {
-    numbered(b'w', session.0, &[])
-}
-
 /// `A session`.
 pub fn answered(session: SessionId) -> Vec<u8> {
     numbered(b'A', session.0, &[])
@@ -245,9 +242,9 @@ pub fn cut(ino: Ino) -> Vec<u8> {
     numbered(b'Q', ino.0, &[])
 }
 
-/// `p ino`: what was cut out of a file. (`q ino` had sizes only, and is not read any more.)
-pub fn past_cuts(ino: Ino) -> Vec<u8> {
-    numbered(b'p', ino.0, &[])
+/// `v ino`: the versions and grants of a file's write lease.
+pub fn file_lease(ino: Ino) -> Vec<u8> {
+    numbered(b'v', ino.0, &[])
 }
 
 /// `F ino`: what bricks are to tell of a cut.
@@ -366,6 +363,7 @@ mod tests {
             r"E\x00\x00\x00\x00\x00\x00\x00A\x00\x00\x00\x00\x00\x00\x00B"
         );
         assert_eq!(text(mark(MapEpoch(0x41))), r"M\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(file_lease(Ino(0x41))), r"v\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(cut(Ino(0x41))), r"Q\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(freeing(Ino(0x41))), r"F\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(trim(Ino(0x41))), r"T\x00\x00\x00\x00\x00\x00\x00A");

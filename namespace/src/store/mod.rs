@@ -20,15 +20,14 @@
 //!   e session         -> Timestamp    when it lost its estates, though it lives: what it did there before comes late
 //!   A session         -> CallSeq      answers below this number were received
 //!   U session seq     -> Answer       answer of a call, for its retry
-//!   W ino session     -> ()           open for writing
-//!   w session         -> LeftOpen     how long those files were when it ended without a goodbye
+//!   W ino session     -> ()           the session holds the write lease
+//!   v ino             -> FileLease    versions and grants; missing until the first `Acquire` or truncation
 //!   L ino kind        -> [LockHeld]   locks of a kind on a file
 //!   H session ino     -> ()           the session holds locks on it
 //!   B session ino     -> [handle]     open files of which a lock was broken, and that hold it still
 //!   J index           -> Ino          the change journal: the directory of each entry
 //!   E dir index       -> Change       the entry, with those of its directory
-//!   Q ino             -> Cut          it was cut while it is open for writing
-//!   p ino             -> PastCuts     truncations and long holes, for who sends again what bricks have lost
+//!   Q ino             -> Cut          a truncation under protocol 1, until the writers of that time are gone
 //!   T ino             -> Trim         bricks that still have to cut chunks of it
 //!   F ino             -> Freeing      they are to tell how much that frees
 //!   n ino             -> (Ino, SessionId)  numbers that a mount was given ahead, by the last: the next one that it uses
@@ -42,6 +41,7 @@
 //!   C "tallies"       -> u64          how often numbers of things were counted right; missing where they never were wrong
 //!   C "usage"         -> ()           sums of directories and users are kept; missing in old directories, until they are opened
 //!   C "limited"       -> {Ino}        directories that have limits
+//!   C "flags"         -> ()           an inode has had the immutable or append-only flag
 //!   C "estateslost"   -> Timestamp    when a session last lost estates; missing where none ever did
 //!   C "raft"          -> (LogId, members)   last entry of the log; missing where there is one member
 //! ```

@@ -240,15 +240,6 @@ pub struct Teller {
     pub at: Timestamp,
 }
 
-/// What a session had open for writing when it ended without a goodbye.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeftOpen {
-    /// When that was.
-    pub at: Timestamp,
-    /// How long each file was then, in bytes.
-    pub sizes: BTreeMap<Ino, u64>,
-}
-
 /// A join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
@@ -312,9 +303,9 @@ pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error>
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
-    use wire::id::JournalIndex;
+    use wire::id::{DataVersion, JournalIndex};
     use wire::layout::TableVersion;
-    use wire::meta::{Change, Journal, SessionClass, What, Wishes};
+    use wire::meta::{Change, FileLease, FileVersions, Journal, SessionClass, What, Wishes, WriteMode};
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
@@ -395,7 +386,12 @@ mod tests {
             Teller { life: BootId(300), upto: 9, refused: vec![(8, FsError::Exists)], at: time(1) },
             "01ac02090108010205",
         );
-        golden(LeftOpen { at: time(1), sizes: BTreeMap::from([(Ino(300), 9)]) }, "01020501ac0209");
+        let versions = FileVersions { data: DataVersion(300), truncations: 2 };
+        let grants = BTreeMap::from([(SessionId(6), DataVersion(300))]);
+        golden(
+            FileLease { versions, first: DataVersion(9), mode: WriteMode::Shared, grants },
+            "01ac020209010106ac02",
+        );
         let redeemed = vec![NodeId([7; 16])];
         golden(
             TokenRecord { role: Role::Client, expires: time(1), uses_left: 2, redeemed },

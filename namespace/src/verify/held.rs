@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
-use wire::meta::{FileKind, LockHeld, PastCuts};
+use wire::meta::{FileKind, FileLease, LockHeld};
 
 use super::names::Nodes;
 use super::{Report, each, record};
@@ -44,11 +44,11 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
         });
         Ok(())
     })?;
-    each(state, b"p", |key, value| {
+    each(state, b"v", |key, value| {
         let ino = Ino(keys::first(key).unwrap_or_default());
-        record::<PastCuts>(report, key, value);
+        record::<FileLease>(report, key, value);
         report.should(nodes.exists(ino), || {
-            (format!("past cuts of inode {ino}, which does not exist"), Flaw::Cut(ino))
+            (format!("a lease record of inode {ino}, which does not exist"), Flaw::Cut(ino))
         });
         Ok(())
     })?;

@@ -101,17 +101,17 @@ pub fn writer(txn: &mut Txn<'_>, ino: Ino, session: SessionId, done: &mut Done) 
     Ok(())
 }
 
-/// A cut that is kept for writers, and there are none; past ones of an inode that does not exist.
+/// Deletes a truncation record of a file without writers, and the lease record of an inode that does not exist.
 pub fn cut(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
     let key = keys::cut(ino);
     if txn.get(&key)?.is_some() && !txn.any(&keys::writers(ino))? {
         txn.delete(key);
         tell(done, ino, format!("a cut of inode {ino}, to which nobody writes, is not kept any more"));
     }
-    let past = keys::past_cuts(ino);
-    if txn.get(&past)?.is_some() && txn.get(&keys::inode(ino))?.is_none() {
-        txn.delete(past);
-        tell_of_none(done, format!("past cuts of inode {ino}, which does not exist, are gone"));
+    let lease = keys::file_lease(ino);
+    if txn.get(&lease)?.is_some() && txn.get(&keys::inode(ino))?.is_none() {
+        txn.delete(lease);
+        tell_of_none(done, format!("the lease record of inode {ino}, which does not exist, is gone"));
     }
     Ok(())
 }

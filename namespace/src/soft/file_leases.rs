@@ -1,0 +1,135 @@
+//! The leader's volatile state for write leases: who waits for one, and what it asks of the holders.
+//!
+//! The holders are in the replicated state. A new leader starts with nothing here, because waiting clients ask again.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
+
+use tokio::sync::{Mutex, oneshot};
+use wire::id::{DataVersion, Ino, SessionId};
+use wire::meta::{MAX_LEASE_BATCH, RecalledFor, Recalls, Written};
+
+/// The leader's questions to one session that it has not delivered yet.
+#[derive(Debug, Default)]
+struct Outbox {
+    leases: BTreeMap<Ino, (DataVersion, RecalledFor)>,
+    glimpses: BTreeMap<u64, Ino>,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub struct FileLeases {
+    queues: HashMap<Ino, Weak<Mutex<()>>>,
+    outboxes: HashMap<SessionId, Outbox>,
+    /// The number of the last glimpse.
+    glimpses: u64,
+    awaited: HashMap<u64, (SessionId, oneshot::Sender<Option<Written>>)>,
+}
+
+impl FileLeases {
+    /// The state of a new leader. No earlier leader has numbered a glimpse above `first`.
+    pub fn after(first: u64) -> Self {
+        Self { glimpses: first, ..Self::default() }
+    }
+
+    /// The queue in which requests for a file's write lease wait, first come first served.
+    pub fn queue(&mut self, ino: Ino) -> Arc<Mutex<()>> {
+        if self.queues.len() == self.queues.capacity() {
+            self.queues.retain(|_, queue| queue.strong_count() > 0);
+        }
+        let known = self.queues.entry(ino).or_default();
+        let queue = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&queue);
+        queue
+    }
+
+    /// Asks a session to release a grant.
+    pub fn recall(&mut self, holder: SessionId, ino: Ino, grant: DataVersion, reason: RecalledFor) {
+        let asked = self.outboxes.entry(holder).or_default().leases.entry(ino).or_insert((grant, reason));
+        *asked = (grant, reason).max(*asked);
+    }
+
+    /// Asks a session for its unflushed writes to a file.
+    pub fn glimpse(&mut self, holder: SessionId, ino: Ino) -> oneshot::Receiver<Option<Written>> {
+        if self.awaited.len() == self.awaited.capacity() {
+            self.forget_abandoned();
+        }
+        let (answer, answered) = oneshot::channel();
+        self.glimpses += 1;
+        self.awaited.insert(self.glimpses, (holder, answer));
+        self.outboxes.entry(holder).or_default().glimpses.insert(self.glimpses, ino);
+        answered
+    }
+
+    fn forget_abandoned(&mut self) {
+        self.awaited.retain(|_, (_, answer)| !answer.is_closed());
+        for outbox in self.outboxes.values_mut() {
+            outbox.glimpses.retain(|number, _| self.awaited.contains_key(number));
+        }
+    }
+
+    /// Passes on a session's answer to a glimpse.
+    pub fn glimpsed(&mut self, session: SessionId, number: u64, written: Option<Written>) {
+        if self.awaited.get(&number).is_some_and(|(holder, _)| *holder == session)
+            && let Some((_, answer)) = self.awaited.remove(&number)
+        {
+            // The `stat` may have timed out.
+            let _ = answer.send(written);
+        }
+    }
+
+    /// Takes questions for a session, at most [`MAX_LEASE_BATCH`] of each kind.
+    pub fn take(&mut self, session: SessionId) -> Recalls {
+        let Some(outbox) = self.outboxes.get_mut(&session) else { return Recalls::default() };
+        let leases = std::iter::from_fn(|| outbox.leases.pop_first()).take(MAX_LEASE_BATCH);
+        let leases = leases.map(|(ino, (grant, reason))| (ino, grant, reason)).collect();
+        let glimpses = std::iter::from_fn(|| outbox.glimpses.pop_first()).take(MAX_LEASE_BATCH).collect();
+        Recalls { leases, glimpses }
+    }
+
+    /// Forgets a session. Whoever waits for its answer stops waiting.
+    pub fn ended(&mut self, session: SessionId) {
+        self.outboxes.remove(&session);
+        self.awaited.retain(|_, (holder, _)| *holder != session);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: SessionId = SessionId(1);
+    const FILE: Ino = Ino(7);
+
+    #[test]
+    fn a_holder_is_asked_once_for_its_newest_grant() {
+        let mut leases = FileLeases::default();
+        leases.recall(A, FILE, DataVersion(4), RecalledFor::Writer);
+        leases.recall(A, FILE, DataVersion(4), RecalledFor::Reader);
+        leases.recall(A, FILE, DataVersion(3), RecalledFor::Writer);
+        assert!(leases.take(SessionId(2)).is_empty());
+        assert_eq!(leases.take(A).leases, [(FILE, DataVersion(4), RecalledFor::Writer)]);
+        assert!(leases.take(A).is_empty());
+    }
+
+    #[test]
+    fn only_the_holder_answers_a_glimpse_of_this_leader() {
+        let mut leases = FileLeases::after(10);
+        let mut answer = leases.glimpse(A, FILE);
+        assert_eq!(leases.take(A).glimpses, [(11, FILE)]);
+        leases.glimpsed(A, 1, None);
+        leases.glimpsed(SessionId(2), 11, None);
+        assert!(answer.try_recv().is_err());
+        leases.glimpsed(A, 11, None);
+        assert_eq!(answer.try_recv(), Ok(None));
+    }
+
+    #[test]
+    fn queues_exist_only_while_requests_wait() {
+        let mut leases = FileLeases::default();
+        let first = leases.queue(FILE);
+        (100..10_000).for_each(|ino| drop(leases.queue(Ino(ino))));
+        assert!(Arc::ptr_eq(&first, &leases.queue(FILE)));
+        assert!(leases.queues.len() < 100);
+    }
+}
