@@ -57,11 +57,15 @@ pub enum Change {
         /// How much, in bytes.
         len: u32,
     },
-    /// The whole chunk gets the content of another chunk of the same chain, and shares its blocks. If that chunk does not
-    /// exist, the whole chunk becomes a hole.
+    /// A range of the chunk gets the content of the same range in another chunk of the chain, and shares its blocks. The
+    /// rest of the chunk stays. Where the source has a hole or does not exist, the range becomes a hole.
     Clone {
         /// The source.
         from: ChunkKey,
+        /// Where in both chunks, in bytes: a multiple of a block.
+        offset: u32,
+        /// How much, in bytes: a multiple of a block, up to the whole chunk.
+        len: u32,
     },
 }
 
