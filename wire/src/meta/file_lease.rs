@@ -122,6 +122,14 @@ pub struct FileState {
     pub map: MapEpoch,
 }
 
+impl FileState {
+    /// A file with these attributes that has never been leased, and has no inline data and no flags.
+    pub fn of(attr: Attr) -> Self {
+        let (versions, mode, flags, map) = Default::default();
+        Self { attr, versions, mode, others_write: false, inline: None, flags, is_full: false, map }
+    }
+}
+
 /// The effect of a holder's writes on the attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
@@ -153,7 +161,8 @@ pub enum Storage {
     Moving,
     /// The bricks have committed that copy, and the namespace drops its own.
     Moved,
-    /// An empty file takes another layout, so that it can share blocks with a file that has it.
+    /// A file that has only zeros drops its chunks and takes another layout, so that it can share blocks with a file
+    /// that has that layout. It keeps its size.
     Layout(FileLayout),
 }
 
