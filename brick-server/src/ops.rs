@@ -3,6 +3,7 @@
 pub mod assembly;
 pub mod bundle;
 pub mod change;
+pub mod clone;
 pub mod copy;
 pub mod dropping;
 pub mod feed;

@@ -20,6 +20,7 @@ use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::ChainId;
 use wire::status::Status;
 
+use crate::background::holdings;
 use crate::brick::{Brick, Place, lock};
 use crate::chain::pace::Pace;
 use crate::config::Config;
@@ -140,7 +141,8 @@ async fn due_in(brick: &Arc<Brick>, pause: Duration, from: Bookmark) -> Bookmark
 
 /// One by the clock from its bookmark on, which is kept up; without, one that was asked for.
 async fn round(brick: &Arc<Brick>, mut bookmark: Option<&mut Bookmark>) -> Result<(), Status> {
-    let (hurried, total_bytes) = (bookmark.is_none(), brick.store.usage().used_bytes);
+    // A shared block is read once for each of its chunks, so the used space of the disk can be too little.
+    let (hurried, total_bytes) = (bookmark.is_none(), holdings::count(brick).await?.values().sum());
     let Bookmark { mut after, done_bytes, bad_chunks, lost_blocks, .. } =
         bookmark.as_deref().copied().unwrap_or_default();
     {

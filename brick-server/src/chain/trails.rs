@@ -14,6 +14,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use wire::brick::{ChunkSummary, Extent};
@@ -34,6 +35,13 @@ pub struct Stamp {
 }
 
 impl Stamp {
+    /// Version, length and digest in little endian: 20 bytes.
+    pub fn encode(&self) -> Bytes {
+        [&self.version.0.to_le_bytes()[..], &self.len.to_le_bytes(), &self.digest.to_le_bytes()]
+            .concat()
+            .into()
+    }
+
     /// Of a copy here.
     pub fn of(copy: Option<&Header>) -> Stamp {
         copy.map_or_else(Stamp::default, |&Header { version, len, digest, .. }| Stamp {

@@ -34,8 +34,8 @@ use crate::error::status_of;
 use crate::ops::feed::Fed;
 use crate::ops::pull::pull;
 use crate::ops::repair::Unanswered;
-use crate::ops::{copy, repair};
-use crate::store::{ChunkStore, Header, Prepared, StoreError};
+use crate::ops::{clone, copy, repair};
+use crate::store::{ChunkStore, Header, Prepared, StoreError, is_clone_range};
 
 /// Further commits that an overwrite on a full brick waits for before its caller is told to come again. Not for ever: the room may be
 /// held by changes that wait for another full brick, whose room is held by some that wait for this one.
@@ -63,7 +63,7 @@ impl Ack {
 ///
 /// # Errors
 /// [`Status::Malformed`].
-pub fn check_range(change: &Change, payload: &Bytes) -> Result<(), Status> {
+pub fn check_range(key: ChunkKey, change: &Change, payload: &Bytes) -> Result<(), Status> {
     let fits = match change {
         Change::Write { offset } => {
             !payload.is_empty()
@@ -73,7 +73,9 @@ pub fn check_range(change: &Change, payload: &Bytes) -> Result<(), Status> {
         Change::Punch { offset, len } => {
             payload.is_empty() && u64::from(*offset) + u64::from(*len) <= u64::from(MAX_CHUNK_BYTES)
         }
-        Change::Clone { .. } => false,
+        Change::Clone { from, offset, len } => {
+            payload.is_empty() && *from != key && is_clone_range(*offset, *len)
+        }
     };
     if fits { Ok(()) } else { Err(Status::Malformed) }
 }
@@ -184,10 +186,10 @@ pub async fn change(
     payload: Bytes,
 ) -> Result<BrickReply, Status> {
     let Call { chain, key, writer, change, .. } = call;
-    check_range(&change, &payload)?;
+    check_range(key, &change, &payload)?;
     brick.admit(map, chain, Wish::Change).await?;
     brick.make_room().await?;
-    let _gate = brick.alone(key).await?;
+    let _locks = clone::lock_chunks(brick, key, change).await?;
     // Before the session is looked at, so that it is either refused or known to be on its way.
     let _flight = brick.flights.begin(chain.id, writer.session);
     let place = brick.admit_now(chain, Wish::Change)?;
@@ -229,8 +231,7 @@ fn is_void(change: &Change, header: Option<&Header>) -> bool {
 pub fn range_of(change: &Change, payload: &Bytes) -> Range<u32> {
     match *change {
         Change::Write { offset } => offset..offset + payload.len() as u32,
-        Change::Punch { offset, len } => offset..offset + len,
-        Change::Clone { .. } => 0..MAX_CHUNK_BYTES,
+        Change::Punch { offset, len } | Change::Clone { offset, len, .. } => offset..offset + len,
     }
 }
 
@@ -294,16 +295,22 @@ async fn carry_out_at(
     let to = lock(&brick.tombstones).next_version(base);
     let forward = |fed| BrickRequest::Forward { chain: place.chain, key, writer, base, to, change, fed };
     let bytes = payload.len();
+    let forwarded = match change {
+        Change::Clone { from, .. } => {
+            clone::source_stamp(brick, chain.id, from).await?.ok_or(Status::Malformed)?
+        }
+        Change::Write { .. } | Change::Punch { .. } => payload.clone(),
+    };
     let others = place.others(brick.id)?;
     let (prepared, acks) =
         if bytes >= brick.config.cut_through_bytes && brick.store.has_room(4 * bytes as u64) {
             tokio::join!(
                 prepare_with_repair(brick, place, key, base, change, &payload),
-                forward_all(brick, place, &others, &forward, call.fed, &payload),
+                forward_all(brick, place, &others, &forward, call.fed, &forwarded),
             )
         } else {
             let prepared = prepare_with_repair(brick, place, key, base, change, &payload).await?;
-            let acks = forward_all(brick, place, &others, &forward, call.fed, &payload).await;
+            let acks = forward_all(brick, place, &others, &forward, call.fed, &forwarded).await;
             (Ok(prepared), acks)
         };
     // A member that does not serve yet is not waited for: it will be brought up to date.

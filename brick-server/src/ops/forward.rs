@@ -12,6 +12,7 @@ use crate::brick::{Brick, lock, version_of};
 use crate::chain::rules::Wish;
 use crate::chain::writers::Answer;
 use crate::ops::change::{Shown, check_range, prepare_with_repair, publish, range_of};
+use crate::ops::clone;
 
 /// What the head passes on; see [`wire::brick::BrickRequest::Forward`].
 #[derive(Debug, Clone, Copy)]
@@ -46,13 +47,17 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
             if let [whole] = &segments[..] { whole.clone() } else { segments.concat().into() }
         }
     };
-    check_range(&change, &payload)?;
+    let (payload, source) = match change {
+        Change::Clone { from, .. } => (Bytes::new(), Some((from, payload))),
+        Change::Write { .. } | Change::Punch { .. } => (payload, None),
+    };
+    check_range(key, &change, &payload)?;
     if to <= base {
         return Err(Status::Malformed);
     }
     brick.admit(map, chain, Wish::Follow).await?;
     brick.make_room().await?;
-    let _gate = brick.alone(key).await?;
+    let _locks = clone::lock_chunks(brick, key, change).await?;
     let place = brick.admit_now(chain, Wish::Follow)?;
     brick.check_session(&place, writer.session)?;
     let header = brick.chunk(key).await?;
@@ -62,12 +67,17 @@ pub async fn forward(brick: &Brick, map: MapEpoch, call: Call, payload: Bytes) -
         allocated_delta_bytes: i64::from(delta_blocks) * i64::from(wire::chunk::BLOCK_BYTES),
         members: vec![(brick.id, brick.boot)],
     };
-    if let Some(header) = header.filter(|h| h.version == to && h.writer == Some(writer)) {
+    // A retried clone may have another source than its first attempt, so the head has to compare the copies.
+    if let Some(header) = header.filter(|h| source.is_none() && h.version == to && h.writer == Some(writer)) {
         return Ok(done(header.version, header.delta_blocks));
     }
     let serving = place.chain()?.state_of(brick.id) == Some(MemberState::Serving);
     let is_buried = header.is_none() && lock(&brick.tombstones).over(key, to, Instant::now()).is_some();
-    if version != base || is_buried {
+    let has_other_source = match source {
+        Some((from, stamp)) => clone::source_stamp(brick, chain.id, from).await? != Some(stamp),
+        None => false,
+    };
+    if version != base || is_buried || has_other_source {
         if serving {
             // Others may have more, or less.
             brick.mark(key, chain, to);

@@ -429,7 +429,8 @@ async fn story(plan: Plan) -> Done {
             Work::Cells | Work::CellsWithNaps => clients.spawn(client(number, u64::from(number) + 1).run()),
             Work::Cuts | Work::CutsWithNaps => {
                 let cutter = Cutter {
-                    ino: Ino(u64::from(number) + 1),
+                    files: [1, 2].map(|file| Ino(u64::from(2 * number + file))),
+                    foreign: Ino(u64::from((number + 1) % CLIENTS * 2 + 1)),
                     clients: [0, 1].map(|which| client(number, u64::MAX - u64::from(2 * number + which))),
                     namespace: namespace.clone(),
                     net: cluster.nets[&200].clone(),

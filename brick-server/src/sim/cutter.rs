@@ -1,5 +1,7 @@
-//! A file of one chunk, which is written, punched, shortened and removed: one thing after the other, each until it is durable. So every read has
-//! one right answer, whatever comes late of what was done before.
+//! A writer with two files of one chunk each. It writes, punches, clones and truncates them one operation at a time, each
+//! until it is durable. Every read therefore has one right answer, whatever arrives late.
+//!
+//! It also clones a file of another writer, which may be modifying that file. The first read then fixes the right answer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +23,9 @@ use crate::sim::namespace::{CHAIN, SimNamespace};
 const AT: u32 = BLOCK_BYTES;
 
 pub struct Cutter {
-    pub ino: Ino,
+    pub files: [Ino; 2],
+    /// A file of another writer.
+    pub foreign: Ino,
     /// Two, so that one's later calls say nothing of the other's earlier ones. Their sessions are never blocked.
     pub clients: [Client; 2],
     pub namespace: Arc<SimNamespace>,
@@ -34,49 +38,67 @@ impl Cutter {
     pub async fn run(mut self) {
         let shared = self.clients[0].shared.clone();
         let dice = &shared.world.dice;
-        let key = ChunkKey { ino: self.ino, index: 0 };
-        let (mut written, mut expected) = (0u64, 0);
+        let chunk_of = |ino| ChunkKey { ino, index: 0 };
+        let clone_of = |from| {
+            let (offset, len) = if dice.one_in(2) { (0, MIN_CHUNK_BYTES) } else { (AT, BLOCK_BYTES) };
+            Change::Clone { from, offset, len }
+        };
+        let (mut written, mut expected) = (0u64, [0; 2]);
         while !shared.stop.load(Ordering::Relaxed) {
             let client = &mut self.clients[dice.below(2) as usize];
-            match dice.below(24) {
+            let file = dice.below(2) as usize;
+            let key = chunk_of(self.files[file]);
+            match dice.below(28) {
                 0..=4 => {
                     written += 1;
                     let payload = written.to_le_bytes().repeat(2 + dice.below(5) as usize).into();
                     if durably(client, key, Change::Write { offset: AT }, payload, written).await {
-                        expected = written;
+                        expected[file] = written;
                     }
                 }
                 5 | 6 => {
                     if durably(client, key, Change::Punch { offset: AT, len: BLOCK_BYTES }, Bytes::new(), 0)
                         .await
                     {
-                        expected = 0;
+                        expected[file] = 0;
                     }
                 }
                 7..=11 => {
-                    self.cut(if dice.one_in(2) { 0 } else { AT.into() }).await;
-                    expected = 0;
+                    self.cut(key.ino, if dice.one_in(2) { 0 } else { AT.into() }).await;
+                    expected[file] = 0;
                 }
-                12 => sleep(dice.ms(1, 1500)).await,
+                12 | 13 => {
+                    let from = chunk_of(self.files[1 - file]);
+                    if durably(client, key, clone_of(from), Bytes::new(), expected[1 - file]).await {
+                        expected[file] = expected[1 - file];
+                    }
+                }
+                14 => {
+                    let from = chunk_of(self.foreign);
+                    if durably(client, key, clone_of(from), Bytes::new(), 0).await {
+                        expected[file] = client.look((key, AT)).await.value;
+                    }
+                }
+                15 => sleep(dice.ms(1, 1500)).await,
                 _ => {
                     let seen = client.look((key, AT)).await;
-                    assert_eq!(seen.value, expected, "{key}: {seen:?}, {:?}", Instant::now());
+                    assert_eq!(seen.value, expected[file], "{key}: {seen:?}, {:?}", Instant::now());
                 }
             }
         }
     }
 
     /// As the namespace does: in rounds, until all living bricks have found nothing by one map, in which somebody serves.
-    async fn cut(&mut self, size: u64) {
-        tracing::info!(ino = %self.ino, size, "cuts");
+    async fn cut(&mut self, ino: Ino, size: u64) {
+        tracing::info!(%ino, size, "cuts");
         loop {
             let map = self.namespace.map();
             self.orders += 1;
             let living = map.bricks.values().filter(|brick| brick.alive);
-            let found = join_all(living.map(|brick| self.ask(&map, brick, size))).await;
+            let found = join_all(living.map(|brick| self.ask(&map, brick, ino, size))).await;
             let is_through = found.iter().all(|chunks| *chunks == Some(0));
             if is_through && self.namespace.map().epoch == map.epoch && map.chains[&CHAIN].head().is_some() {
-                tracing::info!(ino = %self.ino, size, "is cut");
+                tracing::info!(%ino, size, "is cut");
                 return;
             }
             sleep(self.clients[0].shared.world.dice.ms(1, 50)).await;
@@ -84,9 +106,9 @@ impl Cutter {
     }
 
     /// How many chunks a brick has cut, if it answers.
-    async fn ask(&self, map: &ClusterMap, brick: &BrickInfo, size: u64) -> Option<u64> {
+    async fn ask(&self, map: &ClusterMap, brick: &BrickInfo, ino: Ino, size: u64) -> Option<u64> {
         let order = TrimOrder { term: 1, number: self.orders };
-        let cuts = vec![Cut { ino: self.ino, chunk_bytes: MIN_CHUNK_BYTES, size }];
+        let cuts = vec![Cut { ino, chunk_bytes: MIN_CHUNK_BYTES, size }];
         let request = BrickRequest::Trim { cuts, order };
         let call = BrickCall { brick: brick.id, map: map.epoch, request };
         let deadline = Instant::now() + ATTEMPT;

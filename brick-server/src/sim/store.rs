@@ -179,7 +179,15 @@ impl ChunkStore for SimStore {
         }
         let offset = match change {
             Change::Write { offset } => offset,
-            Change::Clone { .. } => return Err(StoreError::Range),
+            // The caller keeps the source locked until it publishes.
+            Change::Clone { from, offset, len } => {
+                let source = state.live.get(&from);
+                let end =
+                    source.map(|c| c.header.len.min(offset + len)).filter(|end| *end > offset).unwrap_or(0);
+                let share = |block| (block, source.and_then(|c| c.blocks.get(&block).cloned()));
+                let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(share).collect();
+                return Ok(Prepared::new(Edit { key, base, end, blocks }));
+            }
             // Of whole blocks.
             Change::Punch { offset, len } => {
                 let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(|block| (block, None));
@@ -403,16 +411,6 @@ impl ChunkStore for SimStore {
         };
         let starts = (0..len).step_by(PIECE_BYTES as usize);
         Ok((Some(chunk.header), starts.map(digest).collect()))
-    }
-
-    fn clone_chunk(
-        &self,
-        _: ChunkKey,
-        _: ChunkKey,
-        _: ChainId,
-        _: ChunkVersion,
-    ) -> Result<Option<Header>, StoreError> {
-        Err(StoreError::Range)
     }
 
     fn note_names(&self, _: &[(Ino, Bytes)]) -> Result<(), StoreError> {

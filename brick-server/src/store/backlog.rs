@@ -232,7 +232,11 @@ impl<I: Index> Backlog<I> {
             }
         }
         if !is_wiped {
-            for (number, group) in self.index.groups(key)? {
+            let stored = self.index.groups(key)?;
+            if known.is_empty() {
+                return Ok(stored);
+            }
+            for (number, group) in stored {
                 known.entry(number).or_insert(group);
             }
         }

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use wire::chunk::ChunkKey;
+use wire::id::ChunkVersion;
 
 use super::StoreError;
 use super::disk::Disk;
@@ -35,9 +36,6 @@ impl Blocks {
         self.written_bytes += more.written_bytes;
     }
 }
-
-/// Another chunk that changes together with one.
-pub type Beside = (ChunkKey, Header, Vec<(u32, Group)>);
 
 /// A chunk's groups with the blocks of a change worked in.
 struct Edited {
@@ -125,29 +123,46 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(header)
     }
 
-    /// Replaces all blocks of a chunk, or removes it. `beside`: groups of another chunk, with its
-    /// header, that change together with it.
-    pub(super) fn replace_all(
+    /// Sets the header and some groups of a chunk, which releases the blocks at `released`.
+    pub(super) fn set_groups(
         &self,
         key: ChunkKey,
-        header: Option<Header>,
+        header: Header,
         groups: Vec<(u32, Group)>,
-        beside: Option<Beside>,
-    ) -> Result<(), StoreError> {
-        let existed = self.header_of(key)?.is_some();
-        let left: Vec<u64> = self.all_slots(key)?.into_iter().map(|(_, slot)| slot.position).collect();
+        released: Vec<u64>,
+        new: bool,
+    ) {
         let mut overlay = lock(&self.overlay);
-        overlay.active.put(key, header, true, groups);
-        if let Some((other, header, groups)) = beside {
-            overlay.active.put(other, Some(header), false, groups);
+        overlay.active.put(key, Some(header), false, groups);
+        self.let_go(&mut overlay.active, released);
+        if new {
+            self.chunks.fetch_add(1, Ordering::Relaxed);
         }
-        self.let_go(&mut overlay.active, left);
-        match (existed, header.is_some()) {
-            (false, true) => self.chunks.fetch_add(1, Ordering::Relaxed),
-            (true, false) => self.chunks.fetch_sub(1, Ordering::Relaxed),
-            _ => 0,
-        };
+    }
+
+    /// Removes a chunk that exists.
+    pub(super) fn remove_chunk(&self, key: ChunkKey) -> Result<(), StoreError> {
+        let slots = self.all_slots(key)?;
+        let mut overlay = lock(&self.overlay);
+        overlay.active.put(key, None, true, []);
+        self.let_go(&mut overlay.active, slots.into_iter().map(|(_, slot)| slot.position));
+        self.chunks.fetch_sub(1, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// The header of a chunk that is about to go from version `base` to version `to`.
+    pub(super) fn header_to_replace(
+        &self,
+        key: ChunkKey,
+        base: ChunkVersion,
+        to: ChunkVersion,
+    ) -> Result<Option<Header>, StoreError> {
+        let found = self.header_of(key)?;
+        let version = found.map_or(ChunkVersion(0), |h| h.version);
+        if version != base {
+            return Err(StoreError::Version(version));
+        }
+        if to <= base { Err(StoreError::Range) } else { Ok(found) }
     }
 
     /// Sets the hashes of groups that are still as they were when those were computed.

@@ -12,7 +12,7 @@ use super::aligned::Aligned;
 use super::change::Blocks;
 use super::checksum;
 use super::disk::Disk;
-use super::edit::Edit;
+use super::edit::{Edit, PreparedChange};
 use super::engine::Engine;
 use super::index::Index;
 use super::pieces::PieceDigest;
@@ -93,7 +93,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     ) -> Result<Prepared, StoreError> {
         self.check()?;
         let _shared = self.read_lock(key);
-        self.prepare_locked(key, base, change, data).map(Prepared::new)
+        self.prepare_locked(key, base, change, data)
     }
 
     fn publish(
@@ -104,18 +104,14 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         to: ChunkVersion,
     ) -> Result<Header, StoreError> {
         self.check()?;
-        let Edit { key, base, end, blocks, lease } = prepared.open()?;
+        let empty = Header { chain, version: to, len: 0, blocks: 0, digest: 0, delta_blocks: 0, writer };
+        let Edit { key, base, end, blocks, lease } = match prepared.open()? {
+            PreparedChange::Edit(edit) => edit,
+            PreparedChange::Clone(clone) => return self.clone_chunk(clone, empty),
+        };
         let _alone = self.write_lock(key);
-        let found = self.header_of(key)?;
-        let version = found.map_or(ChunkVersion(0), |h| h.version);
-        if version != base {
-            return Err(StoreError::Version(version));
-        }
-        if to <= base {
-            return Err(StoreError::Range);
-        }
-        let mut header =
-            found.unwrap_or(Header { chain, version, len: 0, blocks: 0, digest: 0, delta_blocks: 0, writer });
+        let found = self.header_to_replace(key, base, to)?;
+        let mut header = found.unwrap_or(empty);
         header.chain = chain;
         header.version = to;
         header.len = header.len.max(end);
@@ -166,7 +162,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.check()?;
         let _alone = self.write_lock(key);
         let Some(before) = self.header_of(key)?.filter(|h| h.version <= up_to) else { return Ok(None) };
-        self.replace_all(key, None, Vec::new(), None)?;
+        self.remove_chunk(key)?;
         Ok(Some(Shrunk { before, freed_blocks: before.blocks }))
     }
 
@@ -259,17 +255,6 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     fn pieces(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<PieceDigest>), StoreError> {
         self.check()?;
         self.all_pieces(key)
-    }
-
-    fn clone_chunk(
-        &self,
-        from: ChunkKey,
-        to: ChunkKey,
-        chain: ChainId,
-        version: ChunkVersion,
-    ) -> Result<Option<Header>, StoreError> {
-        self.check()?;
-        self.clone_all(from, to, chain, version)
     }
 
     fn note_names(&self, names: &[(Ino, Bytes)]) -> Result<(), StoreError> {

@@ -5,13 +5,11 @@ use wire::brick::Change;
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::ChunkVersion;
 
-#[cfg(doc)]
-use super::Prepared;
-use super::StoreError;
 use super::aligned::Aligned;
 use super::alloc::Run;
 use super::change::Blocks;
 use super::checksum;
+use super::clones::PreparedClone;
 use super::counters::add;
 use super::disk::{Disk, WritePart};
 use super::engine::Engine;
@@ -19,10 +17,18 @@ use super::index::Index;
 use super::lease::{Lease, lock};
 use super::record::{BLOCK, Slot};
 use super::space::{Fit, Need};
+use super::{Prepared, StoreError, is_clone_range};
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
 /// What this engine keeps in a [`Prepared`].
+#[derive(Debug)]
+pub(super) enum PreparedChange {
+    Edit(Edit),
+    Clone(PreparedClone),
+}
+
+/// A write or a hole punch.
 #[derive(Debug)]
 pub(super) struct Edit {
     pub(super) key: ChunkKey,
@@ -41,22 +47,27 @@ impl<D: Disk, I: Index> Engine<D, I> {
         base: ChunkVersion,
         change: Change,
         data: &Bytes,
-    ) -> Result<Edit, StoreError> {
+    ) -> Result<Prepared, StoreError> {
         let header = self.header_of(key)?;
         let version = header.map_or(ChunkVersion(0), |h| h.version);
         if version != base {
             return Err(StoreError::Version(version));
         }
-        match change {
-            Change::Write { offset } => self.prepare_write(key, base, offset, data),
+        let prepared = match change {
+            Change::Write { offset } => PreparedChange::Edit(self.prepare_write(key, base, offset, data)?),
             Change::Punch { offset, len } => {
                 let end = header.map_or(0, |h| h.len);
                 let from = offset.min(end);
                 let to = offset.saturating_add(len).min(end);
-                self.prepare_punch(key, base, from, to)
+                PreparedChange::Edit(self.prepare_punch(key, base, from, to)?)
             }
-            Change::Clone { .. } => Err(StoreError::Range),
-        }
+            Change::Clone { from, offset, len } if from != key && is_clone_range(offset, len) => {
+                let blocks = offset / BLOCK_U32..(offset + len) / BLOCK_U32;
+                PreparedChange::Clone(PreparedClone { from, key, base, blocks })
+            }
+            Change::Clone { .. } => return Err(StoreError::Range),
+        };
+        Ok(Prepared::new(prepared))
     }
 
     fn prepare_write(

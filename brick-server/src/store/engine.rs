@@ -259,7 +259,11 @@ impl<D: Disk, I: Index> Engine<D, I> {
     pub(super) fn groups_of(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, StoreError> {
         let (mut known, below) = lock(&self.overlay).groups(key);
         if below {
-            for (number, group) in self.index.groups(key).map_err(|e| self.index_failed(e))? {
+            let stored = self.index.groups(key).map_err(|e| self.index_failed(e))?;
+            if known.is_empty() {
+                return Ok(stored);
+            }
+            for (number, group) in stored {
                 known.entry(number).or_insert(group);
             }
         }

@@ -91,7 +91,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wire::brick::{Change, Extent, LostBlock, WriterId};
-use wire::chunk::ChunkKey;
+use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
 pub use counters::StoreCounters;
@@ -104,6 +104,12 @@ pub use record::Header;
 /// What shortening a chunk adds to its version. Each replica truncates by itself. A step of one could give a
 /// truncated copy the version of another copy that applied a write instead.
 pub const TRUNCATION_STEP: u64 = 1 << 20;
+
+/// Whether a clone can cover this range: at least one block, whole blocks only, and within the largest chunk.
+pub fn is_clone_range(offset: u32, len: u32) -> bool {
+    let is_inside = offset.checked_add(len).is_some_and(|end| end <= MAX_CHUNK_BYTES);
+    is_inside && len > 0 && offset.is_multiple_of(BLOCK_BYTES) && len.is_multiple_of(BLOCK_BYTES)
+}
 
 /// What a store could not do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -278,6 +284,9 @@ pub trait ChunkStore: Send + Sync + 'static {
 
     /// Makes a prepared change visible as version `to`, which is above the one it builds on.
     ///
+    /// A clone takes the content that its source has at this moment, and shares its blocks. It lengthens the chunk to the
+    /// source's last byte in the range, and never shortens it.
+    ///
     /// # Errors
     /// [`StoreError::Version`], [`StoreError::Range`], [`StoreError::Failed`]; what was prepared is dropped then.
     fn publish(
@@ -384,19 +393,6 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::Failed`].
     fn pieces(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<PieceDigest>), StoreError>;
-
-    /// Makes `to` a chunk with the content of `from`, sharing its blocks; takes no space and little
-    /// time. `None`: there is no `from`, and nothing has changed.
-    ///
-    /// # Errors
-    /// [`StoreError::Range`] if both are the same chunk, [`StoreError::Failed`].
-    fn clone_chunk(
-        &self,
-        from: ChunkKey,
-        to: ChunkKey,
-        chain: ChainId,
-        version: ChunkVersion,
-    ) -> Result<Option<Header>, StoreError>;
 
     /// Notes paths of files for `salvage`; durable with the next commit.
     ///

@@ -112,10 +112,14 @@ impl Group {
     }
 
     fn is_run(&self) -> bool {
-        let mut present = self.slots.iter().flatten();
-        let Some(first) = present.next() else { return false };
-        let mut follow = (first.position + 1..).zip(present).peekable();
-        follow.peek().is_some() && follow.all(|(next, slot)| slot.position == next)
+        let (mut next, mut count) = (0, 0);
+        for slot in self.slots.iter().flatten() {
+            if count > 0 && slot.position != next {
+                return false;
+            }
+            (next, count) = (slot.position + 1, count + 1);
+        }
+        count > 1
     }
 }
 

@@ -5,6 +5,7 @@
 extern crate brickyard_brick_server as brick_server;
 
 mod chains;
+mod clones;
 mod cut_through;
 mod dropping;
 mod failures;

@@ -293,7 +293,7 @@ async fn zeros_that_were_written_are_no_holes_in_a_copy() {
     }
 }
 
-/// A hole where the file had been cut leaves a chunk without bytes. A member that missed both gets it.
+/// A truncation and a clone of a missing source leave a chunk without bytes. A replica that missed both gets it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
     let mut cluster = Cluster::pair().await;
@@ -302,7 +302,7 @@ async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
     lose_the_member(&mut cluster).await;
     cluster.until_readable(&[0]).await;
     cluster.trim(0, 1, 0).await;
-    cluster.change(key(1, 0), Change::Punch { offset: 0, len: 100 }, &[]).await;
+    cluster.change(key(1, 0), Change::Clone { from: key(2, 0), offset: 0, len: 4096 }, &[]).await;
     assert_eq!(cluster.holds(0).await[0].0.len, 0);
     bring_it_back(&mut cluster).await;
 }

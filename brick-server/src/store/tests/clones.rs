@@ -14,8 +14,9 @@ fn clones_share_and_part() {
     store.commit().unwrap();
     let used = store.taken_blocks();
     for n in 1..4 {
-        let header = store.clone_chunk(key(0), key(n), CHAIN, ChunkVersion(5)).unwrap().unwrap();
-        assert_eq!((header.version, header.blocks), (ChunkVersion(5), used as u32));
+        let header =
+            apply(&store, key(n), Change::Clone { from: key(0), offset: 0, len: 4 << 20 }, &[]).unwrap();
+        assert_eq!((header.blocks, header.delta_blocks), (used as u32, used as i32));
     }
     store.commit().unwrap();
     assert_eq!(store.taken_blocks(), used);
@@ -32,7 +33,7 @@ fn clones_share_and_part() {
     for n in [0, 2, 3] {
         assert!(content(&store, key(n)).unwrap().unwrap().1 == bytes, "chunk {n}");
     }
-    assert!(content(&store, key(1)).unwrap().unwrap() == (6, changed));
+    assert!(content(&store, key(1)).unwrap().unwrap() == (2, changed));
     for n in [0, 3, 2, 1] {
         assert!(store.remove(key(n), ChunkVersion(9)).unwrap().is_some());
         store.commit().unwrap();
@@ -41,14 +42,27 @@ fn clones_share_and_part() {
     assert_eq!(store.taken_blocks(), 0);
 }
 
-/// There is no clone of a chunk that is none, nor of a chunk on itself.
+/// The rest of the destination stays. A missing source makes a hole.
 #[test]
-fn odd_clones_are_refused() {
+fn a_clone_replaces_only_its_range() {
     let machine = machine();
     let store = open(&machine);
-    assert_eq!(store.clone_chunk(key(0), key(1), CHAIN, ChunkVersion(1)).unwrap(), None);
-    assert_eq!(store.chunk(key(1)).unwrap(), None);
-    write(&store, key(0), 0, b"x").unwrap();
-    assert_eq!(store.clone_chunk(key(0), key(0), CHAIN, ChunkVersion(2)), Err(StoreError::Range));
-    assert_eq!(store.clone_chunk(key(0), key(1), CHAIN, ChunkVersion(0)), Err(StoreError::Range));
+    write(&store, key(0), 0, &[1; 20 * BLOCK + 5]).unwrap();
+    let mut wanted = vec![7; 100 * BLOCK];
+    write(&store, key(1), 0, &wanted).unwrap();
+    let clone =
+        |from, offset, len| apply(&store, key(1), Change::Clone { from: key(from), offset, len }, &[]);
+    assert_eq!(clone(0, 10 * BLOCK_BYTES, 30 * BLOCK_BYTES).unwrap().delta_blocks, -19);
+    wanted[10 * BLOCK..40 * BLOCK].fill(0);
+    wanted[10 * BLOCK..20 * BLOCK + 5].fill(1);
+    assert_eq!(clone(2, 99 * BLOCK_BYTES, 4 << 20).unwrap().delta_blocks, -1);
+    wanted[99 * BLOCK..].fill(0);
+    assert!(content(&store, key(1)).unwrap() == Some((3, wanted)));
+    for (from, offset, len) in
+        [(1, 0, 4096), (0, 1, 4096), (0, 0, 4095), (0, 0, 0), (0, 4096, u32::MAX - 4095)]
+    {
+        assert_eq!(clone(from, offset, len), Err(StoreError::Range));
+    }
+    store.commit().unwrap();
+    assert_eq!(store.taken_blocks(), 21 + 69);
 }

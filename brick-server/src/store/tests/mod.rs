@@ -131,16 +131,25 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
         }
         9 => {
             let from = self::key(random.below(6));
-            let Some((_, source)) = model.get(&from).cloned() else {
-                assert_eq!(store.clone_chunk(from, self::key(7), CHAIN, ChunkVersion(1))?, None);
-                return Ok(());
-            };
             if from == key {
                 return Ok(());
             }
-            let header = store.clone_chunk(from, key, CHAIN, ChunkVersion(version + 2))?.unwrap();
-            assert_eq!((header.version.0, header.len as usize), (version + 2, source.len()));
-            model.insert(key, (version + 2, source));
+            let source = model.get(&from).map_or_else(Vec::new, |(_, source)| source.clone());
+            let blocks = size / BLOCK as u64 + 1;
+            let (first, count) = if random.one_in(2) {
+                (0, 2 * blocks)
+            } else {
+                (random.below(blocks), 1 + random.below(blocks))
+            };
+            let (offset, len) = (first as usize * BLOCK, count as usize * BLOCK);
+            apply(store, key, Change::Clone { from, offset: offset as u32, len: len as u32 }, &[])?;
+            if source.len() > offset {
+                bytes.resize(bytes.len().max(source.len().min(offset + len)), 0);
+            }
+            for (at, byte) in bytes.iter_mut().enumerate().skip(offset).take(len) {
+                *byte = source.get(at).copied().unwrap_or(0);
+            }
+            model.insert(key, (version + 1, bytes));
         }
         _ if random.one_in(2) => {
             let done = store.remove(key, ChunkVersion(version))?;
