@@ -1,4 +1,4 @@
-//! Every knob of a brick.
+//! The settings and limits of a brick.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,37 +24,35 @@ pub struct Config {
     pub host: String,
     /// Where it answers. Port 0 takes a free one.
     pub listen: Endpoint,
-    /// Members of the namespace.
+    /// The namespace servers.
     pub namespaces: Vec<Endpoint>,
     /// Threads that wait for the disk. 1 to 64, default 4.
     pub threads: usize,
     /// How often the brick tells the namespace that it is alive. Default: [`BrickTiming`]'s,
     /// 0.5 s.
     pub heartbeat: Duration,
-    /// It stops serving when the last acknowledged heartbeat was sent this long ago. Must be
-    /// less than the time after which the namespace gives it up, which refuses the heartbeats
-    /// otherwise. Default: [`BrickTiming`]'s, 2.0 s.
+    /// The brick stops serving when its last acknowledged heartbeat was sent this long ago. The namespace rejects a
+    /// brick whose value is not below its own deadline. Default: [`BrickTiming`]'s, 2.0 s.
     pub fence_after: Duration,
-    /// Whether it says goodbye when it stops, so that others take over at once. Not where all
-    /// bricks stop together: who goes first would have to be brought up to date. Default true.
+    /// Whether a stopping brick tells the namespace, so that other replicas take over at once. Turn it off if all
+    /// bricks stop together, or the first to stop needs a resync. Default true.
     pub farewell: bool,
     /// What was acknowledged is made durable at least this often. Default 2 s.
     pub commit_interval: Duration,
     /// After so long, `salvage` finds what is durable without the journal too. Default 1 min.
     pub write_back_interval: Duration,
-    /// Writes from this size on go along the chain while they are received, and are written by all members at the same time, in bytes.
-    /// Smaller ones are written by the head, then sent by it to each member. Default 64 KiB.
+    /// Writes of at least this many bytes use cut-through, and all replicas prepare them at the same time. The head
+    /// prepares smaller ones before it forwards them. Default 64 KiB.
     pub cut_through_bytes: usize,
-    /// What this brick sends to bring other members up to date in the background, in bytes a
-    /// second at most. Default 64 MiB/s: about half of a gigabit link.
+    /// The rate limit of resync, in bytes per second. Default 64 MiB/s: about half of a gigabit link.
     pub copy_bytes_per_second: u64,
     /// Every block is read against its checksum once in this time. Default 7 days.
     pub scrub_period: Duration,
     /// The scrubber reads at most so many bytes a second. Default 20 MB/s.
     pub scrub_bytes_per_second: u64,
-    /// The names of files that are new here are noted for `salvage` this often. Default 10 s.
+    /// How often the brick fetches the paths of new files for `salvage`. Default 10 s.
     pub names_pause: Duration,
-    /// All names are noted anew this often. Default 1 day.
+    /// How often it fetches all paths. Default 1 day.
     pub names_period: Duration,
     /// Numbers the store works by.
     pub limits: Limits,
@@ -96,63 +94,62 @@ impl Config {
     }
 }
 
-/// Longest wait for another brick's answer; ends earlier when the chain changes, as it does when that one is gone. What is given up
-/// comes again, and would only make the queue of a slow link longer.
+/// The deadline of a request to another brick. A change of the chain ends the wait earlier. A shorter deadline would
+/// add retries to the queue of a slow link.
 pub const PEER_DEADLINE: Duration = Duration::from_secs(45);
-/// The same for one that is only being brought up to date: changes can do without it.
+/// The same for a syncing replica, which writes do not need.
 pub const SYNCING_DEADLINE: Duration = Duration::from_secs(10);
-/// Longest time that a head passes a write on while it comes: there is time left to fan it out before its client tries again.
-pub const FEED_DEADLINE: Duration = Duration::from_secs(5);
-/// A call to another brick that waits longer makes it doubted, see [`crate::chain::reach`].
+/// How long a head pipelines an arriving payload. It leaves time to send the payload directly before the client
+/// retries.
+pub const PIPELINE_DEADLINE: Duration = Duration::from_secs(5);
+/// A brick becomes [suspect](crate::cluster::reachability) when a request to it waits longer.
 pub const PEER_PATIENCE: Duration = Duration::from_millis(500);
-/// The namespace is told of bricks that are away no more often than this.
+/// The least time between two reports of suspect bricks.
 pub const SUSPECT_AGAIN: Duration = Duration::from_millis(200);
 /// Longest wait for one answer of the namespace.
 pub const NAMESPACE_DEADLINE: Duration = Duration::from_secs(1);
-/// A brick whose commits have been refused for want of room for so long leaves its chains to others.
+/// A brick reports itself failed after a full disk has blocked its commits for this long.
 pub const REFUSED_FOR: Duration = Duration::from_secs(2);
-/// A brick whose disk has left something unanswered for so long, and answered nothing else, leaves its chains to others. Longer than
-/// a disk of today needs for anything while it works, and than most controllers need to reset one.
+/// A brick reports itself failed after its disk has completed no request for this long. Most controllers reset a disk
+/// in less.
 pub const SILENT_FOR: Duration = Duration::from_secs(8);
-/// Longest wait to be let in by the namespace.
+/// The deadline of a registration.
 pub const REGISTER_DEADLINE: Duration = Duration::from_secs(11);
-/// Longest wait to get at a chunk that others are changing.
-pub const GATE_DEADLINE: Duration = Duration::from_secs(15);
+/// The longest wait for a chunk lock.
+pub const LOCK_DEADLINE: Duration = Duration::from_secs(15);
 /// Jobs that wait for a thread of a brick; more are refused as busy.
 pub const POOL_JOBS: usize = 8192;
-/// Chunks whose copies may differ and are to be levelled; beyond that whole chains are
-/// compared anew.
-pub const PENDING_CHUNKS: usize = 16_384;
-/// Chunks for which recent writers are remembered in memory, and how many each.
-pub const WRITER_CHUNKS: usize = 16_384;
-/// See [`WRITER_CHUNKS`].
-pub const WRITERS_A_CHUNK: usize = 16;
-/// Answers beyond those that are kept since their calls may come once more: some 20 MB.
-pub const ANSWERS_ASIDE: usize = 100_000;
-/// Sessions whose answered calls are remembered.
-pub const WRITER_SESSIONS: usize = 4096;
-/// Chunks of which a member does not know whether all have its version; beyond that it
-/// compares the chain anew.
-pub const MARKED_CHUNKS: usize = 65_536;
-/// Marks a member asks its head about at a time.
-pub const MARKS_A_CALL: usize = 1024;
-/// The last chunks that were copied are known: so many at least, and twice that at most.
+/// The most divergent chunks that a brick tracks. Beyond that it peers again.
+pub const DIVERGENT_CHUNKS: usize = 16_384;
+/// The most chunks for which a brick keeps recent replies.
+pub const REPLY_CHUNKS: usize = 16_384;
+/// The most replies that it keeps with each chunk.
+pub const REPLIES_A_CHUNK: usize = 16;
+/// The most evicted replies that it keeps because their requests may be retried: about 20 MB.
+pub const REPLIES_ASIDE: usize = 100_000;
+/// The most sessions for which it knows the lowest unanswered request.
+pub const REPLY_SESSIONS: usize = 4096;
+/// The most pending versions that a replica tracks. Beyond that it peers again.
+pub const PENDING_CHUNKS: usize = 65_536;
+/// The most chunks in one version query.
+pub const VERSIONS_A_QUERY: usize = 1024;
+/// A brick remembers at least this many copied chunks, and at most twice as many.
 pub const COPIED_CHUNKS: usize = 65_536;
-/// Changes of which it is known which bytes they wrote, for members that miss them: 59 MB, and up to 52 more if each is of another chunk.
-pub const TRAIL_STEPS: usize = 1 << 19;
-/// While no member is away they are known for so long: one that is given up may have lost what it took since its last commit.
-pub const TRAILS_KEPT: Duration = Duration::from_secs(10);
-/// Copies that others send whole at the same time, and for how long one is kept after its last part: on a full brick overwrites may wait for its blocks.
+/// The most entries of the dirty-range log: 59 MB, and up to 52 MB more if each is of another chunk.
+pub const DIRTY_RANGES: usize = 1 << 19;
+/// How long entries are kept while all replicas serve. A replica that dies may lose all writes since its last commit.
+pub const DIRTY_RANGES_KEPT: Duration = Duration::from_secs(10);
+/// The most chunks for which a replica holds an incomplete patch.
 pub const STAGED_CHUNKS: usize = 64;
-/// See [`STAGED_CHUNKS`].
+/// How long it holds one after its last part. On a full brick, overwrites may wait for those blocks.
 pub const STAGED_FOR: Duration = Duration::from_secs(20);
-/// A member that is given several chunks in one call begins none after so long: the head waits for [`SYNCING_DEADLINE`].
+/// A replica starts no further chunk of a batch after this long, because the head waits only for [`SYNCING_DEADLINE`].
 pub const PATCHING_FOR: Duration = Duration::from_secs(2);
 /// Most chunks of one listing.
 pub const LIST_MAX: u32 = 4096;
-/// Chunks a trim takes at a time.
+/// The chunks that a truncation lists at a time.
 pub const TRIM_PAGE: usize = 256;
-/// Chains of one brick that are compared at the same time.
-pub const COMPARISONS: usize = 3;
+/// The most chains in which a brick peers at the same time.
+pub const PEERING_CHAINS: usize = 3;
 /// Wait before something that failed in the background is tried again.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(200);

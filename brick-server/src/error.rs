@@ -1,9 +1,9 @@
-//! The room's error, and what callers are told.
+//! The crate's error, and the conversions to a wire status.
 
 use std::path::PathBuf;
 
 use wire::id::BrickId;
-use wire::net::NetError;
+use wire::net::{CallError, NetError};
 use wire::status::{FsError, Status};
 
 use crate::config::SILENT_FOR;
@@ -48,13 +48,13 @@ pub enum Error {
     /// What was acknowledged could not be made durable when stopping.
     #[error("the last commit failed: {0}")]
     Commit(StoreError),
-    /// A call that was given up still runs; the directory is free when it ends.
+    /// An abandoned request still runs. The directory is released when it ends.
     #[error("brick {0} is still held by a call that does not end")]
     Lingering(BrickId),
 }
 
 impl Error {
-    /// Whether nothing that may happen to a disk or to another process makes the directory one that this process can serve.
+    /// Whether a retry cannot help, whatever happens to the disk or to other processes.
     pub fn lasts(&self) -> bool {
         use DirError as D;
         let dir = |error: &D| {
@@ -75,7 +75,7 @@ impl Error {
     }
 }
 
-/// What a caller is told of a failure of the store.
+/// The status for an error of the store.
 pub fn status_of(error: &StoreError) -> Status {
     match error {
         StoreError::NoSpace => Status::Fs(FsError::NoSpace),
@@ -84,5 +84,13 @@ pub fn status_of(error: &StoreError) -> Status {
         StoreError::Version(version) => Status::Behind(*version),
         StoreError::Range => Status::Malformed,
         StoreError::Failed(_) => Status::DiskFailed,
+    }
+}
+
+/// The status for a failed request to another replica. Only filesystem errors are final.
+pub fn status_of_call(error: &CallError) -> Status {
+    match error {
+        CallError::Status(Status::Fs(fs)) => Status::Fs(*fs),
+        _ => Status::Busy,
     }
 }

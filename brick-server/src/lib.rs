@@ -1,38 +1,50 @@
-//! The data service: bricks, which hold chunks, and the chains they form.
+//! The data service: bricks store chunks and replicate them in chains.
 //!
-//! ```text
-//! server ──> ops (one verb a file) ──> store   chunks on one disk, crash-safe, checksummed
-//!     background (one loop a file)  ──> chain   who may do what, by the map alone
-//! ```
+//! Each module imports only modules below it in this table. It holds the state, the RPC handlers and the loops of one
+//! concept.
 //!
-//! 1. What a commit acknowledged is on stable storage (see [`store`]).
-//! 2. Serving members of a chain never hold different bytes for one version, and a change is
-//!    acknowledged when all of them have it (`writers_race_and_copies_agree`).
-//! 3. No read returns bytes that fail their checksum (`a_flipped_byte_is_repaired`), or a
-//!    version older than one acknowledged before (`a_restarted_member_catches_up_before_it_reads`).
-//! 4. A session on the block list changes nothing (`a_blocked_session_changes_nothing`).
-//! 5. A brick whose disk failed serves again, in a new life, when its disk does (see [`keeper`]).
+//! | Module | Concept |
+//! |---|---|
+//! | `supervisor`, `opening`, `server` | the bricks of one process, from opening to failure and reopening |
+//! | `brick` | one incarnation: it connects the modules below and routes requests |
+//! | `write`, `truncate` | writes, clones and cut-through; chunk truncation |
+//! | `resync` | peering, resync and reconciliation |
+//! | `read` | reads, listings and version queries |
+//! | `repair` | corrupt blocks, scrub, handoff and the paths for salvage |
+//! | `cluster` | the map, fencing, heartbeats and requests to peers |
+//! | `disk` | disk threads, the committer and chunk locks |
+//! | [`store`] | crash-safe, checksummed chunks on one disk |
 //!
-//! Not here: names, files, who is alive, which brick belongs to which chain. A brick knows
-//! its directory and the map.
+//! 1. A committed write is on stable storage (see [`store`]).
+//! 2. Serving replicas never show different bytes for one version. A write is acknowledged when all of them have it
+//!    (`writers_race_and_copies_agree`).
+//! 3. No read returns bytes that fail their checksum (`a_flipped_byte_is_repaired`), or an older version than one that
+//!    was acknowledged before (`a_restarted_member_catches_up_before_it_reads`).
+//! 4. An ended session changes nothing (`a_blocked_session_changes_nothing`).
+//! 5. A brick whose disk has failed serves again, as a new incarnation, when the disk works.
+//!
+//! This crate knows nothing of directories, file attributes or leases. The namespace decides which bricks are alive and
+//! which form a chain.
 
-mod background;
 mod brick;
-mod chain;
+mod cluster;
 mod config;
+mod disk;
 mod error;
-mod keeper;
-mod maps;
-mod memory;
 mod metrics;
-mod namespace;
+mod mutex;
 mod opening;
-mod ops;
-mod pool;
+mod rate_limit;
+mod read;
+mod repair;
+mod resync;
 mod server;
 #[cfg(test)]
 mod sim;
 pub mod store;
+mod supervisor;
+mod truncate;
+mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -48,17 +60,18 @@ use wire::meta::{BrickRegistration, BrickReport};
 use wire::net::{Endpoint, Net, Service, Serving, typed::Typed};
 use wire::status::Status;
 
-use brick::{Brick, lock};
+use brick::Brick;
 pub use config::Config;
 pub use error::Error;
-use keeper::Keeper;
-pub use keeper::Pauses;
 use metrics::Metrics;
 pub use metrics::Snapshot;
+use mutex::lock;
 use opening::{Opening, Openings};
-use server::{Seat, Server};
+use server::{BrickState, Server};
 use store::dir;
 pub use store::salvage::salvage;
+pub use supervisor::Pauses;
+use supervisor::Supervisor;
 
 /// How long calls under way may take to end when a server stops.
 const DRAIN: Duration = Duration::from_secs(3);
@@ -94,16 +107,16 @@ pub struct Running {
     net: Net,
     listen: Endpoint,
     cluster: ClusterId,
-    kept: Mutex<Kept>,
+    supervised: Mutex<Supervised>,
 }
 
-/// The bricks of a server that have a keeper.
+/// The bricks of a server that have a supervisor.
 #[derive(Default)]
-struct Kept {
+struct Supervised {
     metrics: Vec<(BrickId, Arc<Metrics>)>,
-    /// One for each keeper.
+    /// One for each supervisor.
     stops: BTreeMap<BrickId, watch::Sender<bool>>,
-    keepers: JoinSet<Result<(), Error>>,
+    supervisors: JoinSet<Result<(), Error>>,
     /// Those that were not open in time when the server started.
     openings: BTreeMap<BrickId, Opening>,
 }
@@ -136,14 +149,14 @@ pub async fn start_all(configs: Vec<Config>, net: Net) -> Result<(Running, Vec<(
         let twice = Error::Twice { brick: config.brick, dir: config.dir.clone() };
         (config, twice)
     }));
-    let mut noted = Vec::new();
+    let mut recorded = Vec::new();
     for (config, open) in opened {
-        match open.note_life().await {
-            Ok(life) => noted.push((config, life)),
+        match open.record_incarnation().await {
+            Ok(incarnation) => recorded.push((config, incarnation)),
             Err(error) => refused.push((config, error)),
         }
     }
-    if noted.is_empty() {
+    if recorded.is_empty() {
         let mut refused = refused.into_iter();
         let first = refused.next().map_or(Error::Config, |(_, error)| error);
         for (config, error) in refused {
@@ -154,20 +167,20 @@ pub async fn start_all(configs: Vec<Config>, net: Net) -> Result<(Running, Vec<(
     // Bricks must know where they answer before they exist, so the listener comes first.
     let handler = Typed::<BrickProtocol, _>::handler(server.clone());
     let serving = net.serve(&listen, Service::Brick, handler).await?;
-    let running = Running { serving, server, net, listen, cluster, kept: Mutex::default() };
-    for (config, life) in noted {
-        running.keep(config, life)?;
+    let running = Running { serving, server, net, listen, cluster, supervised: Mutex::default() };
+    for (config, incarnation) in recorded {
+        running.supervise(config, incarnation)?;
     }
     for opening in slow {
         let config = opening.config.clone();
         let slow = Error::Slow { dir: config.dir.clone() };
-        lock(&running.kept).openings.insert(config.brick, opening);
+        lock(&running.supervised).openings.insert(config.brick, opening);
         refused.push((config, slow));
     }
     for (config, error) in &refused {
         if !matches!(error, Error::Twice { .. }) {
             let report = BrickReport { failed: Some(error.to_string()), ..BrickReport::default() };
-            running.server.seat(config.brick, Seat::Failed(report));
+            running.server.set_state(config.brick, BrickState::Failed(report));
         }
     }
     Ok((running, refused))
@@ -182,25 +195,28 @@ impl Running {
         if config.listen != self.listen || config.cluster != self.cluster {
             return Err(Error::Config);
         }
-        if lock(&self.kept).stops.contains_key(&config.brick) {
+        if lock(&self.supervised).stops.contains_key(&config.brick) {
             return Err(Error::Twice { brick: config.brick, dir: config.dir });
         }
-        let begun =
-            lock(&self.kept).openings.remove(&config.brick).filter(|begun| begun.config.dir == config.dir);
+        let begun = lock(&self.supervised)
+            .openings
+            .remove(&config.brick)
+            .filter(|begun| begun.config.dir == config.dir);
         let opened = begun.unwrap_or_else(|| Opening::begin(config.clone())).end().await?;
-        let life = opened.note_life().await?;
-        self.keep(config, life)
+        let incarnation = opened.record_incarnation().await?;
+        self.supervise(config, incarnation)
     }
 
-    /// Gives a brick into the care of a keeper.
-    fn keep(&self, config: Config, life: keeper::Noted) -> Result<(), Error> {
-        let keeper = Keeper::new(config, self.net.clone(), self.serving.endpoint(), self.server.clone());
-        let life = keeper.begin(life)?;
+    /// Starts a brick under a supervisor.
+    fn supervise(&self, config: Config, incarnation: supervisor::Recorded) -> Result<(), Error> {
+        let supervisor =
+            Supervisor::new(config, self.net.clone(), self.serving.endpoint(), self.server.clone());
+        let incarnation = supervisor.begin(incarnation)?;
         let (stop, stopped) = watch::channel(false);
-        let mut kept = lock(&self.kept);
-        kept.metrics.push((keeper.brick(), keeper.metrics()));
-        kept.stops.insert(keeper.brick(), stop);
-        kept.keepers.spawn(keeper.run(life, stopped));
+        let mut supervised = lock(&self.supervised);
+        supervised.metrics.push((supervisor.brick(), supervisor.metrics()));
+        supervised.stops.insert(supervisor.brick(), stop);
+        supervised.supervisors.spawn(supervisor.run(incarnation, stopped));
         Ok(())
     }
 
@@ -211,39 +227,40 @@ impl Running {
 
     /// What each that is open says of itself to the namespace.
     pub fn registrations(&self) -> Vec<BrickRegistration> {
-        self.server.open().iter().map(|brick| brick.registration()).collect()
+        self.server.open().iter().map(|brick| brick.cluster.registration.clone()).collect()
     }
 
     /// How each is.
     pub fn reports(&self) -> Vec<(BrickId, BrickReport)> {
-        let report = |(id, seat)| match seat {
-            Seat::Open(brick) => Some((id, brick.report())),
-            Seat::Failed(report) => Some((id, report)),
-            Seat::Away => None,
+        let report = |(id, state)| match state {
+            BrickState::Open(brick) => Some((id, brick.report())),
+            BrickState::Failed(report) => Some((id, report)),
+            BrickState::Down => None,
         };
-        self.server.seats().into_iter().filter_map(report).collect()
+        self.server.states().into_iter().filter_map(report).collect()
     }
 
     /// What each has counted.
     pub fn metrics(&self) -> Vec<(BrickId, Snapshot)> {
-        lock(&self.kept).metrics.iter().map(|(brick, metrics)| (*brick, metrics.snapshot())).collect()
+        lock(&self.supervised).metrics.iter().map(|(brick, metrics)| (*brick, metrics.snapshot())).collect()
     }
 
     /// The newest map any of them has.
     pub fn map(&self) -> Option<Arc<ClusterMap>> {
-        self.server.open().iter().map(|brick| brick.map()).max_by_key(|map| map.epoch)
+        self.server.open().iter().map(|brick| brick.cluster.map()).max_by_key(|map| map.epoch)
     }
 
-    /// Those that the namespace does not let in, why, and for how long it has said so.
+    /// The bricks that the namespace rejects, with the reason and its age.
     pub fn refusals(&self) -> Vec<(BrickId, Status, Duration)> {
-        let refused = |brick: &Arc<Brick>| brick.refusal().map(|(why, since)| (brick.id, why, since));
+        let refused =
+            |brick: &Arc<Brick>| brick.cluster.rejection().map(|(why, since)| (brick.cluster.id, why, since));
         self.server.open().iter().filter_map(refused).collect()
     }
 
     /// Serves a brick no more, for good, and gives its directory free; the others go on. What becomes of it is told by
     /// [`Running::stop`].
     pub async fn close(&self, brick: BrickId) {
-        let stop = lock(&self.kept).stops.remove(&brick);
+        let stop = lock(&self.supervised).stops.remove(&brick);
         if let Some(stop) = stop {
             // The receiver may be gone.
             let _ = stop.send(true);
@@ -273,21 +290,21 @@ impl Running {
 
     async fn end(self, patience: Duration, crash: bool) -> Result<(), Error> {
         for brick in self.server.open() {
-            brick.reach.rest();
+            brick.cluster.reachability.stop();
             if crash {
-                brick.store.fail("crashed on purpose".to_owned());
+                brick.disk.store.fail("crashed on purpose".to_owned());
             } else if brick.config.farewell {
-                brick.say_goodbye().await;
+                brick.cluster.say_goodbye().await;
             }
         }
         self.serving.stop(patience).await;
-        let mut kept = self.kept.into_inner().unwrap_or_else(PoisonError::into_inner);
-        for stop in kept.stops.values() {
+        let mut supervised = self.supervised.into_inner().unwrap_or_else(PoisonError::into_inner);
+        for stop in supervised.stops.values() {
             // The receiver may be gone.
             let _ = stop.send(true);
         }
         let mut done = Ok(());
-        while let Some(ended) = kept.keepers.join_next().await {
+        while let Some(ended) = supervised.supervisors.join_next().await {
             if let Err(error) = ended.unwrap_or_else(|e| Err(Error::Thread(std::io::Error::other(e)))) {
                 done = Err(error);
             }

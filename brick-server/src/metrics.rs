@@ -1,4 +1,4 @@
-//! What a brick counts. Names that outsiders see are made of these where they are exported.
+//! The counters of a brick. Exported metric names are derived from these field names.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -49,22 +49,21 @@ counters! {
     reads,
     /// Bytes of them.
     read_bytes,
-    /// Reads that met a change of which it was not known whether all members have it, after
-    /// the head was asked.
+    /// Reads whose pending version was still unconfirmed after a version query.
     unsettled_reads,
-    /// Changes acknowledged as head.
+    /// Writes acknowledged as head.
     changes,
     /// Payload bytes of them.
     change_bytes,
-    /// Changes taken over from a head.
+    /// Forwarded writes that this replica applied.
     forwards,
-    /// Bytes that came along the chain ahead of their changes.
+    /// Bytes of pipelined payloads received.
     fed_bytes,
     /// Segments in which they came.
     fed_segments,
-    /// Changes from a head that found their bytes here.
+    /// Forwarded writes that found their pipelined payload.
     fed_forwards,
-    /// Calls handed on for clients that can't reach another brick.
+    /// Requests relayed for clients that cannot reach another brick.
     relayed,
     /// Commits asked for by callers.
     commits,
@@ -72,14 +71,13 @@ counters! {
     group_commits,
     /// Blocks found to fail their checksum.
     corrupt_blocks,
-    /// Blocks put right from another member.
+    /// Blocks repaired from another replica.
     repaired_blocks,
-    /// Chunks taken over from another member.
+    /// Chunks fetched from another replica.
     pulled_chunks,
-    /// Bytes of chunks, and of their digests, that travelled between members to make copies equal, counted by who
-    /// asked for it.
+    /// Bytes of data and digests that reconciliation transferred, counted by the brick that drove it.
     resync_bytes,
-    /// Chunks given to another member.
+    /// Chunks given to another replica.
     pushed_chunks,
     /// Chunks removed because the rest of the chain does not have them.
     dropped_chunks,

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::{Config, SILENT_FOR};
 use crate::error::Error;
-use crate::keeper::{self, Opened};
+use crate::supervisor::{self, Opened};
 
 /// A brick that is being opened.
 pub struct Opening {
@@ -37,13 +37,10 @@ impl Opening {
     /// Begins to open a brick.
     pub fn begin(config: Config) -> Opening {
         let opened = config.clone();
-        Opening { config, task: tokio::spawn(async move { keeper::open(&opened).await }) }
+        Opening { config, task: tokio::spawn(async move { supervisor::open(&opened).await }) }
     }
 
-    /// Returns when it is open.
-    ///
-    /// # Errors
-    /// See [`keeper::open`].
+    /// Waits until the brick is open. The errors are those of [`supervisor::open`].
     pub async fn end(self) -> Result<Opened, Error> {
         flat(self.task.await)
     }

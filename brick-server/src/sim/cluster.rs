@@ -20,14 +20,15 @@ use wire::net::{
 };
 use wire::status::Status;
 
-use crate::background::{self, commit::Committer};
-use crate::brick::{Brick, Parts, lock};
-use crate::chain::trails::Trails;
-use crate::config::{Config, TRAIL_STEPS};
+use crate::brick::{Brick, Parts};
+use crate::config::{Config, DIRTY_RANGES};
+use crate::disk::commit::Committer;
+use crate::disk::locks::ChunkLocks;
+use crate::disk::pool::Pool;
 use crate::metrics::Metrics;
-use crate::namespace::Namespaces;
-use crate::pool::Pool;
-use crate::server::{Seat, Server};
+use crate::mutex::lock;
+use crate::resync::dirty_ranges::DirtyRangeLog;
+use crate::server::{BrickState, Server};
 use crate::sim::clients::{CHUNKS, CLIENTS, Client, Shared};
 use crate::sim::cutter::Cutter;
 use crate::sim::namespace::{CHAIN, SimNamespace};
@@ -174,7 +175,7 @@ impl Cluster {
         let dynamic: Arc<dyn ChunkStore> = store.clone();
         let (for_pool, for_commits) = (world.clone(), world.clone());
         let config = config(number, self.namespace_at);
-        let brick = Arc::new(Brick::new(Parts {
+        let disk = crate::disk::Disk {
             committer: Committer::simulated(
                 dynamic.clone(),
                 metrics.clone(),
@@ -182,27 +183,29 @@ impl Cluster {
                 move || for_commits.disk_delay(id) + for_commits.dice.ms(1, 10),
             ),
             pool: Pool::simulated(move || for_pool.disk_delay(id)),
-            namespaces: Namespaces::new(vec![self.namespace_at]),
+            store: dynamic,
+            locks: ChunkLocks::default(),
+            directory: None,
+        };
+        let brick = Arc::new(Brick::new(Parts {
+            disk,
             boot,
-            lives: None,
-            seen: None,
-            trails: Trails::new(TRAIL_STEPS),
+            saved_map: None,
+            dirty_ranges: DirtyRangeLog::new(DIRTY_RANGES),
             net,
             store_id: StoreId([number as u8 + 1; 16]),
-            held: None,
-            store: dynamic,
             metrics,
             endpoint,
             config,
         }));
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
-        for work in background::loops(&brick, &stopped) {
+        for work in brick.loops(&stopped) {
             tasks.spawn(process.clone().subject(work));
         }
         if let Ok(mut server) = door.server.write() {
-            let answering = Server::new([brick.id]);
-            answering.seat(brick.id, Seat::Open(brick.clone()));
+            let answering = Server::new([id]);
+            answering.set_state(id, BrickState::Open(brick.clone()));
             *server = Some(Arc::new(answering));
         }
         self.running.insert(number, Running { brick, store, process, tasks, serving, _stop: stop });
@@ -329,8 +332,8 @@ impl Cluster {
         let mut copies = Vec::new();
         for member in chain.serving() {
             let Some(life) = self.running.get(&member.0) else { return Some(format!("{member} is down")) };
-            if !life.brick.is_sure() || life.brick.map().epoch != map.epoch {
-                return Some(format!("{member} is not sure: {:?}", life.brick.standings()));
+            if !life.brick.cluster.is_peered() || life.brick.cluster.map().epoch != map.epoch {
+                return Some(format!("{member} has not peered: {:?}", life.brick.cluster.states()));
             }
             copies.push(life.store.contents());
         }

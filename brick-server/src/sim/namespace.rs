@@ -17,7 +17,7 @@ use wire::meta::{
 use wire::net::{BoxFuture, Peer, TypedHandler};
 use wire::status::Status;
 
-use crate::brick::lock;
+use crate::mutex::lock;
 use crate::sim::world::World;
 
 /// A brick not heard for so long is dead.
@@ -216,8 +216,8 @@ impl SimNamespace {
             }),
             Some(_) => {}
         }
-        let began_anew = before_boot.is_some_and(|before| before != boot);
-        if began_anew
+        let has_restarted = before_boot.is_some_and(|before| before != boot);
+        if has_restarted
             && lock(&self.map).chains.get(&CHAIN).and_then(|c| c.state_of(id)) == Some(MemberState::Serving)
         {
             self.world.loss_shows();
@@ -225,7 +225,7 @@ impl SimNamespace {
         ClusterReply::Map(self.map())
     }
 
-    /// Who lived on while this brick began anew.
+    /// Who lived on while this brick restarted.
     fn stayed(&self, id: BrickId) -> BTreeSet<BrickId> {
         let Some(ended) = self.world.life(id).and_then(|life| life.last_end) else { return BTreeSet::new() };
         let map = lock(&self.map);

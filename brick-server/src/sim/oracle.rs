@@ -8,7 +8,7 @@ use wire::chunk::ChunkKey;
 use wire::durability::Holders;
 use wire::id::BrickId;
 
-use crate::brick::lock;
+use crate::mutex::lock;
 use crate::sim::world::World;
 
 /// A cell: its chunk and its place there.
@@ -38,7 +38,7 @@ struct Cell {
     forbidden: BTreeMap<u64, &'static str>,
     /// The last value seen, and how many crashes there had been.
     seen: Option<(u64, u64)>,
-    /// What each version showed under each head, since the last crash. A head may number a copy anew to level a member that is
+    /// What each version showed under each head, since the last crash. A head may renumber a copy to level a member that is
     /// being brought up to date; a successor that does not know gives that number once more.
     versions: BTreeMap<(u64, u64), u64>,
     versions_of: u64,

@@ -8,7 +8,7 @@ use wire::brick::{Change, Extent, LostBlock, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
-use crate::brick::lock;
+use crate::mutex::lock;
 use crate::sim::world::World;
 use crate::store::{
     ChunkStore, Header, PIECE_BYTES, PieceDigest, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use wire::id::{BootId, BrickId, NodeId};
 use wire::net::{Fate, Identity, Weather};
 
-use crate::brick::lock;
+use crate::mutex::lock;
 
 /// Numbers from a seed: SplitMix64.
 #[derive(Debug)]

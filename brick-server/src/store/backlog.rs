@@ -1,6 +1,6 @@
 //! What the journal tells and the index does not have yet: in memory, in front of the index.
 //!
-//! It is handed over when it has grown, and before the journal is begun anew. On a disk that somebody else has filled the index can't
+//! It is handed over when it has grown, and before the journal is restarted. On a disk that somebody else has filled the index can't
 //! take it. Then it stays, and a [summary](super::summary) of it stands in for the journal that is given up.
 //!
 //! 1. Together with the index it answers as an index would that had every change (`backlog_and_index_are_one`).

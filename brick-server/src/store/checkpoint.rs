@@ -1,5 +1,5 @@
 //! Checkpoint: everything the journal tells is brought to where it belongs, so that the journal can
-//! be begun anew.
+//! be restarted.
 //!
 //! 1. The order is: held data to the data files, flushed; owners to their table, flushed; the backlog to the index, and
 //!    what is left of it to a summary; and only then the other segment is begun (`crashes_keep_what_was_committed`).

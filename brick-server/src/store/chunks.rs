@@ -268,7 +268,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
 
     fn renew_names(&self, step: Renewal<'_>) -> Result<(), StoreError> {
         self.check()?;
-        self.hints.renew(step).map_err(|e| self.disk_failed("noting names anew", &e))
+        self.hints.renew(step).map_err(|e| self.disk_failed("noting names again", &e))
     }
 
     fn records(&self) -> u64 {

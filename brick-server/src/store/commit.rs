@@ -51,7 +51,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let rounds = if lock(&self.overlay).frozen.is_some() { 2 } else { 1 };
         for _ in 0..rounds {
             let Some(generation) = lock(&self.overlay).freeze() else { return Ok(()) };
-            // Before it is logged: should the journal be begun anew in the middle of it, the table
+            // Before it is logged: should the journal be restarted in the middle of it, the table
             // has them. An owner whose block does not hold what it says is none.
             self.describe(&generation);
             self.log_generation(&mut journal, &generation)?;

@@ -6,7 +6,7 @@
 //! In a path, backslash and line feed are written `\\` and `\n`; other bytes are as they are. The last line of
 //! an inode counts; a line whose checksum is wrong does not.
 //!
-//! 1. What is written anew beside the file (`hints.new`) takes its place when all of it is durable, with what was
+//! 1. What is rewritten beside the file (`hints.new`) takes its place when all of it is durable, with what was
 //!    noted meanwhile (`names_noted_while_all_are_renewed_stay`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use super::silence::Silence;
 pub const HINTS_FILE: &str = "hints";
 /// What is to become it.
 const NEW_FILE: &str = "hints.new";
-/// Files that are remembered to have come; more are found when all names are noted anew.
+/// Files that are remembered to have come; more are found when all names are noted again.
 const NAMELESS: usize = 65_536;
 
 /// See [`super::ChunkStore::renew_names`].
@@ -157,7 +157,7 @@ impl Hints {
         files.next.as_mut().map_or(Ok(()), |next| append(next, &text))
     }
 
-    /// A step of noting all names anew.
+    /// A step of noting all names again.
     ///
     /// # Errors
     /// What the operating system says; the names of before stay.
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(read(&dir.path().join("none")).unwrap(), BTreeMap::new());
     }
 
-    /// All names anew: those of before are gone in the end and not earlier, those that came meanwhile stay.
+    /// All names again: those of before are gone in the end and not earlier, those that came meanwhile stay.
     #[test]
     fn names_noted_while_all_are_renewed_stay() {
         let dir = tempfile::tempdir().unwrap();

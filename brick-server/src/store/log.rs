@@ -38,7 +38,7 @@ pub enum LogError {
     Journal(#[from] JournalError),
     /// A part of it is gone or wrong: going on would lose what was committed.
     #[error(
-        "the journal is damaged: {0}; make the brick anew from its copies (`brickyard brick --replace` in an empty \
+        "the journal is damaged: {0}; recreate the brick from its copies (`brickyard brick --replace` in an empty \
          directory), or get the files off with `brickyard salvage`"
     )]
     Damaged(String),

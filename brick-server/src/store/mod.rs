@@ -404,7 +404,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// may not be known. After a restart, or where very many come at once, some are missing.
     fn nameless(&self, max: usize) -> Vec<Ino>;
 
-    /// A step of noting all names anew: what was noted before the first one is forgotten with the last.
+    /// A step of noting all names again: what was noted before the first one is forgotten with the last.
     ///
     /// # Errors
     /// As [`ChunkStore::note_names`].

@@ -54,7 +54,7 @@ const TABLES_PROPERTY: &str = "rocksdb.live-sst-files-size";
 pub struct RocksIndex {
     path: PathBuf,
     options: Options,
-    /// None only after it could not be opened anew.
+    /// None only after it could not be reopened.
     open: RwLock<Option<Open>>,
     silence: Silence,
 }
@@ -108,7 +108,7 @@ fn options() -> Options {
     table.set_block_cache(CACHE.get_or_init(|| Cache::new_lru_cache(CACHE_BYTES)));
     table.set_cache_index_and_filter_blocks(true);
     table.set_bloom_filter(10.0, false);
-    // In parts: filter and index of a large file fit into no shard of the cache, and would be read anew for each key.
+    // In parts: filter and index of a large file fit into no shard of the cache, and would be read again for each key.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     let mut options = Options::default();
@@ -199,7 +199,7 @@ impl RocksIndex {
         Ok(RocksIndex { path: path.to_owned(), options, open, silence: Silence::default() })
     }
 
-    /// Closes it and opens it anew; readers wait.
+    /// Closes it and reopens it; readers wait.
     fn reopen(&self, how: Opening) -> Result<(), IndexError> {
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
         *open = None;
@@ -209,7 +209,7 @@ impl RocksIndex {
 
     fn use_it<T>(&self, work: impl FnOnce(&Open) -> Result<T, IndexError>) -> Result<T, IndexError> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        work(open.as_ref().ok_or_else(|| IndexError::Failed("it could not be opened anew".to_owned()))?)
+        work(open.as_ref().ok_or_else(|| IndexError::Failed("it could not be reopened".to_owned()))?)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {

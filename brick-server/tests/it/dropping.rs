@@ -54,7 +54,7 @@ async fn with_a_write_that_failed_halfway() -> Cluster {
     cluster
 }
 
-/// The chunk is made anew, and then word of the old one comes to both members.
+/// The chunk is recreated, and then word of the old one comes to both members.
 async fn late_word_takes_nothing(cluster: &Cluster) {
     cluster.write(key(1, 0), 0, b"new").await;
     let (net, map) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
@@ -102,7 +102,7 @@ async fn nobody_can_spend_all_versions() {
     assert_eq!(cluster.write(key(1, 0), 0, b"first").await, ChunkVersion(1));
 }
 
-/// Each has freed a file that the other has not yet. A third was freed by both, and made anew on one alone: that is above the tombstone.
+/// Each has freed a file that the other has not yet. A third was freed by both, and recreated on one alone: that is above the tombstone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_head_copies_nothing_back_that_was_freed() {
     for ahead in [0, 1] {

@@ -12,7 +12,7 @@ fn hints(cluster: &Cluster, brick: u32) -> Vec<String> {
     text.lines().filter(|line| !line.is_empty()).map(|line| line[9..].to_owned()).collect()
 }
 
-/// Names of new files are noted, those of renamed ones when all are noted anew, and nothing is asked for files that
+/// Names of new files are noted, those of renamed ones when all are noted again, and nothing is asked for files that
 /// are gone or known.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bricks_learn_the_names_of_their_files() {

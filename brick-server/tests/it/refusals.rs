@@ -55,7 +55,7 @@ fn other_directories_are_refused() {
     assert_eq!(
         refusal(&dir),
         "DIR has format 2, this program knows 3 and can't convert it; read it with the brickyard that \
-         wrote it, or make the brick anew in an empty directory"
+         wrote it, or recreate the brick in an empty directory"
     );
     std::fs::write(&identity, &good).unwrap();
     for part in ["data.0", "journal.0", "journal.1", "owners.0", "index"] {
@@ -144,7 +144,7 @@ fn a_short_data_file_is_refused() {
     drop(store);
     std::fs::OpenOptions::new().write(true).open(dir.join("data.0")).unwrap().set_len(8192).unwrap();
     let refused = held.open(Limits::default()).unwrap_err();
-    let refused_as = "beyond the end of the data files: make the brick anew from its copies";
+    let refused_as = "beyond the end of the data files: recreate the brick from its copies";
     assert!(refused.to_string().contains(refused_as), "{refused}");
     // Who prints an error with its causes says nothing twice.
     assert!(std::error::Error::source(&refused).is_none());

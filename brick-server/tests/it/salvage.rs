@@ -41,7 +41,7 @@ fn noise(seed: u8, len: usize) -> Vec<u8> {
 }
 
 /// A brick with three files, one of them over two chunks with a piece changed later, and what they hold.
-/// `trimmed`: the journal was begun anew since, several times.
+/// `trimmed`: the journal was restarted since, several times.
 fn brick(dir: &Path, trimmed: bool) -> BTreeMap<PathBuf, Vec<u8>> {
     brick_server::format(dir, CLUSTER, BrickId(3)).unwrap();
     let held = Held::take(dir, CLUSTER, None).unwrap();
@@ -265,7 +265,7 @@ fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-/// A brick that was killed, and what was acknowledged of its files. The journal was begun anew `laps` times.
+/// A brick that was killed, and what was acknowledged of its files. The journal was restarted `laps` times.
 fn killed(root: &Path, seed: u64, laps: u64) -> (PathBuf, BTreeMap<PathBuf, Vec<u8>>) {
     let (alive, dir) = (root.join("alive"), root.join("brick"));
     brick_server::format(&alive, CLUSTER, BrickId(3)).unwrap();
@@ -410,7 +410,7 @@ fn a_damaged_journal_never_hides_what_is_older() {
         std::fs::remove_dir_all(dir.join("index")).unwrap();
         std::fs::create_dir(dir.join("index")).unwrap();
         assert!(told > 10 && behind > 0, "seed {seed}: {told} {behind}");
-        // What was cut or removed before the journal was begun anew only the index knew.
+        // What was cut or removed before the journal was restarted only the index knew.
         let rounds = if laps == 0 { 10 } else { 0 };
         for _ in 0..rounds {
             let (path, at, seq) = &records[records.len() - 1 - lots.below(20) as usize];
@@ -452,7 +452,7 @@ fn in_order(dirs: &[PathBuf], order: &[usize]) -> (BTreeMap<PathBuf, Vec<u8>>, R
 }
 
 /// A brick that was away changes nothing that was overwritten or cut since, whether it comes first or last; what it has of
-/// files that were shortened, removed or made anew is kept beside and named.
+/// files that were shortened, removed or recreated is kept beside and named.
 #[test]
 fn a_stale_brick_changes_nothing() {
     let root = tempfile::tempdir().unwrap();
@@ -472,13 +472,13 @@ fn a_stale_brick_changes_nothing() {
         all[0].2.remove(key(12, index), ChunkVersion(u64::MAX)).unwrap();
     }
     all[0].2.remove(key(13, 0), ChunkVersion(u64::MAX)).unwrap();
-    // Cut to nothing and written anew, by the same session and by another one.
+    // Cut to nothing and rewritten, by the same session and by another one.
     for ino in [14, 15] {
         write_on(&both, key(ino, 0), 0, &old[0][..100], 1, 25);
         all[0].2.remove(key(ino, 0), ChunkVersion(u64::MAX)).unwrap();
     }
-    write_on(&one, key(14, 0), 0, b"anew", 1, 31);
-    write_on(&one, key(15, 0), 0, b"anew", 2, 1);
+    write_on(&one, key(14, 0), 0, b"next", 1, 31);
+    write_on(&one, key(15, 0), 0, b"next", 2, 1);
     // Overwritten by another session.
     write_on(&one, key(16, 0), 0, &new, 2, 2);
     write_on(&one, key(18, 0), 0, &new, 2, 3);
@@ -500,10 +500,10 @@ fn a_stale_brick_changes_nothing() {
     assert!(at("ino-17") == Some(&old[7]) && at("ino-18") == Some(&new));
     let mut as_it_was = old[0][..100].to_vec();
     as_it_was.extend(&old[4][100..]);
-    assert!(at("ino-14") == Some(b"anew") && at("ino-14.from-brick-1") == Some(&as_it_was));
+    assert!(at("ino-14") == Some(b"next") && at("ino-14.from-brick-1") == Some(&as_it_was));
     // Here nobody can tell, and both are there.
     let both = [at("ino-15"), at("ino-15.from-brick-0").or(at("ino-15.from-brick-1"))];
-    assert!(both.contains(&Some(b"anew")) && both.iter().flatten().any(|bytes| bytes.len() == 50_000));
+    assert!(both.contains(&Some(b"next")) && both.iter().flatten().any(|bytes| bytes.len() == 50_000));
     assert!(at("ino-16") == Some(&new) && at("ino-16.from-brick-1") == Some(&old[6]));
     for report in [&report, &other] {
         for name in ["ino-12", "ino-14", "ino-15", "ino-16"] {

@@ -1,7 +1,7 @@
 //! Which of several copies of a chunk is the newest, and what is known of all of them together.
 //!
 //! A version counts the changes of a chunk on one brick. Across bricks it orders nothing by itself: a chunk that was
-//! removed and came anew begins at 1, and a head may raise a number alone and leave (`docs/internals/replication.md`).
+//! removed and was recreated begins at 1, and a head may raise a number alone and leave (`docs/internals/replication.md`).
 //! Only together with who made the last change does it tell:
 //!
 //! | the last change of both | the newer one |
@@ -94,7 +94,7 @@ pub fn places(classes: &[Class]) -> Vec<Place> {
     let mut out = vec![Place::None; classes.len()];
     living.iter().for_each(|n| out[*n] = Place::Side);
     let Some(mut first) = living.first().copied() else { return out };
-    // A later call of the same session is likelier than a higher number: the chunk came anew.
+    // A later call of the same session is likelier than a higher number: the chunk was recreated.
     for n in &living {
         let calls = (classes[first].best().and_then(|k| k.writer), classes[*n].best().and_then(|k| k.writer));
         if let (Some(now), Some(other)) = calls
@@ -141,7 +141,7 @@ mod tests {
             (one(2, 150, 6, Some((7, 20))), [Side, Main]),
             (one(2, 100, 6, Some((8, 3))), [Side, Main]),
             (one(2, 100, 6, None), [Side, Main]),
-            // One that came anew, or one whose number was raised.
+            // One that was recreated, or one whose number was raised.
             (one(2, 100, 1, Some((7, 30))), [Side, Main]),
             (one(2, 100, 1, Some((8, 30))), [Main, Side]),
             (one(2, 100, 5, Some((7, 30))), [Side, Main]),

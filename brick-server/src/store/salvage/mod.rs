@@ -148,7 +148,7 @@ pub struct Partial {
     /// Files beside it, below the output, with what other bricks have in its place: nobody can tell which is newer.
     pub kept: Vec<PathBuf>,
     /// Bricks that had a part of it and have it no more: the file was removed or shortened, or it was before it was
-    /// written anew.
+    /// rewritten.
     pub removed_on: BTreeSet<String>,
 }
 

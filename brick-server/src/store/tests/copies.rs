@@ -41,7 +41,7 @@ fn a_copy_costs_the_disk_what_differs() {
     }
 }
 
-/// It is removed, or made anew with the same version.
+/// It is removed, or recreated with the same version.
 #[test]
 fn nothing_is_kept_of_a_chunk_that_has_changed() {
     for version in [0, 1].map(ChunkVersion) {

@@ -1,0 +1,40 @@
+//! Which requests each role of certificate may send.
+
+use wire::brick::BrickRequest;
+use wire::net::Role;
+
+/// Whether `role` may send `request`.
+pub fn permitted(role: Role, request: &BrickRequest) -> bool {
+    use BrickRequest as R;
+    let anybody = matches!(role, Role::Client | Role::Admin | Role::Brick | Role::Namespace);
+    match request {
+        R::Read { .. }
+        | R::Commit
+        | R::Extents { .. }
+        | R::List { .. }
+        | R::ListFile { .. }
+        | R::LookBack { .. }
+        | R::Ping => anybody,
+        // A brick sends this as a relay, after it has checked the client's role.
+        R::Change { .. } => matches!(role, Role::Client | Role::Admin | Role::Brick),
+        // The relayed request is checked after it is decoded.
+        R::Relay { .. } => matches!(role, Role::Client | Role::Admin),
+        R::Forward { .. }
+        | R::Feed { .. }
+        | R::Patch { .. }
+        | R::Drop { .. }
+        | R::Spent { .. }
+        | R::IsBuried { .. }
+        | R::ReadCopy { .. }
+        | R::ReadLeft { .. }
+        | R::Pieces { .. }
+        | R::Digests { .. }
+        | R::Survey { .. }
+        | R::Mend { .. }
+        | R::Settled { .. } => role == Role::Brick,
+        // The head's copy wins, also if the administrator asks.
+        R::Level { .. } => matches!(role, Role::Brick | Role::Admin),
+        R::Trim { .. } | R::Files { .. } => matches!(role, Role::Namespace | Role::Admin),
+        R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
+    }
+}

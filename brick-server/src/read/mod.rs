@@ -1,0 +1,66 @@
+//! Reads and listings, and the state that decides whether a replica may show its copy of a chunk.
+//!
+//! | State | Kept by | Meaning |
+//! |---|---|---|
+//! | [`pending`] | the other replicas | The head has not confirmed this version. |
+//! | [`divergent`] | the head | The replicas of this chunk may differ. |
+//! | [`in_flight`] | the head | This session has an unfinished write. |
+
+pub mod data;
+pub mod divergent;
+pub mod in_flight;
+pub mod list;
+pub mod pending;
+pub mod stale;
+pub mod version_query;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use wire::brick::ChainRef;
+use wire::chunk::ChunkKey;
+use wire::id::{ChainId, ChunkVersion, MapEpoch};
+
+use crate::cluster::Cluster;
+use crate::disk::Disk;
+use crate::metrics::Metrics;
+use crate::mutex::lock;
+use crate::repair::Repair;
+use divergent::Divergent;
+use in_flight::InFlightWrites;
+use pending::PendingVersions;
+
+/// The state of the read path.
+pub struct Reads {
+    pub divergent: Divergent,
+    pub in_flight: InFlightWrites,
+    pending: Mutex<PendingVersions>,
+    /// For each chain, the map epoch at which its head had no unresolved write of an ended session.
+    cleared: Mutex<BTreeMap<ChainId, MapEpoch>>,
+    disk: Arc<Disk>,
+    cluster: Arc<Cluster>,
+    repair: Arc<Repair>,
+    metrics: Arc<Metrics>,
+}
+
+impl Reads {
+    pub fn new(disk: Arc<Disk>, cluster: Arc<Cluster>, repair: Arc<Repair>, metrics: Arc<Metrics>) -> Reads {
+        Reads {
+            divergent: Divergent::new(cluster.maps.clone()),
+            in_flight: InFlightWrites::default(),
+            pending: Mutex::default(),
+            cleared: Mutex::default(),
+            disk,
+            cluster,
+            repair,
+            metrics,
+        }
+    }
+
+    /// Makes readers of a chunk ask the head first whether all replicas have `version`.
+    pub fn set_pending(&self, key: ChunkKey, chain: ChainRef, version: ChunkVersion) {
+        if !lock(&self.pending).set(key, chain.id, version) {
+            self.cluster.maps.set_unpeered(chain.id);
+        }
+    }
+}

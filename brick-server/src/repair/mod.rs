@@ -1,0 +1,63 @@
+//! Protection against lost data: repair of corrupt blocks, scrub, the handoff of a drained chain, and the paths that salvage
+//! needs.
+
+pub mod blocks;
+pub mod drain;
+pub mod handoff;
+mod lost;
+pub mod paths;
+pub mod scrub;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::cluster::Cluster;
+use crate::config::Config;
+use crate::disk::Disk;
+use crate::metrics::Metrics;
+use crate::mutex::lock;
+use lost::LostBlocks;
+use scrub::Scrubber;
+
+/// The state of repair and scrub. The settings have their meaning in [`Config`].
+pub struct Repair {
+    pub scrubber: Scrubber,
+    lost: Mutex<LostBlocks>,
+    scrub_period: Duration,
+    scrub_bytes_per_second: u64,
+    copy_bytes_per_second: u64,
+    names_pause: Duration,
+    names_period: Duration,
+    disk: Arc<Disk>,
+    cluster: Arc<Cluster>,
+    metrics: Arc<Metrics>,
+}
+
+impl Repair {
+    pub fn new(config: &Config, disk: Arc<Disk>, cluster: Arc<Cluster>, metrics: Arc<Metrics>) -> Repair {
+        Repair {
+            scrubber: Scrubber::default(),
+            lost: Mutex::default(),
+            scrub_period: config.scrub_period,
+            scrub_bytes_per_second: config.scrub_bytes_per_second,
+            copy_bytes_per_second: config.copy_bytes_per_second,
+            names_pause: config.names_pause,
+            names_period: config.names_period,
+            disk,
+            cluster,
+            metrics,
+        }
+    }
+
+    /// The number of known blocks that no replica can read. Blocks on the disk.
+    pub fn lost_blocks(&self) -> u64 {
+        let chunks = lock(&self.lost).chunks();
+        for (key, version) in chunks {
+            // A chunk whose header cannot be read keeps its count.
+            if self.disk.store.chunk(key).is_ok_and(|now| now.is_none_or(|now| now.version != version)) {
+                lock(&self.lost).forget(key, version);
+            }
+        }
+        lock(&self.lost).count()
+    }
+}

@@ -1,0 +1,304 @@
+//! The scrubber verifies every block and repairs corrupt ones from a peer.
+//!
+//! Period: a round is spread over `scrub_period`. A requested round runs at the full rate and replaces a scheduled one
+//! (`a_scrub_that_is_asked_for_waits_for_no_slow_one`). Budget: `scrub_bytes_per_second`. The scrubber yields to client
+//! I/O for up to [`PATIENCE`] per [`STRETCH_BYTES`].
+//!
+//! 1. A restart delays no round, and a scheduled round resumes at its saved position
+//!    (`a_scrub_goes_on_after_a_restart`).
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use wire::brick::{BrickReply, ChainRef, ScrubReport};
+use wire::chunk::{ChunkKey, MAX_IO_BYTES};
+use wire::id::ChainId;
+use wire::status::Status;
+
+use super::Repair;
+use super::blocks::{Unanswered, repair_blocks};
+use crate::cluster::ChainView;
+use crate::error::status_of;
+use crate::mutex::lock;
+use crate::rate_limit::RateLimit;
+use crate::store::StoreError;
+use crate::store::bookmark::{self, Bookmark};
+
+/// The scrubber checks for client I/O after this many bytes.
+const STRETCH_BYTES: u32 = 4 << 20;
+/// A shorter read counts as this many bytes for that check.
+const LEAST_BYTES: u32 = 32 << 10;
+/// How often per period the position is saved: every minute of a week.
+const NOTES_A_PERIOD: u32 = 10_000;
+/// The longest wait for client I/O to pause.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// The brick is idle after this long without a request.
+const IDLE: Duration = Duration::from_millis(20);
+/// Chunks listed at a time.
+const PAGE: usize = 64;
+/// The pause before a failed round is resumed.
+const AGAIN: Duration = Duration::from_secs(60);
+
+/// The scrubber's progress, and requests for a round.
+#[derive(Debug, Default)]
+pub struct Scrubber {
+    report: Mutex<ScrubReport>,
+    /// A requested round is due or running.
+    hurried: AtomicBool,
+    wanted: Notify,
+}
+
+impl Scrubber {
+    /// The progress of the current or last round.
+    pub fn report(&self) -> ScrubReport {
+        *lock(&self.report)
+    }
+}
+
+/// Returns the scrubber's progress. With `begin` it starts a round, unless a requested one is running.
+pub fn request(repair: &Repair, begin: bool) -> BrickReply {
+    let mut report = lock(&repair.scrubber.report);
+    if begin && !(report.running && repair.scrubber.hurried.load(Ordering::Relaxed)) {
+        // The round counts as running from here on, so that the next request sees it.
+        *report = ScrubReport { running: true, rounds: report.rounds, ..ScrubReport::default() };
+        repair.scrubber.hurried.store(true, Ordering::Relaxed);
+        repair.scrubber.wanted.notify_one();
+    }
+    BrickReply::Scrub(*report)
+}
+
+/// Runs until `stop`.
+pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
+    let period = repair.scrub_period;
+    let found = repair.disk.in_directory(|dir| Ok(bookmark::read(dir))).await.unwrap_or_default();
+    // The clock may have been set back, or the period shortened.
+    let left = |found: Bookmark| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));
+    let pause = found.map_or(period, left).min(period);
+    let mut bookmark = due_in(&repair, pause, found.unwrap_or_default()).await;
+    let mut next = Instant::now() + pause;
+    loop {
+        let request = tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = repair.scrubber.wanted.notified() => true,
+            () = tokio::time::sleep_until(next) => false,
+        };
+        let hurried = repair.scrubber.hurried.load(Ordering::Relaxed);
+        if request && !hurried {
+            // The requested round has already run.
+            continue;
+        }
+        let done = tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            // A request interrupts a scheduled round and starts from the beginning.
+            () = repair.scrubber.wanted.notified(), if !hurried => {
+                repair.scrubber.wanted.notify_one();
+                continue;
+            }
+            done = round(&repair, Some(&mut bookmark).filter(|_| !hurried)) => done,
+        };
+        let pause = match done {
+            Ok(()) => {
+                // A scheduled round has already taken most of the period.
+                let pause = if hurried { period } else { period / 10 };
+                bookmark = due_in(&repair, pause, Bookmark::default()).await;
+                pause
+            }
+            Err(status) => {
+                tracing::warn!(brick = %repair.cluster.id, %status, "scrubbing was broken off and will be taken up again");
+                lock(&repair.scrubber.report).running = false;
+                AGAIN.min(period)
+            }
+        };
+        next = Instant::now() + pause;
+    }
+}
+
+/// The wall-clock time after `time`, in milliseconds since 1970.
+fn ms_in(time: Duration) -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(now.saturating_add(time).as_millis()).unwrap_or(u64::MAX)
+}
+
+async fn note(repair: &Arc<Repair>, bookmark: Bookmark) {
+    if let Err(error) = repair.disk.in_directory(move |dir| bookmark::write(dir, &bookmark)).await {
+        tracing::debug!(brick = %repair.cluster.id, %error, "after a restart the scrubber will go on from an earlier place");
+    }
+}
+
+/// Saves when the next round starts or resumes.
+async fn due_in(repair: &Arc<Repair>, pause: Duration, from: Bookmark) -> Bookmark {
+    let bookmark = Bookmark { due_ms: ms_in(pause), ..from };
+    note(repair, bookmark).await;
+    bookmark
+}
+
+/// Runs a scheduled round from `bookmark` on and updates that. Without a bookmark it runs a requested round.
+async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut Bookmark>) -> Result<(), Status> {
+    // A shared block is read once for each of its chunks, so a round can read more than the disk's used space.
+    let (hurried, total_bytes) = (bookmark.is_none(), repair.disk.bytes_by_chain().await?.values().sum());
+    let Bookmark { mut after, done_bytes, bad_chunks, lost_blocks, .. } =
+        bookmark.as_deref().copied().unwrap_or_default();
+    {
+        let mut report = lock(&repair.scrubber.report);
+        let rounds = report.rounds;
+        *report = ScrubReport { running: true, total_bytes, done_bytes, bad_chunks, lost_blocks, rounds };
+    }
+    let Repair { scrub_period, scrub_bytes_per_second, .. } = **repair;
+    let (most, evenly) = (scrub_bytes_per_second.max(1), total_bytes / scrub_period.as_secs().max(1));
+    let mut throttle = Throttle::new(if hurried { most } else { evenly.clamp(most.min(1 << 20), most) });
+    let mut noted = Instant::now();
+    loop {
+        let (page, end) = repair.disk.run(move |store| store.list(None, after, PAGE)).await?;
+        for (key, header) in page {
+            chunk(repair, key, header.chain, &mut throttle).await?;
+            after = Some(key);
+            let Some(bookmark) = bookmark.as_deref_mut() else { continue };
+            let ScrubReport { done_bytes, bad_chunks, lost_blocks, .. } = repair.scrubber.report();
+            *bookmark = Bookmark { after, done_bytes, bad_chunks, lost_blocks, ..*bookmark };
+            if noted.elapsed() >= scrub_period / NOTES_A_PERIOD {
+                note(repair, *bookmark).await;
+                noted = Instant::now();
+            }
+        }
+        if end {
+            break;
+        }
+    }
+    let mut report = lock(&repair.scrubber.report);
+    if !hurried && repair.scrubber.hurried.load(Ordering::Relaxed) {
+        // A round was just requested, and the report belongs to that one.
+        return Ok(());
+    }
+    // Both fields change under one lock.
+    report.rounds += 1;
+    report.running = false;
+    repair.scrubber.hurried.store(false, Ordering::Relaxed);
+    let ScrubReport { done_bytes, bad_chunks, lost_blocks, .. } = *report;
+    drop(report);
+    tracing::info!(brick = %repair.cluster.id, done_bytes, bad_chunks, lost_blocks, "scrubbed");
+    Ok(())
+}
+
+/// Repairs a chunk that is known to have corrupt blocks.
+async fn repair_chunk(repair: &Repair, key: ChunkKey, chain: ChainId) -> Result<(), Status> {
+    chunk(repair, key, chain, &mut Throttle::new(repair.scrub_bytes_per_second)).await
+}
+
+async fn chunk(
+    repair: &Repair,
+    key: ChunkKey,
+    chain: ChainId,
+    throttle: &mut Throttle,
+) -> Result<(), Status> {
+    let (_, extents) = repair.disk.run(move |store| store.extents(key)).await?;
+    let (mut bad, mut lost) = (0, 0);
+    for extent in extents {
+        for offset in (extent.offset..extent.end()).step_by(MAX_IO_BYTES as usize) {
+            let piece = MAX_IO_BYTES.min(extent.end() - offset);
+            throttle.give_way(repair, piece).await;
+            let chunk_lock = repair.disk.lock_shared(key).await?;
+            let found = repair.disk.try_run(move |store| store.read(key, offset, piece)).await?;
+            match found {
+                Ok(_) => {}
+                Err(StoreError::Corrupt { version, blocks, .. }) => {
+                    bad += blocks.len() as u64;
+                    let repaired = match view_of(repair, chain) {
+                        Some(view) => {
+                            repair_blocks(repair, &view, (key, version), &blocks, Unanswered::Corrupt).await
+                        }
+                        None => Err(Status::Corrupt),
+                    };
+                    match repaired {
+                        Ok(()) => {}
+                        Err(Status::Corrupt) => lost += left(repair, key, offset, piece).await?,
+                        Err(status) => {
+                            tracing::warn!(brick = %repair.cluster.id, chunk = %key, ?blocks, %status,
+                                "bad blocks could not be put right now");
+                            lost += blocks.len() as u64;
+                        }
+                    }
+                }
+                Err(error) => return Err(status_of(&error)),
+            }
+            drop(chunk_lock);
+            repair.metrics.scrubbed_bytes.add(piece.into());
+            lock(&repair.scrubber.report).done_bytes += u64::from(piece);
+            throttle.rate_limit.passed(piece.into()).await;
+        }
+    }
+    if bad > 0 {
+        let mut report = lock(&repair.scrubber.report);
+        report.bad_chunks += 1;
+        report.lost_blocks += lost;
+    }
+    Ok(())
+}
+
+/// The number of blocks in a range that are still corrupt.
+async fn left(repair: &Repair, key: ChunkKey, offset: u32, len: u32) -> Result<u64, Status> {
+    let (_, lost) = repair.disk.run(move |store| store.read_what_is_left(key, offset, len)).await?;
+    Ok(lost.len() as u64)
+}
+
+/// The current view of a chain.
+fn view_of(repair: &Repair, chain: ChainId) -> Option<ChainView> {
+    let map = repair.cluster.map();
+    let epoch = map.epoch_of(chain)?;
+    Some(ChainView { map, chain: ChainRef { id: chain, epoch } })
+}
+
+/// Limits the scrubber's rate and makes it yield to client I/O.
+struct Throttle {
+    rate_limit: RateLimit,
+    /// The bytes that it may read before it yields again.
+    left_bytes: u32,
+}
+
+impl Throttle {
+    fn new(bytes_per_second: u64) -> Throttle {
+        Throttle { rate_limit: RateLimit::new(bytes_per_second), left_bytes: 0 }
+    }
+
+    /// Called before each read.
+    async fn give_way(&mut self, repair: &Repair, bytes: u32) {
+        if self.left_bytes == 0 {
+            wait_for_others(repair).await;
+            self.left_bytes = STRETCH_BYTES;
+        }
+        self.left_bytes = self.left_bytes.saturating_sub(bytes.max(LEAST_BYTES));
+    }
+}
+
+/// Waits until the brick is idle, but at most for [`PATIENCE`].
+async fn wait_for_others(repair: &Repair) {
+    let request = || {
+        let metrics = &repair.metrics;
+        metrics.reads.get() + metrics.changes.get() + metrics.forwards.get()
+    };
+    let begun = Instant::now();
+    let mut before = request();
+    while begun.elapsed() < PATIENCE {
+        tokio::time::sleep(IDLE).await;
+        let now = request();
+        if now == before {
+            return;
+        }
+        before = now;
+    }
+}
+
+/// Verifies a whole chunk, and repairs its corrupt blocks from a peer.
+pub async fn verify(repair: &Repair, key: ChunkKey) -> Result<BrickReply, Status> {
+    let (hash, corrupt_blocks) = repair.disk.run(move |store| store.verify(key)).await?;
+    if corrupt_blocks > 0
+        && let Some(header) = repair.disk.chunk(key).await?
+    {
+        repair_chunk(repair, key, header.chain).await?;
+    }
+    Ok(BrickReply::Verified { hash, corrupt_blocks })
+}

@@ -1,0 +1,81 @@
+//! Appends the [dirty-range log](super::dirty_ranges) to [its files](trail_files) while a replica is down. Otherwise it
+//! expires entries after [`DIRTY_RANGES_KEPT`]. No write waits for this loop.
+//!
+//! 1. The log survives a restart. A kill loses the last [`BUSY_PAUSE`] of it
+//!    (`a_head_that_has_restarted_knows_what_was_written`).
+//!
+//! Period: [`BUSY_PAUSE`] while a replica is down, else [`IDLE_PAUSE`]. Budget: [`BATCH_STEPS`] entries at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use wire::id::MapEpoch;
+
+use super::Resync;
+use super::dirty_ranges::DirtyRangeLog;
+use crate::cluster::rules;
+use crate::config::{DIRTY_RANGES, DIRTY_RANGES_KEPT};
+use crate::mutex::lock;
+use crate::store::dir::Held;
+use crate::store::trail_files;
+
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+const IDLE_PAUSE: Duration = Duration::from_millis(500);
+const BATCH_STEPS: usize = 4096;
+
+/// Loads the log of earlier incarnations. Blocks on the disk.
+pub fn load(held: &Held) -> DirtyRangeLog {
+    let (mut dirty_ranges, now) = (DirtyRangeLog::new(DIRTY_RANGES), Instant::now());
+    if let Err(error) =
+        held.path().and_then(|dir| trail_files::each(dir, |step| dirty_ranges.append(step, now)))
+    {
+        tracing::info!(brick = %held.identity.brick, %error, "what others have missed will be found by comparing");
+    }
+    dirty_ranges
+}
+
+/// Runs until `stop`, and saves the remaining entries then. Call it before the brick accepts a write.
+pub fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) -> impl Future<Output = ()> {
+    // The first entry that is not in the files; `None` while there are no files.
+    let mut unwritten = Some(lock(&resync.dirty_ranges).next_number());
+    async move {
+        let (mut pause, mut has_stopped) = (BUSY_PAUSE, false);
+        while !has_stopped {
+            has_stopped = tokio::time::timeout(pause, stop.wait_for(|stop| *stop)).await.is_ok();
+            let map = resync.cluster.map();
+            if !map.chains_of(resync.cluster.id).all(rules::is_whole) {
+                unwritten = Some(write(&resync, unwritten.unwrap_or(0)).await);
+                pause = BUSY_PAUSE;
+            } else if map.epoch > MapEpoch(0) {
+                pause = IDLE_PAUSE;
+                forget_old_ones(&resync);
+                if unwritten.take().is_some()
+                    && let Err(error) = resync.disk.in_directory(trail_files::remove).await
+                {
+                    tracing::debug!(brick = %resync.cluster.id, %error, "trails of no use stay on the disk");
+                }
+            }
+        }
+    }
+}
+
+/// Saves the entries from number `from` on, and returns the next number.
+async fn write(resync: &Arc<Resync>, mut from: u64) -> u64 {
+    let end = lock(&resync.dirty_ranges).next_number();
+    while from < end {
+        let (steps, next) = lock(&resync.dirty_ranges).since(from, BATCH_STEPS);
+        if let Err(error) = resync.disk.in_directory(move |dir| trail_files::append(dir, &steps)).await {
+            tracing::debug!(brick = %resync.cluster.id, %error, "some trails will not outlast a restart");
+        }
+        from = next;
+    }
+    from
+}
+
+fn forget_old_ones(resync: &Resync) {
+    if let Some(then) = Instant::now().checked_sub(DIRTY_RANGES_KEPT) {
+        lock(&resync.dirty_ranges).forget_before(then);
+    }
+}

@@ -1,0 +1,108 @@
+//! The steps of a write that the head and the other replicas have in common.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use wire::brick::{ChainRef, Change, WriterId};
+use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
+use wire::id::ChunkVersion;
+use wire::status::Status;
+
+use super::Writes;
+use crate::cluster::ChainView;
+use crate::error::status_of;
+use crate::repair::blocks::{Unanswered, repair_blocks};
+use crate::store::{ChunkStore, Header, Prepared, StoreError, is_clone_range};
+
+/// The further commits for which an overwrite on a full brick waits before it answers "busy". The limit breaks a
+/// deadlock between two full bricks whose writes wait for each other.
+const CROWDED_ROUNDS: usize = 4;
+
+/// Rejects a change that no chunk can have with [`Status::Malformed`].
+pub fn check_range(key: ChunkKey, change: &Change, payload: &Bytes) -> Result<(), Status> {
+    let fits = match change {
+        Change::Write { offset } => {
+            !payload.is_empty()
+                && payload.len() <= MAX_IO_BYTES as usize
+                && u64::from(*offset) + payload.len() as u64 <= u64::from(MAX_CHUNK_BYTES)
+        }
+        Change::Punch { offset, len } => {
+            payload.is_empty() && u64::from(*offset) + u64::from(*len) <= u64::from(MAX_CHUNK_BYTES)
+        }
+        Change::Clone { from, offset, len } => {
+            payload.is_empty() && *from != key && is_clone_range(*offset, *len)
+        }
+    };
+    if fits { Ok(()) } else { Err(Status::Malformed) }
+}
+
+/// Prepares a write. It repairs a corrupt block that the write covers in part, and commits to free space if the disk is
+/// full.
+pub async fn prepare_with_repair(
+    writes: &Writes,
+    view: &ChainView,
+    key: ChunkKey,
+    base: ChunkVersion,
+    change: Change,
+    payload: &Bytes,
+) -> Result<Prepared, Status> {
+    let attempt = || {
+        let payload = payload.clone();
+        writes.disk.try_run(move |store| store.prepare(key, base, change, &payload))
+    };
+    match attempt().await? {
+        Err(StoreError::Corrupt { version, blocks, .. }) => {
+            repair_blocks(&writes.repair, view, (key, version), &blocks, Unanswered::Busy).await?;
+        }
+        Err(StoreError::NoSpace | StoreError::Crowded) => {
+            writes.resync.staging.drop_abandoned();
+            writes.disk.commit().await?;
+        }
+        other => return other.map_err(|e| status_of(&e)),
+    }
+    for _ in 0..CROWDED_ROUNDS {
+        match attempt().await? {
+            Err(StoreError::Crowded) => writes.disk.commit().await?,
+            other => return other.map_err(|e| status_of(&e)),
+        }
+    }
+    attempt().await?.map_err(|e| status_of(&e))
+}
+
+/// A write that is about to be published.
+#[derive(Debug)]
+pub struct Publication {
+    /// The chain.
+    pub chain: ChainRef,
+    /// The chunk.
+    pub key: ChunkKey,
+    /// The client's request.
+    pub writer: WriterId,
+    /// The copy before the write.
+    pub before: Option<Header>,
+    /// The version that it makes.
+    pub to: ChunkVersion,
+    /// The bytes that it changes.
+    pub bytes: Range<u32>,
+}
+
+/// Publishes a prepared write under the chain's epoch, and appends it to the dirty-range log.
+pub async fn publish(
+    writes: &Writes,
+    prepared: Prepared,
+    publication: Publication,
+) -> Result<Header, Status> {
+    let Publication { chain, key, writer, before, to, bytes } = publication;
+    let publish = move |store: &dyn ChunkStore| store.publish(prepared, chain.id, Some(writer), to);
+    let after = writes.cluster.run_in_epoch(chain, Some(writer.session), publish).await?;
+    writes.resync.log_dirty_range(chain.id, key, [before, Some(after)], bytes);
+    Ok(after)
+}
+
+/// The bytes that a change changes.
+pub fn range_of(change: &Change, payload: &Bytes) -> Range<u32> {
+    match *change {
+        Change::Write { offset } => offset..offset + payload.len() as u32,
+        Change::Punch { offset, len } | Change::Clone { offset, len, .. } => offset..offset + len,
+    }
+}
