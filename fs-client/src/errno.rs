@@ -71,6 +71,7 @@ fn of_rule(rule: FsError) -> Errno {
         FsError::NoLocks => Errno::NOLCK,
         FsError::Deadlock => Errno::DEADLK,
         FsError::QuotaExceeded => Errno::DQUOT,
+        FsError::TextBusy => Errno::TXTBSY,
     }
 }
 

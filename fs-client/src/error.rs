@@ -76,12 +76,12 @@ pub enum Error {
     /// The session in which something was to be told is over: it is looked at anew in the next one.
     #[error("the session with the namespace is over")]
     SessionOver,
-    /// What was to be sent again has not been, since its chain is another one by now: it is looked at anew.
+    /// No operation returns this any more.
     #[error("the chain has changed since the namespace was asked")]
     ChainChanged,
-    /// What bricks may have lost is not sent again, since it can't be told any more what others have done there since.
+    /// Another client has written to the file, so this client has discarded writes that it could not make in order.
     #[error(
-        "bricks may have lost written data, and others may have changed the file there since; compare it with what you have"
+        "another machine has changed the file, and data written here was discarded; compare the file with what you have"
     )]
     Overtaken,
     /// A change was not answered, and may be done or not. It is not tried again: that could undo what others have done since.

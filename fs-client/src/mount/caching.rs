@@ -1,5 +1,7 @@
 //! What the kernel may keep of what it is told: names, attributes, pages.
 
+use std::collections::HashMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use wire::id::Ino;
@@ -7,8 +9,38 @@ use wire::meta::{Attr, FileKind};
 
 use super::fs::node_of;
 use super::kernel::{self, OpenFlags, Reply};
-use crate::client::OpenOptions;
+use crate::client::{ContentToken, File, OpenOptions};
 use crate::config::Sharing;
+use crate::locked;
+
+/// The most files whose pages the kernel keeps across opens, on a shared mount.
+const MAX_CACHED_FILES: usize = 1 << 18;
+
+/// The content of which the kernel may have pages, for each file that was opened and closed.
+///
+/// A token is recorded when its handle is closed, because only then is it certain that the kernel has dropped older
+/// pages. Every page that it has read since the open is at least as new as the token.
+#[derive(Debug, Default)]
+pub(super) struct CachedFiles(Mutex<HashMap<Ino, ContentToken>>);
+
+impl CachedFiles {
+    /// Whether the kernel's pages are those of the content that a handle has just opened.
+    pub(super) fn is_current(&self, file: &File) -> bool {
+        file.token.is_some() && locked(&self.0).get(&file.ino()) == file.token.as_ref()
+    }
+
+    pub(super) fn closed(&self, file: &File) {
+        // The kernel does not drop its pages for a handle that reads past them.
+        let Some(token) = file.token.filter(|_| !file.options().direct && file.stream.get().is_none()) else {
+            return;
+        };
+        let mut files = locked(&self.0);
+        if files.len() >= MAX_CACHED_FILES {
+            files.clear();
+        }
+        files.insert(file.ino(), token);
+    }
+}
 
 /// How long the kernel may use what it is told without asking again.
 #[derive(Debug, Clone, Copy)]

@@ -24,6 +24,7 @@ mod process;
 mod quota_attributes;
 mod removed;
 mod same_call;
+mod sqlite;
 mod trash;
 mod unprivileged;
 mod xattrs;

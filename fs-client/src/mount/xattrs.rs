@@ -119,6 +119,9 @@ impl Adapter {
                 answer_xattr(reply, size, value);
             });
         }
+        if let Some(known) = self.client.known_xattr(ino, attribute) {
+            return answer_xattr(reply, size, known);
+        }
         // The kernel asks for these before every write, and with many a look at a file.
         let often = attribute == b"security.capability" || is_acl(attribute);
         if often && self.client.has_no_xattrs(ino) {

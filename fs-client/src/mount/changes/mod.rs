@@ -144,7 +144,7 @@ impl Adapter {
             O::Open { flags } => self.open_watch(dir, flags, reply),
             O::Read { handle, size, flags, .. } => self.read_watch(handle, size as usize, flags, reply),
             O::Poll { handle, waits } => self.poll_watch(handle, waits, reply),
-            O::IoCtl { handle, command, data } => self.order_watch(handle, command, data, reply),
+            O::IoCtl { handle, command, data, .. } => self.order_watch(handle, command, data, reply),
             O::Release { handle } => {
                 if let Some(watch) = self.watches.remove(handle) {
                     watch.closed.notify_one();

@@ -1,19 +1,18 @@
 //! Requests for the bytes of open files.
 
+use bytes::Bytes;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::{Adapter, MAX_WRITE_BYTES, answer_data, answer_nothing};
-use crate::client::{FallocateMode, Position, Reader, SyncMode};
+use super::{Adapter, MAX_WRITE_BYTES, answer_nothing};
+use crate::client::{FallocateMode, File, PAGE_BYTES, Position, Reader, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
 
-/// Of the kernel's cache, in bytes.
-const PAGE_BYTES: u64 = 4096;
 /// Copied in one request at most, so that others are served meanwhile.
-const MOST_COPIED_BYTES: u64 = 64 << 20;
+const MOST_COPIED_BYTES: u64 = 256 << 20;
 
 const SEEK_DATA: u32 = 3;
 const SEEK_HOLE: u32 = 4;
@@ -26,32 +25,22 @@ fn may_go_on(offset: u64, len: usize) -> bool {
     ends_with_page || len > u64::from(MAX_WRITE_BYTES) - PAGE_BYTES
 }
 
-fn answer_written(reply: Reply, bytes: usize, result: Result<(), Error>) {
-    match result {
-        // One request is far below 4 GiB.
-        Ok(()) => reply.count(bytes as u32),
-        Err(error) => reply.error(errno(&error)),
-    }
-}
-
 impl Adapter {
     pub(super) fn read(&self, handle: u64, offset: u64, size: u32, past_pages: bool, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(handle));
-        let reader = match (file.options().direct, past_pages) {
-            (true, _) => Reader::Unaware,
-            (false, false) => Reader::Aware,
-            (false, true) => Reader::PastPages,
+        let reader = if past_pages { Reader::PastPages } else { Reader::Plain };
+        let answer = move |file: &File, reply: Reply, bytes: Bytes| {
+            if !past_pages {
+                file.note_pages(offset, size.into(), &bytes);
+            }
+            reply.data(&bytes);
         };
-        // As the kernel does before it reads from its pages.
-        let must_ask = reader == Reader::PastPages && self.client.known_inode(file.ino()).is_none();
-        if !must_ask && let Some(bytes) = self.client.try_read_for(reader, &file, offset, size as usize) {
-            return reply.data(&bytes);
+        if let Some(bytes) = self.client.try_read_for(reader, &file, offset, size as usize) {
+            return answer(&file, reply, bytes);
         }
         self.spawn(reply, |client, reply| async move {
-            if must_ask {
-                or_reply!(reply, Box::pin(client.getattr(file.ino())).await);
-            }
-            answer_data(reply, client.read_for(reader, &file, offset, size as usize).await);
+            let bytes = or_reply!(reply, client.read_for(reader, &file, offset, size as usize).await);
+            answer(&file, reply, bytes);
         });
     }
 
@@ -64,9 +53,6 @@ impl Adapter {
         reply: Reply,
     ) {
         let file = or_bad_handle!(reply, self.files.get(handle));
-        if !how.of_pages {
-            or_reply!(reply, self.client.may_write());
-        }
         let to = match (how.appends, self.sharing) {
             (false, _) => Position::At(offset),
             (true, Sharing::Sole) if how.past_pages => Position::Part(offset),
@@ -78,16 +64,25 @@ impl Adapter {
         let drops_capabilities = file.options().direct && self.client.may_have_capabilities(&file);
         // Past the kernel's pages nothing else says so.
         let syncs = how.syncs && file.options().direct && file.options().sync == SyncMode::None;
-        let may_be_cut =
-            how.of_pages && self.client.may_be_shorter(&file, offset.saturating_add(data.len() as u64));
+        let answer = move |file: &File, reply: Reply, data: &[u8], result: Result<(), Error>| {
+            or_reply!(reply, result);
+            if !how.of_pages && !how.past_pages {
+                file.note_pages(offset, data.len() as u64, data);
+            }
+            // One request is far below 4 GiB.
+            reply.count(data.len() as u32);
+        };
+        let try_write = || match how.of_pages {
+            true => self.client.try_write_pages(&file, offset, data),
+            false => self.client.try_write_to(&file, to, data),
+        };
         if !drops
             && !drops_capabilities
             && !self.may_miss_privileges(uid, &file)
             && !syncs
-            && !may_be_cut
-            && let Some(result) = self.client.try_write_to(&file, to, data)
+            && let Some(result) = try_write()
         {
-            return answer_written(reply, data.len(), result);
+            return answer(&file, reply, data, result);
         }
         let data = data.to_vec();
         self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
@@ -97,7 +92,7 @@ impl Adapter {
                 dropped => dropped,
             };
             let result = match dropped {
-                Ok(()) if may_be_cut => client.write_pages(&file, offset, &data).await,
+                Ok(()) if how.of_pages => client.write_pages(&file, offset, &data).await,
                 Ok(()) => client.write_to(&file, to, &data).await,
                 Err(error) => Err(error),
             };
@@ -105,7 +100,7 @@ impl Adapter {
                 Ok(()) if syncs => client.fsync(&file).await,
                 result => result,
             };
-            answer_written(reply, data.len(), result);
+            answer(&file, reply, &data, result);
         });
     }
 

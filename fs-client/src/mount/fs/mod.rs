@@ -10,7 +10,7 @@ use wire::id::Ino;
 use wire::meta::{Attr, MAX_NAME_BYTES, NewInode};
 
 use super::by_name::ByName;
-use super::caching::Validity;
+use super::caching::{CachedFiles, Validity};
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno, name};
 use super::dir::DirHandle;
@@ -20,6 +20,7 @@ use super::kernel::{Handler, Interrupts, Notifier, Operation, Reply, Request, Wa
 use super::lent::Lent;
 use super::removed::Removed;
 use super::same_call::SameCall;
+use super::sqlite::SharedMemoryFiles;
 use super::trash::{self, InTrash};
 use super::xattrs::is_neither;
 use crate::client::guards::{Scope, inherit};
@@ -54,10 +55,12 @@ pub(crate) struct Adapter {
     /// Beside other mounts, where the kernel can be made to forget.
     lent: OnceLock<Arc<Lent>>,
     in_trash: Arc<InTrash>,
-    /// What each thread was told last of a name, and how often the namespace had been told something before.
+    /// The last lookup of each thread, with [`Client::changes`] before it.
     same_call: Arc<SameCall<(Attr, u64)>>,
     by_name: Arc<ByName>,
     removed: Arc<Removed>,
+    cached: Arc<CachedFiles>,
+    shared_memory: Arc<SharedMemoryFiles>,
     pub(super) files: Arc<Handles<File>>,
     pub(super) families: Arc<Families>,
     dirs: Handles<DirHandle>,
@@ -88,6 +91,7 @@ macro_rules! or_bad_handle {
 
 // After the macros, which they use.
 mod data;
+mod flags;
 mod locks;
 mod names;
 mod opening;
@@ -116,15 +120,12 @@ fn answer_data(reply: Reply, result: Result<Bytes, Error>) {
 }
 
 impl Adapter {
-    /// `takes_estates`: see [`MountConfig::dir_sync`](crate::MountConfig::dir_sync).
-    pub(crate) fn new(client: Client, root: Ino, takes_estates: bool) -> Self {
+    /// `takes_delegations`: see [`MountConfig::dir_sync`](crate::MountConfig::dir_sync).
+    pub(crate) fn new(client: Client, root: Ino, takes_delegations: bool) -> Self {
         let sharing = client.sharing();
         let interrupts = Arc::<Interrupts>::default();
         if sharing == Sharing::Shared {
-            client.keep_what_is_told();
-            if takes_estates {
-                client.take_estates();
-            }
+            client.take_leases(takes_delegations);
         }
         Self {
             client,
@@ -137,6 +138,8 @@ impl Adapter {
             same_call: Arc::default(),
             by_name: Arc::default(),
             removed: Arc::default(),
+            cached: Arc::default(),
+            shared_memory: Arc::default(),
             files: Arc::default(),
             families: Arc::default(),
             dirs: Handles::default(),
@@ -279,8 +282,9 @@ impl Adapter {
         use Operation as O;
         let ino = self.ino(request.node);
         let asks = matches!(request.operation, O::GetAttr { .. } | O::StatX).then_some(ino);
-        if let Some((attr, reports)) = self.same_call.take(request.pid, asks)
-            && self.client.knows_no_more(ino, reports)
+        if let Some((attr, changes)) = self.same_call.take(request.pid, asks)
+            && self.client.changes() == changes
+            && !self.client.is_in_use(ino)
         {
             return self.valid(ino).attr(matches!(request.operation, O::StatX), reply, &attr);
         }
@@ -355,10 +359,9 @@ impl Adapter {
             }
             O::TmpFile { flags, mode, umask } => {
                 let (new, options) = (new_inode(request, mode, umask), convert::open_options(flags));
-                self.spawn_created(
-                    reply,
-                    |client| async move { client.create_unnamed(ino, new, options).await },
-                );
+                self.spawn_created((flags, false), reply, |client| async move {
+                    client.create_unnamed(ino, new, options).await
+                });
             }
             O::Read { handle, offset, size, past_pages, .. } => {
                 self.read(handle, offset, size, past_pages, reply)
@@ -367,10 +370,7 @@ impl Adapter {
                 self.write((handle, request.uid), offset, how, data, reply)
             }
             O::StatFs => self.statfs(ino, reply),
-            O::Release { handle } => {
-                let file = or_bad_handle!(reply, self.files.remove(handle));
-                self.spawn_nothing(reply, |client| async move { client.release_unheard(file).await });
-            }
+            O::Release { handle } => self.release(handle, reply),
             O::Fsync { handle } => {
                 let file = or_bad_handle!(reply, self.files.get(handle));
                 self.spawn_nothing(reply, |client| async move { client.fsync(&file).await });
@@ -432,7 +432,9 @@ impl Adapter {
             O::CopyRange { from, from_offset, to, to_offset, len } => {
                 self.copy_range(request.uid, (from, from_offset), (to, to_offset), len, reply);
             }
-            O::IoCtl { .. } => reply.error(Errno::NOTTY),
+            O::IoCtl { command, data, out_bytes, .. } => {
+                self.ioctl((ino, request.uid), command, (data, out_bytes), reply)
+            }
             O::Poll { .. } => reply.always_ready(),
             O::Destroy => reply.ok(),
             O::Unknown(opcode) => {

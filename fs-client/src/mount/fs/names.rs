@@ -15,7 +15,7 @@ use crate::mount::caching::Validity;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, SetAttr};
 use crate::mount::lent::Asked;
-use crate::mount::{changes, pages};
+use crate::mount::{changes, pages, sqlite};
 
 impl Adapter {
     /// Has the kernel told attributes that are known here without asking, by `answer`.
@@ -42,13 +42,18 @@ impl Adapter {
             _ => {
                 let is_watch = changes::is_watch(entry);
                 let in_trash = self.in_trash.has_name(parent, entry);
+                let shared_memory = sqlite::is_shared_memory(entry).then(|| self.shared_memory.clone());
                 let entry = or_reply!(reply, name(entry));
                 let by_name = self.by_name.clone();
+                let note = move |ino| {
+                    by_name.found(thread, ino);
+                    shared_memory.iter().for_each(|files| files.add(ino));
+                };
                 if in_trash && !is_watch {
                     let known = self.in_trash.clone();
                     return self.spawn_found(Validity::NONE, reply, |client| async move {
                         let found = client.lookup(parent, entry).await?;
-                        by_name.found(thread, found.ino);
+                        note(found.ino);
                         if found.kind == FileKind::Directory {
                             known.add(found.ino);
                         }
@@ -57,7 +62,7 @@ impl Adapter {
                 }
                 match self.client.known_name(parent, &entry) {
                     Some(Some(attr)) if !is_watch => {
-                        by_name.found(thread, attr.ino);
+                        note(attr.ino);
                         return self
                             .tell_known(&attr, Asked::ByName, |valid| valid.entry(self.root, reply, &attr));
                     }
@@ -69,10 +74,10 @@ impl Adapter {
                     if is_watch {
                         return changes::lookup(&client, parent, entry).await;
                     }
-                    let reports = client.reports();
+                    let changes = client.changes();
                     let found = client.lookup(parent, entry).await?;
-                    by_name.found(thread, found.ino);
-                    same_call.tell(thread, found.ino, (found.clone(), reports));
+                    note(found.ino);
+                    same_call.tell(thread, found.ino, (found.clone(), changes));
                     Ok(found)
                 });
             }

@@ -6,47 +6,116 @@ use std::sync::atomic::Ordering;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use wire::id::{Ino, LockOwner};
-use wire::meta::{FileKind, LockKind, LockRange, NewInode};
+use wire::meta::{Access, FileKind, LockKind, LockRange, NewInode};
 use wire::status::FsError;
 
 use super::Adapter;
-use crate::client::{Client, Created, File};
+use crate::client::{Client, Created, File, Found};
 use crate::config::Sharing;
 use crate::error::Error;
-use crate::mount::caching::{Validity, may_stream, open_flags};
+use crate::mount::caching::{CachedFiles, Validity, may_stream, open_flags};
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
-use crate::mount::kernel::{OPEN_DIRECT, Reply};
+use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
+use crate::mount::sqlite;
 
-impl Adapter {
-    /// What [`open_flags`] depend on, beside the options.
-    fn caching(&self) -> (Sharing, bool) {
-        (self.sharing, self.maps_direct.load(Ordering::Relaxed))
+/// The flag by which the kernel says that it opens a program for `execve`.
+const FMODE_EXEC: u32 = 0x20;
+
+/// What an open needs in order to answer the kernel.
+struct Opener {
+    client: Client,
+    files: Arc<Handles<File>>,
+    cached: Arc<CachedFiles>,
+    valid: Validity,
+    /// The mount's sharing, and whether the kernel can map a file that is read past its pages.
+    caching: (Sharing, bool),
+    is_mappable_for_writing: bool,
+}
+
+impl Opener {
+    /// Decides how the kernel caches a new handle, and numbers the handle.
+    fn register(&self, file: Arc<File>) -> (u64, OpenFlags) {
+        let mut flags = open_flags(file.options(), self.caching);
+        if self.caching.0 == Sharing::Sole {
+            return (self.files.insert(file), flags);
+        }
+        if self.is_mappable_for_writing {
+            file.hash_pages();
+        } else if !file.options().direct && self.cached.is_current(&file) {
+            flags |= OPEN_KEEP_CACHE;
+        } else if may_stream(self.caching) && self.client.make_stream(&file) {
+            flags = OPEN_DIRECT;
+        }
+        (self.files.insert(file), flags)
     }
 
-    pub(super) fn open(&self, thread: u32, ino: Ino, flags: u32, reply: Reply) {
-        let (files, caching) = (self.files.clone(), self.caching());
-        let (options, is_found) = (convert::open_options(flags), self.by_name.has_found(thread, ino));
-        self.spawn(reply, |client, reply| async move {
-            let opened = match is_found {
-                true => client.open(ino, options).await,
-                false => client.open_by_number(ino, options).await,
-            };
-            match opened {
-                Ok(file) => {
-                    let is_stream = may_stream(caching) && client.make_stream(&file);
-                    let flags = if is_stream { OPEN_DIRECT } else { open_flags(file.options(), caching) };
-                    let handle = files.insert(file);
-                    if !reply.opened(handle, flags) {
-                        close_unheard(&client, &files, handle).await;
-                    }
-                }
-                Err(error) => reply.error(errno(&error)),
+    fn opened(&self, file: Arc<File>, reply: Reply) {
+        let (handle, flags) = self.register(file);
+        if !reply.opened(handle, flags) {
+            self.abandon(self.files.remove(handle));
+        }
+    }
+
+    fn created(&self, Created { file, attr, .. }: Created, reply: Reply) {
+        let (handle, flags) = self.register(file);
+        if !reply.created(&attr, (self.valid.names, self.valid.of(FileKind::File)), handle, flags) {
+            self.abandon(self.files.remove(handle));
+        }
+    }
+
+    /// Closes a file that no process gets.
+    fn abandon(&self, file: Option<Arc<File>>) {
+        let (Some(file), client) = (file, self.client.clone()) else { return };
+        self.client.runtime().spawn(async move {
+            if let Err(error) = client.release_unheard(file).await {
+                tracing::debug!(%error, "could not close a file that no process has got");
             }
         });
     }
 
+    /// See [`sqlite::claim`]. A file that is refused is closed.
+    async fn claim(&self, file: &Arc<File>) -> Result<(), Errno> {
+        Box::pin(sqlite::claim(&self.client, file)).await.inspect_err(|_| self.abandon(Some(file.clone())))
+    }
+}
+
+impl Adapter {
+    fn opener(&self, flags: u32) -> Opener {
+        Opener {
+            client: self.client.clone(),
+            files: self.files.clone(),
+            cached: self.cached.clone(),
+            valid: self.valid,
+            caching: (self.sharing, self.maps_direct.load(Ordering::Relaxed)),
+            is_mappable_for_writing: OFlags::from_bits_retain(flags) & OFlags::RWMODE == OFlags::RDWR,
+        }
+    }
+
+    pub(super) fn open(&self, thread: u32, ino: Ino, flags: u32, reply: Reply) {
+        let (opener, options) = (self.opener(flags), convert::open_options(flags));
+        let is_shared = self.sharing == Sharing::Shared;
+        let access = if flags & FMODE_EXEC != 0 && is_shared { Access::Execute } else { options.access() };
+        let is_claimed = is_shared && self.shared_memory.has(ino);
+        if access == Access::Read
+            && !options.truncate
+            && !is_claimed
+            && let Some(file) = self.client.try_open(access, ino, options)
+        {
+            return opener.opened(file, reply);
+        }
+        let found = if self.by_name.has_found(thread, ino) { Found::ByName } else { Found::ByNumber };
+        self.spawn(reply, |client, reply| async move {
+            let file = or_reply!(reply, client.open_for(access, (ino, found), options).await);
+            if is_claimed && let Err(number) = opener.claim(&file).await {
+                return reply.error(number);
+            }
+            opener.opened(file, reply);
+        });
+    }
+
     pub(super) fn create(&self, parent: Ino, entry: &[u8], new: NewInode, flags: u32, reply: Reply) {
+        let is_claimed = self.sharing == Sharing::Shared && sqlite::is_shared_memory(entry);
         let entry = or_reply!(reply, name(entry));
         let exclusive = OFlags::from_bits_retain(flags).contains(OFlags::EXCL);
         let options = convert::open_options(flags);
@@ -55,33 +124,46 @@ impl Adapter {
             Err(Error::Fs(FsError::Exists)) if !exclusive => Err(FsError::Stale.into()),
             made => made,
         };
-        if let Some(made) = self.client.try_create(parent, &entry, &new, options) {
-            let how = (self.valid, self.files.clone(), self.caching());
-            if let Some(handle) = answer_created(reply, looked_at(made), &how) {
-                let (client, files) = (self.client.clone(), how.1);
-                self.client.runtime().spawn(async move { close_unheard(&client, &files, handle).await });
-            }
-            return;
+        if !is_claimed && let Some(made) = self.client.try_create(parent, &entry, &new, options) {
+            let created = or_reply!(reply, looked_at(made));
+            return self.opener(flags).created(created, reply);
         }
-        self.spawn_created(reply, |client| async move {
+        self.spawn_created((flags, is_claimed), reply, |client| async move {
             looked_at(client.create(parent, entry, new, true, options).await)
         });
     }
 
     /// Answers with what was made and opened.
-    pub(super) fn spawn_created<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
-    where
+    pub(super) fn spawn_created<F>(
+        &self,
+        (flags, is_claimed): (u32, bool),
+        reply: Reply,
+        work: impl FnOnce(Client) -> F,
+    ) where
         F: Future<Output = Result<Created, Error>> + Send + 'static,
     {
-        let how = (self.valid, self.files.clone(), self.caching());
+        let opener = self.opener(flags);
         self.spawn(reply, |client, reply| {
-            let made = work(client.clone());
+            let made = work(client);
             async move {
-                if let Some(handle) = answer_created(reply, made.await, &how) {
-                    close_unheard(&client, &how.1, handle).await;
+                let created = or_reply!(reply, made.await);
+                if is_claimed && let Err(number) = opener.claim(&created.file).await {
+                    return reply.error(number);
                 }
+                opener.created(created, reply);
             }
         });
+    }
+
+    pub(super) fn release(&self, handle: u64, reply: Reply) {
+        let file = or_bad_handle!(reply, self.files.remove(handle));
+        if self.sharing == Sharing::Shared {
+            self.cached.closed(&file);
+        }
+        if self.client.try_release(&file) {
+            return reply.ok();
+        }
+        self.spawn_nothing(reply, |client| async move { client.release_unheard(file).await });
     }
 
     pub(super) fn flush(&self, handle: u64, owner: LockOwner, reply: Reply) {
@@ -101,38 +183,8 @@ impl Adapter {
             } else {
                 Ok(())
             };
-            client.tell_flush(&file).await;
+            client.announce_close(&file).await;
             flushed.and(unlocked)
         });
-    }
-}
-
-/// Answers with what was made and opened, for which the kernel may use it and how it is to treat the handle; that handle if nobody is there any more
-/// who wants it.
-fn answer_created(
-    reply: Reply,
-    made: Result<Created, Error>,
-    (valid, files, caching): &(Validity, Arc<Handles<File>>, (Sharing, bool)),
-) -> Option<u64> {
-    match made {
-        Ok(created) => {
-            let flags = open_flags(created.file.options(), *caching);
-            let handle = files.insert(created.file);
-            let valid = (valid.names, valid.of(FileKind::File));
-            (!reply.created(&created.attr, valid, handle, flags)).then_some(handle)
-        }
-        Err(error) => {
-            reply.error(errno(&error));
-            None
-        }
-    }
-}
-
-/// Closes what was opened for somebody who is gone.
-async fn close_unheard(client: &Client, files: &Handles<File>, handle: u64) {
-    if let Some(file) = files.remove(handle)
-        && let Err(error) = client.release_unheard(file).await
-    {
-        tracing::debug!(%error, "what was opened for a process that is gone could not be closed well");
     }
 }

@@ -220,6 +220,8 @@ pub(in crate::mount) enum Operation<'a> {
         handle: u64,
         command: u32,
         data: &'a [u8],
+        /// The most bytes that the reply may have.
+        out_bytes: u32,
     },
     /// Whether something can be read or written.
     Poll {
@@ -381,9 +383,8 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: InitFlags) -> Option
             input.skip(4)?;
             let command = input.u32()?;
             input.skip(8)?;
-            let size = input.u32()?;
-            input.skip(4)?;
-            O::IoCtl { handle, command, data: input.bytes(size as usize)? }
+            let (size, out_bytes) = (input.u32()?, input.u32()?);
+            O::IoCtl { handle, command, data: input.bytes(size as usize)?, out_bytes }
         }
         abi::POLL => {
             let (handle, asker, flags) = (input.u64()?, input.u64()?, input.u32()?);
@@ -602,7 +603,11 @@ mod tests {
             .is_err()
         );
         let order = sent().n64(&[1]).n32(&[0, 0x4008_4201]).n64(&[7]).n32(&[8, 0]).bytes(b"12345678");
-        parsed(abi::IOCTL, order, O::IoCtl { handle: 1, command: abi::WATCH_FROM, data: b"12345678" });
+        parsed(
+            abi::IOCTL,
+            order,
+            O::IoCtl { handle: 1, command: abi::WATCH_FROM, data: b"12345678", out_bytes: 0 },
+        );
         parsed(abi::INTERRUPT, sent().n64(&[0x76]), O::Interrupt { unique: 0x76 });
         parsed(99, sent().n64(&[1]), O::Unknown(99));
     }

@@ -1,0 +1,205 @@
+//! `stat` and `setattr`.
+//!
+//! 1. A reply that is older than a flush of this client never hides that flush
+//!    (`an_old_answer_does_not_hide_a_report`).
+//! 2. A new size or mtime comes after all earlier writes.
+//! 3. An exclusive mount sends attribute changes of a file that it is writing with the next flush
+//!    (`attributes_of_a_written_file_are_told_with_its_writes`).
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use wire::chunk::MAX_FILE_BYTES;
+use wire::id::{Ino, SessionId};
+use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, SetTime, StatFs, Timestamp};
+use wire::status::FsError;
+
+use super::Client;
+use crate::client::file::{File, Inode};
+use crate::error::Error;
+
+/// Whether the namespace is certain to accept changes, so that they can be sent later.
+fn can_wait(changes: &AttrChanges) -> bool {
+    let valid =
+        |time: Option<SetTime>| !matches!(time, Some(SetTime::To(time)) if time.nanos >= 1_000_000_000);
+    changes.size.is_none() && valid(changes.atime) && valid(changes.mtime)
+}
+
+impl Client {
+    /// Attributes, with every write that has returned on any client.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn getattr(&self, ino: Ino) -> Result<Attr, Error> {
+        self.run("getattr", ino, self.get_attr(ino)).await
+    }
+
+    /// The same without a request, if a lease or a delegation covers the inode.
+    pub(crate) fn known_inode(&self, ino: Ino) -> Option<Attr> {
+        self.namespace().known_inode(ino).map(|attr| self.files.view(attr))
+    }
+
+    /// The same for a directory entry, which may be known to be absent.
+    pub(crate) fn known_name(&self, parent: Ino, name: &Name) -> Option<Option<Attr>> {
+        Some(self.namespace().known_name(parent, name)?.map(|attr| self.files.view(attr)))
+    }
+
+    /// Offers cached attributes to a borrower, with the end of their lease. Returns whether it took them.
+    pub(crate) fn lend(&self, attr: &Attr, takes: impl FnOnce(Instant) -> bool) -> bool {
+        self.namespace().lend(attr, takes)
+    }
+
+    /// Counts this client's attribute flushes and delegated operations.
+    pub(crate) fn changes(&self) -> u64 {
+        self.namespace().changes()
+    }
+
+    /// Whether an inode is open here, or has a write lease.
+    pub(crate) fn is_in_use(&self, ino: Ino) -> bool {
+        self.files.table.get(ino).is_some()
+    }
+
+    /// Whether a file that is in use here may have been written to, although its mtime does not say so.
+    pub(crate) fn is_mtime_in_doubt(&self, ino: Ino) -> bool {
+        self.files.table.get(ino).is_some_and(|inode| inode.state().is_mtime_in_doubt)
+    }
+
+    /// Sends a request that is answered with attributes.
+    pub(super) async fn attr_of(&self, request: FsRequest) -> Result<Attr, Error> {
+        self.attr_in(self.namespace().fs(request).await?)
+    }
+
+    fn attr_in(&self, reply: FsReply) -> Result<Attr, Error> {
+        let FsReply::Attr(attr) = reply else { return Err(Error::unexpected("the namespace", "attributes")) };
+        Ok(self.merged(attr))
+    }
+
+    /// Adds this client's delegated operations and unflushed writes to a reply.
+    pub(super) fn merged(&self, attr: Attr) -> Attr {
+        self.files.view(self.namespace().attr_here(attr.ino).unwrap_or(attr))
+    }
+
+    pub(super) async fn get_attr(&self, ino: Ino) -> Result<Attr, Error> {
+        // Rule 1: the inode stays in memory until the reply is here.
+        let inode = self.files.table.enter(ino);
+        match self.attr_of(FsRequest::GetAttr { ino }).await {
+            // A server without a majority may not have heard of a new file.
+            Err(error) if error.is_gone() && self.rpc().is_leaderless() && inode.state().handles > 0 => {
+                Ok(inode.state().view())
+            }
+            found => found,
+        }
+    }
+
+    /// Changes attributes; a change of size or time comes after all writes before it.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn setattr(&self, ino: Ino, changes: AttrChanges) -> Result<Attr, Error> {
+        self.run("setattr", ino, self.set_attr(None, ino, changes)).await
+    }
+
+    /// The same through an open file: nothing if it has lost a lock.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`]; [`Error::LockLost`].
+    pub async fn setattr_through(&self, file: &Arc<File>, changes: AttrChanges) -> Result<Attr, Error> {
+        self.run("setattr", file.ino(), self.set_attr(Some(file), file.ino(), changes)).await
+    }
+
+    /// The same for the only mount of a cluster: nobody else can see whether the namespace knows it yet. A change
+    /// of a file that is being written waits until its writes are reported, at the next fsync or at the last
+    /// close, and saves a call of its own; until then it is as durable as they are.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn setattr_behind(&self, ino: Ino, changes: AttrChanges) -> Result<Attr, Error> {
+        self.rpc().may_change()?;
+        let inode = self.files.table.get(ino).filter(|_| can_wait(&changes));
+        match inode.and_then(|inode| self.defer(&inode, &changes)) {
+            Some(attr) => Ok(attr),
+            None => self.setattr(ino, changes).await,
+        }
+    }
+
+    /// Rule 3. Returns `None` if no flush is to come.
+    fn defer(&self, inode: &Arc<Inode>, changes: &AttrChanges) -> Option<Attr> {
+        let _order = inode.order.try_read().ok()?;
+        self.files.update(inode, |state| {
+            let may_wait = state.writers > 0
+                && state.is_exclusive()
+                && state.writeback.is_unflushed()
+                && !state.stored.flags.any();
+            may_wait.then(|| {
+                let at = Timestamp::now().max(state.view().ctime.next());
+                state.writeback.defer(changes, at);
+                state.view()
+            })
+        })
+    }
+
+    pub(super) async fn set_attr(
+        &self,
+        through: Option<&File>,
+        ino: Ino,
+        changes: AttrChanges,
+    ) -> Result<Attr, Error> {
+        self.set_attr_in(None, through, ino, changes).await
+    }
+
+    /// With a session, the changes rest on what was read in it. They fail with [`Error::SessionOver`] in another one.
+    pub(super) async fn set_attr_in(
+        &self,
+        session: Option<SessionId>,
+        through: Option<&File>,
+        ino: Ino,
+        changes: AttrChanges,
+    ) -> Result<Attr, Error> {
+        self.rpc().may_change()?;
+        if through.is_some() && self.files.depends_on_lock(through) {
+            self.files.until_trusted(through).await?;
+        }
+        through.map_or(Ok(()), File::not_lost)?;
+        if changes.size.is_some_and(|size| size > MAX_FILE_BYTES) {
+            return Err(FsError::TooLarge.into());
+        }
+        self.namespace().until_fewer_steps().await;
+        let inode = self.files.table.enter(ino);
+        if changes.size.is_none() {
+            self.files.write_delegated(&inode);
+        }
+        let (is_unflushed, follows_writes) = {
+            let state = inode.state();
+            (state.writeback.is_unflushed(), changes.mtime.is_some() || state.writeback.has_deferred())
+        };
+        if changes.size.is_some() || (is_unflushed && follows_writes) {
+            let turn = self.files.lease_alone(&inode).await?;
+            self.files.change_attributes((&inode, &turn), through, &changes).await?;
+            let state = inode.state();
+            return Ok(state.view_of(&state.stored.attr));
+        }
+        if !is_unflushed && let Some(attr) = self.namespace().set_attr_here(ino, &changes) {
+            return Ok(self.files.view(attr));
+        }
+        let answer = self
+            .namespace()
+            .call(FsRequest::SetAttr { ino, changes }, session, self.rpc().deadline())
+            .await?;
+        self.attr_in(answer.reply)
+    }
+
+    /// Space and inodes: of the whole filesystem, or what a directory above the inode may hold.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn statfs(&self, ino: Ino) -> Result<StatFs, Error> {
+        self.run("statfs", ino, self.room(ino)).await
+    }
+
+    pub(super) async fn room(&self, ino: Ino) -> Result<StatFs, Error> {
+        match self.namespace().fs(FsRequest::Room { ino }).await? {
+            FsReply::StatFs(space) => Ok(space),
+            _ => Err(Error::unexpected("the namespace", "space")),
+        }
+    }
+}

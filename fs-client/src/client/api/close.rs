@@ -1,0 +1,108 @@
+//! Closing files. A close sends the data to the bricks and waits for no commit. The write lease outlives it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Client;
+use crate::client::file::File;
+use crate::config::Sharing;
+use crate::error::Error;
+
+/// A handle that is being closed. It is closed even if the operation is cancelled.
+struct Closing<'a>(&'a Client, &'a File);
+
+impl Drop for Closing<'_> {
+    fn drop(&mut self) {
+        self.0.files.close_handle(self.1);
+    }
+}
+
+impl Client {
+    /// What `close` promises: the bricks have the data in memory, and where other mounts may look
+    /// ([`Sharing::Shared`]) the namespace knows the size; else it learns it when the last handle is
+    /// released. Not durable: see [`Client::fsync`].
+    ///
+    /// # Errors
+    /// Errors of writing behind this handle was not told yet.
+    pub async fn flush(&self, file: &File) -> Result<(), Error> {
+        let work = async {
+            let flushed = match self.sharing() {
+                _ if self.has_nothing_to_flush(file) => Ok(()),
+                Sharing::Shared => self.files.write_back(&file.inode).await,
+                Sharing::Sole => self.files.send(&file.inode).await.map(drop),
+            };
+            file.report_to_close().and(flushed)
+        };
+        self.run("flush", file.ino(), work).await
+    }
+
+    /// Whether [`Client::flush`] has nothing to do.
+    pub fn is_flushed(&self, file: &File) -> bool {
+        self.has_nothing_to_flush(file) && !file.has_error_for_close()
+    }
+
+    fn has_nothing_to_flush(&self, file: &File) -> bool {
+        self.files.write_delegated(&file.inode);
+        let (limit, state) = (self.rpc().inline_limit(), file.inode.state());
+        match self.sharing() {
+            Sharing::Shared => !state.writeback.is_unflushed(),
+            // An inline file is stored with its last handle, in one request.
+            Sharing::Sole => state.fits_inline(limit) || state.writeback.has_sent(&state.writeback.barrier()),
+        }
+    }
+
+    /// A descriptor of a file is closed, perhaps the last one. Beside other mounts [`Client::flush`] tells all by itself.
+    pub fn note_close(&self, file: &File) {
+        self.files.note_close(file);
+    }
+
+    /// Closes a handle, after everything was flushed.
+    ///
+    /// # Errors
+    /// As [`Client::flush`]. The handle is closed even so.
+    pub async fn release(&self, file: Arc<File>) -> Result<(), Error> {
+        let closed = self.run("release", file.ino(), self.close(&file)).await;
+        file.report_to_close().and(closed)
+    }
+
+    /// The same where nobody hears what comes of it, as when the kernel gives a handle back after its last `close` has returned: errors of
+    /// writing behind that turn up now are told to whoever opens the file next.
+    ///
+    /// # Errors
+    /// If the namespace could not be told: it is told later.
+    pub async fn release_unheard(&self, file: Arc<File>) -> Result<(), Error> {
+        self.run("release", file.ino(), self.close(&file)).await
+    }
+
+    /// Closes a handle for reading that holds no lock, which needs no waiting. Returns false for any other handle.
+    pub(crate) fn try_release(&self, file: &File) -> bool {
+        let is_plain = !file.options.write && !self.has_locks(file);
+        if is_plain && !file.closed.swap(true, Ordering::AcqRel) {
+            self.files.close_handle(file);
+        }
+        is_plain
+    }
+
+    async fn close(&self, file: &Arc<File>) -> Result<(), Error> {
+        if file.closed.swap(true, Ordering::AcqRel) {
+            return Ok(());
+        }
+        let closing = Closing(self, file);
+        let flushed = if file.options.write { self.flush_at_close(file).await } else { Ok(()) };
+        let unlocked = self.files.drop_locks(file).await;
+        drop(closing);
+        let reports_at_once = self.rpc().config.closes_every.is_zero() && !self.rpc().is_leaderless();
+        let reported =
+            if reports_at_once && flushed.is_ok() { self.namespace().send_notices().await } else { Ok(()) };
+        flushed.and(unlocked).and(reported)
+    }
+
+    async fn flush_at_close(&self, file: &File) -> Result<(), Error> {
+        let files = &self.files;
+        files.write_delegated(&file.inode);
+        let is_due = file.inode.state().writeback.is_unflushed() && !self.rpc().is_leaderless();
+        let _closing = is_due.then(|| files.closings.begin());
+        files.closings.note_closed(file.ino());
+        if is_due { files.write_back(&file.inode).await } else { Ok(()) }
+    }
+}

@@ -1,0 +1,141 @@
+//! The operations of [`Client`], one group in each file.
+
+mod attributes;
+mod clone;
+mod close;
+mod copy;
+mod locks;
+mod mapping;
+mod names;
+mod open;
+mod paths;
+mod privileges;
+mod quotas;
+mod read;
+mod seek;
+mod shutdown;
+mod space;
+mod sync;
+mod trash;
+mod watch;
+mod write;
+mod xattrs;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use wire::id::{Ino, SessionId};
+use wire::map::ClusterMap;
+use wire::meta::{FsReply, FsRequest};
+use wire::net::Net;
+
+pub use locks::LockList;
+pub use names::DirPage;
+pub use open::Created;
+pub(crate) use open::Found;
+pub(crate) use read::Reader;
+pub use space::FallocateMode;
+pub(crate) use write::Position;
+
+use super::file::Files;
+use super::lease::{Borrower, Namespace};
+use super::rpc::Rpc;
+use crate::config::{ClientConfig, Sharing};
+use crate::error::Error;
+use crate::metrics::Snapshot;
+use crate::stuck::Stuck;
+
+/// Operations younger than this are not stuck.
+const STUCK: Duration = Duration::from_secs(1);
+
+/// A client of the filesystem. Cheap to clone; clones are the same client. Ends with
+/// [`Client::shutdown`]; one that is only dropped goes on renewing its session.
+#[derive(Clone)]
+pub struct Client {
+    files: Arc<Files>,
+    /// Limits the watches that wait at the namespace.
+    watches: Arc<Semaphore>,
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").field("session", &self.rpc().session.id()).finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Opens a session. Needs a tokio runtime, which runs the background work from then on.
+    ///
+    /// # Errors
+    /// [`Error::Deadline`] if nobody answers, [`Error::Net`] if somebody refuses.
+    pub async fn connect(config: ClientConfig, net: Net) -> Result<Client, Error> {
+        let files = Files::start(Rpc::connect(config, net).await?);
+        Ok(Client { files, watches: Arc::new(Semaphore::new(watch::WAITS)) })
+    }
+
+    /// Who else changes the files.
+    pub fn sharing(&self) -> Sharing {
+        self.rpc().config.sharing
+    }
+
+    /// What it has done so far.
+    pub fn metrics(&self) -> Snapshot {
+        self.rpc().metrics.snapshot()
+    }
+
+    /// Operations that have run for more than a second, and what they wait for.
+    pub fn stuck(&self) -> Vec<Stuck> {
+        self.rpc().operations.stuck(STUCK)
+    }
+
+    /// The cluster map as known now.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.rpc().map()
+    }
+
+    /// The runtime its work runs on.
+    pub fn runtime(&self) -> &Handle {
+        &self.rpc().runtime
+    }
+
+    /// From now on the client caches under read leases, and perhaps asks for directory delegations.
+    pub(crate) fn take_leases(&self, takes_delegations: bool) {
+        self.namespace().take_read_leases();
+        if takes_delegations {
+            self.namespace().take_delegations();
+        }
+    }
+
+    /// From now on a borrower hears of each inode that leaves the cache.
+    pub(crate) fn lend_to(&self, borrower: &Arc<impl Borrower + 'static>) {
+        self.namespace().lend_to(borrower);
+    }
+
+    /// The current session.
+    pub(crate) fn session(&self) -> SessionId {
+        self.rpc().session.id()
+    }
+
+    fn rpc(&self) -> &Arc<Rpc> {
+        &self.files.rpc
+    }
+
+    fn namespace(&self) -> &Arc<Namespace> {
+        &self.files.namespace
+    }
+
+    /// Runs an operation under the name by which [`Client::stuck`] lists it.
+    fn run<T>(&self, what: &'static str, ino: Ino, work: impl Future<Output = T>) -> impl Future<Output = T> {
+        self.rpc().operations.run(what, ino, work)
+    }
+
+    /// Sends a request whose reply has no content.
+    async fn done(&self, request: FsRequest) -> Result<(), Error> {
+        match self.namespace().fs(request).await? {
+            FsReply::Done | FsReply::Attr(_) => Ok(()),
+            _ => Err(Error::unexpected("the namespace", "done")),
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Metadata operations on directory entries.
+//!
+//! 1. A rename or link never becomes durable before the data that it publishes (`a_rename_waits_for_its_data`).
+
+use bytes::Bytes;
+use wire::id::{DirCookie, Ino};
+use wire::meta::{Attr, DirEntry, FileKind, FsReply, FsRequest, Name, NewInode, RenameMode};
+
+use super::Client;
+use crate::client::lease::Need;
+use crate::error::Error;
+
+/// A part of a listing.
+#[derive(Debug, Clone, Default)]
+pub struct DirPage {
+    /// In order.
+    pub entries: Vec<DirEntry>,
+    /// Nothing comes after the last one.
+    pub end: bool,
+}
+
+impl Client {
+    /// The inode of a name.
+    ///
+    /// # Errors
+    /// As of every call here: what the namespace says, or that it can't be reached.
+    pub async fn lookup(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
+        self.run("lookup", parent, self.look_up(parent, name)).await
+    }
+
+    /// The parent of a directory.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn lookup_parent(&self, ino: Ino) -> Result<Attr, Error> {
+        self.run("lookup", ino, self.attr_of(FsRequest::LookupParent { ino })).await
+    }
+
+    /// Makes a directory.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn mkdir(&self, parent: Ino, name: Name, new: NewInode) -> Result<Attr, Error> {
+        let work = async {
+            let _entry = self.namespace().enter_dirs([parent; 2]).await;
+            match self.namespace().mkdir_here(parent, &name, &new) {
+                Some(made) => made,
+                None => self.attr_of(FsRequest::Mkdir { parent, name, new }).await,
+            }
+        };
+        self.run("mkdir", parent, work).await
+    }
+
+    /// Makes a regular file without opening it, a pipe, a socket or a device.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn mknod(
+        &self,
+        parent: Ino,
+        name: Name,
+        new: NewInode,
+        kind: FileKind,
+        rdev: u32,
+    ) -> Result<Attr, Error> {
+        let work = async {
+            let _entry = self.namespace().enter_dirs([parent; 2]).await;
+            match self.namespace().mknod_here(parent, &name, &new, kind) {
+                Some(made) => made,
+                None => self.attr_of(FsRequest::Mknod { parent, name, new, kind, rdev }).await,
+            }
+        };
+        self.run("mknod", parent, work).await
+    }
+
+    /// Makes a symbolic link.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn symlink(
+        &self,
+        parent: Ino,
+        name: Name,
+        target: Bytes,
+        new: NewInode,
+    ) -> Result<Attr, Error> {
+        let work = async {
+            let _entry = self.namespace().enter_dirs([parent; 2]).await;
+            match self.namespace().symlink_here(parent, &name, &target, &new) {
+                Some(made) => made,
+                None => self.attr_of(FsRequest::Symlink { parent, name, target, new }).await,
+            }
+        };
+        self.run("symlink", parent, work).await
+    }
+
+    /// Where a symbolic link points.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn readlink(&self, ino: Ino) -> Result<Bytes, Error> {
+        self.run("readlink", ino, async {
+            match self.namespace().fs(FsRequest::Readlink { ino }).await? {
+                FsReply::Target(target) => Ok(target),
+                _ => Err(Error::unexpected("the namespace", "a target")),
+            }
+        })
+        .await
+    }
+
+    /// Gives an inode one more name; its data is durable before.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn link(&self, ino: Ino, parent: Ino, name: Name) -> Result<Attr, Error> {
+        self.run("link", ino, self.add_link(ino, parent, name)).await
+    }
+
+    /// Removes a name that is not a directory's.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn unlink(&self, parent: Ino, name: Name) -> Result<(), Error> {
+        let work = async {
+            self.files.flush_closings().await;
+            let _entry = self.namespace().enter_dirs([parent; 2]).await;
+            match self.namespace().unlink_here(parent, &name) {
+                Some(removed) => removed,
+                None => self.done(FsRequest::Unlink { parent, name }).await,
+            }
+        };
+        self.run("unlink", parent, work).await
+    }
+
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn rmdir(&self, parent: Ino, name: Name) -> Result<(), Error> {
+        let work = async {
+            let _entry = self.namespace().enter_dirs([parent; 2]).await;
+            match self.namespace().rmdir_here(parent, &name) {
+                Some(removed) => removed,
+                None => self.done(FsRequest::Rmdir { parent, name }).await,
+            }
+        };
+        self.run("rmdir", parent, work).await
+    }
+
+    /// Renames; the data of what gets the new name is durable before.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn rename(
+        &self,
+        parent: Ino,
+        name: Name,
+        new_parent: Ino,
+        new_name: Name,
+        mode: RenameMode,
+    ) -> Result<(), Error> {
+        let work = self.move_link(parent, name, new_parent, new_name, mode);
+        self.run("rename", parent, work).await
+    }
+
+    /// A part of a listing, without `.` and `..`, after a cookie (0: from the start).
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn readdir(
+        &self,
+        ino: Ino,
+        after: DirCookie,
+        max: u32,
+        with_attrs: bool,
+    ) -> Result<DirPage, Error> {
+        let work = self.read_dir(ino, after, max, with_attrs);
+        self.run("readdir", ino, work).await
+    }
+}
+
+/// The same under a directory delegation, without waiting. `None` says that the operation has to wait.
+impl Client {
+    pub(crate) fn try_mkdir(&self, parent: Ino, name: &Name, new: &NewInode) -> Option<Result<Attr, Error>> {
+        if self.namespace().works_here() { self.namespace().mkdir_here(parent, name, new) } else { None }
+    }
+
+    pub(crate) fn try_unlink(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
+        let is_free = self.namespace().works_here() && !self.files.closings.is_any();
+        if is_free { self.namespace().unlink_here(parent, name) } else { None }
+    }
+
+    pub(crate) fn try_rename(
+        &self,
+        from: (Ino, &Name),
+        to: (Ino, &Name),
+        mode: RenameMode,
+    ) -> Option<Result<(), Error>> {
+        let is_clean = self.namespace().works_here() && !self.files.table.is_any_active();
+        if is_clean { self.namespace().rename_here(from, to, mode) } else { None }
+    }
+}
+
+impl Client {
+    pub(super) async fn look_up(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
+        let namespace = self.namespace();
+        if let Some(Some(ino)) = namespace.look_up_here(parent, &name) {
+            // An inode that is older than the delegation gets a read lease of its own this way.
+            match self.get_attr(ino).await {
+                // The entry may have changed meanwhile.
+                Err(error) if error.is_gone() => {}
+                found => return found,
+            }
+        }
+        let changes = namespace.changes();
+        let attr = self.attr_of(FsRequest::Lookup { parent, name }).await?;
+        // The client may have flushed this file and forgotten it while the reply was under way.
+        let may_be_old = attr.kind == FileKind::File && namespace.changes() != changes;
+        if may_be_old || !(namespace.is_own(attr.ino) || namespace.is_known(attr.ino)) {
+            return self.get_attr(attr.ino).await;
+        }
+        Ok(attr)
+    }
+
+    /// Rule 1.
+    async fn sync_before_publishing(&self, ino: Ino) -> Result<(), Error> {
+        let Some(inode) = self.files.table.get(ino) else { return Ok(()) };
+        self.files.write_delegated(&inode);
+        let is_clean = inode.state().writeback.is_clean();
+        if is_clean { Ok(()) } else { self.files.sync(vec![inode]).await }
+    }
+
+    async fn sync_entry_before_publishing(&self, parent: Ino, name: &Name) -> Result<(), Error> {
+        if !self.files.table.is_any_active() {
+            return Ok(());
+        }
+        let found = match self.namespace().known_name(parent, name) {
+            Some(None) => return Ok(()),
+            Some(Some(attr)) => Ok(attr),
+            None => self.look_up(parent, name.clone()).await,
+        };
+        match found {
+            // Any file with unstable data may be below it.
+            Ok(attr) if attr.kind == FileKind::Directory => self.sync_data().await,
+            Ok(attr) => self.sync_before_publishing(attr.ino).await,
+            // The rename reports that itself.
+            Err(error) if error.is_gone() => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn move_link(
+        &self,
+        parent: Ino,
+        name: Name,
+        new_parent: Ino,
+        new_name: Name,
+        mode: RenameMode,
+    ) -> Result<(), Error> {
+        self.rpc().may_change()?;
+        if matches!(mode, RenameMode::Replace | RenameMode::Whiteout) {
+            self.files.flush_closings().await;
+        }
+        self.sync_entry_before_publishing(parent, &name).await?;
+        if mode == RenameMode::Exchange {
+            self.sync_entry_before_publishing(new_parent, &new_name).await?;
+        }
+        let _entry = self.namespace().enter_dirs([parent, new_parent]).await;
+        match self.namespace().rename_here((parent, &name), (new_parent, &new_name), mode) {
+            Some(renamed) => renamed,
+            None => self.done(FsRequest::Rename { parent, name, new_parent, new_name, mode }).await,
+        }
+    }
+
+    async fn add_link(&self, ino: Ino, parent: Ino, name: Name) -> Result<Attr, Error> {
+        self.rpc().may_change()?;
+        self.sync_before_publishing(ino).await?;
+        // The namespace gives a first link only to a file whose write lease the client holds.
+        let unnamed = self.files.table.get(ino).filter(|inode| {
+            Some(inode.state()).is_some_and(|state| state.writers > 0 && state.latest.nlink == 0)
+        });
+        let _turn = match &unnamed {
+            Some(inode) => Some(self.files.lease(inode, Need::Exclusive).await?),
+            None => None,
+        };
+        let namespace = self.namespace();
+        let _entry = namespace.enter_dirs([parent; 2]).await;
+        if namespace.is_own(ino) && namespace.attr_here(ino).is_none() {
+            // The delegation needs the attributes. A request for the link itself would end it.
+            self.get_attr(ino).await?;
+        }
+        match namespace.link_here(ino, (parent, &name)) {
+            Some(linked) => linked.map(|attr| self.merged(attr)),
+            None => self.attr_of(FsRequest::Link { ino, parent, name }).await,
+        }
+    }
+
+    async fn read_dir(
+        &self,
+        ino: Ino,
+        after: DirCookie,
+        max: u32,
+        with_attrs: bool,
+    ) -> Result<DirPage, Error> {
+        let FsReply::Entries { mut entries, end } =
+            self.namespace().fs(FsRequest::ReadDir { ino, after, max, with_attrs }).await?
+        else {
+            return Err(Error::unexpected("the namespace", "entries"));
+        };
+        for entry in &mut entries {
+            entry.attr = entry.attr.take().map(|attr| self.merged(attr));
+        }
+        Ok(DirPage { entries, end })
+    }
+}

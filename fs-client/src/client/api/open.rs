@@ -1,0 +1,256 @@
+//! Opening and creating files.
+//!
+//! 1. Under a lease, an open for reading needs no request. The client reports it a moment later
+//!    (`the_namespace_knows_what_is_open`).
+//! 2. An unlinked file is not opened by its number, unless it is open here already
+//!    (`layers::files_are_found_by_their_handles`). A thread that has just found it by name does open it
+//!    (`what_was_found_by_its_name_is_opened`).
+
+use std::sync::Arc;
+
+use wire::id::{DataVersion, Ino, SessionId};
+use wire::meta::{
+    Access, Attr, AttrChanges, FileFlags, FileKind, FsReply, FsRequest, LeaseRequest, Name, NewInode,
+};
+use wire::status::FsError;
+
+use super::Client;
+use crate::client::file::{ContentToken, File, Inode, OpenOptions};
+use crate::client::lease::guards;
+use crate::client::rpc::Answer;
+use crate::config::Sharing;
+use crate::error::Error;
+
+/// How the caller has found a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Found {
+    /// By its name, just now.
+    ByName,
+    /// By a number that it kept, as NFS servers do.
+    ByNumber,
+}
+
+/// A file made (or found) and opened.
+#[derive(Debug)]
+pub struct Created {
+    /// The handle.
+    pub file: Arc<File>,
+    /// Its attributes.
+    pub attr: Attr,
+    /// It did not exist.
+    pub new: bool,
+}
+
+fn check_flags(flags: FileFlags, options: OpenOptions) -> Result<(), Error> {
+    let only_appends = options.append && !options.truncate;
+    let is_refused =
+        (options.write || options.truncate) && (flags.immutable || (flags.append_only && !only_appends));
+    if is_refused { Err(FsError::NotPermitted.into()) } else { Ok(()) }
+}
+
+impl Client {
+    /// Opens a file that was just found by its name.
+    ///
+    /// # Errors
+    /// Among others [`FsError::NotFound`] and [`FsError::IsDirectory`].
+    pub async fn open(&self, ino: Ino, options: OpenOptions) -> Result<Arc<File>, Error> {
+        self.open_for(options.access(), (ino, Found::ByName), options).await
+    }
+
+    /// The same for any access. No other client can write to a file while it is open for [`Access::Execute`].
+    pub(crate) async fn open_for(
+        &self,
+        access: Access,
+        (ino, found): (Ino, Found),
+        options: OpenOptions,
+    ) -> Result<Arc<File>, Error> {
+        let work = async {
+            if options.write {
+                self.rpc().may_change()?;
+            }
+            let file = match self.try_open(access, ino, options) {
+                Some(file) => file,
+                None => self.open_at_namespace(access, (ino, found), options).await?,
+            };
+            if options.truncate
+                && let Err(error) = self
+                    .set_attr(Some(&file), ino, AttrChanges { size: Some(0), ..AttrChanges::default() })
+                    .await
+            {
+                self.files.close_handle(&file);
+                return Err(error);
+            }
+            Ok(file)
+        };
+        self.run("open", ino, work).await
+    }
+
+    /// Opens a file without a request, if the leases allow that. It does not truncate.
+    pub(crate) fn try_open(&self, access: Access, ino: Ino, options: OpenOptions) -> Option<Arc<File>> {
+        // Counted first: an unlink that recalls the lease after the check has to hear of this open.
+        let (inode, opening) = (self.files.table.enter(ino), self.files.begin_open(ino, access, false));
+        let owns = self.files.owns(&inode);
+        let (attr, version) = match (access, self.namespace().known_file(ino)) {
+            (Access::Execute, _) => return None,
+            (Access::Read, Some((attr, versions))) if !inode.state().writeback.lease.is_lost() => {
+                (attr, versions.data)
+            }
+            (Access::Read, None) if self.files.is_current(&inode) => self.own_state(&inode)?,
+            (Access::Write, _) if owns && check_flags(inode.state().stored.flags, options).is_ok() => {
+                self.own_state(&inode)?
+            }
+            _ => return None,
+        };
+        let attr = Some(self.files.view(attr)).filter(|attr| attr.nlink > 0)?;
+        let token = ContentToken { version, mtime: attr.mtime, size: attr.size };
+        Some(self.files.handle((inode, opening), options, Some(token)))
+    }
+
+    /// The attributes and the data version of a file that no other client writes, if its links are known too.
+    fn own_state(&self, inode: &Inode) -> Option<(Attr, DataVersion)> {
+        let known = self.namespace().known_inode(inode.ino);
+        let state = inode.state();
+        let is_held_open = self.sharing() == Sharing::Sole && state.handles > 0;
+        Some((known.or_else(|| is_held_open.then(|| state.latest.clone()))?, state.stored.versions.data))
+    }
+
+    async fn open_at_namespace(
+        &self,
+        access: Access,
+        (ino, found): (Ino, Found),
+        options: OpenOptions,
+    ) -> Result<Arc<File>, Error> {
+        let (inode, opening) = (self.files.table.enter(ino), self.files.begin_open(ino, access, true));
+        let stored = self.files.fetch(&inode, LeaseRequest::Open { ino, access }).await?;
+        check_flags(stored.flags, options)?;
+        let attr = {
+            let mut state = inode.state();
+            if found == Found::ByNumber && state.handles == 0 && stored.attr.nlink == 0 {
+                return Err(FsError::Stale.into());
+            }
+            state.is_full = if access == Access::Write { stored.is_full } else { state.is_full };
+            state.view_of(&stored.attr)
+        };
+        let token = ContentToken { version: stored.versions.data, mtime: attr.mtime, size: attr.size };
+        Ok(self.files.handle((inode, opening), options, (!stored.others_write).then_some(token)))
+    }
+
+    /// As [`Client::create`] of a new file, if that needs no waiting; `None` if it does.
+    pub(crate) fn try_create(
+        &self,
+        parent: Ino,
+        name: &Name,
+        new: &NewInode,
+        options: OpenOptions,
+    ) -> Option<Result<Created, Error>> {
+        if self.namespace().works_here() { self.create_delegated((parent, name), new, options) } else { None }
+    }
+
+    fn create_delegated(
+        &self,
+        entry: (Ino, &Name),
+        new: &NewInode,
+        options: OpenOptions,
+    ) -> Option<Result<Created, Error>> {
+        self.namespace().create_here(entry, new, |attr, session| self.open_new(attr, Some(session), options))
+    }
+
+    /// Opens a new file. Its write lease came with it if a session is given.
+    fn open_new(&self, attr: Attr, leased_in: Option<SessionId>, options: OpenOptions) -> Created {
+        let opening = self.files.begin_open(attr.ino, options.access(), leased_in.is_none());
+        let inode = self.files.created(attr.clone(), leased_in);
+        Created { file: self.files.handle((inode, opening), options, None), attr, new: true }
+    }
+
+    /// Makes a regular file and opens it; an existing one is only opened unless `exclusive`.
+    ///
+    /// # Errors
+    /// Among others [`FsError::Exists`].
+    pub async fn create(
+        &self,
+        parent: Ino,
+        name: Name,
+        new: NewInode,
+        exclusive: bool,
+        options: OpenOptions,
+    ) -> Result<Created, Error> {
+        let work = async {
+            let mut retry = self.rpc().retry();
+            loop {
+                match self.create_new((parent, &name), &new, options).await {
+                    Err(Error::Fs(FsError::Exists) | Error::InDoubt) if !exclusive => {
+                        guards::in_session(self.rpc().session.id())?
+                    }
+                    created => return created,
+                }
+                match self.open_existing((parent, &name), options).await {
+                    Err(error) if error.is_gone() => {
+                        retry.pause("the file", "others create and remove it").await?
+                    }
+                    opened => return opened,
+                }
+            }
+        };
+        self.run("create", parent, work).await
+    }
+
+    async fn create_new(
+        &self,
+        (parent, name): (Ino, &Name),
+        new: &NewInode,
+        options: OpenOptions,
+    ) -> Result<Created, Error> {
+        let _entry = self.namespace().enter_dirs([parent; 2]).await;
+        if let Some(created) = self.create_delegated((parent, name), new, options) {
+            return created;
+        }
+        let (name, new, access) = (name.clone(), new.clone(), options.access());
+        self.create_by(FsRequest::Create { parent, name, new, exclusive: true, access }, options).await
+    }
+
+    async fn open_existing(
+        &self,
+        (parent, name): (Ino, &Name),
+        options: OpenOptions,
+    ) -> Result<Created, Error> {
+        let found = self.look_up(parent, name.clone()).await?;
+        match found.kind {
+            FileKind::File => {}
+            FileKind::Directory => return Err(FsError::IsDirectory.into()),
+            _ => return Err(FsError::Exists.into()),
+        }
+        let file = self.open(found.ino, options).await?;
+        Ok(Created { attr: self.files.view(found), file, new: false })
+    }
+
+    /// Makes a regular file without a name, as if in `parent`, and opens it for reading and writing; [`Client::link`] gives it a
+    /// name.
+    ///
+    /// # Errors
+    /// [`FsError::NotFound`] if the directory is gone.
+    pub async fn create_unnamed(
+        &self,
+        parent: Ino,
+        new: NewInode,
+        options: OpenOptions,
+    ) -> Result<Created, Error> {
+        let options = OpenOptions { write: true, truncate: false, ..options };
+        let work = async {
+            let _entry = self.namespace().enter_dirs([parent; 2]).await;
+            self.create_by(FsRequest::CreateUnnamed { parent, new }, options).await
+        };
+        self.run("create", parent, work).await
+    }
+
+    async fn create_by(&self, request: FsRequest, options: OpenOptions) -> Result<Created, Error> {
+        let _creating = self.files.creating.read().await;
+        match self.namespace().call(request, None, self.rpc().deadline()).await? {
+            Answer { reply: FsReply::Created { attr, .. }, session, .. }
+                if attr.kind == FileKind::File && attr.layout.is_valid() =>
+            {
+                Ok(self.open_new(attr, options.write.then_some(session), options))
+            }
+            _ => Err(Error::unexpected("the namespace", "a new file with a valid layout")),
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Bits of a mode that programs get rights from, and capabilities, taken away where the kernel leaves that to the filesystem: when a file is
+//! written past its pages, and when an access list is set. The bits go with who must not keep them, capabilities with everybody. Everywhere else
+//! the kernel does it by a call of its own, if it knows of them: it does not of those that were given on another machine since the file was opened.
+//!
+//! 1. The content changes when they are gone, never before.
+//! 2. Those given elsewhere go with the next change by somebody who is not root (`privileges_from_another_machine_go_too`). Who is in the middle of
+//!    writing hears of them with its next report, within a second.
+//! 3. The namespace only takes whole modes. So bits are taken from the mode as it is a moment before, and in the same session
+//!    (`privileges_are_taken_from_the_mode_as_it_is`).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use wire::id::Ino;
+use wire::meta::AttrChanges;
+use wire::status::FsError;
+
+use super::Client;
+use crate::client::file::File;
+use crate::error::Error;
+
+const SET_USER_ID: u16 = 0o4000;
+const SET_GROUP_ID: u16 = 0o2000;
+const GROUP_MAY_EXECUTE: u16 = 0o010;
+/// The extended attribute with the capabilities of programs that are run from a file.
+const CAPABILITIES: &[u8] = b"security.capability";
+
+/// A mode without the bits that give rights. Where the group may not execute, the set-group-id bit gives none.
+fn without_privileges(mode: u16) -> u16 {
+    let group = if mode & GROUP_MAY_EXECUTE == 0 { 0 } else { SET_GROUP_ID };
+    mode & !(SET_USER_ID | group)
+}
+
+impl Client {
+    /// Whether the attributes of a file are neither known under a lease, nor about to come with the answer to a report.
+    fn is_out_of_touch(&self, file: &File) -> bool {
+        let is_at_rest = !file.inode.state().writeback.is_unflushed();
+        is_at_rest && self.known_inode(file.ino()).is_none()
+    }
+
+    /// Whether [`Client::drop_all_privileges`] may have something to do.
+    pub(crate) fn may_have_privileges(&self, file: &File) -> bool {
+        self.is_privileged(file) || self.may_have_capabilities(file) || self.is_out_of_touch(file)
+    }
+
+    /// Takes bits and capabilities away, wherever they were given (rule 2).
+    pub(crate) async fn drop_all_privileges(&self, file: &Arc<File>) -> Result<(), Error> {
+        if self.is_out_of_touch(file) {
+            self.getattr(file.ino()).await?;
+        }
+        if self.is_privileged(file) {
+            self.drop_privileges(file).await?;
+        }
+        if self.may_have_capabilities(file) { self.drop_capabilities(file).await } else { Ok(()) }
+    }
+
+    /// Whether a file has bits in its mode that programs get rights from, as far as is known here.
+    pub fn is_privileged(&self, file: &File) -> bool {
+        let mode = file.inode.state().view().mode;
+        without_privileges(mode) != mode
+    }
+
+    /// Takes those bits away: somebody changes the content who must not keep them.
+    ///
+    /// # Errors
+    /// As [`Client::setattr_through`].
+    pub async fn drop_privileges(&self, file: &Arc<File>) -> Result<(), Error> {
+        self.drop_bits(Some(file), file.ino(), without_privileges).await
+    }
+
+    /// Rule 3.
+    async fn drop_bits(
+        &self,
+        file: Option<&Arc<File>>,
+        ino: Ino,
+        without: fn(u16) -> u16,
+    ) -> Result<(), Error> {
+        let work = async {
+            loop {
+                if let Some(file) = file {
+                    // That may take long.
+                    self.files.until_trusted(Some(file)).await?;
+                }
+                let session = self.rpc().session.id();
+                let mode = self.get_attr(ino).await?.mode;
+                if without(mode) == mode {
+                    return Ok(());
+                }
+                let changes = AttrChanges { mode: Some(without(mode)), ..AttrChanges::default() };
+                match self.set_attr_in(Some(session), file.map(Arc::as_ref), ino, changes).await {
+                    Err(Error::SessionOver | Error::InDoubt) if self.rpc().session.id() != session => {}
+                    set => return set.map(drop),
+                }
+            }
+        };
+        self.run("setattr", ino, work).await
+    }
+
+    /// Whether a file may have capabilities, as far as is known here.
+    pub fn may_have_capabilities(&self, file: &File) -> bool {
+        let state = file.inode.state();
+        let attributes = state.latest.xattrs;
+        attributes != 0 && (attributes == u32::MAX || state.harmless_xattrs != Some(attributes))
+    }
+
+    /// Takes capabilities away: somebody changes the content.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn drop_capabilities(&self, file: &File) -> Result<(), Error> {
+        let ino = file.ino();
+        let attributes = self.getattr(ino).await?.xattrs;
+        let name = Bytes::from_static(CAPABILITIES);
+        let dropped = loop {
+            let dropped = match self.getxattr(ino, name.clone()).await {
+                Ok(_) => self.removexattr(ino, name.clone()).await,
+                Err(error) => Err(error),
+            };
+            // Whoever has given them: the content is yet to change.
+            if !matches!(dropped, Err(Error::InDoubt)) {
+                break dropped;
+            }
+        };
+        match dropped {
+            // Not asked for with the next write again: disks of virtual machines have other attributes.
+            Err(Error::Fs(FsError::NoAttribute)) => {
+                file.inode.state().harmless_xattrs = Some(attributes);
+                Ok(())
+            }
+            dropped => dropped,
+        }
+    }
+
+    /// Takes the set-group-id bit away.
+    ///
+    /// # Errors
+    /// As [`Client::lookup`].
+    pub async fn drop_group_id(&self, ino: Ino) -> Result<(), Error> {
+        self.drop_bits(None, ino, |mode| mode & !SET_GROUP_ID).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bits_that_give_rights_go() {
+        for (mode, without) in [
+            (0o6644, 0o2644),
+            (0o6744, 0o2744),
+            (0o6654, 0o654),
+            (0o2755, 0o755),
+            (0o2644, 0o2644),
+            (0o1777, 0o1777),
+        ] {
+            assert_eq!(without_privileges(mode), without, "{mode:o}");
+        }
+    }
+}

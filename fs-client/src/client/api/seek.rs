@@ -1,0 +1,132 @@
+//! `SEEK_DATA` and `SEEK_HOLE`.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use wire::brick::Extent;
+use wire::chunk::BLOCK_BYTES;
+use wire::meta::Attr;
+
+use super::Client;
+use crate::client::file::{File, Inode};
+use crate::client::rpc::{ChunkListing, Fill};
+use crate::error::Error;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sought {
+    Data,
+    Hole,
+}
+
+/// The first place at or after `at` in a chunk that begins at `start` which is what is sought;
+/// `None`: look in the next chunk. Data ends with a block, as on other filesystems, though bricks know where in it the last write ended:
+/// the rest of a file's last block would be a hole of its own where the file was made long first.
+fn find(sought: Sought, at: u64, start: u64, chunk_bytes: u64, extents: &[Extent]) -> Option<u64> {
+    let ranges = extents.iter().map(|e| {
+        let from = start + u64::from(e.offset);
+        (from, (from + u64::from(e.len)).next_multiple_of(u64::from(BLOCK_BYTES)))
+    });
+    match sought {
+        Sought::Data => ranges.filter(|(_, to)| *to > at).map(|(from, _)| from.max(at)).next(),
+        Sought::Hole => {
+            let mut here = at;
+            for (from, to) in ranges {
+                if here < from {
+                    break;
+                }
+                here = here.max(to);
+            }
+            (here < start + chunk_bytes).then_some(here)
+        }
+    }
+}
+
+impl Client {
+    /// Where data begins, from `offset` on.
+    ///
+    /// # Errors
+    /// [`Error::NoData`] if there is none, or `offset` is at or beyond the end.
+    pub async fn seek_data(&self, file: &Arc<File>, offset: u64) -> Result<u64, Error> {
+        self.run("seek", file.ino(), self.seek(file, offset, Sought::Data)).await
+    }
+
+    /// Where a hole begins, from `offset` on; the end of the file is one.
+    ///
+    /// # Errors
+    /// [`Error::NoData`] if `offset` is at or beyond the end.
+    pub async fn seek_hole(&self, file: &Arc<File>, offset: u64) -> Result<u64, Error> {
+        self.run("seek", file.ino(), self.seek(file, offset, Sought::Hole)).await
+    }
+
+    pub(super) async fn seek(&self, file: &File, offset: u64, sought: Sought) -> Result<u64, Error> {
+        let Attr { ino, layout, kept, size, .. } = self.settled(&file.inode).await?;
+        if offset >= size {
+            return Err(Error::NoData);
+        }
+        if kept || !layout.is_valid() {
+            // An inline file has no holes.
+            return Ok(if sought == Sought::Data { offset } else { size });
+        }
+        let chunk_bytes = u64::from(layout.chunk_bytes.max(1));
+        let found = |at: u64| match sought {
+            Sought::Data if at >= size => Err(Error::NoData),
+            Sought::Data | Sought::Hole => Ok(at.min(size)),
+        };
+        // Most questions are answered by the chunk they begin in.
+        let first = offset / chunk_bytes;
+        let extents = self.rpc().extents(ino, &layout, first).await?;
+        if let Some(at) = find(sought, offset, first * chunk_bytes, chunk_bytes, &extents) {
+            return found(at);
+        }
+        let until = size.div_ceil(chunk_bytes);
+        let mut chunks = ChunkListing::begin(self.rpc(), ino, layout, first + 1, until).await?;
+        // The first chunk that was not looked at.
+        let mut next = first + 1;
+        while let Some(chunk) = chunks.next().await? {
+            let start = chunk.index * chunk_bytes;
+            let at = match (sought, chunk.fill) {
+                (Sought::Hole, _) if chunk.index > next => Some(next * chunk_bytes),
+                (Sought::Hole, Fill::Empty) | (Sought::Data, Fill::Whole) => Some(start),
+                (Sought::Hole, Fill::Whole) | (Sought::Data, Fill::Empty) => None,
+                (_, Fill::Part) => {
+                    let extents = self.rpc().extents(ino, &layout, chunk.index).await?;
+                    find(sought, start, start, chunk_bytes, &extents)
+                }
+            };
+            if let Some(at) = at {
+                return found(at);
+            }
+            next = chunk.index + 1;
+        }
+        match sought {
+            Sought::Data => Err(Error::NoData),
+            Sought::Hole => found(next.saturating_mul(chunk_bytes)),
+        }
+    }
+
+    /// The attributes of a file, once the bricks have committed every write to it that has returned.
+    pub(super) async fn settled(&self, inode: &Arc<Inode>) -> Result<Attr, Error> {
+        self.files.commit_data(inode).await?;
+        self.files.make_current(inode).await?;
+        let state = inode.state();
+        Ok(Attr { size: state.size(), ..state.stored.attr.clone() })
+    }
+
+    /// Whether some of these bytes take no space yet.
+    pub(super) async fn has_hole(&self, inode: &Arc<Inode>, bytes: Range<u64>) -> Result<bool, Error> {
+        self.files.send(inode).await?;
+        let Attr { layout, kept, allocated_bytes, .. } = inode.state().stored.attr;
+        if kept || !layout.is_valid() {
+            return Ok(bytes.end > allocated_bytes);
+        }
+        let chunk_bytes = u64::from(layout.chunk_bytes);
+        for index in bytes.start / chunk_bytes..bytes.end.div_ceil(chunk_bytes) {
+            let (start, extents) =
+                (index * chunk_bytes, self.rpc().extents(inode.ino, &layout, index).await?);
+            if let Some(hole) = find(Sought::Hole, bytes.start.max(start), start, chunk_bytes, &extents) {
+                return Ok(hole < bytes.end);
+            }
+        }
+        Ok(false)
+    }
+}

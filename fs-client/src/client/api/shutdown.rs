@@ -1,0 +1,95 @@
+//! The end of a client.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::Client;
+use crate::error::Error;
+
+impl Client {
+    /// Makes everything written durable, ends the session and all background work. Gives up when nothing gets on for
+    /// twice the deadline of the configuration. A second call does nothing.
+    ///
+    /// # Errors
+    /// The first failure to write; the client is ended all the same. A session that nobody is there to end is none: it runs out.
+    pub async fn shutdown(&self) -> Result<(), Error> {
+        self.shutdown_within(self.rpc().config.deadline * 2).await
+    }
+
+    /// As [`Client::shutdown`], for those who can't wait that long: what is not written when nothing got on for
+    /// `patience` is given up, once all files that can be brought to their end have been (in a quarter of that time
+    /// more). A slow disk is waited for as long as it writes.
+    ///
+    /// # Errors
+    /// The first failure; [`Error::Unwritten`] says how much was given up, and why.
+    pub async fn shutdown_within(&self, patience: Duration) -> Result<(), Error> {
+        let rpc = self.rpc();
+        let lost_before = rpc.metrics.lost_bytes.load(Ordering::Relaxed);
+        let mut synced = self.sync_while_it_advances(patience).await;
+        if matches!(synced, Err(Error::Unwritten { .. })) {
+            let mut sent = self.files.table.unclean();
+            sent.retain(|inode| inode.state().writeback.window_bytes() == 0);
+            if let Ok(Err(error)) = timeout(patience / 4, self.files.sync(sent)).await {
+                tracing::warn!(%error, "a file that the bricks have could not be brought to its end");
+            }
+        }
+        if !rpc.begin_stopping() {
+            return Ok(());
+        }
+        if synced.is_ok() {
+            // Programs may have written during the first pass.
+            synced = self.sync_while_it_advances(patience).await;
+        }
+        let bytes = rpc.metrics.lost_bytes.load(Ordering::Relaxed) - lost_before;
+        if synced.is_ok() && bytes > 0 {
+            let why = "it was given up while the rest was written".to_owned();
+            synced = Err(Error::Unwritten { bytes, files: 1, changes: 0, why });
+        }
+        let until = Instant::now() + patience.min(rpc.config.attempt_timeout);
+        // The namespace has every file trimmed whose lease ends with its session.
+        self.files.table.active().iter().for_each(|inode| self.files.release_if_idle(inode));
+        if !matches!(timeout_at(until, self.namespace().send_notices()).await, Ok(Ok(()))) {
+            tracing::debug!("could not release the write leases before the session ends");
+        }
+        if let Err(error) = rpc.close_session(until).await {
+            tracing::warn!(%error, "could not end the session: others get what it holds when it has run out");
+        }
+        rpc.join_tasks().await;
+        synced
+    }
+
+    /// Syncs everything, and gives up when that has made no progress for `patience`.
+    async fn sync_while_it_advances(&self, patience: Duration) -> Result<(), Error> {
+        let mut sync = std::pin::pin!(self.sync_all());
+        let mut left = self.work_left();
+        loop {
+            if let Ok(result) = timeout(patience, &mut sync).await {
+                return result;
+            }
+            if std::mem::replace(&mut left, self.work_left()) <= left {
+                break;
+            }
+        }
+        let (unclean, changes) = (self.files.table.unclean(), self.namespace().untold_steps());
+        let bytes = unclean.iter().map(|inode| inode.state().writeback.undurable_bytes()).sum();
+        let why = self.stuck().into_iter().map(|stuck| stuck.waiting_for).find(|what| !what.is_empty());
+        let who = if bytes == 0 && changes > 0 { "the namespace does" } else { "the bricks do" };
+        Err(Error::Unwritten {
+            bytes,
+            files: unclean.len(),
+            changes,
+            why: why.unwrap_or_else(|| format!("{who} not answer")),
+        })
+    }
+
+    /// A number that falls with every step towards durability.
+    fn work_left(&self) -> u64 {
+        let of_files = self.files.table.unclean().into_iter().map(|inode| {
+            let writeback = &inode.state().writeback;
+            writeback.window_bytes() + writeback.undurable_bytes() + u64::from(writeback.is_unflushed())
+        });
+        of_files.sum::<u64>() + self.namespace().untold_steps() as u64
+    }
+}

@@ -1,0 +1,184 @@
+//! `fallocate`: growing a file, and punching holes.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use wire::chunk::MAX_FILE_BYTES;
+use wire::id::Ino;
+use wire::meta::Timestamp;
+use wire::status::FsError;
+
+use super::{Client, Position};
+use crate::client::file::{File, State, Turn};
+use crate::client::rpc::ChunkListing;
+use crate::error::Error;
+
+/// The chunks that are punched at the same time. A hole of fewer chunks is punched without asking which exist.
+const BATCH: usize = 32;
+
+/// What `fallocate` does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FallocateMode {
+    /// The file is at least that long afterwards (unless `keep_size`). Nothing is set aside on
+    /// the bricks: it only fails if there is not room enough now.
+    Allocate {
+        /// The size stays.
+        keep_size: bool,
+    },
+    /// The range becomes a hole; the size stays.
+    PunchHole,
+    /// The range reads as zeros.
+    ZeroRange {
+        /// The size stays.
+        keep_size: bool,
+    },
+}
+
+impl Client {
+    /// Changes what is allocated for a range.
+    ///
+    /// # Errors
+    /// [`FsError::NoSpace`] if there is not room enough, among others.
+    pub async fn fallocate(
+        &self,
+        file: &Arc<File>,
+        mode: FallocateMode,
+        offset: u64,
+        len: u64,
+    ) -> Result<(), Error> {
+        let work = self.allocate(file, mode, offset, len);
+        self.run("fallocate", file.ino(), work).await
+    }
+
+    async fn allocate(&self, file: &File, mode: FallocateMode, offset: u64, len: u64) -> Result<(), Error> {
+        self.check_write(file, Position::At(0), 0)?;
+        if len == 0 {
+            return Err(FsError::Invalid.into());
+        }
+        let end = offset.checked_add(len).filter(|end| *end <= MAX_FILE_BYTES).ok_or(FsError::TooLarge)?;
+        match mode {
+            FallocateMode::Allocate { .. } => self.need_room(file.ino(), len).await?,
+            FallocateMode::PunchHole | FallocateMode::ZeroRange { .. } => {
+                self.punch(file, offset..end).await?
+            }
+        }
+        match mode {
+            FallocateMode::Allocate { keep_size: false } | FallocateMode::ZeroRange { keep_size: false } => {
+                self.grow(file, end).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses unless so many bytes are free. Bricks that are all away are not full: they are waited for, as by a write
+    /// (`fallocate_waits_for_bricks_that_are_away`).
+    async fn need_room(&self, ino: Ino, bytes: u64) -> Result<(), Error> {
+        let mut retry = self.rpc().retry();
+        loop {
+            let map = self.map();
+            if self.room(ino).await?.free_bytes >= bytes {
+                return Ok(());
+            }
+            self.rpc().refresh_map(map.epoch).await;
+            let are_away = !map.bricks.is_empty() && map.bricks.values().all(|brick| !brick.alive);
+            if !are_away && self.map().epoch == map.epoch {
+                return Err(FsError::NoSpace.into());
+            }
+            self.rpc().pause_for_map(&mut retry, map.epoch, "room for the file", "no brick is alive").await?;
+        }
+    }
+
+    /// Gets the exclusive lease for a change that is not a plain write.
+    pub(super) async fn begin_change<'a>(&self, file: &'a File) -> Result<Turn<'a>, Error> {
+        self.files.until_trusted(Some(file)).await?;
+        self.files.lease_alone(&file.inode).await
+    }
+
+    /// Changes the write-back cache once all earlier writes are sent.
+    pub(super) async fn change_cache(
+        &self,
+        (file, turn): (&File, &Turn<'_>),
+        change: impl Fn(&mut State, Timestamp),
+    ) -> Result<(), Error> {
+        loop {
+            self.files.send(&file.inode).await?;
+            self.files.lease_again(&file.inode, turn).await?;
+            let now = self.namespace().time_of_write(file.ino());
+            let is_done = self.files.update(&file.inode, |state| {
+                state.admit(Some(file))?;
+                let is_ready = state.is_exclusive() && state.writeback.has_sent(&state.writeback.barrier());
+                if is_ready {
+                    change(state, now);
+                    state.version += 1;
+                }
+                Ok::<_, Error>(is_ready)
+            });
+            if is_done? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Makes the file at least so long.
+    pub(super) async fn grow(&self, file: &File, end: u64) -> Result<(), Error> {
+        let turn = self.begin_change(file).await?;
+        if file.inode.state().size() >= end {
+            return Ok(());
+        }
+        self.change_cache((file, &turn), |state, now| state.writeback.modify(end, 0, now)).await?;
+        self.files.write_back(&file.inode).await
+    }
+
+    /// Prepares for changes of chunks: the file has a layout, and its data is on the bricks.
+    pub(super) async fn use_chunks(&self, (file, turn): (&File, &Turn<'_>)) -> Result<(), Error> {
+        let inode = &file.inode;
+        loop {
+            self.files.send(inode).await?;
+            self.files.until_placed(inode).await?;
+            self.files.lease_again(inode, turn).await?;
+            if inode.state().stored.flags.append_only {
+                return Err(FsError::NotPermitted.into());
+            }
+            if inode.state().stored.inline.is_none() {
+                return Ok(());
+            }
+            self.files.move_to_bricks(inode).await?;
+        }
+    }
+
+    /// Punches a hole, as far as the file goes.
+    pub(super) async fn punch(&self, file: &File, range: Range<u64>) -> Result<(), Error> {
+        let (turn, inode) = (self.begin_change(file).await?, &file.inode);
+        let range = range.start..range.end.min(inode.state().size());
+        if range.is_empty() {
+            return Ok(());
+        }
+        self.use_chunks((file, &turn)).await?;
+        let layout = inode.state().stored.attr.layout;
+        let chunk_bytes = u64::from(layout.chunk_bytes);
+        let mut all = range.start / chunk_bytes..range.end.div_ceil(chunk_bytes);
+        let mut existing = None;
+        if all.end - all.start > BATCH as u64 {
+            // A chunk that a restarted brick has lost would be missing from the listing.
+            self.files.commit_data(inode).await?;
+            existing = Some(ChunkListing::begin(self.rpc(), inode.ino, layout, all.start, all.end).await?);
+        }
+        loop {
+            let batch = match &mut existing {
+                Some(listing) => listing.next_indexes(BATCH).await?,
+                None => all.by_ref().collect(),
+            };
+            let within =
+                |index: &u64| range.start.max(index * chunk_bytes)..range.end.min((index + 1) * chunk_bytes);
+            self.change_cache((file, &turn), |state, now| {
+                state.writeback.punch(batch.iter().map(within), now)
+            })
+            .await?;
+            self.files.send(inode).await?;
+            file.report_to_write()?;
+            if batch.len() < BATCH || existing.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! `fsync` of files and directories, and of everything.
+
+use wire::id::Ino;
+
+use super::Client;
+use crate::client::file::File;
+use crate::client::lease::SeenLosses;
+use crate::error::Error;
+use crate::metrics::add;
+
+impl Client {
+    /// Makes what was written to the file before durable, size included, on whichever client it was written.
+    ///
+    /// # Errors
+    /// If that failed, or an earlier write did and this handle was not told yet.
+    /// [`FsError::NoSpace`](wire::status::FsError::NoSpace) if a brick without which it can't be done had no room until
+    /// the deadline; the data is kept, and tried again.
+    pub async fn fsync(&self, file: &File) -> Result<(), Error> {
+        add(&self.rpc().metrics.fsyncs, 1);
+        let work = async {
+            let reported = self.namespace().delegations.losses.told();
+            let synced = self.sync_all_writers(file).await;
+            file.report_to_sync()?;
+            file.not_lost()?;
+            synced?;
+            // The file's link is as durable as its data.
+            self.namespace().sync_names(reported, Some((file.ino(), &file.seen_losses))).await
+        };
+        self.run("fsync", file.ino(), work).await
+    }
+
+    async fn sync_all_writers(&self, file: &File) -> Result<(), Error> {
+        let (files, inode) = (&self.files, &file.inode);
+        if inode.state().writeback.lease.is_none() {
+            // The recall makes another holder commit.
+            files
+                .make_current(inode)
+                .await
+                .or_else(|error| if error.is_gone() { Ok(()) } else { Err(error) })?;
+        }
+        let is_foreign = files.may_have_foreign_unstable(inode);
+        files.sync(vec![inode.clone()]).await?;
+        if is_foreign { files.commit_all_bricks(inode).await } else { Ok(()) }
+    }
+
+    /// Makes everything written through this client durable.
+    ///
+    /// # Errors
+    /// The first failure; the rest is tried all the same.
+    pub async fn sync_all(&self) -> Result<(), Error> {
+        let work = async {
+            let reported = self.namespace().delegations.losses.told();
+            self.sync_data().await.and(self.namespace().sync_names(reported, None).await)
+        };
+        self.run("sync", Ino::ROOT, work).await
+    }
+
+    pub(super) async fn sync_data(&self) -> Result<(), Error> {
+        let (inodes, limit) = (self.files.table.unclean(), self.rpc().inline_limit());
+        // The data of all files is under way before the sync waits for the first.
+        for inode in inodes.iter().filter(|inode| !inode.state().fits_inline(limit)) {
+            self.files.update(inode, |state| state.writeback.hurry());
+        }
+        self.files.sync(inodes).await
+    }
+
+    /// For a directory that is opened now: see [`Client::sync_dir`].
+    pub(crate) fn seen_losses(&self) -> SeenLosses {
+        self.namespace().delegations.losses.seen()
+    }
+
+    /// `fsync` of an open directory. It returns when all metadata operations of this client are durable.
+    ///
+    /// # Errors
+    /// [`Error::Deadline`], and the loss of delegated operations with a session.
+    pub(crate) async fn sync_dir(&self, ino: Ino, seen: &SeenLosses) -> Result<(), Error> {
+        let namespace = self.namespace();
+        self.run("fsync", ino, namespace.sync_names(namespace.delegations.losses.told(), Some((ino, seen))))
+            .await
+    }
+}

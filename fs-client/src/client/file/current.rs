@@ -1,0 +1,107 @@
+//! Keeps a file's stored state current, so that a read sees every write that has returned on any client.
+
+use std::sync::Arc;
+
+use wire::meta::{Attr, FileKind, FileState, FsReply, FsRequest, LeaseRequest};
+
+use super::Files;
+use super::inode::Inode;
+use crate::config::Sharing;
+use crate::error::Error;
+
+impl Files {
+    /// Attributes from the namespace or a lease, with this client's unflushed writes.
+    pub(crate) fn view(&self, attr: Attr) -> Attr {
+        let Some(inode) = self.table.get(attr.ino).filter(|_| attr.kind == FileKind::File) else {
+            return attr;
+        };
+        let mut state = inode.state();
+        state.saw(&attr);
+        state.view_of(&attr)
+    }
+
+    /// Whether this client holds the exclusive lease and can rely on it.
+    pub(crate) fn owns(&self, inode: &Inode) -> bool {
+        let session = self.rpc.session.id();
+        let is_held = {
+            let state = inode.state();
+            state.is_exclusive()
+                && state.writeback.lease.grant().is_some_and(|grant| grant.session == session)
+        };
+        is_held && !self.is_untrusted(None)
+    }
+
+    /// Whether a lease or a delegation shows that no other client has written since the stored state.
+    pub(crate) fn is_current(&self, inode: &Inode) -> bool {
+        if self.owns(inode) {
+            return true;
+        }
+        let (is_known, is_lost) = {
+            let state = inode.state();
+            (state.is_known, state.writeback.lease.is_lost())
+        };
+        if is_lost {
+            return false;
+        }
+        if is_known
+            && (self.rpc.config.sharing == Sharing::Sole || self.namespace.attr_here(inode.ino).is_some())
+        {
+            return true;
+        }
+        let Some((attr, versions)) = self.namespace.known_file(inode.ino) else { return false };
+        let mut state = inode.state();
+        let is_same = |stored: &FileState| {
+            (stored.versions, stored.attr.ctime, stored.others_write) == (versions, attr.ctime, false)
+        };
+        if !is_same(&state.stored) && !attr.kept {
+            let file = FileState { versions, flags: state.stored.flags, ..FileState::of(attr.clone()) };
+            state.learn(file, None);
+        }
+        is_same(&state.stored)
+    }
+
+    /// Makes the stored state current. The namespace recalls the write leases of other clients for that.
+    pub(crate) async fn make_current(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
+        while !self.is_current(inode) {
+            let is_lost =
+                || !self.rpc.is_leaderless() && self.update(inode, |state| state.writeback.lease.is_lost());
+            if is_lost() {
+                Box::pin(self.send(inode)).await?;
+                continue;
+            }
+            Box::pin(self.fetch(inode, LeaseRequest::Read { ino: inode.ino })).await?;
+            if !is_lost() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// How often the file has been truncated, including a truncation by this client that is under way.
+    pub(crate) async fn truncations(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<u64, Error> {
+        if inode.state().is_restructuring {
+            drop(inode.gate.lock().await);
+        }
+        self.make_current(inode).await?;
+        Ok(inode.state().stored.versions.truncations)
+    }
+
+    /// Sends a request that returns the file's state and grants no write lease.
+    pub(crate) async fn fetch(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        request: LeaseRequest,
+    ) -> Result<FileState, Error> {
+        let asked = inode.state().version;
+        let FsReply::File(file) = self.namespace.fs(FsRequest::Lease(request)).await? else {
+            return Err(Error::unexpected("the namespace", "a file"));
+        };
+        if !file.attr.layout.is_valid() {
+            return Err(Error::unexpected("the namespace", "a file with a valid layout"));
+        }
+        // A server without a majority may know less than this client.
+        let asked = Some(asked).filter(|_| !self.rpc.is_leaderless());
+        self.update(inode, |state| state.learn((*file).clone(), asked));
+        Ok(*file)
+    }
+}

@@ -1,0 +1,242 @@
+//! The state of an inode that is open or has a write lease.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use tokio::sync::{Notify, RwLock};
+use tokio::time::Instant;
+use wire::id::Ino;
+use wire::meta::{Attr, FileState, Timestamp, WriteMode};
+
+use super::pages::PageHashes;
+use crate::client::lease::blank_attr;
+use crate::client::lease::guards::Guard;
+use crate::client::writeback::Writeback;
+use crate::error::Error;
+use crate::locked;
+
+/// One inode in use.
+#[derive(Debug)]
+pub(crate) struct Inode {
+    pub(crate) ino: Ino,
+    state: Mutex<State>,
+    /// [`State::version`] has risen.
+    pub(super) changed: Notify,
+    /// Writes share it. An operation that no write may overlap takes it alone.
+    pub(crate) order: RwLock<()>,
+    /// The client sends one request about the write lease at a time.
+    pub(super) gate: tokio::sync::Mutex<()>,
+    /// Present while the kernel may have a writable mapping of the file.
+    pub(crate) pages: Mutex<Option<PageHashes>>,
+}
+
+/// The errors of write-back. Each handle reports the last one once.
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    pub(super) count: u64,
+    pub(super) last: Option<Error>,
+    /// No handle has reported the last one. The next handle that is opened does.
+    pub(super) is_unreported: bool,
+}
+
+/// What the background work knows of an inode.
+#[derive(Debug, Default)]
+pub(super) struct Upkeep {
+    /// The inode is in the table's list of active inodes.
+    pub(super) is_active: bool,
+    /// A background task is writing it back.
+    pub(super) is_running: bool,
+    pub(super) unflushed_since: Option<Instant>,
+    pub(super) unstable_since: Option<Instant>,
+    /// Its share of the client's window, and of the unstable bytes.
+    pub(super) window_bytes: u64,
+    pub(super) unstable_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct State {
+    pub(crate) writeback: Writeback,
+    /// The last state of the file that the namespace has stored. It has no unflushed writes of any client.
+    pub(crate) stored: FileState,
+    /// `stored` comes from this session, so it stays right while no other client can write.
+    pub(super) is_known: bool,
+    /// The newest attributes from any reply.
+    pub(crate) latest: Attr,
+    /// Rises when data that was read earlier may be out of date, and when write-back makes progress.
+    pub(crate) version: u64,
+    /// Rises when another client may have written.
+    pub(crate) foreign_writes: u64,
+    pub(crate) handles: usize,
+    pub(crate) writers: usize,
+    /// A flush in flight truncates the file or changes where its data is. No data is sent meanwhile.
+    pub(super) is_restructuring: bool,
+    /// The namespace has declined to store the data inline under this grant.
+    pub(super) is_inline_declined: bool,
+    /// A quota of the file is used up.
+    pub(crate) is_full: bool,
+    /// The last change did not raise the mtime, so somebody may have written and set it back.
+    pub(crate) is_mtime_in_doubt: bool,
+    /// The mtime after this client's last flush.
+    pub(super) own_mtime: Option<Timestamp>,
+    /// The file has no capabilities while it has this many extended attributes.
+    pub(crate) harmless_xattrs: Option<u32>,
+    /// The parts of an append that have yet to arrive.
+    gaps: Vec<Range<u64>>,
+    /// The guards under which the cached writes were made.
+    pub(super) guards: Vec<Arc<Guard>>,
+    pub(super) failures: Failures,
+    pub(super) upkeep: Upkeep,
+}
+
+impl Inode {
+    pub(super) fn new(ino: Ino) -> Self {
+        let state = State {
+            writeback: Writeback::default(),
+            stored: FileState::of(blank_attr(ino)),
+            is_known: false,
+            latest: blank_attr(ino),
+            version: 0,
+            foreign_writes: 0,
+            handles: 0,
+            writers: 0,
+            is_restructuring: false,
+            is_inline_declined: false,
+            is_full: false,
+            is_mtime_in_doubt: false,
+            own_mtime: None,
+            harmless_xattrs: None,
+            gaps: Vec::new(),
+            guards: Vec::new(),
+            failures: Failures::default(),
+            upkeep: Upkeep::default(),
+        };
+        let (changed, order, gate, pages) = Default::default();
+        Self { ino, state: Mutex::new(state), changed, order, gate, pages }
+    }
+
+    /// The state. A change of the write-back cache or the lease goes through [`Files::update`](super::Files::update).
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        locked(&self.state)
+    }
+}
+
+impl State {
+    /// The size with this client's unflushed writes.
+    pub(crate) fn size(&self) -> u64 {
+        self.stored.attr.size.max(self.writeback.end())
+    }
+
+    /// The attributes that programs see.
+    pub(crate) fn view(&self) -> Attr {
+        self.view_of(&self.latest)
+    }
+
+    /// The same for a reply that may be older than this client's last flush.
+    pub(crate) fn view_of(&self, reply: &Attr) -> Attr {
+        let (stored, lease) = (&self.stored.attr, &self.writeback.lease);
+        let mut attr = if stored.ctime > reply.ctime { stored.clone() } else { reply.clone() };
+        if lease.is(WriteMode::Exclusive) {
+            attr.size = stored.size;
+        } else if self.stored.others_write && stored.ctime > reply.ctime {
+            // Only the reply has the unflushed writes of the others.
+            attr.size = attr.size.max(reply.size);
+        }
+        self.writeback.apply_to(&mut attr);
+        attr
+    }
+
+    /// Notes attributes from a reply.
+    pub(crate) fn saw(&mut self, attr: &Attr) {
+        if attr.ctime > self.latest.ctime {
+            self.is_mtime_in_doubt = attr.mtime <= self.latest.mtime;
+        }
+        if attr.ctime >= self.latest.ctime {
+            self.latest = attr.clone();
+        }
+    }
+
+    /// Takes the file's state from a reply that may have been overtaken. `asked` is [`State::version`] at the request.
+    pub(super) fn learn(&mut self, file: FileState, asked: Option<u64>) {
+        let age = |file: &FileState| (file.attr.ctime, file.versions.data);
+        if asked == Some(self.version) || age(&file) >= age(&self.stored) {
+            let is_foreign = file.versions.data != self.stored.versions.data;
+            self.replace(file, is_foreign);
+        }
+    }
+
+    /// Takes the file's state from the reply to a grant or a flush.
+    pub(super) fn store(&mut self, file: FileState, is_grant: bool) {
+        let is_foreign = file.versions.data.0 != self.stored.versions.data.0 + u64::from(is_grant);
+        if file.versions.truncations != self.stored.versions.truncations {
+            self.gaps.clear();
+        }
+        self.writeback.stored(&file);
+        self.is_full = file.is_full;
+        self.replace(file, is_foreign);
+        self.version += 1;
+    }
+
+    fn replace(&mut self, file: FileState, is_foreign: bool) {
+        let (old, new) = (&self.stored.attr, &file.attr);
+        let is_foreign = is_foreign || file.others_write || self.stored.others_write;
+        self.foreign_writes += u64::from(is_foreign);
+        self.version +=
+            u64::from(is_foreign || (old.size, old.mtime, old.kept) != (new.size, new.mtime, new.kept));
+        self.saw(new);
+        (self.stored, self.is_known) = (file, true);
+    }
+
+    /// Takes the attributes after a delegated operation that stored inline data.
+    pub(super) fn store_delegated(&mut self, attr: Attr, inline: Bytes) {
+        let attr = Attr { layout: self.stored.attr.layout, ..attr };
+        self.own_mtime = Some(attr.mtime);
+        self.store(
+            FileState { attr, inline: Some(inline), is_full: self.is_full, ..self.stored.clone() },
+            false,
+        );
+    }
+
+    /// Where a part of an append goes that the kernel means for the offset `meant`. The kernel sends the parts of a
+    /// direct write in parallel. A part goes to the end if the kernel's idea of the size is out of date.
+    pub(crate) fn place_part(&mut self, meant: u64, len: u64) -> u64 {
+        let end = self.size();
+        if let Some(at) = self.gaps.iter().position(|gap| gap.contains(&meant)) {
+            let gap = self.gaps.swap_remove(at);
+            let rest = [gap.start..meant, meant.saturating_add(len)..gap.end];
+            self.gaps.extend(rest.into_iter().filter(|gap| !gap.is_empty()));
+        } else if meant > end {
+            self.gaps.push(end..meant);
+        } else {
+            return end;
+        }
+        meant
+    }
+
+    /// Records an error for all handles.
+    pub(crate) fn fail(&mut self, error: Error) {
+        self.failures = Failures { count: self.failures.count + 1, last: Some(error), is_unreported: true };
+        self.version += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_of_an_append_go_to_their_places_in_any_order() {
+        for order in [[0, 1, 2, 3], [1, 0, 2, 3], [3, 2, 1, 0], [2, 0, 3, 1], [3, 1, 0, 2]] {
+            let inode = Inode::new(Ino(5));
+            let mut state = inode.state();
+            state.stored.attr.size = 1000;
+            for part in order {
+                let meant = 1000 + part * 100;
+                assert_eq!(state.place_part(meant, 100), meant, "{order:?}");
+                state.writeback.write(meant, &[1; 100], Timestamp::now());
+            }
+            assert!(state.gaps.is_empty(), "{order:?}: {:?}", state.gaps);
+            assert_eq!(state.place_part(1300, 100), 1400);
+        }
+    }
+}

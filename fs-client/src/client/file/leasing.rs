@@ -1,0 +1,290 @@
+//! Acquires and releases write leases, and answers the leader's recalls and glimpses (`docs/internals/leases.md`).
+//!
+//! 1. An operation holds the inode's `order` from before it has the lease until it has used it. A release takes `order`
+//!    alone, so each grant serves at least one operation.
+//! 2. A lease is released only when the write-back cache is clean.
+
+use std::sync::Arc;
+
+use tokio::sync::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use wire::id::{DataVersion, Ino, SessionId};
+use wire::meta::{Attr, FileState, FsReply, FsRequest, LeaseRequest, RecalledFor, Recalls, WriteMode};
+use wire::status::FsError;
+
+use super::Files;
+use super::handle::File;
+use super::inode::{Inode, State};
+use crate::client::lease::{Grant, Need, Next, RecallStep, guards};
+use crate::client::rpc::Answer;
+use crate::config::Sharing;
+use crate::error::Error;
+use crate::locked;
+use crate::stuck::waiting_for;
+
+/// An operation's hold on an inode's `order`. The lease is not released before it is dropped.
+#[derive(Debug)]
+pub(crate) struct Turn<'a> {
+    _shared: Option<RwLockReadGuard<'a, ()>>,
+    _alone: Option<RwLockWriteGuard<'a, ()>>,
+}
+
+impl Files {
+    /// Gets the lease for a write that may overlap other writes.
+    pub(crate) async fn lease<'a>(
+        self: &Arc<Self>,
+        inode: &'a Arc<Inode>,
+        need: Need,
+    ) -> Result<Turn<'a>, Error> {
+        loop {
+            let order = inode.order.read().await;
+            if self.try_lease(inode, need).await? {
+                return Ok(Turn { _shared: Some(order), _alone: None });
+            }
+            drop(order);
+            let _alone = inode.order.write().await;
+            if inode.state().writeback.lease.next(need, Instant::now()) == Next::Release {
+                self.release(inode).await?;
+            }
+        }
+    }
+
+    /// Gets the exclusive lease for an operation that no write may overlap.
+    pub(crate) async fn lease_alone<'a>(self: &Arc<Self>, inode: &'a Arc<Inode>) -> Result<Turn<'a>, Error> {
+        let turn = Turn { _shared: None, _alone: Some(inode.order.write().await) };
+        self.lease_again(inode, &turn).await.map(|()| turn)
+    }
+
+    /// The same for the write-back of mapped pages, which a lost lease is enough for.
+    pub(crate) async fn lease_for_pages<'a>(
+        self: &Arc<Self>,
+        inode: &'a Arc<Inode>,
+    ) -> Result<Turn<'a>, Error> {
+        let turn = Turn { _shared: None, _alone: Some(inode.order.write().await) };
+        if !self.update(inode, |state| state.writeback.lease.is_lost()) {
+            self.lease_again(inode, &turn).await?;
+        }
+        Ok(turn)
+    }
+
+    /// The same for an operation that has `order` alone already. Its lease may have been lost.
+    pub(crate) async fn lease_again(self: &Arc<Self>, inode: &Arc<Inode>, _: &Turn<'_>) -> Result<(), Error> {
+        while !self.try_lease(inode, Need::Exclusive).await? {
+            self.release(inode).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if the shared lease has to be released first.
+    async fn try_lease(self: &Arc<Self>, inode: &Arc<Inode>, need: Need) -> Result<bool, Error> {
+        loop {
+            match self.update(inode, |state| state.writeback.lease.next(need, Instant::now())) {
+                Next::Proceed(_) => return Ok(true),
+                Next::Release => return Ok(false),
+                Next::Acquire(..) => {
+                    Box::pin(async { self.acquire(inode, &inode.gate.lock().await, need).await }).await?
+                }
+            }
+        }
+    }
+
+    /// Asks for the lease once, unless another thread has got it meanwhile.
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        _gate: &MutexGuard<'_, ()>,
+        need: Need,
+    ) -> Result<(), Error> {
+        let next = self.update(inode, |state| state.writeback.lease.next(need, Instant::now()));
+        let Next::Acquire(mode, resume) = next else { return Ok(()) };
+        waiting_for(|| "the namespace to grant the file's write lease".to_owned());
+        let request = FsRequest::Lease(LeaseRequest::Acquire { ino: inode.ino, mode, resume });
+        let refusal = match self.namespace.call(request, None, self.rpc.deadline()).await {
+            Ok(Answer { reply: FsReply::File(file), session, .. }) if file.attr.layout.is_valid() => {
+                self.rpc.reach_map(file.map).await?;
+                self.update(inode, |state| state.granted(*file, session, true));
+                return Ok(());
+            }
+            Ok(Answer { reply: FsReply::Superseded, .. }) if resume.is_some() => Error::Overtaken,
+            Ok(_) => return Err(Error::unexpected("the namespace", "a file with a valid layout")),
+            Err(Error::Fs(rule @ (FsError::Stale | FsError::NotPermitted))) if resume.is_some() => {
+                rule.into()
+            }
+            Err(error) => return Err(error),
+        };
+        self.update(inode, |state| self.discard(state, refusal));
+        Ok(())
+    }
+
+    /// Records the lease that came with a new file.
+    pub(crate) fn created(self: &Arc<Self>, attr: Attr, session: Option<SessionId>) -> Arc<Inode> {
+        let inode = self.table.enter(attr.ino);
+        self.update(&inode, |state| {
+            state.own_mtime = Some(attr.mtime);
+            match session {
+                Some(session) if state.writeback.lease.is_none() => {
+                    state.granted(FileState::of(attr), session, false)
+                }
+                _ => state.learn(FileState::of(attr), None),
+            }
+        });
+        inode
+    }
+
+    /// Stops relying on a grant. The client resumes it if it has writes left.
+    pub(super) fn lose_lease(&self, state: &mut State) {
+        let Some(grant) = state.writeback.lease.grant() else { return };
+        if !state.writeback.lose_lease() {
+            self.discard(state, Error::Overtaken);
+        }
+        if state.writeback.lease.is_none() {
+            self.namespace.notices.released(state.stored.attr.ino, grant.version);
+        }
+        state.is_known = false;
+        state.version += 1;
+    }
+
+    /// Writes everything back and releases the lease. The caller has `order` alone.
+    pub(crate) async fn release(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
+        loop {
+            Box::pin(self.sync(vec![inode.clone()])).await?;
+            let _gate = inode.gate.lock().await;
+            if let Some(grant) = self.update(inode, State::end_if_clean) {
+                self.namespace.notices.released(inode.ino, grant.version);
+                return self.namespace.send_notices().await;
+            }
+            if inode.state().writeback.lease.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Releases a lease without waiting, if the file is clean, and is closed or has not been written for a while.
+    pub(crate) fn release_if_idle(self: &Arc<Self>, inode: &Arc<Inode>) {
+        let is_idle = |state: &State| {
+            let is_unused = state.writeback.lease.is_idle_for(self.rpc.config.commit_age, Instant::now());
+            state.writeback.is_clean() && (state.writers == 0 || is_unused || self.rpc.is_stopping())
+        };
+        if !inode.state().upkeep.is_active || !is_idle(&inode.state()) {
+            return;
+        }
+        let (Ok(_alone), Ok(_gate)) = (inode.order.try_write(), inode.gate.try_lock()) else { return };
+        let Some(grant) = self.update(inode, State::end_if_clean) else { return };
+        let is_delegated = !self.namespace.is_known(inode.ino) || self.namespace.is_own(inode.ino);
+        if !(is_delegated && self.namespace.release_here(inode.ino)) {
+            self.namespace.notices.released(inode.ino, grant.version);
+        }
+    }
+
+    /// Answers the leader's questions in the background.
+    pub(super) fn answer(self: Arc<Self>, Recalls { leases, glimpses }: Recalls) {
+        for (ino, grant, by) in leases {
+            if !locked(&self.recalls).insert((ino, grant)) {
+                continue;
+            }
+            let files = self.clone();
+            self.rpc.runtime.spawn(async move {
+                if let Err(error) = files.rpc.operations.run("recall", ino, files.recall(ino, grant, by)).await {
+                    tracing::warn!(inode = %ino, %error, "could not release a write lease; the namespace will ask again");
+                }
+                locked(&files.recalls).remove(&(ino, grant));
+            });
+        }
+        if glimpses.is_empty() {
+            return;
+        }
+        let written = |ino| self.table.get(ino)?.state().writeback.written();
+        let answers = glimpses.into_iter().map(|(number, ino)| (number, written(ino))).collect();
+        let namespace = self.namespace.clone();
+        self.rpc.runtime.spawn(async move {
+            let deadline = Instant::now() + namespace.rpc.config.attempt_timeout;
+            if let Err(error) =
+                namespace.fs_until(FsRequest::Lease(LeaseRequest::Glimpsed(answers)), deadline).await
+            {
+                tracing::debug!(%error, "could not answer a glimpse; the namespace will ask again");
+            }
+        });
+    }
+
+    async fn recall(self: &Arc<Self>, ino: Ino, grant: DataVersion, by: RecalledFor) -> Result<(), Error> {
+        let (inode, asked) = (self.table.enter(ino), Instant::now());
+        let decide =
+            || self.update(&inode, |state| state.writeback.lease.recall(grant, by, asked, Instant::now()));
+        // A recall can overtake the reply that grants the lease.
+        if decide() == RecallStep::Unused {
+            drop(self.creating.write().await);
+        }
+        drop(inode.gate.lock().await);
+        loop {
+            let changed = inode.changed.notified();
+            if let RecallStep::KeepUntil(until) = decide() {
+                tokio::select! {
+                    () = sleep_until(until) => {}
+                    () = changed => {}
+                }
+                continue;
+            }
+            let _alone = inode.order.write().await;
+            match decide() {
+                RecallStep::KeepUntil(_) => {}
+                RecallStep::Release => return self.release(&inode).await,
+                RecallStep::Ignore => return Ok(()),
+                RecallStep::Unused => {
+                    self.namespace.notices.released(ino, grant);
+                    return self.namespace.send_notices().await;
+                }
+            }
+        }
+    }
+
+    /// Whether other clients may be about to get the write lease, a lock of the file, or a guard's lock.
+    pub(crate) fn is_untrusted(&self, file: Option<&File>) -> bool {
+        self.rpc.session.is_in_jeopardy()
+            && (self.rpc.config.sharing == Sharing::Shared || self.depends_on_lock(file))
+    }
+
+    pub(crate) fn depends_on_lock(&self, file: Option<&File>) -> bool {
+        file.is_some_and(|file| self.locks.are_held_by(file)) || guards::is_guarded()
+    }
+
+    /// Waits until they are not.
+    pub(crate) async fn until_trusted(&self, file: Option<&File>) -> Result<(), Error> {
+        let retry = self.rpc.retry();
+        loop {
+            let renewed = self.rpc.session.renewed.notified();
+            file.map_or(Ok(()), File::not_lost)?;
+            if !self.is_untrusted(file) {
+                return Ok(());
+            }
+            let what = match self.depends_on_lock(file) {
+                true => "the namespace to say that a lock is still held",
+                false => "the namespace to renew the session",
+            };
+            waiting_for(|| what.to_owned());
+            timeout_at(retry.deadline(), renewed)
+                .await
+                .map_err(|_| retry.give_up(what, "it does not answer"))?;
+        }
+    }
+}
+
+impl State {
+    /// `is_new_version` is false for the grant that comes with a new file.
+    fn granted(&mut self, file: FileState, session: SessionId, is_new_version: bool) {
+        let grant = Grant { session, version: file.versions.data, mode: file.mode };
+        self.writeback.lease.granted(grant, Instant::now());
+        self.is_inline_declined = false;
+        self.store(file, is_new_version);
+    }
+
+    /// Rule 2. Returns the grant that has ended.
+    fn end_if_clean(&mut self) -> Option<Grant> {
+        let grant = self.writeback.lease.grant().filter(|_| self.writeback.is_clean())?;
+        self.writeback.lease.end();
+        Some(grant)
+    }
+
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.writeback.lease.is(WriteMode::Exclusive)
+    }
+}

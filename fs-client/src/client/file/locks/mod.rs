@@ -1,0 +1,248 @@
+//! Locks: taken at the namespace, remembered here with the open file they were taken through.
+//!
+//! 1. Before a lock is given up, what was written under it is where others read it, with its size
+//!    (`what_was_written_under_a_lock_is_seen_by_the_next_holder`).
+//! 2. Locks end with the open file they were taken through, also one that is granted when it is closed already
+//!    (`locks_end_with_their_file`).
+//! 3. Whoever held it before and was cut off writes nothing any more once the lock is granted: bricks are asked by a map that
+//!    blocks it (`a_lock_is_used_by_a_map_that_blocks_its_former_holder`).
+//! 4. With the session its locks are gone, and somebody else may hold them: whatever was written through a file that
+//!    held one and had not reached the bricks by then never does, and the file takes no further change
+//!    (`who_lost_a_lock_writes_no_more`).
+//! 5. Before the namespace may give up a session that it does not hear, whoever holds locks here writes no more, and waits: for being told that
+//!    they are held, or lost (`who_may_be_about_to_lose_a_lock_waits`).
+//! 6. The kernel does not wait until locks of a file that is closed are given up, so who meets one does: on this mount
+//!    (`a_lock_of_a_closed_file_is_in_nobodys_way`), and on others, for which the namespace is told (`locks_exclude_between_mounts`).
+
+mod broken;
+mod table;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
+use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockRange, LockWish};
+
+pub use table::Lock;
+pub(crate) use table::Locks;
+
+use super::{File, Files};
+use crate::client::lease::guards::Ending;
+use crate::error::Error;
+
+/// How long the namespace is asked to wait at a time, in milliseconds: whoever is cancelled meanwhile, and can't say so, is in
+/// its line for that long.
+const WAIT_MS: u32 = 2_000;
+/// Longest time to say so, or that a descriptor is closed.
+const LEAVE_WITHIN: Duration = Duration::from_millis(250);
+/// Pause before locks that could not be given up are given up again.
+const AGAIN: Duration = Duration::from_secs(1);
+/// Pause of an open file that asks for more than what it is about to lose.
+const SOON: Duration = Duration::from_millis(100);
+/// Longest wait for the locks of a closed file to be given up: that may itself wait for bricks that are away.
+const CLOSED_WITHIN: Duration = Duration::from_secs(2);
+/// Pause between two looks at such a lock.
+const CLOSED_PAUSE: Duration = Duration::from_millis(5);
+
+impl Files {
+    /// A lock of another owner that conflicts.
+    pub(crate) async fn test_lock(&self, file: &File, lock: Lock) -> Result<Option<LockHeld>, Error> {
+        match self.ask_past_closed(FsRequest::TestLock, lock.wish(file)).await? {
+            FsReply::LockedBy(held) => Ok(held),
+            _ => Err(Error::unexpected("the namespace", "a lock")),
+        }
+    }
+
+    /// The last step before a descriptor is closed. Whoever meets a lock of its file waits for a moment then (rule 6).
+    pub(crate) async fn announce_close(&self, file: &File) {
+        if self.locks.are_held_by(file) && !self.rpc.session.is_in_jeopardy() {
+            let request = FsRequest::MayDropLocks { handle: file.handle };
+            if let Err(error) = self.namespace.fs_until(request, Instant::now() + LEAVE_WITHIN).await {
+                tracing::debug!(inode = %file.ino(), %error, "others may meet a lock of a file that is closed");
+            }
+        }
+        self.locks.note_flush(file);
+    }
+
+    /// Asks for a lock, or about one, until what is in the way is no lock of a file that was closed here (rule 6).
+    async fn ask_past_closed(
+        &self,
+        verb: fn(LockWish) -> FsRequest,
+        wish: LockWish,
+    ) -> Result<FsReply, Error> {
+        let begun = Instant::now();
+        loop {
+            let reply = self.namespace.fs(verb(wish)).await?;
+            let handle = match &reply {
+                FsReply::LockedBy(Some(held)) if held.session == self.rpc.session.id() => held.handle,
+                _ => return Ok(reply),
+            };
+            loop {
+                let stays = self.locks.has(wish.ino, |taken| taken.handle == handle && taken.is_open(begun));
+                if stays
+                    || begun.elapsed() >= CLOSED_WITHIN
+                    || !self.rpc.sleep_unless_stopping(CLOSED_PAUSE).await
+                {
+                    return Ok(reply);
+                }
+                if !self.locks.has(wish.ino, |taken| taken.handle == handle) {
+                    break;
+                }
+            }
+        }
+    }
+
+    pub(crate) async fn lock(
+        self: &Arc<Self>,
+        file: &Arc<File>,
+        lock: Lock,
+        cancelled: Option<&Notify>,
+    ) -> Result<LockGeneration, Error> {
+        let wish = lock.wish(file);
+        loop {
+            if file.is_lost() {
+                return Err(Error::LockLost);
+            }
+            self.rpc.may_ask(&FsRequest::Lock(wish))?;
+            // Before it is granted: whoever closes the file meanwhile gives it up.
+            self.locks.note(file, &lock);
+            let session = self.rpc.session.id();
+            let reply = match cancelled {
+                Some(_) => self.namespace.fs(FsRequest::Lock(wish)).await?,
+                None => self.ask_past_closed(FsRequest::Lock, wish).await?,
+            };
+            match reply {
+                FsReply::Locked { generation, map } => {
+                    if file.closed.load(Ordering::Acquire) {
+                        self.drop_locks(file).await?;
+                        return Err(Error::Locked);
+                    }
+                    self.rpc.reach_map(map).await?;
+                    // Granted to a session that is gone is not granted.
+                    if self.rpc.session.id() != session {
+                        continue;
+                    }
+                    self.locks.granted(file, &lock);
+                    if self.rpc.session.id() != session {
+                        continue;
+                    }
+                    return Ok(generation);
+                }
+                FsReply::LockedBy(Some(held))
+                    if (held.session, held.handle, held.owner) == (session, file.handle, lock.owner) =>
+                {
+                    // One of its own, which was broken: it is about to hear of that. Processes that share the open file are owners like
+                    // others (`processes_that_share_an_open_file_exclude_each_other`).
+                    if !self.rpc.sleep_unless_stopping(SOON).await {
+                        return Err(Error::Stopping);
+                    }
+                    continue;
+                }
+                FsReply::LockedBy(_) => {}
+                _ => return Err(Error::unexpected("the namespace", "a lock")),
+            }
+            let Some(cancelled) = cancelled else { return Err(Error::Locked) };
+            tokio::select! {
+                biased;
+                () = cancelled.notified() => {
+                    self.leave_line(wish).await;
+                    return Err(Error::Locked);
+                }
+                waited = self.wait_for_lock(wish) => waited?,
+            }
+        }
+    }
+
+    /// Says that a lock is waited for no more: who waits for this owner next would be told of a deadlock.
+    async fn leave_line(&self, wish: LockWish) {
+        let told = self
+            .namespace
+            .fs_until(FsRequest::AwaitLock { wish, wait_ms: 0 }, Instant::now() + LEAVE_WITHIN)
+            .await;
+        if let Err(error) = told {
+            tracing::debug!(inode = %wish.ino, %error, "a wait for a lock is left to end by itself");
+        }
+    }
+
+    /// Returns when a lock may be free.
+    async fn wait_for_lock(&self, wish: LockWish) -> Result<(), Error> {
+        loop {
+            crate::stuck::waiting_for(|| "another holder to give up the lock".to_owned());
+            match self.namespace.fs(FsRequest::AwaitLock { wish, wait_ms: WAIT_MS }).await {
+                Ok(FsReply::LockedBy(None)) => return Ok(()),
+                Ok(FsReply::LockedBy(Some(_))) => {}
+                Ok(_) => return Err(Error::unexpected("the namespace", "a lock")),
+                // As long as nobody leads, the holder gives nothing up either.
+                Err(error @ (Error::Deadline { .. } | Error::Net(_))) => {
+                    if !self.rpc.sleep_unless_stopping(AGAIN).await {
+                        return Err(error);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    pub(crate) async fn unlock(
+        self: &Arc<Self>,
+        file: &Arc<File>,
+        kind: LockKind,
+        owner: LockOwner,
+        range: LockRange,
+    ) -> Result<(), Error> {
+        let ino = file.ino();
+        if !self.locks.has(ino, |taken| (taken.kind, taken.owner) == (kind, owner)) {
+            return Ok(());
+        }
+        self.end_guards(Ending::Released, ino, |lock| (lock.kind, lock.owner) == (kind, owner)).await;
+        let shown = self.write_back(&file.inode).await;
+        self.namespace.fs(FsRequest::Unlock { ino, kind, owner, range }).await?;
+        if range == LockRange::ALL {
+            self.locks.forget(ino, |taken| (taken.kind, taken.owner) == (kind, owner));
+        }
+        shown
+    }
+
+    pub(crate) async fn drop_locks(self: &Arc<Self>, file: &Arc<File>) -> Result<(), Error> {
+        if !self.locks.are_held_by(file) {
+            return Ok(());
+        }
+        let (ino, handle) = (file.ino(), file.handle);
+        self.end_guards(Ending::Released, ino, |lock| lock.handle == handle).await;
+        let shown = self.write_back(&file.inode).await;
+        let session = self.rpc.session.id();
+        match self.namespace.fs(FsRequest::DropLocks { ino, handle }).await {
+            Ok(_) => self.locks.forget(ino, |taken| taken.handle == handle),
+            Err(error) => {
+                self.rpc.runtime.spawn(self.clone().drop_later(ino, handle, session));
+                return Err(error);
+            }
+        }
+        shown
+    }
+
+    /// Nobody will ask for it again: it is tried until the locks are gone, at the latest with their session.
+    async fn drop_later(self: Arc<Self>, ino: Ino, handle: LockHandle, session: SessionId) {
+        while self.rpc.session.id() == session && self.rpc.sleep_unless_stopping(AGAIN).await {
+            match self.namespace.fs(FsRequest::DropLocks { ino, handle }).await {
+                Ok(_) => break,
+                Err(error) => {
+                    tracing::debug!(inode = %ino, %error, "locks of a closed file are not given up yet")
+                }
+            }
+        }
+        self.locks.forget(ino, |taken| taken.handle == handle);
+    }
+
+    /// Rule 4. Other clients may hold the locks by now.
+    pub(super) fn lose_locks(self: &Arc<Self>) {
+        for file in self.locks.take_granted().into_iter().filter_map(|taken| taken.file.upgrade()) {
+            self.locks.note_lost(&file);
+            self.update(&file.inode, |state| self.discard(state, Error::LockLost));
+        }
+        self.lose_guards();
+    }
+}

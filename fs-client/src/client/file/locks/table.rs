@@ -1,0 +1,206 @@
+//! The locks that this client holds or has lost, with the open files that they were taken through.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
+
+use tokio::time::Instant;
+use wire::id::{Ino, LockHandle, LockOwner};
+use wire::meta::{LockKind, LockMode, LockRange, LockWish, Recall};
+use wire::timing::RELEASED_WITHIN;
+
+use crate::client::file::File;
+use crate::client::lease::guards::HeldLock;
+use crate::locked;
+
+/// A lock that is wanted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lock {
+    /// Which kind.
+    pub kind: LockKind,
+    /// For whom.
+    pub owner: LockOwner,
+    /// Which bytes.
+    pub range: LockRange,
+    /// What it is to exclude.
+    pub mode: LockMode,
+    /// The process, for people.
+    pub pid: u32,
+}
+
+impl Lock {
+    pub(super) fn wish(&self, file: &File) -> LockWish {
+        let Lock { kind, owner, range, mode, pid } = *self;
+        LockWish { ino: file.ino(), kind, owner, handle: file.handle, range, mode, pid }
+    }
+}
+
+/// Somebody may hold locks.
+#[derive(Debug)]
+pub(super) struct Taken {
+    pub(super) kind: LockKind,
+    pub(super) owner: LockOwner,
+    pub(super) handle: LockHandle,
+    pub(super) file: Weak<File>,
+    /// It was told so; else it may be about to be.
+    granted: bool,
+    /// The process that took it, as long as a guard may be set on it.
+    guardable_by: Option<u32>,
+    /// When a descriptor of the file was closed last.
+    flushed: Option<Instant>,
+}
+
+impl Taken {
+    fn on(&self, ino: Ino) -> HeldLock {
+        HeldLock { ino, kind: self.kind, owner: self.owner, handle: self.handle }
+    }
+
+    /// Whether its file is known to have been open still when somebody `asked`.
+    pub(super) fn is_open(&self, asked: Instant) -> bool {
+        let may_be_closed = self.flushed.is_some_and(|at| at.min(asked).elapsed() < RELEASED_WITHIN);
+        !may_be_closed && self.file.upgrade().is_some_and(|file| !file.closed.load(Ordering::Acquire))
+    }
+}
+
+/// An open file that lost a lock.
+#[derive(Debug)]
+struct Lost {
+    handle: LockHandle,
+    file: Weak<File>,
+}
+
+/// Who may hold locks here.
+#[derive(Debug, Default)]
+pub(crate) struct Locks {
+    taken: Mutex<HashMap<Ino, Vec<Taken>>>,
+    /// Who lost some, as long as it is open.
+    lost: Mutex<HashMap<Ino, Vec<Lost>>>,
+    /// Broken ones that are being given up.
+    recalls: Mutex<HashSet<Recall>>,
+}
+
+impl Locks {
+    pub(super) fn note(&self, file: &Arc<File>, lock: &Lock) {
+        let (kind, owner, handle) = (lock.kind, lock.owner, file.handle);
+        let mut taken = locked(&self.taken);
+        let of_file = taken.entry(file.ino()).or_default();
+        if !of_file.iter().any(|t| (t.kind, t.owner, t.handle) == (kind, owner, handle)) {
+            let file = Arc::downgrade(file);
+            of_file.push(Taken {
+                kind,
+                owner,
+                handle,
+                file,
+                granted: false,
+                guardable_by: None,
+                flushed: None,
+            });
+        }
+    }
+
+    pub(super) fn granted(&self, file: &File, lock: &Lock) {
+        let mut taken = locked(&self.taken);
+        let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
+        let own = |t: &&mut Taken| (t.kind, t.owner, t.handle) == (lock.kind, lock.owner, file.handle);
+        of_file.filter(own).for_each(|t| (t.granted, t.guardable_by) = (true, Some(lock.pid)));
+    }
+
+    /// A lock on a file that a process has taken and is not releasing.
+    pub(crate) fn guardable(&self, ino: Ino, pid: u32) -> Option<HeldLock> {
+        locked(&self.taken).get(&ino)?.iter().find(|t| t.guardable_by == Some(pid)).map(|t| t.on(ino))
+    }
+
+    /// Refuses new guards on some locks.
+    pub(crate) fn stop_guarding(&self, ino: Ino, which: impl Fn(&HeldLock) -> bool) {
+        let mut taken = locked(&self.taken);
+        let of_file = taken.get_mut(&ino).into_iter().flatten();
+        of_file.filter(|t| which(&t.on(ino))).for_each(|t| t.guardable_by = None);
+    }
+
+    /// Takes out all that were granted.
+    pub(super) fn take_granted(&self) -> Vec<Taken> {
+        let mut taken = locked(&self.taken);
+        let granted = taken.values_mut().flat_map(|of_file| of_file.extract_if(.., |t| t.granted)).collect();
+        taken.retain(|_, of_file| !of_file.is_empty());
+        granted
+    }
+
+    /// Whether somebody may hold something on a file.
+    pub(super) fn has(&self, ino: Ino, which: impl Fn(&Taken) -> bool) -> bool {
+        locked(&self.taken).get(&ino).is_some_and(|taken| taken.iter().any(which))
+    }
+
+    /// Whether locks may be held through an open file.
+    pub(crate) fn are_held_by(&self, file: &File) -> bool {
+        self.has(file.ino(), |taken| taken.handle == file.handle)
+    }
+
+    /// Whether an owner may hold locks of a kind on a file.
+    pub(crate) fn may_hold(&self, ino: Ino, kind: LockKind, owner: LockOwner) -> bool {
+        self.has(ino, |taken| (taken.kind, taken.owner) == (kind, owner))
+    }
+
+    /// A descriptor of the file is being closed. The kernel does not say whether it is the last one.
+    pub(crate) fn note_flush(&self, file: &File) {
+        let mut taken = locked(&self.taken);
+        let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
+        of_file.filter(|t| t.handle == file.handle).for_each(|t| t.flushed = Some(Instant::now()));
+    }
+
+    /// Whether somebody may hold any lock on a file.
+    pub(crate) fn is_any(&self, ino: Ino) -> bool {
+        self.has(ino, |_| true)
+    }
+
+    /// The open file that a broken lock was taken through, if it is still open.
+    pub(crate) fn file_of(&self, recall: Recall) -> Option<Arc<File>> {
+        let taken = locked(&self.taken);
+        taken.get(&recall.ino)?.iter().find(|t| t.handle == recall.handle)?.file.upgrade()
+    }
+
+    /// Whether a broken lock is not being given up already.
+    pub(crate) fn begin_recall(&self, recall: Recall) -> bool {
+        locked(&self.recalls).insert(recall)
+    }
+
+    pub(crate) fn end_recall(&self, recall: Recall) {
+        locked(&self.recalls).remove(&recall);
+    }
+
+    /// The file takes no change any more; whether it did before.
+    pub(crate) fn note_lost(&self, file: &Arc<File>) -> bool {
+        // First, so that nobody is told somebody else's number instead.
+        let (handle, weak) = (file.handle, Arc::downgrade(file));
+        let mut lost = locked(&self.lost);
+        let is_new = !file.lost.swap(true, Ordering::AcqRel);
+        if is_new {
+            lost.entry(file.ino()).or_default().push(Lost { handle, file: weak });
+            tracing::warn!(inode = %file.ino(), "a lock is lost; nothing more is written through its file");
+        }
+        is_new
+    }
+
+    /// Whether an open file has lost a lock on an inode.
+    pub(crate) fn has_lost(&self, ino: Ino, which: impl Fn(LockHandle) -> bool) -> bool {
+        let mut lost = locked(&self.lost);
+        lost.retain(|_, of_file| {
+            of_file.retain(|lost| lost.file.strong_count() > 0);
+            !of_file.is_empty()
+        });
+        lost.get(&ino).is_some_and(|of_file| of_file.iter().any(|lost| which(lost.handle)))
+    }
+
+    pub(crate) fn forget_handle(&self, ino: Ino, handle: LockHandle) {
+        self.forget(ino, |taken| taken.handle == handle);
+    }
+
+    pub(super) fn forget(&self, ino: Ino, which: impl Fn(&Taken) -> bool) {
+        let mut taken = locked(&self.taken);
+        if let Some(of_file) = taken.get_mut(&ino) {
+            of_file.retain(|t| !which(t));
+            if of_file.is_empty() {
+                taken.remove(&ino);
+            }
+        }
+    }
+}

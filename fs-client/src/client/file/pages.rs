@@ -1,0 +1,96 @@
+//! Hashes of the pages that the kernel has of a file which it may have mapped for writing.
+//!
+//! The kernel writes back a whole page when one byte of it was stored. If another client has changed that page since
+//! the kernel read it, the write-back would undo that change. The hashes detect this.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+
+use twox_hash::XxHash3_64;
+
+use super::handle::File;
+use crate::locked;
+
+/// The size of the kernel's pages.
+pub(crate) const PAGE_BYTES: u64 = 4096;
+/// Hashes are allocated for so many neighbouring pages at once.
+const GROUP: u64 = 64;
+/// The most groups for one file: 16 GiB of pages in 16 MiB. Further pages count as changed.
+const MAX_GROUPS: usize = 1 << 16;
+
+#[derive(Debug)]
+pub(crate) struct PageHashes {
+    /// The handles that can be mapped for writing.
+    handles: usize,
+    /// [`State::foreign_writes`](super::State::foreign_writes) when the kernel dropped its pages.
+    pub(crate) since: u64,
+    /// 0 stands for a page that the kernel has not had.
+    groups: HashMap<u64, Box<[u32; GROUP as usize]>>,
+}
+
+/// The hash of a page that begins with these bytes. Zeros follow them.
+fn hash(bytes: &[u8]) -> u32 {
+    let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    (XxHash3_64::oneshot(&bytes[..len]) as u32).max(1)
+}
+
+impl PageHashes {
+    /// Records the whole pages among `len` bytes from `offset`. Zeros follow `data`.
+    fn record(&mut self, offset: u64, len: u64, data: &[u8]) {
+        for page in offset.div_ceil(PAGE_BYTES)..offset.saturating_add(len) / PAGE_BYTES {
+            if self.groups.len() < MAX_GROUPS || self.groups.contains_key(&(page / GROUP)) {
+                let rest = data.get((page * PAGE_BYTES - offset) as usize..).unwrap_or_default();
+                let group = self.groups.entry(page / GROUP).or_insert_with(|| Box::new([0; GROUP as usize]));
+                group[(page % GROUP) as usize] = hash(&rest[..rest.len().min(PAGE_BYTES as usize)]);
+            }
+        }
+    }
+
+    /// Whether the page at `offset` had this content when the kernel last read or wrote it.
+    pub(crate) fn had(&self, offset: u64, content: &[u8]) -> bool {
+        let page = offset / PAGE_BYTES;
+        self.groups.get(&(page / GROUP)).is_some_and(|group| group[(page % GROUP) as usize] == hash(content))
+    }
+}
+
+impl File {
+    /// The kernel can map this handle for writing, and is about to drop its pages of the file.
+    pub(crate) fn hash_pages(&self) {
+        let since = self.inode.state().foreign_writes;
+        locked(&self.inode.pages)
+            .get_or_insert_with(|| PageHashes { handles: 0, since, groups: HashMap::new() })
+            .handles += 1;
+        self.is_mappable.store(true, Ordering::Relaxed);
+    }
+
+    /// The kernel's pages have this data, and zeros after it up to `len` bytes.
+    pub(crate) fn note_pages(&self, offset: u64, len: u64, data: &[u8]) {
+        if let Some(pages) = &mut *locked(&self.inode.pages) {
+            pages.record(offset, len, data);
+        }
+    }
+
+    pub(super) fn stop_hashing_pages(&self) {
+        if self.is_mappable.swap(false, Ordering::Relaxed) {
+            locked(&self.inode.pages).take_if(|pages| {
+                pages.handles -= 1;
+                pages.handles == 0
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_pages_are_recorded_and_zeros_pad_them() {
+        let mut pages = PageHashes { handles: 1, since: 0, groups: HashMap::new() };
+        pages.record(100, 4 * PAGE_BYTES, &[7; 2 * PAGE_BYTES as usize]);
+        assert!(!pages.had(0, &[]) && !pages.had(4 * PAGE_BYTES, &[]));
+        assert!(pages.had(PAGE_BYTES, &[7; PAGE_BYTES as usize]) && !pages.had(PAGE_BYTES, &[7; 100]));
+        assert!(pages.had(2 * PAGE_BYTES, &[&[7; 100][..], &[0; 50]].concat()));
+        assert!(pages.had(3 * PAGE_BYTES, &[]));
+    }
+}

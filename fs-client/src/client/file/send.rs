@@ -1,0 +1,317 @@
+//! Sends a file's data to the bricks, within the client's memory limits.
+//!
+//! 1. At most [`ClientConfig::window_bytes`](crate::ClientConfig) are dirty or in flight
+//!    (`the_window_is_never_exceeded`).
+//! 2. No brick accepts a write while the namespace is unreachable. The client keeps the data then, however long that
+//!    lasts (`what_nobody_waits_for_is_kept_while_the_namespace_is_silent`).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, timeout, timeout_at};
+use wire::brick::Change;
+use wire::id::SessionId;
+use wire::layout::FileLayout;
+
+use super::Files;
+use super::inode::{Inode, State};
+use crate::client::lease::Need;
+use crate::client::rpc::{Changed, Retry};
+use crate::client::writeback::{Barrier, Content, Outcome, Piece};
+use crate::error::Error;
+use crate::metrics::{add, subtract};
+use crate::stuck::waiting_for;
+
+/// How often a thread that waits for the bricks checks whether the namespace still answers.
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+
+/// What keeps the writes up to a barrier from being sent.
+enum Obstacle {
+    LostLease,
+    /// They can be stored inline instead.
+    FitInline,
+    /// The file's earlier data is inline.
+    StoredInline,
+    /// The namespace has yet to create the file.
+    NoLayout,
+    /// Only time.
+    InFlight,
+}
+
+impl Files {
+    /// Changes an inode's state, and does what follows from the change: it sends data that is due, adjusts the memory
+    /// accounts, and wakes waiting threads.
+    pub(crate) fn update<T>(self: &Arc<Self>, inode: &Arc<Inode>, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = inode.state();
+        let (version, failures) = (state.version, state.failures.count);
+        if state.writeback.lease.grant().is_some_and(|grant| grant.session != self.rpc.session.id()) {
+            self.lose_lease(&mut state);
+        }
+        let result = change(&mut state);
+        self.pump(inode, &mut state);
+        self.account(&mut state);
+        let is_active = !state.writeback.lease.is_none();
+        if std::mem::replace(&mut state.upkeep.is_active, is_active) != is_active {
+            self.table.set_active(inode, is_active);
+        }
+        if state.failures.count != failures {
+            self.table.keep_failed(inode);
+        }
+        if !state.guards.is_empty() && state.writeback.is_clean() {
+            state.guards.clear();
+        }
+        if state.version != version {
+            inode.changed.notify_waiters();
+        }
+        result
+    }
+
+    /// Drops a file's cached writes. Its handles report `error`.
+    pub(super) fn discard(&self, state: &mut State, error: Error) {
+        if !state.writeback.is_clean() && !error.is_gone() {
+            let (inode, bytes) = (state.stored.attr.ino, state.writeback.undurable_bytes());
+            tracing::error!(%inode, bytes, %error, "written data is lost; its writers will be told");
+            self.rpc.metrics.lost(bytes);
+        }
+        state.writeback.discard();
+        state.fail(error);
+    }
+
+    fn account(&self, state: &mut State) {
+        let (window, unstable) = (state.writeback.window_bytes(), state.writeback.unstable_bytes());
+        let freed = std::mem::replace(&mut state.upkeep.window_bytes, window).saturating_sub(window);
+        self.window.add_permits(freed as usize);
+        let (before, total) = (
+            std::mem::replace(&mut state.upkeep.unstable_bytes, unstable),
+            &self.rpc.metrics.uncommitted_bytes_now,
+        );
+        if unstable > before {
+            add(total, unstable - before);
+            if self.has_unstable_beyond(1) {
+                self.commit_wanted.notify_one();
+            }
+        } else if unstable < before {
+            subtract(total, before - unstable);
+            self.committed.notify_waiters();
+        }
+    }
+
+    /// Whether the unstable data exceeds so many times the configured amount.
+    pub(super) fn has_unstable_beyond(&self, times: u64) -> bool {
+        self.rpc.metrics.uncommitted_bytes_now.load(Ordering::Relaxed)
+            > times * self.rpc.config.uncommitted_bytes as u64
+    }
+
+    fn pump(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+        let (Some(grant), layout) = (state.writeback.lease.grant(), state.stored.attr.layout) else { return };
+        if state.is_restructuring {
+            return;
+        }
+        if state.stored.inline.is_some() || !layout.is_valid() {
+            if state.writeback.has_due() {
+                self.write_back_later(inode, state);
+            }
+            return;
+        }
+        for piece in state.writeback.take_pieces() {
+            let (files, inode) = (self.clone(), inode.clone());
+            self.rpc.runtime.spawn(async move {
+                let flight = files.fly(&inode, (grant.session, layout), piece);
+                files.rpc.operations.run("write-behind", inode.ino, flight).await;
+            });
+        }
+    }
+
+    async fn fly(self: &Arc<Self>, inode: &Arc<Inode>, under: (SessionId, FileLayout), piece: Piece) {
+        let Piece { offset, content, is_replay } = piece;
+        let (rpc, bytes) = (&self.rpc, content.len());
+        add(&rpc.metrics.resends, is_replay.into());
+        let result = self
+            .write_piece(inode, under, (offset, content), || inode.state().writeback.is_wanted(offset))
+            .await;
+        let outcome = match &result {
+            Ok(Changed { holders, allocated_delta_bytes }) => Outcome::Acknowledged {
+                holders: holders.clone(),
+                allocated_delta_bytes: *allocated_delta_bytes,
+            },
+            // Rule 2.
+            Err(Error::Deadline { .. }) if rpc.is_namespace_silent() && !rpc.is_stopping() => Outcome::Retry,
+            Err(Error::SessionOver) => Outcome::Retry,
+            Err(_) => Outcome::Failed,
+        };
+        self.update(inode, |state| {
+            state.version += 1;
+            if let (true, Err(error)) = (state.writeback.landed(offset, outcome), result) {
+                tracing::error!(inode = %inode.ino, offset, bytes, %error, "written data is lost; its writers will be told");
+                rpc.metrics.lost(bytes);
+                state.fail(error);
+            }
+        });
+    }
+
+    /// Sends one write or hole that lies within a chunk.
+    pub(super) async fn write_piece(
+        &self,
+        inode: &Inode,
+        (session, layout): (SessionId, FileLayout),
+        (offset, content): (u64, Content),
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<Changed, Error> {
+        let (metrics, deadline) = (&self.rpc.metrics, self.rpc.deadline());
+        let piece = layout.pieces(offset, content.len(), layout.chunk_bytes).next();
+        let piece = piece.ok_or_else(|| Error::unexpected("the cache", "data"))?;
+        add(&metrics.flights, 1);
+        add(&metrics.flight_bytes, content.len());
+        let change = match content {
+            Content::Data(bytes) => (Change::Write { offset: piece.offset }, bytes),
+            Content::Zeros(_) => (Change::Punch { offset: piece.offset, len: piece.len }, Bytes::new()),
+        };
+        // Without a slot by the deadline, the request fails at once.
+        let _slot = timeout_at(deadline, self.flight_slots.acquire()).await;
+        add(&metrics.flights_now, 1);
+        let result =
+            self.rpc.change((session, is_wanted), (&layout, piece.key(inode.ino)), change, deadline).await;
+        subtract(&metrics.flights_now, 1);
+        result
+    }
+
+    /// Sends the writes so far, and returns when the bricks or the namespace have them. A write that fails is recorded
+    /// for the file's handles.
+    pub(crate) async fn send(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<Barrier, Error> {
+        self.write_delegated(inode);
+        let barrier = inode.state().writeback.barrier();
+        self.until_sent(inode, &barrier).await.map(|()| barrier)
+    }
+
+    /// The same for the writes up to a barrier. A lost lease is resumed or given up when this returns.
+    pub(super) async fn until_sent(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        barrier: &Barrier,
+    ) -> Result<(), Error> {
+        let (retry, limit) = (self.rpc.retry(), self.rpc.inline_limit());
+        loop {
+            let changed = inode.changed.notified();
+            match self.update(inode, |state| state.obstacle(barrier, limit)) {
+                None => return Ok(()),
+                Some(Obstacle::LostLease) => Box::pin(self.resume(inode)).await?,
+                Some(Obstacle::FitInline) => Box::pin(self.store_inline(inode)).await?,
+                Some(Obstacle::StoredInline) => Box::pin(self.move_to_bricks(inode)).await?,
+                Some(Obstacle::NoLayout) => self.until_placed(inode).await?,
+                Some(Obstacle::InFlight) => {
+                    waiting_for(|| {
+                        "what was written to the file before to reach the bricks; its write-behind says why"
+                            .to_owned()
+                    });
+                    // Each flight has its own deadline, unless rule 2 keeps it.
+                    let _ = timeout(CHECK_EVERY, changed).await;
+                    if Instant::now() >= retry.deadline() && self.rpc.is_namespace_silent() {
+                        return Err(retry.give_up("the bricks", "the namespace does not answer"));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns when the namespace has created a delegated file and chosen its layout.
+    pub(crate) async fn until_placed(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
+        self.namespace.until_known(inode.ino).await?;
+        // A new grant brings the layout, or the reason why there is none.
+        self.update(inode, |state| {
+            if !state.stored.attr.layout.is_valid() {
+                self.lose_lease(state);
+            }
+        });
+        Ok(())
+    }
+
+    async fn resume(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
+        let gate = inode.gate.lock().await;
+        if inode.state().writeback.lease.is_lost() {
+            self.acquire(inode, &gate, Need::Exclusive).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Makes the dirty data of all files due.
+    pub(crate) fn hurry_all(self: &Arc<Self>) {
+        self.table.active().iter().for_each(|inode| self.update(inode, |state| state.writeback.hurry()));
+    }
+
+    fn has_room_in_file(&self, state: &State, len: usize) -> bool {
+        let taken = state.upkeep.window_bytes;
+        taken == 0 || taken + len as u64 <= self.rpc.config.file_window_bytes as u64
+    }
+
+    /// Takes room for a write, if there is some.
+    pub(crate) fn try_reserve(&self, inode: &Inode, len: usize) -> Option<SemaphorePermit<'_>> {
+        let has_room = !self.has_unstable_beyond(2) && self.has_room_in_file(&inode.state(), len);
+        has_room.then(|| self.window.try_acquire_many(len as u32).ok())?
+    }
+
+    /// Waits for room for a write of at most one piece.
+    pub(crate) async fn reserve(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        len: usize,
+    ) -> Result<SemaphorePermit<'_>, Error> {
+        if let Some(room) = self.try_reserve(inode, len) {
+            return Ok(room);
+        }
+        let retry = Retry::until(&self.rpc.metrics, Instant::now() + self.rpc.config.deadline * 2);
+        let late = |what: &str| retry.give_up(what, "earlier writes are not acknowledged");
+        loop {
+            let changed = inode.changed.notified();
+            if self.has_room_in_file(&inode.state(), len) {
+                break;
+            }
+            self.update(inode, |state| state.writeback.hurry());
+            timeout_at(retry.deadline(), changed).await.map_err(|_| late("room in the file's window"))?;
+        }
+        loop {
+            let committed = self.committed.notified();
+            if !self.has_unstable_beyond(2) {
+                break;
+            }
+            self.commit_wanted.notify_one();
+            timeout_at(retry.deadline(), committed).await.map_err(|_| late("the bricks to commit"))?;
+        }
+        if self.window.available_permits() < len {
+            self.hurry_all();
+        }
+        let room = timeout_at(retry.deadline(), self.window.acquire_many(len as u32)).await;
+        room.map_err(|_| late("room in the mount's window"))?.map_err(|_| Error::Stopping)
+    }
+
+    /// Gives reserved room to a file that has just buffered a write. [`Files::update`] returns what is not needed.
+    pub(crate) fn spend(&self, state: &mut State, room: SemaphorePermit<'_>) {
+        state.upkeep.window_bytes += room.num_permits() as u64;
+        room.forget();
+        if self.window.available_permits() < self.rpc.config.window_bytes / 4 {
+            state.writeback.hurry();
+        }
+    }
+}
+
+impl State {
+    fn obstacle(&mut self, barrier: &Barrier, inline_limit: u64) -> Option<Obstacle> {
+        Some(if self.writeback.lease.is_lost() {
+            Obstacle::LostLease
+        } else if self.writeback.has_sent(barrier) {
+            return None;
+        } else if self.fits_inline(inline_limit) {
+            Obstacle::FitInline
+        } else if self.stored.inline.is_some() {
+            Obstacle::StoredInline
+        } else if !self.stored.attr.layout.is_valid() {
+            Obstacle::NoLayout
+        } else {
+            self.writeback.hurry();
+            Obstacle::InFlight
+        })
+    }
+}

@@ -1,0 +1,93 @@
+//! The inodes in use.
+//!
+//! An inode stays in memory while a handle or an operation refers to it, while it is active, and while it has an error
+//! that no handle has reported. An inode is active while it has a write lease.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, Weak};
+
+use wire::id::Ino;
+
+use super::inode::Inode;
+use crate::locked;
+
+/// The most inodes that are kept for an unreported error.
+const MAX_FAILED: usize = 1024;
+
+/// No other lock is taken under one of these.
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    inodes: Mutex<HashMap<Ino, Weak<Inode>>>,
+    active: Mutex<HashMap<Ino, Arc<Inode>>>,
+    failed: Mutex<VecDeque<Arc<Inode>>>,
+}
+
+impl Table {
+    /// Takes an inode into use.
+    pub(crate) fn enter(&self, ino: Ino) -> Arc<Inode> {
+        let mut inodes = locked(&self.inodes);
+        if let Some(inode) = inodes.get(&ino).and_then(Weak::upgrade) {
+            return inode;
+        }
+        if inodes.len() == inodes.capacity() {
+            inodes.retain(|_, inode| inode.strong_count() > 0);
+            let live = inodes.len();
+            inodes.reserve(live);
+        }
+        let inode = Arc::new(Inode::new(ino));
+        inodes.insert(ino, Arc::downgrade(&inode));
+        inode
+    }
+
+    /// An inode, if it is in use.
+    pub(crate) fn get(&self, ino: Ino) -> Option<Arc<Inode>> {
+        locked(&self.inodes).get(&ino)?.upgrade()
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<Inode>> {
+        locked(&self.inodes).values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn active(&self) -> Vec<Arc<Inode>> {
+        locked(&self.active).values().cloned().collect()
+    }
+
+    pub(crate) fn is_any_active(&self) -> bool {
+        !locked(&self.active).is_empty()
+    }
+
+    /// The inodes with writes that are not durable yet.
+    pub(crate) fn unclean(&self) -> Vec<Arc<Inode>> {
+        let mut inodes = self.active();
+        inodes.retain(|inode| !inode.state().writeback.is_clean());
+        inodes
+    }
+
+    pub(super) fn set_active(&self, inode: &Arc<Inode>, is_active: bool) {
+        let mut active = locked(&self.active);
+        if is_active {
+            active.insert(inode.ino, inode.clone())
+        } else {
+            active.remove(&inode.ino)
+        };
+    }
+
+    /// Keeps an inode until a handle has reported its error.
+    pub(super) fn keep_failed(&self, inode: &Arc<Inode>) {
+        let mut failed = locked(&self.failed);
+        if !failed.iter().any(|other| Arc::ptr_eq(other, inode)) {
+            failed.truncate(MAX_FAILED - 1);
+            failed.push_front(inode.clone());
+        }
+    }
+
+    pub(super) fn forget_reported(&self) {
+        let failed = locked(&self.failed).clone();
+        for inode in failed {
+            let state = inode.state();
+            if !state.failures.is_unreported {
+                locked(&self.failed).retain(|other| !Arc::ptr_eq(other, &inode));
+            }
+        }
+    }
+}

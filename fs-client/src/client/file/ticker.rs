@@ -1,0 +1,50 @@
+//! Periodic work: writes back and commits data that is old enough, and releases idle leases.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Files;
+use super::inode::{Inode, State};
+
+const TICK: Duration = Duration::from_millis(200);
+/// An operation is logged as hanging after so long.
+const HANGING: Duration = Duration::from_secs(10);
+
+/// Whether a condition has held for `age`. `since` remembers the tick at which it began.
+fn has_lasted(since: &mut Option<Instant>, holds: bool, age: Duration, now: Instant) -> bool {
+    *since = holds.then(|| since.unwrap_or(now));
+    since.is_some_and(|since| now + TICK >= since + age)
+}
+
+impl Files {
+    pub(super) async fn keep_ticking(self: Arc<Self>) {
+        while self.rpc.sleep_unless_stopping(TICK).await {
+            self.rpc.operations.log_hanging(HANGING);
+            self.table.forget_reported();
+            let now = Instant::now();
+            for inode in self.table.active() {
+                self.update(&inode, |state| self.look_after(&inode, state, now));
+                self.release_if_idle(&inode);
+            }
+            if self.has_unstable_beyond(1) {
+                self.commit_wanted.notify_one();
+            }
+        }
+    }
+
+    fn look_after(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, now: Instant) {
+        let (config, State { writeback, upkeep, writers, .. }) = (&self.rpc.config, &mut *state);
+        // Other clients can cache a closed file only after its commit and the release of its lease.
+        let commit_age =
+            if *writers == 0 { config.commit_age.min(config.flush_age) } else { config.commit_age };
+        if has_lasted(&mut upkeep.unstable_since, writeback.unstable_bytes() > 0, commit_age, now) {
+            self.commit_wanted.notify_one();
+        }
+        let is_old = has_lasted(&mut upkeep.unflushed_since, writeback.is_unflushed(), config.flush_age, now);
+        if (is_old || writeback.lease.is_lost()) && !self.rpc.is_leaderless() {
+            self.write_back_later(inode, state);
+        }
+    }
+}

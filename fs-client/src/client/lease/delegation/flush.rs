@@ -1,0 +1,197 @@
+//! The namespace is told what was done in delegations: all steps of some hundredths of a second in one call, one call at a time, so that they are taken
+//! in order. Each call is made until it is answered, also in another session: steps are numbered, and what was taken already is not taken again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use wire::id::Ino;
+use wire::meta::{Deed, FsReply, FsRequest, MAX_STEPS, Step};
+
+use super::{Namespace, SeenLosses};
+use crate::client::rpc::Asked;
+use crate::error::Error;
+use crate::locked;
+use crate::metrics::add;
+
+/// So long others are waited for, unless somebody waits for them to be told: what a mount that dies takes with it.
+const GATHER: Duration = Duration::from_millis(10);
+/// Most bytes of names, targets and small files in a call: far less than one may have.
+const MOST_BYTES: usize = 256 << 10;
+
+/// Whether a file can lose its last link or its write lease by this operation.
+fn may_free_a_file(deed: &Deed) -> bool {
+    matches!(deed, Deed::Unlink { .. } | Deed::Rename { .. } | Deed::Close { .. })
+}
+
+impl Namespace {
+    /// Returns when the namespace knows of so many steps.
+    pub(super) async fn until_told(&self, upto: u64) {
+        let mut told = self.delegations.told.subscribe();
+        if *told.borrow_and_update() >= upto {
+            return;
+        }
+        locked(&self.delegations.state).is_urgent = true;
+        self.delegations.hurry.notify_one();
+        // The sender lives as long as this.
+        let _ = told.wait_for(|told| *told >= upto).await;
+    }
+
+    /// The same, not for longer than anybody waits.
+    pub(super) async fn until_told_in_time(&self, upto: u64) -> Result<(), Error> {
+        let deadline = self.rpc.config.deadline;
+        timeout(deadline, self.until_told(upto)).await.map_err(|_| Error::Deadline {
+            what: "the namespace to take in changes of names".to_owned(),
+            waited_ms: deadline.as_millis() as u64,
+            last: "it does not answer".to_owned(),
+        })
+    }
+
+    /// Returns when all names that were changed here are durable. For the arguments see [`Losses::tell`](super::Losses::tell).
+    ///
+    /// # Errors
+    /// [`Error::SessionOver`] if steps could not be taken, and the caller is to hear of it.
+    pub(crate) async fn sync_names(
+        &self,
+        told: u64,
+        through: Option<(Ino, &SeenLosses)>,
+    ) -> Result<(), Error> {
+        let taken = locked(&self.delegations.state).taken;
+        self.until_told_in_time(taken).await?;
+        if self.delegations.losses.tell(told, through) { Err(Error::SessionOver) } else { Ok(()) }
+    }
+
+    /// Tells of steps, until the client stops.
+    pub(super) async fn keep_telling_steps(self: Arc<Self>) {
+        let mut maps = self.rpc.session.map_changes();
+        loop {
+            let is_over = tokio::select! {
+                () = self.delegations.untold.notified() => false,
+                // Perhaps another reign has begun.
+                Ok(()) = maps.changed() => false,
+                () = self.rpc.stopped() => true,
+            };
+            if !is_over && !locked(&self.delegations.state).is_urgent {
+                let _ = timeout(GATHER, self.delegations.hurry.notified()).await;
+            }
+            // To their end, whatever happens: what is taken out of the list is nowhere else.
+            while self.tell_steps().await {}
+            if is_over && locked(&self.delegations.state).steps.is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// Tells of those that there are, at most [`MAX_STEPS`]; whether more wait that somebody waits for. Without any it only asks for new numbers, where
+    /// those that are left are of another reign.
+    async fn tell_steps(self: &Arc<Self>) -> bool {
+        let reign = self.rpc.map().reign;
+        let (steps, numbers, upto, has_old_numbers, are_left) = {
+            let mut state = locked(&self.delegations.state);
+            state.is_urgent = false;
+            let mut bytes = 0;
+            let fits = |step: &&Step| {
+                bytes += step.deed.bytes();
+                bytes <= MOST_BYTES
+            };
+            let count = state.steps.iter().take(MAX_STEPS).take_while(fits).count();
+            let steps: Vec<Step> = state.steps.drain(..count).collect();
+            state.telling = count;
+            let upto = state.taken - state.steps.len() as u64;
+            let are_left = !state.steps.is_empty();
+            (steps, state.wanted_numbers(reign), upto, state.has_old_numbers(reign), are_left)
+        };
+        if steps.is_empty() && (!has_old_numbers || self.rpc.is_stopping()) {
+            return false;
+        }
+        let (life, first) = (self.delegations.life, upto + 1 - steps.len() as u64);
+        let answer = loop {
+            let request = FsRequest::FollowOnce { life, first, steps: steps.clone(), numbers };
+            let (asked, until) = (Asked::now(), self.rpc.deadline());
+            let sent = async {
+                if steps.iter().any(|step| may_free_a_file(&step.deed)) {
+                    self.send_opens().await?;
+                }
+                self.ask_fs(request, until).await
+            };
+            match sent.await {
+                Ok(reply) => {
+                    self.rpc.session.note_told(asked);
+                    break Ok(reply);
+                }
+                // Steps wait as long as there is no namespace. As another call each time: while one is under way the answers to all later ones are
+                // kept, for which there is room for some thousands, and who opens a new session for it keeps others from that.
+                Err(Error::Deadline { .. }) => {}
+                Err(error) => break Err(error),
+            }
+        };
+        match answer {
+            Ok(FsReply::Followed { at, numbers, layouts, failures, is_scarce }) => {
+                {
+                    let mut state = locked(&self.delegations.state);
+                    state.hear_clock(at);
+                    state.add_numbers(numbers, reign, self.rpc.map().reign);
+                }
+                if let Some(observer) = self.observer() {
+                    layouts.into_iter().for_each(|(ino, layout)| observer.clone().placed(ino, layout));
+                }
+                for (number, error) in failures {
+                    self.could_not(steps.get(number as usize), &error.into());
+                }
+                if is_scarce {
+                    self.give_all_delegations();
+                }
+            }
+            answer => {
+                let error =
+                    answer.err().unwrap_or_else(|| Error::unexpected("the namespace", "that it followed"));
+                self.give_all_delegations();
+                // Others are asked for with the next directory.
+                locked(&self.delegations.state).numbers.clear();
+                steps.iter().for_each(|step| self.could_not(Some(step), &error));
+            }
+        }
+        let mut state = locked(&self.delegations.state);
+        state.telling = 0;
+        state.last_of.retain(|_, last| *last > upto);
+        let more = state.is_urgent || are_left || state.steps.len() >= MAX_STEPS || self.rpc.is_stopping();
+        drop(state);
+        self.delegations.told.send_replace(upto);
+        if !more {
+            // Those that came meanwhile have their time to gather.
+            self.delegations.untold.notify_one();
+        }
+        more
+    }
+
+    /// Something that a program was told is done is not: others were there, after the session was over.
+    fn could_not(&self, step: Option<&Step>, error: &Error) {
+        self.delegations.losses.note(step.iter().flat_map(|step| step.deed.inodes()));
+        if let Some(Step { deed: Deed::Write { ino, content, .. }, .. }) = step {
+            return self.could_not_write(*ino, content.len(), error);
+        }
+        tracing::error!(
+            step = ?step.map(|step| &step.deed), %error,
+            "a change of names is lost: it was made while this machine was not heard, and others have changed the directory since; \
+             look for .lost-INODE-NAME there, or in /lost+found"
+        );
+        add(&self.rpc.metrics.lost_pieces, 1);
+        if let Some(Step { deed: Deed::Create { ino, .. }, .. }) = step
+            && let Some(observer) = self.observer()
+        {
+            observer.not_stored(*ino);
+        }
+    }
+
+    /// The same of what was written to a small file.
+    fn could_not_write(&self, ino: Ino, bytes: usize, error: &Error) {
+        tracing::error!(
+            inode = %ino, bytes, %error,
+            "written data is lost: it was written while this machine was not heard, and others have changed the file since"
+        );
+        self.rpc.metrics.lost(bytes as u64);
+        if let Some(observer) = self.observer() {
+            observer.not_stored(ino);
+        }
+    }
+}

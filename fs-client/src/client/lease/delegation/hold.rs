@@ -1,0 +1,550 @@
+//! How directories come to belong to this mount, and back to everybody.
+//!
+//! Names of a directory that is being taken stand still: changes are done before, and others wait ([`Entry`]). So whoever has found that a directory is
+//! not ours asks the namespace before it is.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+use wire::id::{DirCookie, Ino};
+use wire::map::LOST_EPOCHS;
+use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest, MAX_DIR_ENTRIES, Name};
+
+use super::super::guards;
+use super::trees::Child;
+use super::{Delegations, Namespace, State};
+use crate::client::rpc::reads_file;
+use crate::error::Error;
+use crate::locked;
+use crate::stuck::waiting_for;
+
+/// A delegation in which nothing is done for so long is everybody's again: if this machine dies, nobody has to wait for that.
+const IDLE: Duration = Duration::from_secs(5);
+/// How often that is looked at.
+const LOOK: Duration = Duration::from_secs(1);
+/// So many changes of names in one directory are taken for the first of many: two replace one file.
+const MANY: u32 = 3;
+/// If each comes within this time after the one before.
+const SOON: Duration = Duration::from_secs(2);
+/// A directory that others need is theirs, too, for so long, and each time for longer.
+const SHARED: Duration = Duration::from_secs(10);
+const MOST_SHARED: Duration = Duration::from_secs(3600);
+/// The same of one that was given up since something was done there that has to be asked for.
+const ASKED: Duration = Duration::from_secs(2);
+const MOST_ASKED: Duration = Duration::from_secs(60);
+/// After a change whose end nobody knows nothing is taken for so long: it may come yet.
+const DOUBT: Duration = Duration::from_secs(120);
+/// Most names and inodes that are known.
+const MOST: usize = 200_000;
+/// Directories of which it is remembered how often others needed them.
+const REMEMBERED: usize = 4096;
+/// Longest wait for a directory.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Pause before something is tried again.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// A directory that is taken.
+#[derive(Debug)]
+pub(super) struct Root {
+    /// When something was done there last.
+    pub(super) used: Instant,
+    /// Others than this user ask for each thing they make.
+    pub(super) only_for: Option<u32>,
+}
+
+/// Changes of names in a directory from here.
+#[derive(Debug)]
+pub(super) struct Changes {
+    /// By how many programs.
+    under_way: u32,
+    /// When the namespace was asked for one last.
+    last: Instant,
+    /// How many have come soon after each other.
+    in_a_row: u32,
+    /// It is not taken before, and how long it was not taken the last time.
+    not_before: Option<(Instant, Duration)>,
+}
+
+/// Something to be done about a directory.
+#[derive(Debug)]
+pub(super) enum Task {
+    /// For a user who is making things there.
+    Take(Ino, u32),
+    Give(Ino),
+}
+
+/// A call that may have to do with delegations, until it is answered.
+#[derive(Debug)]
+pub(crate) struct Calling<'a> {
+    delegations: &'a Delegations,
+    /// Directories in which it changes names.
+    dirs: Vec<Ino>,
+    /// An inode that it changes.
+    changes: Option<Ino>,
+    /// Who makes something.
+    uid: u32,
+    /// How many steps there were before.
+    asked: u64,
+    is_answered: bool,
+}
+
+/// Somebody changes names in these directories: nobody takes them until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Entry<'a> {
+    delegations: &'a Delegations,
+    dirs: [Ino; 2],
+}
+
+impl Drop for Entry<'_> {
+    fn drop(&mut self) {
+        let mut state = locked(&self.delegations.state);
+        for dir in self.dirs {
+            let changes = state.changes(dir);
+            changes.under_way = changes.under_way.saturating_sub(1);
+        }
+        let is_awaited = self.dirs.iter().any(|dir| state.taking.contains(dir));
+        drop(state);
+        if is_awaited {
+            self.delegations.settled.notify_waiters();
+        }
+    }
+}
+
+/// Who makes something by a call.
+fn maker(request: &FsRequest) -> u32 {
+    match request {
+        FsRequest::Create { new, .. }
+        | FsRequest::Mkdir { new, .. }
+        | FsRequest::Mknod { new, .. }
+        | FsRequest::Symlink { new, .. } => new.uid,
+        _ => 0,
+    }
+}
+
+/// Whether others see by a call what was done here to an inode, or go on where this mount is done. They are not to find that without the names that
+/// were made before it, whatever becomes of this mount (`content_comes_after_the_names_before_it`).
+fn shows_more_than_names(request: &FsRequest) -> bool {
+    matches!(
+        request,
+        FsRequest::Lease(LeaseRequest::Flush(_))
+            | FsRequest::SetAttr { .. }
+            | FsRequest::SetXattr { .. }
+            | FsRequest::RemoveXattr { .. }
+            | FsRequest::Unlock { .. }
+            | FsRequest::DropLocks { .. }
+    )
+}
+
+impl State {
+    /// A directory is to be given up: it is not taken again for a while.
+    fn give(&mut self, dir: Ino, others_need_it: bool) {
+        let (first, most) = if others_need_it { (SHARED, MOST_SHARED) } else { (ASKED, MOST_ASKED) };
+        let changes = self.changes(dir);
+        let wait = changes.not_before.map_or(first, |(_, last)| (last * 4).clamp(first, most.max(last)));
+        changes.not_before = Some((Instant::now() + wait, wait));
+        *self.giving.entry(dir).or_default() += 1;
+        self.tasks.push(Task::Give(dir));
+    }
+
+    /// Delegations are ours no more, and are to be given up; those of them that were. All that is known is gone through once.
+    fn leave(&mut self, roots: &[Ino], others_need_it: bool) -> Vec<Ino> {
+        let left: HashSet<Ino> =
+            roots.iter().copied().filter(|root| self.roots.remove(root).is_some()).collect();
+        if !left.is_empty() {
+            for root in &left {
+                if self.trees.attr(*root).is_some_and(|attr| attr.xattrs != 0) {
+                    // All that is made there has to be asked for: it is not worth taking again soon.
+                    self.changes(*root).not_before = Some((Instant::now(), MOST_SHARED));
+                }
+                self.give(*root, others_need_it);
+            }
+            self.trees.remove_roots(&left);
+        }
+        left.into_iter().collect()
+    }
+
+    /// Whether directories may be taken by now.
+    fn may_take(&self) -> bool {
+        self.not_before.is_none_or(|until| until <= Instant::now())
+    }
+
+    /// An inode may have been changed otherwise than by steps.
+    fn spoil(&mut self, ino: Ino) {
+        if self.taking.contains(&ino) {
+            self.spoiled.insert(ino);
+        }
+    }
+
+    fn changes(&mut self, dir: Ino) -> &mut Changes {
+        if self.changing.len() > REMEMBERED {
+            self.changing.retain(|_, changes| changes.under_way > 0);
+        }
+        let long_ago =
+            || Changes { under_way: 0, last: Instant::now() - SOON, in_a_row: 0, not_before: None };
+        self.changing.entry(dir).or_insert_with(long_ago)
+    }
+}
+
+impl Calling<'_> {
+    /// It was answered, perhaps with a refusal.
+    pub(crate) fn answered(mut self, reply: Option<&FsReply>) {
+        self.is_answered = true;
+        let mut state = locked(&self.delegations.state);
+        let attr = reply.and_then(FsReply::attr);
+        let is_known = |state: &mut State, attr: &Attr| state.trees.learn(attr, self.asked);
+        let learned = attr.filter(|attr| is_known(&mut state, attr)).map(|attr| attr.ino);
+        if let Some(ino) = self.changes {
+            state.spoil(ino);
+            if learned != Some(ino) {
+                state.trees.doubt(ino);
+            }
+        }
+        if reply.is_some() && !guards::is_guarded() {
+            self.note_changes(&mut state);
+        }
+    }
+
+    /// Has directories taken in which names are changed again and again.
+    fn note_changes(&self, state: &mut State) {
+        let now = Instant::now();
+        let may_take = state.may_take() && state.trees.count() < MOST;
+        for dir in &self.dirs {
+            let changes = state.changes(*dir);
+            let is_soon = now.saturating_duration_since(changes.last) < SOON;
+            changes.last = now;
+            changes.in_a_row = if is_soon { changes.in_a_row.saturating_add(1) } else { 1 };
+            let are_many = changes.in_a_row >= MANY;
+            let is_free = changes.not_before.is_none_or(|(until, _)| until <= now);
+            let is_ours = state.roots.contains_key(dir) || state.giving.contains_key(dir);
+            if may_take && are_many && is_free && !is_ours && state.taking.insert(*dir) {
+                state.tasks.push(Task::Take(*dir, self.uid));
+                self.delegations.task.notify_one();
+            }
+        }
+    }
+}
+
+impl Drop for Calling<'_> {
+    fn drop(&mut self) {
+        if self.is_answered {
+            return;
+        }
+        let mut state = locked(&self.delegations.state);
+        if !self.dirs.is_empty() {
+            state.not_before = Some(Instant::now() + DOUBT);
+        }
+        if let Some(ino) = self.changes {
+            state.spoil(ino);
+            state.trees.doubt(ino);
+        }
+    }
+}
+
+impl Namespace {
+    /// Waits until names in these directories can be changed, and has nobody take them meanwhile.
+    pub(crate) async fn enter_dirs(&self, dirs: [Ino; 2]) -> Option<Entry<'_>> {
+        if !self.delegations.is_wanted.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.until_fewer_steps().await;
+        loop {
+            let settled = self.delegations.settled.notified();
+            {
+                let mut state = locked(&self.delegations.state);
+                if !dirs.iter().any(|dir| state.taking.contains(dir)) {
+                    dirs.iter().for_each(|dir| state.changes(*dir).under_way += 1);
+                    return Some(Entry { delegations: &self.delegations, dirs });
+                }
+            }
+            settled.await;
+        }
+    }
+
+    /// Has the namespace know first of what a call may depend on. `None`: it has nothing to do with delegations, or nobody leads, and what was before is
+    /// read.
+    ///
+    /// # Errors
+    /// [`Error::Deadline`].
+    pub(crate) async fn before_call(
+        &self,
+        request: &FsRequest,
+        deadline: Instant,
+    ) -> Result<Option<Calling<'_>>, Error> {
+        if !self.delegations.is_wanted.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let begun = Instant::now();
+        let (calling, upto) = self.enter_call(request);
+        let only_reads = request.looks_back() || reads_file(request);
+        while upto > *self.delegations.told.borrow() {
+            if only_reads && self.rpc.is_leaderless() {
+                return Ok(None);
+            }
+            let now = Instant::now();
+            if now >= deadline {
+                return Err(Error::Deadline {
+                    what: "the namespace to take in earlier changes of names".to_owned(),
+                    waited_ms: begun.elapsed().as_millis() as u64,
+                    last: "it does not answer".to_owned(),
+                });
+            }
+            waiting_for(|| "the namespace to take in earlier changes of names".to_owned());
+            let _ = timeout_at(deadline.min(now + LOOK), self.until_told(upto)).await;
+        }
+        Ok(Some(calling))
+    }
+
+    /// Notes a call, and the step that has to be told before.
+    fn enter_call(&self, request: &FsRequest) -> (Calling<'_>, u64) {
+        let mut dirs: Vec<Ino> = request.changed_dirs().collect();
+        // A rename within one directory is one change.
+        dirs.dedup();
+        let inode = request.inode();
+        let mut state = locked(&self.delegations.state);
+        let last = inode.and_then(|ino| state.last_of.get(&ino)).copied().unwrap_or_default();
+        let upto = if dirs.is_empty() && !shows_more_than_names(request) { last } else { state.taken };
+        // What is not done here may change more than can be told; but what has no name changes nothing there.
+        let has_name = !matches!(request, FsRequest::CreateUnnamed { .. });
+        let changed = dirs.iter().filter(|_| has_name);
+        let mut left: Vec<Ino> = changed.filter_map(|dir| state.trees.root_of(*dir)).collect();
+        if matches!(request, FsRequest::Rmdir { .. } | FsRequest::Rename { .. }) {
+            // It may be one of them that goes.
+            left.extend(state.trees.empty_roots());
+        }
+        let sets_flags = matches!(request, FsRequest::SetXattr { name, .. } if name == FLAGS_XATTR);
+        if sets_flags || matches!(request, FsRequest::SetQuota { .. }) {
+            // The namespace checks limits and flags only when it grants a delegation.
+            left.extend(state.roots.keys());
+        }
+        if let FsRequest::Link { ino, .. } = request {
+            // By its new name others may find it.
+            left.extend(state.trees.root_of(*ino));
+        }
+        let changes = inode.filter(|_| request.is_change());
+        if let Some(ino) = changes.filter(|ino| state.trees.is_dir(*ino)) {
+            left.extend(state.trees.root_of(ino));
+        }
+        self.leave_delegations(&mut state, &left, false);
+        let asked = state.taken;
+        drop(state);
+        let uid = maker(request);
+        (Calling { delegations: &self.delegations, dirs, changes, uid, asked, is_answered: false }, upto)
+    }
+
+    /// As [`State::leave`], and has it done.
+    fn leave_delegations(&self, state: &mut State, roots: &[Ino], others_need_it: bool) {
+        let left = state.leave(roots, others_need_it);
+        if !left.is_empty() {
+            // What the namespace has said of them meanwhile was not all.
+            self.leases.forget_these(&left);
+            self.delegations.task.notify_one();
+        }
+    }
+
+    /// Others need these directories.
+    pub(crate) fn want_delegations(&self, dirs: &[Ino]) {
+        let mut state = locked(&self.delegations.state);
+        self.leave_delegations(&mut state, dirs, true);
+        for dir in dirs {
+            if !state.giving.contains_key(dir) {
+                // It may be on its way here.
+                state.give(*dir, true);
+            }
+        }
+        drop(state);
+        self.delegations.task.notify_one();
+    }
+
+    /// Gives up all, also what is on its way here, and takes none for a while.
+    pub(crate) fn give_all_delegations(&self) {
+        let mut state = locked(&self.delegations.state);
+        state.not_before = state.not_before.max(Some(Instant::now() + SHARED));
+        let taking: Vec<Ino> = state.taking.iter().copied().collect();
+        taking.into_iter().for_each(|dir| state.give(dir, false));
+        let roots: Vec<Ino> = state.roots.keys().copied().collect();
+        self.leave_delegations(&mut state, &roots, false);
+    }
+
+    /// Takes directories and gives them up, until the client stops.
+    pub(super) async fn keep_delegations(self: Arc<Self>) {
+        let mut maps = self.rpc.session.map_changes();
+        let mut epoch = maps.borrow_and_update().epoch;
+        loop {
+            tokio::select! {
+                _ = timeout(LOOK, self.delegations.task.notified()) => {}
+                Ok(()) = maps.changed() => {}
+                () = self.rpc.stopped() => return,
+            }
+            let before = std::mem::replace(&mut epoch, maps.borrow_and_update().epoch);
+            if epoch.0.saturating_sub(before.0) >= LOST_EPOCHS {
+                // The namespace was set back: it may take what is ours for everybody's, and knows nothing of names that were told since.
+                self.give_all_delegations();
+                locked(&self.delegations.state).numbers.clear();
+            }
+            let tasks = {
+                let mut state = locked(&self.delegations.state);
+                let is_crowded = state.trees.count() > MOST;
+                let is_idle = |root: &Root| is_crowded || root.used.elapsed() > IDLE;
+                let idle: Vec<Ino> =
+                    state.roots.iter().filter(|(_, root)| is_idle(root)).map(|(dir, _)| *dir).collect();
+                self.leave_delegations(&mut state, &idle, false);
+                self.delegations.has_any.store(!state.roots.is_empty(), Ordering::Relaxed);
+                std::mem::take(&mut state.tasks)
+            };
+            for task in tasks {
+                let shared = self.clone();
+                self.rpc.runtime.spawn(async move {
+                    match task {
+                        Task::Take(dir, uid) => shared.take_delegation(dir, uid).await,
+                        Task::Give(dir) => shared.give_delegation(dir).await,
+                    }
+                });
+            }
+        }
+    }
+
+    async fn take_delegation(&self, dir: Ino, uid: u32) {
+        let session = self.rpc.session.id();
+        let taken = timeout(PATIENCE, self.ask_for_delegation(dir, uid)).await;
+        let mut state = locked(&self.delegations.state);
+        state.taking.remove(&dir);
+        let is_spoiled = state.spoiled.remove(&dir);
+        let is_ours = !is_spoiled && state.session == session && !state.giving.contains_key(&dir);
+        match taken {
+            Ok(Some((attr, names, only_for))) if is_ours => {
+                state.trees.add_root(attr, names);
+                state.roots.insert(dir, Root { used: Instant::now(), only_for });
+                self.delegations.has_any.store(true, Ordering::Relaxed);
+                // From now on nobody asks for it.
+                self.leases.forget_these(&[dir]);
+            }
+            _ => {
+                // Whatever came of it.
+                state.give(dir, !is_spoiled);
+                self.delegations.task.notify_one();
+            }
+        }
+        drop(state);
+        self.delegations.settled.notify_waiters();
+    }
+
+    /// Asks for a directory in which nothing is being changed from here, and for its names.
+    async fn ask_for_delegation(
+        &self,
+        dir: Ino,
+        uid: u32,
+    ) -> Option<(Attr, HashMap<Name, Child>, Option<u32>)> {
+        loop {
+            let settled = self.delegations.settled.notified();
+            if locked(&self.delegations.state).changes(dir).under_way == 0 {
+                break;
+            }
+            settled.await;
+        }
+        let reign = self.rpc.map().reign;
+        let numbers = {
+            let mut state = locked(&self.delegations.state);
+            if !state.may_take() {
+                // What was waited for ended without an answer.
+                return None;
+            }
+            // What was changed before is in the answer.
+            state.spoiled.remove(&dir);
+            state.wanted_numbers(reign)
+        };
+        let until = || self.rpc.deadline();
+        let request = FsRequest::TakeEstate { dir, uid, numbers };
+        let Ok(FsReply::Estate { attr, at, numbers, only_for }) = self.ask_fs(request, until()).await else {
+            return None;
+        };
+        {
+            let mut state = locked(&self.delegations.state);
+            state.hear_clock(at);
+            state.add_numbers(numbers, reign, self.rpc.map().reign);
+        }
+        let (mut names, mut after) = (HashMap::new(), DirCookie(0));
+        while names.len() < attr.size as usize {
+            let request = FsRequest::ReadDir { ino: dir, after, max: MAX_DIR_ENTRIES, with_attrs: false };
+            let Ok(FsReply::Entries { entries, end }) = self.ask_fs(request, until()).await else {
+                return None;
+            };
+            after = entries.last().map_or(after, |entry| entry.cookie);
+            names.extend(entries.into_iter().map(|e| (e.name, Child { ino: e.ino, kind: e.kind })));
+            if end {
+                break;
+            }
+        }
+        // Otherwise somebody else has been there, which can't be.
+        (names.len() as u64 == attr.size).then_some((attr, names, only_for))
+    }
+
+    /// Tells all that was done in a directory, and gives it up.
+    async fn give_delegation(&self, dir: Ino) {
+        let session = self.rpc.session.id();
+        loop {
+            let settled = self.delegations.settled.notified();
+            if !locked(&self.delegations.state).taking.contains(&dir) {
+                break;
+            }
+            settled.await;
+        }
+        let taken = locked(&self.delegations.state).taken;
+        self.until_told(taken).await;
+        while self.rpc.session.id() == session && !self.rpc.is_stopping() {
+            let until = self.rpc.deadline();
+            match self.ask_fs(FsRequest::GiveEstate { dir }, until).await {
+                Ok(_) => break,
+                Err(error) => tracing::debug!(%dir, %error, "a directory is not given up yet"),
+            }
+            self.rpc.sleep_unless_stopping(AGAIN).await;
+        }
+        let mut state = locked(&self.delegations.state);
+        // What was heard of it until now was heard as by who has it.
+        self.leases.forget_these(&[dir]);
+        if let Some(tasks) = state.giving.get_mut(&dir) {
+            *tasks -= 1;
+            if *tasks == 0 {
+                state.giving.remove(&dir);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::blank_attr;
+    use super::*;
+
+    fn with_delegations(attrs: impl IntoIterator<Item = Attr>) -> State {
+        let mut state = State::default();
+        for attr in attrs {
+            state.roots.insert(attr.ino, Root { used: Instant::now(), only_for: None });
+            state.trees.add_root(attr, HashMap::new());
+        }
+        state
+    }
+
+    /// Those that were ours are given up once, and nothing is known of them any more; others stay.
+    #[tokio::test]
+    async fn estates_are_left_together() {
+        let mut state = with_delegations([1, 2, 3].map(|ino| blank_attr(Ino(ino))));
+        let mut left = state.leave(&[Ino(1), Ino(3), Ino(1), Ino(4)], false);
+        left.sort_unstable();
+        assert_eq!((left, state.tasks.len()), (vec![Ino(1), Ino(3)], 2));
+        assert_eq!([1, 2, 3].map(|ino| state.trees.is_own(Ino(ino))), [false, true, false]);
+        assert!(state.leave(&[Ino(1)], true).is_empty());
+    }
+
+    /// Where lists may be inherited nothing is made without asking: such a directory is not taken again and again.
+    #[tokio::test(start_paused = true)]
+    async fn directories_with_attributes_are_remembered() {
+        let with = |ino, xattrs| Attr { xattrs, ..blank_attr(Ino(ino)) };
+        let mut state = with_delegations([with(1, 0), with(2, 1)]);
+        state.leave(&[Ino(1), Ino(2)], false);
+        let waits = [1, 2].map(|ino| state.changes(Ino(ino)).not_before.map(|(_, wait)| wait));
+        assert_eq!(waits, [Some(ASKED), Some(MOST_SHARED)]);
+    }
+}

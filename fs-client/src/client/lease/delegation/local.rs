@@ -1,0 +1,361 @@
+//! What is done in delegations without asking. `None`: the namespace has to be asked.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout, timeout_at};
+use wire::id::{Ino, SessionId};
+use wire::meta::{
+    Attr, AttrChanges, Deed, FileKind, MAX_SYMLINK_BYTES, MAX_UNTOLD, Name, NewInode, RenameMode, Timestamp,
+};
+use wire::status::FsError;
+
+use super::super::guards;
+use super::{Namespace, State, When};
+use crate::error::Error;
+use crate::locked;
+use crate::stuck::waiting_for;
+
+/// Names are changed without asking if the namespace has heard this mount within so long. Who is cut off may lose the directory, and others make the
+/// same there: no more is lost by that than what was done in this time.
+const HEARD: Duration = Duration::from_secs(1);
+
+fn failed<T>(error: FsError) -> Option<Result<T, Error>> {
+    Some(Err(error.into()))
+}
+
+impl Namespace {
+    /// Works on a delegation, if an inode is in one and it can be relied on.
+    fn in_delegation<T>(&self, ino: Ino, work: impl FnOnce(&mut State, When) -> Option<T>) -> Option<T> {
+        if !self.delegations.has_any.load(Ordering::Relaxed)
+            || self.rpc.is_leaderless()
+            || self.rpc.is_stopping()
+        {
+            return None;
+        }
+        let mut state = locked(&self.delegations.state);
+        if state.session != self.rpc.session.id() {
+            return None;
+        }
+        let root = state.trees.root_of(ino)?;
+        state.roots.get_mut(&root)?.used = Instant::now();
+        let (before, at) = (state.taken, state.now()?);
+        // After the time was read: steps of delegations that others have got are known by being older than that.
+        if self.rpc.session.is_in_jeopardy() {
+            return None;
+        }
+        let done = work(&mut state, (at, before + 1));
+        let has_stepped = state.taken != before;
+        drop(state);
+        if has_stepped {
+            self.note_change();
+            self.delegations.untold.notify_one();
+        }
+        done
+    }
+
+    /// The same for a change. A guarded operation goes to the namespace instead ([`guards`], rule 4).
+    fn change_in_delegation<T>(
+        &self,
+        ino: Ino,
+        work: impl FnOnce(&mut State, When) -> Option<T>,
+    ) -> Option<T> {
+        if guards::is_guarded() { None } else { self.in_delegation(ino, work) }
+    }
+
+    /// Whether the namespace has heard this mount a moment ago. It is told in time that it is there still, where no steps say so.
+    fn is_heard(&self) -> bool {
+        let silent = self.rpc.session.silent_for();
+        if silent >= HEARD / 2 {
+            self.rpc.session.hurry.notify_one();
+        }
+        silent < HEARD
+    }
+
+    /// Returns when it has, or where nothing is done without asking.
+    async fn until_heard(&self) {
+        let begun = Instant::now();
+        loop {
+            let renewed = self.rpc.session.renewed.notified();
+            // Where answers take longer than that it was heard since this began.
+            let is_heard = self.is_heard() || self.rpc.session.silent_for() <= begun.elapsed();
+            if is_heard || self.rpc.session.is_in_jeopardy() || self.rpc.is_stopping() {
+                return;
+            }
+            waiting_for(|| "the namespace to say that it hears this machine".to_owned());
+            let _ = timeout(HEARD, renewed).await;
+        }
+    }
+
+    /// Returns when the namespace hears this mount, and there are fewer than [`MAX_UNTOLD`] steps that it does not know of.
+    pub(crate) async fn until_fewer_steps(&self) {
+        if self.delegations.has_any.load(Ordering::Relaxed) {
+            self.until_heard().await;
+        }
+        let upto = {
+            let state = locked(&self.delegations.state);
+            if state.untold() < MAX_UNTOLD {
+                return;
+            }
+            state.taken - (state.untold() / 2) as u64
+        };
+        waiting_for(|| "the namespace to take in earlier changes of names".to_owned());
+        // If that takes too long the namespace is asked, which then takes as long.
+        let _ = timeout_at(self.rpc.deadline(), self.until_told(upto)).await;
+    }
+
+    /// Whether something can be done at once.
+    fn has_few_steps(&self) -> bool {
+        self.untold_steps() < MAX_UNTOLD
+    }
+
+    /// Creates a file together with its write lease. `open` runs before any other thread can find the file.
+    pub(crate) fn create_here<T>(
+        &self,
+        (parent, name): (Ino, &Name),
+        new: &NewInode,
+        open: impl FnOnce(Attr, SessionId) -> T,
+    ) -> Option<Result<T, Error>> {
+        self.change_in_delegation(parent, |state, when| {
+            let ino = state.next_number_for(parent, new.uid)?;
+            let attr = match state.trees.make((parent, name), (ino, FileKind::File), new, 0, when)? {
+                Ok(attr) => attr,
+                Err(error) => return failed(error),
+            };
+            state.use_number();
+            state.step(
+                when,
+                Deed::Create { parent, name: name.clone(), ino, new: new.clone(), is_open: true },
+            );
+            Some(Ok(open(attr, state.session)))
+        })
+    }
+
+    /// Makes a directory.
+    pub(crate) fn mkdir_here(&self, parent: Ino, name: &Name, new: &NewInode) -> Option<Result<Attr, Error>> {
+        self.change_in_delegation(parent, |state, when| {
+            let ino = state.next_number_for(parent, new.uid)?;
+            let made = state.trees.make((parent, name), (ino, FileKind::Directory), new, 0, when)?;
+            if made.is_ok() {
+                state.use_number();
+                state.step(when, Deed::Mkdir { parent, name: name.clone(), ino, new: new.clone() });
+            }
+            Some(made.map_err(Error::from))
+        })
+    }
+
+    /// Makes a regular file without opening it, a pipe or a socket.
+    pub(crate) fn mknod_here(
+        &self,
+        parent: Ino,
+        name: &Name,
+        new: &NewInode,
+        kind: FileKind,
+    ) -> Option<Result<Attr, Error>> {
+        if !matches!(kind, FileKind::File | FileKind::Fifo | FileKind::Socket) {
+            return None;
+        }
+        self.change_in_delegation(parent, |state, when| {
+            let ino = state.next_number_for(parent, new.uid)?;
+            let made = state.trees.make((parent, name), (ino, kind), new, 0, when)?;
+            if made.is_ok() {
+                state.use_number();
+                let (name, new) = (name.clone(), new.clone());
+                let deed = match kind {
+                    FileKind::File => Deed::Create { parent, name, ino, new, is_open: false },
+                    _ => Deed::Mknod { parent, name, ino, new, kind },
+                };
+                state.step(when, deed);
+            }
+            Some(made.map_err(Error::from))
+        })
+    }
+
+    /// Gives what was made here, and has no data that is not durable, one more name.
+    pub(crate) fn link_here(&self, ino: Ino, (parent, name): (Ino, &Name)) -> Option<Result<Attr, Error>> {
+        self.change_in_delegation(parent, |state, when| {
+            let linked = state.trees.link(ino, (parent, name), when)?;
+            if linked.is_ok() {
+                state.step(when, Deed::Link { parent, name: name.clone(), ino });
+            }
+            Some(linked.map_err(Error::from))
+        })
+    }
+
+    /// Makes a symbolic link.
+    pub(crate) fn symlink_here(
+        &self,
+        parent: Ino,
+        name: &Name,
+        target: &Bytes,
+        new: &NewInode,
+    ) -> Option<Result<Attr, Error>> {
+        if target.is_empty() || target.len() > MAX_SYMLINK_BYTES || target.contains(&0) {
+            return None;
+        }
+        self.change_in_delegation(parent, |state, when| {
+            let ino = state.next_number_for(parent, new.uid)?;
+            let len = target.len() as u64;
+            let made = state.trees.make((parent, name), (ino, FileKind::Symlink), new, len, when)?;
+            if made.is_ok() {
+                state.use_number();
+                let (name, target) = (name.clone(), target.clone());
+                state.step(when, Deed::Symlink { parent, name, ino, target, new: new.clone() });
+            }
+            Some(made.map_err(Error::from))
+        })
+    }
+
+    /// Removes a name that is not a directory's.
+    pub(crate) fn unlink_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
+        self.change_in_delegation(parent, |state, when| match state.trees.unlink(parent, name, when)? {
+            Ok(ino) => {
+                state.step(when, Deed::Unlink { parent, name: name.clone(), ino });
+                self.leases.forget_these(&[ino]);
+                Some(Ok(()))
+            }
+            Err(error) => failed(error),
+        })
+    }
+
+    /// Removes an empty directory.
+    pub(crate) fn rmdir_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
+        self.change_in_delegation(parent, |state, when| match state.trees.rmdir(parent, name, when)? {
+            Ok(ino) => {
+                state.step(when, Deed::Rmdir { parent, name: name.clone(), ino });
+                Some(Ok(()))
+            }
+            Err(error) => failed(error),
+        })
+    }
+
+    /// Renames what has no data that is not durable.
+    pub(crate) fn rename_here(
+        &self,
+        (parent, name): (Ino, &Name),
+        (new_parent, new_name): (Ino, &Name),
+        mode: RenameMode,
+    ) -> Option<Result<(), Error>> {
+        if !matches!(mode, RenameMode::Replace | RenameMode::NoReplace) {
+            return None;
+        }
+        self.change_in_delegation(parent, |state, when| {
+            let replaced = state.trees.look_up(new_parent, new_name)?;
+            if mode == RenameMode::NoReplace && replaced.is_some() {
+                let is_there = state.trees.look_up(parent, name)?.is_some();
+                return failed(if is_there { FsError::Exists } else { FsError::NotFound });
+            }
+            match state.trees.rename((parent, name), (new_parent, new_name), when)? {
+                Ok(ino) => {
+                    let (name, new_name) = (name.clone(), new_name.clone());
+                    state.step(when, Deed::Rename { parent, name, ino, new_parent, new_name });
+                    self.leases.forget_these(&[ino]);
+                    if let Some(replaced) = replaced {
+                        // It may have other names, by which it is asked for after this step.
+                        state.last_of.insert(replaced.ino, when.1);
+                        self.leases.forget_these(&[replaced.ino]);
+                    }
+                    Some(Ok(()))
+                }
+                Err(error) => failed(error),
+            }
+        })
+    }
+
+    /// Changes attributes of what was made here, but for its size.
+    pub(crate) fn set_attr_here(&self, ino: Ino, changes: &AttrChanges) -> Option<Attr> {
+        self.change_in_delegation(ino, |state, when| {
+            let are_users_limited = state.roots.get(&state.trees.root_of(ino)?)?.only_for.is_some();
+            if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNTOLD {
+                return None;
+            }
+            let attr = state.trees.set_attr(ino, changes, when)?;
+            state.step(when, Deed::SetAttr { ino, changes: *changes });
+            Some(attr)
+        })
+    }
+
+    /// Stores the inline data of a file that was created here. `offer` gets a function that takes the data and its
+    /// mtime, and returns the new attributes if it accepts them.
+    pub(crate) fn write_here(
+        &self,
+        ino: Ino,
+        offer: impl FnOnce(&mut dyn FnMut(Bytes, Timestamp) -> Option<Attr>),
+    ) {
+        self.in_delegation(ino, |state, (at, step)| {
+            offer(&mut |content, mtime| {
+                if state.untold() >= MAX_UNTOLD || mtime > at {
+                    return None;
+                }
+                let (of, attr) = state.trees.write(ino, content.len() as u64, (mtime, step))?;
+                state.step((at, step), Deed::Write { ino, content, of, mtime });
+                Some(attr)
+            });
+            Some(())
+        });
+    }
+
+    /// When something is written to an inode now: by the clock of all that is done in delegations, if it was made in one.
+    pub(crate) fn time_of_write(&self, ino: Ino) -> Timestamp {
+        let now = self.delegations.has_any.load(Ordering::Relaxed).then(|| {
+            let mut state = locked(&self.delegations.state);
+            if state.trees.is_own(ino) { state.now() } else { None }
+        });
+        now.flatten().unwrap_or_else(Timestamp::now)
+    }
+
+    /// Releases a file's write lease as a delegated operation, if possible. Returns whether it did.
+    pub(crate) fn release_here(&self, ino: Ino) -> bool {
+        if !self.delegations.is_wanted.load(Ordering::Relaxed) || self.rpc.is_stopping() {
+            return false;
+        }
+        let mut state = locked(&self.delegations.state);
+        let Some(last) = state.last_of.get(&ino).copied() else {
+            drop(state);
+            let closed = self.in_delegation(ino, |state, when| {
+                state.step(when, Deed::Close { ino });
+                Some(())
+            });
+            return closed.is_some();
+        };
+        let first = state.taken + 1 - state.steps.len() as u64;
+        let step = last.checked_sub(first).and_then(|place| state.steps.get_mut(place as usize));
+        if let Some(Deed::Create { is_open, .. }) = step.map(|step| &mut step.deed) {
+            // It never was open, as far as anybody knows.
+            *is_open = false;
+        } else {
+            // It comes after them, whosever the directory is by now.
+            let when = (state.last_at, state.taken + 1);
+            state.step(when, Deed::Close { ino });
+        }
+        drop(state);
+        self.delegations.untold.notify_one();
+        true
+    }
+
+    /// What a name stands for, or that it stands for nothing.
+    pub(crate) fn look_up_here(&self, parent: Ino, name: &Name) -> Option<Option<Ino>> {
+        self.in_delegation(parent, |state, _| Some(state.trees.look_up(parent, name)?.map(|child| child.ino)))
+    }
+
+    /// The attributes of an inode that was created here, without unflushed writes.
+    pub(crate) fn attr_here(&self, ino: Ino) -> Option<Attr> {
+        self.in_delegation(ino, |state, _| state.trees.attr(ino).cloned())
+    }
+
+    /// Whether what is done in delegations is done at once.
+    pub(crate) fn works_here(&self) -> bool {
+        self.delegations.has_any.load(Ordering::Relaxed) && self.is_heard() && self.has_few_steps()
+    }
+}
+
+impl State {
+    /// The number for what a user makes in a directory, if nobody has to look at limits for that.
+    fn next_number_for(&self, parent: Ino, uid: u32) -> Option<Ino> {
+        let root = self.roots.get(&self.trees.root_of(parent)?)?;
+        // Programs that come at the same moment have all found that there was room for one more step.
+        let is_asked = root.only_for.is_some_and(|only| only != uid) || self.untold() >= MAX_UNTOLD;
+        if is_asked { None } else { self.next_number() }
+    }
+}

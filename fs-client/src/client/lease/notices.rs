@@ -1,0 +1,182 @@
+//! Notices that no operation waits for: which files are open, and which write leases are released.
+//!
+//! The client sends them in batches. A file that is opened under a read lease and closed before the next batch costs no
+//! request. The namespace leaves a client a second to report such an open before it frees an unlinked file.
+//!
+//! 1. The namespace hears of an open file no later than of the release of its write lease, or of this client's own
+//!    `unlink`. Either could otherwise free the file (`the_namespace_knows_what_is_open`).
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use wire::id::{DataVersion, Ino};
+use wire::meta::{Access, FsRequest, LeaseRequest, MAX_LEASE_BATCH};
+
+use super::Namespace;
+use crate::error::Error;
+use crate::locked;
+
+/// The pause after a batch that failed.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+type Key = (Ino, Access);
+
+#[derive(Debug, Default)]
+struct Open {
+    handles: usize,
+    /// The namespace may have the file as open.
+    is_reported: bool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    open: HashMap<Key, Open>,
+    /// The entries of `open` that the next batch reports.
+    changed: BTreeSet<Key>,
+    released: Vec<(Ino, DataVersion)>,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Notices {
+    state: Mutex<State>,
+    pending: Notify,
+    /// Batches go out one at a time, so that they arrive in order.
+    sending: tokio::sync::Mutex<()>,
+}
+
+/// The namespace tells only executing from other access.
+fn key(ino: Ino, access: Access) -> Key {
+    (ino, if access == Access::Write { Access::Read } else { access })
+}
+
+impl Notices {
+    /// Counts a handle. `is_reported` says that the request which opens it informs the namespace.
+    pub(crate) fn opened(&self, ino: Ino, access: Access, is_reported: bool) {
+        self.change(key(ino, access), |open| {
+            open.handles += 1;
+            open.is_reported |= is_reported;
+        });
+    }
+
+    /// Uncounts a handle.
+    pub(crate) fn closed(&self, ino: Ino, access: Access) {
+        self.change(key(ino, access), |open| open.handles = open.handles.saturating_sub(1));
+    }
+
+    fn change(&self, key: Key, change: impl FnOnce(&mut Open)) {
+        let mut state = locked(&self.state);
+        let open = state.open.entry(key).or_default();
+        change(open);
+        if open.handles == 0 && !open.is_reported {
+            state.open.remove(&key);
+            state.changed.remove(&key);
+        } else {
+            state.changed.insert(key);
+            self.pending.notify_one();
+        }
+    }
+
+    /// Queues the release of a grant that the client has stopped using.
+    pub(crate) fn released(&self, ino: Ino, grant: DataVersion) {
+        locked(&self.state).released.push((ino, grant));
+        self.pending.notify_one();
+    }
+
+    /// All open files, which the caller reports.
+    pub(crate) fn open_files(&self) -> Vec<Key> {
+        let mut state = locked(&self.state);
+        state.open.values_mut().for_each(|open| open.is_reported = true);
+        state.open.iter().filter(|(_, open)| open.handles > 0).map(|(key, _)| *key).collect()
+    }
+
+    /// A new session has to report all open files.
+    pub(crate) fn report_all(&self) {
+        let mut state = locked(&self.state);
+        state.changed = state.open.keys().copied().collect();
+        self.pending.notify_one();
+    }
+}
+
+impl State {
+    /// The next batch: files that are open, and files that are closed.
+    fn take_changes(&mut self) -> (Vec<Key>, Vec<Key>) {
+        let (mut opened, mut closed) = (Vec::new(), Vec::new());
+        for key in std::iter::from_fn(|| self.changed.pop_first()).take(MAX_LEASE_BATCH) {
+            match self.open.get_mut(&key) {
+                Some(open) if open.handles > 0 => {
+                    open.is_reported = true;
+                    opened.push(key);
+                }
+                _ => {
+                    self.open.remove(&key);
+                    closed.push(key);
+                }
+            }
+        }
+        (opened, closed)
+    }
+}
+
+/// A batch in flight. Unless it is emptied, it returns to the queue.
+struct Batch<'a> {
+    notices: &'a Notices,
+    changed: Vec<Key>,
+    released: Vec<(Ino, DataVersion)>,
+}
+
+impl Drop for Batch<'_> {
+    fn drop(&mut self) {
+        self.changed.iter().for_each(|key| self.notices.change(*key, |open| open.is_reported = true));
+        self.released.iter().for_each(|(ino, grant)| self.notices.released(*ino, *grant));
+    }
+}
+
+impl Namespace {
+    /// Returns when the namespace knows which files were open at the call.
+    pub(crate) async fn send_opens(&self) -> Result<(), Error> {
+        let notices = &self.notices;
+        let _one = notices.sending.lock().await;
+        let batches = locked(&notices.state).changed.len().div_ceil(MAX_LEASE_BATCH);
+        for _ in 0..batches {
+            let (opened, closed) = locked(&notices.state).take_changes();
+            let mut batch = Batch { notices, changed: [&opened[..], &closed].concat(), released: Vec::new() };
+            self.ask_fs(FsRequest::Lease(LeaseRequest::Opens { opened, closed }), self.rpc.deadline())
+                .await?;
+            batch.changed.clear();
+        }
+        Ok(())
+    }
+
+    /// Sends all notices now.
+    pub(crate) async fn send_notices(&self) -> Result<(), Error> {
+        let released = std::mem::take(&mut locked(&self.notices.state).released);
+        let mut batch = Batch { notices: &self.notices, changed: Vec::new(), released };
+        self.send_opens().await?;
+        while !batch.released.is_empty() {
+            let left = batch.released.len().saturating_sub(MAX_LEASE_BATCH);
+            let request = FsRequest::Lease(LeaseRequest::Release(batch.released[left..].to_vec()));
+            self.ask_fs(request, self.rpc.deadline()).await?;
+            batch.released.truncate(left);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn keep_sending_notices(self: Arc<Self>) {
+        loop {
+            tokio::select! {
+                () = self.notices.pending.notified() => {}
+                () = self.rpc.stopped() => return,
+            }
+            if !self.rpc.sleep_unless_stopping(self.rpc.config.closes_every).await {
+                return;
+            }
+            if let Err(error) = self.send_notices().await {
+                tracing::debug!(%error, "could not report opens and closes; trying again");
+                self.rpc.sleep_unless_stopping(RETRY_AFTER).await;
+            }
+        }
+    }
+}

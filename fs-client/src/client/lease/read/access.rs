@@ -1,0 +1,167 @@
+//! Lookups in the cache, and the requests that keep it valid.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use wire::id::{CallSeq, Ino, SessionId};
+use wire::meta::{
+    Attr, Beside, FileVersions, FsReply, FsRequest, LEASE, Leased, MetaCall, MetaReply, MetaRequest, Name,
+};
+use wire::status::FsError;
+
+use super::super::Namespace;
+use super::Borrower;
+use crate::error::Error;
+use crate::locked;
+use crate::metrics::add;
+
+/// How long the namespace may hold a poll for recalls, in milliseconds.
+const WAIT_MS: u32 = 800;
+/// The pause after a poll that failed.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// A poll for recalls. It acknowledges those up to `done`.
+fn await_recall(session: SessionId, (reign, done): (u64, u64), wait_ms: u32) -> MetaCall {
+    MetaCall {
+        session: Some(session),
+        seq: CallSeq(0),
+        answered_below: CallSeq(0),
+        request: MetaRequest::Fs(FsRequest::AwaitRecall { reign, done, wait_ms }),
+    }
+}
+
+impl Namespace {
+    /// From now on the client asks for read leases.
+    pub(crate) fn take_read_leases(self: &Arc<Self>) {
+        if !self.leases.wanted.swap(true, Ordering::Relaxed) {
+            self.rpc.run_until_stopped(self.clone().keep_leases());
+        }
+    }
+
+    /// From now on a borrower hears of each inode that leaves the cache, before the namespace does.
+    pub(crate) fn lend_to(&self, borrower: &Arc<impl Borrower + 'static>) {
+        let borrower = Arc::downgrade(borrower);
+        locked(&self.leases.state).borrowers.push(borrower);
+    }
+
+    /// Offers cached attributes to a [`Borrower`], with the end of their lease. Returns whether it took them.
+    pub(crate) fn lend(&self, attr: &Attr, takes: impl FnOnce(Instant) -> bool) -> bool {
+        // A delegated operation changes an inode without a recall.
+        if self.attr_here(attr.ino).is_some() {
+            return false;
+        }
+        let state = locked(&self.leases.state);
+        let is_lent = state.known(attr.ino).is_some_and(|known| known.attr == *attr) && takes(state.until);
+        add(&self.rpc.metrics.attributes_lent, is_lent.into());
+        is_lent
+    }
+
+    /// The inode of a directory entry, or the absence of the entry, if that is known.
+    pub(crate) fn known_name(self: &Arc<Self>, parent: Ino, name: &Name) -> Option<Option<Attr>> {
+        match self.look_up_here(parent, name) {
+            Some(Some(ino)) => self.known_inode(ino).map(Some),
+            Some(None) => Some(None),
+            None => {
+                let known = self.used(self.leases.look_up(parent, name))?;
+                Some(known.map(|attr| self.attr_here(attr.ino).unwrap_or(attr)))
+            }
+        }
+    }
+
+    /// The attributes of an inode, if a delegation or a read lease covers it.
+    pub(crate) fn known_inode(self: &Arc<Self>, ino: Ino) -> Option<Attr> {
+        self.attr_here(ino).or_else(|| self.used(self.leases.get(ino)))
+    }
+
+    /// The state of a regular file, if a read lease covers it. No other client holds its write lease then.
+    pub(crate) fn known_file(self: &Arc<Self>, ino: Ino) -> Option<(Attr, FileVersions)> {
+        let known = locked(&self.leases.state)
+            .known(ino)
+            .and_then(|known| Some((known.attr.clone(), known.versions?)));
+        self.used(known)
+    }
+
+    /// The value or the absence of an extended attribute, if that is known.
+    pub(crate) fn known_xattr(self: &Arc<Self>, ino: Ino, name: &[u8]) -> Option<Option<Bytes>> {
+        match self.attr_here(ino) {
+            Some(attr) => (attr.xattrs == 0).then_some(None),
+            None => self.used(self.leases.xattr(ino, name)),
+        }
+    }
+
+    /// Requests an extended attribute, and caches the reply.
+    pub(crate) async fn fetch_xattr(&self, ino: Ino, name: Bytes) -> Result<Option<Bytes>, Error> {
+        let asked = self.leases.before_xattr(ino);
+        let value = match self.fs(FsRequest::GetXattr { ino, name: name.clone() }).await {
+            Ok(FsReply::Value(value)) => Some(value),
+            Ok(_) => return Err(Error::unexpected("the namespace", "a value")),
+            Err(Error::Fs(FsError::NoAttribute)) => None,
+            Err(error) => return Err(error),
+        };
+        if let Some(asked) = asked {
+            self.leases.keep_xattr(asked, name, value.clone());
+        }
+        Ok(value)
+    }
+
+    /// Passes on the result of a lookup in the cache. A hit renews leases that are about to lapse.
+    fn used<T>(self: &Arc<Self>, found: Option<T>) -> Option<T> {
+        if found.is_some() && self.leases.is_to_be_renewed() {
+            let namespace = self.clone();
+            self.rpc.runtime.spawn(async move {
+                namespace.renew_leases().await;
+                namespace.leases.is_renewing.store(false, Ordering::Relaxed);
+            });
+        }
+        found
+    }
+
+    async fn renew_leases(&self) {
+        let asked_at = Instant::now();
+        let call = await_recall(self.rpc.session.id(), (0, 0), 0);
+        // After a failure the leases lapse, and the next lookup goes to the namespace.
+        if let Ok((MetaReply::Fs(FsReply::Recalled { .. }), beside)) =
+            self.rpc.meta_with_payload(&call, Bytes::new(), asked_at + LEASE).await
+            && let Ok(Some(leased)) = Leased::of_payload(&beside)
+        {
+            locked(&self.leases.state).extend(leased.row, asked_at, Instant::now());
+        }
+    }
+
+    /// Polls for recalls and acknowledges them, until the client stops.
+    async fn keep_leases(self: Arc<Self>) {
+        // The last recall: its session, the leader's term, and its number.
+        let mut last = (self.rpc.session.id(), 0, 0);
+        let mut is_unacknowledged = false;
+        loop {
+            if !is_unacknowledged && !self.leases.is_resumable() {
+                tokio::select! {
+                    () = self.leases.given.notified() => {}
+                    () = self.rpc.stopped() => return,
+                }
+            }
+            let session = self.rpc.session.id();
+            let call =
+                await_recall(session, if last.0 == session { (last.1, last.2) } else { (0, 0) }, WAIT_MS);
+            let limit = Duration::from_millis(u64::from(WAIT_MS)) + self.rpc.config.attempt_timeout;
+            let answer = tokio::select! {
+                answer = self.rpc.meta_once(&call, Instant::now() + limit) => answer,
+                () = self.rpc.stopped() => return,
+            };
+            if let Ok(MetaReply::Fs(FsReply::Recalled { reign, number, inodes })) = answer {
+                self.leases.forget_these(&inodes);
+                (last, is_unacknowledged) = ((session, reign, number), !inodes.is_empty());
+                continue;
+            }
+            // A new leader numbers its recalls from the start.
+            self.leases.forget();
+            (last, is_unacknowledged) = ((session, 0, 0), false);
+            if !self.rpc.sleep_unless_stopping(PAUSE).await {
+                return;
+            }
+        }
+    }
+}

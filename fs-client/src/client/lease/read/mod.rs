@@ -1,0 +1,439 @@
+//! Read leases: the client's cache of attributes, extended attributes and directory entries.
+//!
+//! 1. The cache is used only within [`LEASE`] of the last request that the namespace answered under a lease. It becomes
+//!    valid again if a later reply resumes the same leases, and is dropped otherwise (`nothing_outlives_the_lease`).
+//! 2. An answer to a question that was asked before an inode was recalled, or before a change from here was answered, is not kept
+//!    (`an_old_answer_is_not_kept`).
+//! 3. From before a change of an inode is asked for until it is answered nothing is known of it (`a_change_from_here_is_seen_here`). A
+//!    change whose end nobody knows may come yet: nothing is kept for [`DOUBT`] (`a_change_in_doubt_ends_all_knowledge`).
+//! 4. Other names in a directory that is changed from here are known on, if nobody else has changed anything there meanwhile; so is that there
+//!    are no others (`names_are_known_on_after_a_change_from_here`).
+//!
+//! The cache has no unflushed writes. The file layer adds them.
+
+mod access;
+mod names;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use wire::id::Ino;
+use wire::meta::{
+    Attr, Beside, FileKind, FileVersions, FsReply, FsRequest, Keeper, LEASE, LEASE_RESUMABLE, LeaseRequest,
+    Leased, Name, TRASH_NAME, Timestamp,
+};
+
+use crate::client::rpc::slept;
+use crate::locked;
+use names::{Names, follow};
+
+/// Longer than a call can be under way.
+const DOUBT: Duration = Duration::from_secs(120);
+/// Inodes share places by their number: those that do seem to change together.
+const PLACES: usize = 1 << 16;
+/// Most inodes and names that are known; then all are forgotten.
+const MOST: usize = 50_000;
+/// What is in use is known on: a lease that is over within this time is renewed.
+const RENEWED: Duration = Duration::from_millis(150);
+/// Less than clocks differ by when they are read one after the other.
+const NAP: Duration = Duration::from_millis(10);
+/// The most extended attributes that are cached for one inode.
+const MAX_XATTRS: usize = 16;
+/// The longest value that is cached, in bytes.
+const MAX_XATTR_BYTES: usize = 1024;
+
+/// Somebody else who keeps for a moment what is known here: see [`Namespace::lend`](super::Namespace::lend).
+pub(crate) trait Borrower: Send + Sync {
+    /// Returns when nothing of an inode is used there any more. Nothing here can be asked meanwhile.
+    fn forget(&self, ino: Ino);
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Place {
+    /// When something there was forgotten last, as [`State::forgets`] counts.
+    forgotten: u64,
+    /// Changes from here that are under way.
+    changing: u32,
+}
+
+/// What is cached of an inode.
+#[derive(Debug)]
+struct Known {
+    attr: Attr,
+    /// Only a regular file has them.
+    versions: Option<FileVersions>,
+    /// `None` stands for an attribute that is absent.
+    xattrs: HashMap<Bytes, Option<Bytes>>,
+}
+
+/// The state of a cached inode when one of its extended attributes was requested.
+#[derive(Debug, Clone, Copy)]
+struct XattrAsked {
+    ino: Ino,
+    ctime: Timestamp,
+    forgets: u64,
+}
+
+#[derive(Debug)]
+struct State {
+    /// Nothing is known from then on.
+    until: Instant,
+    /// Which leases they are: see [`Leased::row`].
+    row: (u64, u64),
+    /// How long the machine had slept when the last of them was given: its clock stood still then.
+    slept: Duration,
+    /// Nothing is kept before.
+    doubt_until: Instant,
+    forgets: u64,
+    places: Vec<Place>,
+    inodes: HashMap<Ino, Known>,
+    names: HashMap<Ino, Names>,
+    /// Names in directories that are being changed from here, as they were before: of use again if nobody else has changed anything there.
+    before: HashMap<Ino, Names>,
+    /// How many names and inodes are known.
+    count: usize,
+    borrowers: Vec<Weak<dyn Borrower>>,
+}
+
+impl State {
+    fn place(&mut self, ino: Ino) -> &mut Place {
+        &mut self.places[ino.0 as usize % PLACES]
+    }
+
+    fn forget_all(&mut self) {
+        self.inodes.clear();
+        self.names.clear();
+        self.before.clear();
+        self.count = 0;
+    }
+
+    fn forget(&mut self, inodes: &[Ino]) {
+        self.forgets += 1;
+        for ino in inodes {
+            self.place(*ino).forgotten = self.forgets;
+            self.before.remove(ino);
+            self.take_names(*ino);
+            self.count -= self.inodes.remove(ino).map_or(0, |known| 1 + known.xattrs.len());
+            self.borrowers.iter().filter_map(Weak::upgrade).for_each(|borrower| borrower.forget(*ino));
+        }
+    }
+
+    /// Whether what was asked then may be kept.
+    fn may_keep(&mut self, ino: Ino, asked: u64, own_changes: u32) -> bool {
+        let place = self.place(ino);
+        place.changing == own_changes && place.forgotten <= asked
+    }
+
+    fn keep(&mut self, attr: &Attr, leased: &Leased) {
+        if attr.kind == FileKind::Directory && attr.size == 0 && !self.names.contains_key(&attr.ino) {
+            self.names.insert(attr.ino, Names::of_empty());
+        }
+        let versions =
+            leased.versions.iter().find(|(ino, _)| *ino == attr.ino).map(|(_, versions)| *versions);
+        let before = self.inodes.remove(&attr.ino);
+        self.count -= before.as_ref().map_or(0, |known| 1 + known.xattrs.len());
+        let xattrs = before
+            .filter(|known| known.attr.ctime == attr.ctime)
+            .map(|known| known.xattrs)
+            .unwrap_or_default();
+        self.count += 1 + xattrs.len();
+        self.inodes.insert(attr.ino, Known { attr: attr.clone(), versions, xattrs });
+    }
+
+    fn take_names(&mut self, dir: Ino) -> Option<Names> {
+        let names = self.names.remove(&dir)?;
+        self.count -= names.known.len();
+        Some(names)
+    }
+
+    fn keep_names(&mut self, dir: Ino, names: Names) {
+        self.take_names(dir);
+        self.count += names.known.len();
+        self.names.insert(dir, names);
+    }
+
+    /// An answer came under a lease; whether anything can be kept. One that took too long is under none: the namespace may count on that.
+    fn extend(&mut self, row: (u64, u64), asked_at: Instant, now: Instant) -> bool {
+        let until = asked_at + LEASE;
+        if now >= until {
+            return false;
+        }
+        if row != self.row || self.count > MOST {
+            self.forget_all();
+        }
+        self.row = row;
+        self.slept = slept();
+        self.until = self.until.max(until);
+        now >= self.doubt_until
+    }
+
+    /// Whether what is known may be used.
+    fn is_valid(&self) -> bool {
+        Instant::now() < self.until && slept() < self.slept + NAP
+    }
+
+    fn known(&self, ino: Ino) -> Option<&Known> {
+        self.inodes.get(&ino).filter(|_| self.is_valid())
+    }
+}
+
+/// See the module's head.
+#[derive(Debug)]
+pub(crate) struct Leases {
+    wanted: AtomicBool,
+    state: Mutex<State>,
+    /// Something may be recalled from now on.
+    given: Notify,
+    is_renewing: AtomicBool,
+}
+
+impl Default for Leases {
+    fn default() -> Self {
+        let now = Instant::now();
+        let state = State {
+            until: now,
+            row: (0, 0),
+            slept: Duration::ZERO,
+            doubt_until: now,
+            forgets: 0,
+            places: vec![Place::default(); PLACES],
+            inodes: HashMap::new(),
+            names: HashMap::new(),
+            before: HashMap::new(),
+            count: 0,
+            borrowers: Vec::new(),
+        };
+        Self {
+            wanted: AtomicBool::new(false),
+            state: Mutex::new(state),
+            given: Notify::new(),
+            is_renewing: AtomicBool::new(false),
+        }
+    }
+}
+
+/// A question about inodes, or a change of some, that is under way.
+#[derive(Debug)]
+pub(super) struct Asking<'a> {
+    leases: &'a Leases,
+    at: Instant,
+    asked: u64,
+    /// Inodes that it may change.
+    changes: Vec<Ino>,
+    is_over: bool,
+}
+
+impl Leases {
+    /// What goes with a request and its answer; nothing if that has nothing to do with leases.
+    pub(super) fn ask(&self, request: &FsRequest) -> Option<Asking<'_>> {
+        use FsRequest as F;
+        if !self.wanted.load(Ordering::Relaxed) {
+            return None;
+        }
+        let at = Instant::now();
+        let mut state = locked(&self.state);
+        let child = |parent: &Ino, name: &Name| state.names.get(parent)?.known.get(name).copied();
+        let known = |ino: &Ino| state.inodes.contains_key(ino).then_some(*ino);
+        let mut changes: Vec<Ino> = match request {
+            F::Lookup { .. } | F::GetAttr { .. } => Vec::new(),
+            F::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
+            F::Mkdir { parent, .. } | F::Mknod { parent, .. } | F::Symlink { parent, .. } => vec![*parent],
+            F::Create { parent, name, .. } | F::Unlink { parent, name } | F::Rmdir { parent, name } => {
+                [Some(*parent), child(parent, name)].into_iter().flatten().collect()
+            }
+            F::Link { ino, parent, .. } => [Some(*parent), known(ino)].into_iter().flatten().collect(),
+            F::Rename { parent, name, new_parent, new_name, .. } => {
+                let named = [child(parent, name), child(new_parent, new_name)];
+                [Some(*parent), Some(*new_parent)].into_iter().chain(named).flatten().collect()
+            }
+            F::SetAttr { ino, .. } | F::SetXattr { ino, .. } | F::RemoveXattr { ino, .. } => {
+                vec![known(ino)?]
+            }
+            F::Lease(request) => vec![known(&request.inode()?)?],
+            _ => return None,
+        };
+        changes.sort_unstable();
+        changes.dedup();
+        if !changes.is_empty() {
+            let is_valid = state.is_valid();
+            let mut before = Vec::new();
+            for dir in changes.iter().copied().filter(|_| is_valid) {
+                if state.place(dir).changing == 0 {
+                    before.extend(state.take_names(dir).map(|names| (dir, names)));
+                }
+            }
+            state.forget(&changes);
+            state.before.extend(before);
+            for ino in &changes {
+                state.place(*ino).changing += 1;
+            }
+        }
+        Some(Asking { leases: self, at, asked: state.forgets, changes, is_over: false })
+    }
+
+    /// What a name in a directory stands for, or that it stands for nothing, if that is known.
+    fn look_up(&self, parent: Ino, name: &Name) -> Option<Option<Attr>> {
+        let state = locked(&self.state);
+        let names = state.names.get(&parent).filter(|_| state.is_valid())?;
+        match names.known.get(name) {
+            Some(ino) => state.inodes.get(ino).map(|known| Some(known.attr.clone())),
+            // It may come with anything that is removed.
+            None if names.whole && name.as_bytes() != TRASH_NAME => Some(None),
+            None => None,
+        }
+    }
+
+    /// An inode as the namespace has it, if that is known.
+    fn get(&self, ino: Ino) -> Option<Attr> {
+        locked(&self.state).known(ino).map(|known| known.attr.clone())
+    }
+
+    /// The value or the absence of an extended attribute, if that is known.
+    fn xattr(&self, ino: Ino, name: &[u8]) -> Option<Option<Bytes>> {
+        let state = locked(&self.state);
+        let known = state.known(ino)?;
+        if known.attr.xattrs == 0 { Some(None) } else { known.xattrs.get(name).cloned() }
+    }
+
+    fn before_xattr(&self, ino: Ino) -> Option<XattrAsked> {
+        let state = locked(&self.state);
+        state.known(ino).map(|known| XattrAsked { ino, ctime: known.attr.ctime, forgets: state.forgets })
+    }
+
+    /// Caches a reply, unless the inode has changed since the request.
+    fn keep_xattr(&self, asked: XattrAsked, name: Bytes, value: Option<Bytes>) {
+        let state = &mut *locked(&self.state);
+        let is_short = value.as_ref().is_none_or(|value| value.len() <= MAX_XATTR_BYTES);
+        if is_short
+            && state.may_keep(asked.ino, asked.forgets, 0)
+            && let Some(known) = state.inodes.get_mut(&asked.ino)
+            && known.attr.ctime == asked.ctime
+            && known.xattrs.len() < MAX_XATTRS
+        {
+            state.count += usize::from(known.xattrs.insert(name, value).is_none());
+        }
+    }
+
+    /// These have changed otherwise than by asking: somebody else has, or it was done under a delegation.
+    pub(super) fn forget_these(&self, inodes: &[Ino]) {
+        locked(&self.state).forget(inodes);
+    }
+
+    /// Who gave the leases is not there any more, or the session is over.
+    pub(super) fn forget(&self) {
+        let mut state = locked(&self.state);
+        state.forgets += 1;
+        let forgets = state.forgets;
+        state.places.iter_mut().for_each(|place| place.forgotten = forgets);
+        state.forget_all();
+    }
+
+    /// Whether somebody is to see to it that what is known stays so: the one who is told.
+    fn is_to_be_renewed(&self) -> bool {
+        let until = locked(&self.state).until;
+        until < Instant::now() + RENEWED && !self.is_renewing.swap(true, Ordering::Relaxed)
+    }
+
+    /// Whether the cache is valid, or a later reply may make it valid again.
+    fn is_resumable(&self) -> bool {
+        let state = locked(&self.state);
+        state.is_valid() || (state.count > 0 && Instant::now() < state.until + LEASE_RESUMABLE)
+    }
+}
+
+impl Asking<'_> {
+    /// What goes with the request.
+    pub(super) fn payload(&self) -> Bytes {
+        Keeper { asked: self.asked, given_back: self.changes.clone() }.to_payload()
+    }
+
+    /// It was answered, perhaps with a refusal.
+    pub(super) fn answered(mut self, request: &FsRequest, reply: Option<&FsReply>, beside: &[u8]) {
+        self.is_over = true;
+        let leased = Leased::of_payload(beside).unwrap_or_default();
+        let now = Instant::now();
+        let mut state = locked(&self.leases.state);
+        if let Some(leased) = leased {
+            if state.extend(leased.row, self.at, now) {
+                self.keep(&mut state, request, reply, &leased);
+            }
+            self.leases.given.notify_one();
+        }
+        self.end_changes(&mut state);
+    }
+
+    fn keep(&self, state: &mut State, request: &FsRequest, reply: Option<&FsReply>, leased: &Leased) {
+        if self.changes.is_empty() {
+            return self.keep_answer(state, request, reply, leased);
+        }
+        let made = reply.and_then(FsReply::attr).map(|attr| attr.ino);
+        for attr in &leased.inodes {
+            let is_changed = self.changes.contains(&attr.ino);
+            if (is_changed || made == Some(attr.ino))
+                && state.may_keep(attr.ino, self.asked, is_changed.into())
+            {
+                state.keep(attr, leased);
+            }
+        }
+        let mut before: HashMap<Ino, Names> = HashMap::new();
+        for dir in &leased.undisturbed {
+            if self.changes.contains(dir) && state.may_keep(*dir, self.asked, 1) {
+                before.insert(*dir, state.before.remove(dir).unwrap_or_default());
+            }
+        }
+        follow(&mut before, request, made);
+        for (dir, names) in before {
+            state.keep_names(dir, names);
+        }
+    }
+
+    fn keep_answer(&self, state: &mut State, request: &FsRequest, reply: Option<&FsReply>, leased: &Leased) {
+        let Some(attr) = reply.and_then(FsReply::attr) else { return };
+        if !state.may_keep(attr.ino, self.asked, 0) {
+            return;
+        }
+        state.keep(attr, leased);
+        if let FsRequest::Lookup { parent, name } = request
+            && state.may_keep(*parent, self.asked, 0)
+        {
+            let known = &mut state.names.entry(*parent).or_default().known;
+            if known.insert(name.clone(), attr.ino).is_none() {
+                state.count += 1;
+            }
+        }
+    }
+
+    fn end_changes(&self, state: &mut State) {
+        if self.changes.is_empty() {
+            return;
+        }
+        // What was asked meanwhile may have been answered before the change.
+        state.forgets += 1;
+        let forgets = state.forgets;
+        for ino in &self.changes {
+            state.before.remove(ino);
+            let place = state.place(*ino);
+            place.changing = place.changing.saturating_sub(1);
+            place.forgotten = forgets;
+        }
+    }
+}
+
+impl Drop for Asking<'_> {
+    fn drop(&mut self) {
+        if self.is_over || self.changes.is_empty() {
+            return;
+        }
+        let mut state = locked(&self.leases.state);
+        state.doubt_until = Instant::now() + DOUBT;
+        state.forget_all();
+        self.end_changes(&mut state);
+    }
+}

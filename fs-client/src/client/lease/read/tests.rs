@@ -1,0 +1,238 @@
+#![allow(clippy::unwrap_used)]
+
+use wire::meta::{AttrChanges, NewInode, RenameMode};
+
+use super::super::blank_attr;
+use super::*;
+
+const ROOT: Ino = Ino(1);
+const DIR: Ino = Ino(7);
+
+fn attr(ino: Ino, size: u64) -> Attr {
+    Attr { kind: FileKind::Directory, size, ..blank_attr(ino) }
+}
+
+fn name() -> Name {
+    Name::new(&b"d"[..]).unwrap()
+}
+
+fn lookup() -> FsRequest {
+    FsRequest::Lookup { parent: ROOT, name: name() }
+}
+
+fn remove() -> FsRequest {
+    FsRequest::Rmdir { parent: DIR, name: name() }
+}
+
+fn leases() -> Leases {
+    let leases = Leases::default();
+    leases.wanted.store(true, Ordering::Relaxed);
+    leases
+}
+
+fn tell(asking: Asking<'_>, size: u64) {
+    asking.answered(&lookup(), Some(&FsReply::Attr(attr(DIR, size))), &Leased::default().to_payload());
+}
+
+fn known(leases: &Leases) -> Option<u64> {
+    let found = leases.look_up(ROOT, &name()).flatten().map(|attr| attr.size);
+    assert_eq!(found, leases.get(DIR).map(|attr| attr.size));
+    found
+}
+
+/// Rule 1.
+#[tokio::test(start_paused = true)]
+async fn nothing_outlives_the_lease() {
+    let leases = leases();
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    assert_eq!(known(&leases), Some(1));
+    tokio::time::advance(LEASE / 2).await;
+    let late = leases.ask(&FsRequest::GetAttr { ino: Ino(8) }).unwrap();
+    tokio::time::advance(LEASE / 2).await;
+    assert_eq!(known(&leases), None);
+    // The same row says that the namespace has recalled every change in between.
+    let reply = FsReply::Attr(attr(Ino(8), 0));
+    late.answered(&FsRequest::GetAttr { ino: Ino(8) }, Some(&reply), &Leased::default().to_payload());
+    assert!(leases.get(Ino(8)).is_some());
+    assert_eq!(known(&leases), Some(1));
+    // An answer that took too long is not kept by the time of another one.
+    let slow = leases.ask(&lookup()).unwrap();
+    tokio::time::advance(LEASE).await;
+    let again = FsRequest::GetAttr { ino: DIR };
+    let asking = leases.ask(&again).unwrap();
+    asking.answered(&again, Some(&FsReply::Attr(attr(DIR, 2))), &Leased::default().to_payload());
+    tell(slow, 1);
+    assert_eq!(leases.get(DIR).unwrap().size, 2);
+    // Where leases began anew all that was known is over, though this clock does not say so.
+    let other = leases.ask(&FsRequest::GetAttr { ino: Ino(8) }).unwrap();
+    let leased = Leased { row: (0, 1), ..Leased::default() };
+    let reply = FsReply::Attr(attr(Ino(8), 0));
+    other.answered(&FsRequest::GetAttr { ino: Ino(8) }, Some(&reply), &leased.to_payload());
+    assert!(leases.get(Ino(8)).is_some() && leases.get(DIR).is_none());
+    tokio::time::advance(LEASE).await;
+    let refused = leases.ask(&lookup()).unwrap();
+    refused.answered(&lookup(), Some(&FsReply::Attr(attr(DIR, 1))), &[]);
+    assert_eq!(known(&leases), None, "there was no lease");
+}
+
+/// Rule 2.
+#[tokio::test(start_paused = true)]
+async fn an_old_answer_is_not_kept() {
+    let leases = leases();
+    for recalled in [ROOT, DIR] {
+        let asking = leases.ask(&lookup()).unwrap();
+        leases.forget_these(&[recalled]);
+        tell(asking, 1);
+        assert!(leases.look_up(ROOT, &name()).is_none(), "{recalled}");
+        tell(leases.ask(&lookup()).unwrap(), 2);
+        assert_eq!(known(&leases), Some(2));
+        leases.forget_these(&[recalled]);
+        assert!(leases.look_up(ROOT, &name()).is_none());
+    }
+    let asking = leases.ask(&lookup()).unwrap();
+    leases.forget();
+    tell(asking, 3);
+    assert_eq!(known(&leases), None);
+}
+
+/// Rule 3.
+#[tokio::test(start_paused = true)]
+async fn a_change_from_here_is_seen_here() {
+    let leases = leases();
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    let before = leases.ask(&lookup()).unwrap();
+    let change = leases.ask(&remove()).unwrap();
+    assert_eq!(known(&leases), None);
+    tell(before, 1);
+    let meanwhile = leases.ask(&lookup()).unwrap();
+    let late = leases.ask(&lookup()).unwrap();
+    tell(meanwhile, 1);
+    assert_eq!(known(&leases), None);
+    let leased = Leased { inodes: vec![attr(DIR, 0), attr(Ino(99), 0)], ..Leased::default() };
+    change.answered(&remove(), Some(&FsReply::Done), &leased.to_payload());
+    assert_eq!(leases.get(DIR).unwrap().size, 0, "as it is after the change");
+    assert!(leases.get(Ino(99)).is_none(), "of that nobody has spoken");
+    tell(late, 1);
+    assert_eq!(leases.get(DIR).unwrap().size, 0);
+    // Of two changes at the same time neither answer is the last word.
+    let (first, second) = (leases.ask(&remove()).unwrap(), leases.ask(&remove()).unwrap());
+    first.answered(&remove(), Some(&FsReply::Done), &leased.to_payload());
+    assert!(leases.get(DIR).is_none());
+    second.answered(&remove(), Some(&FsReply::Done), &leased.to_payload());
+    assert!(leases.get(DIR).is_none());
+    let changes = AttrChanges::default();
+    assert!(leases.ask(&FsRequest::SetAttr { ino: DIR, changes }).is_none(), "nothing is known of it");
+}
+
+/// Rule 4.
+#[tokio::test(start_paused = true)]
+async fn names_are_known_on_after_a_change_from_here() {
+    let leases = leases();
+    let named = |text: &str| Name::new(text.as_bytes().to_vec()).unwrap();
+    let look =
+        |dir: Ino, text: &str| leases.look_up(dir, &named(text)).map(|found| found.map(|attr| attr.ino.0));
+    let file = |ino| Attr { kind: FileKind::File, ..blank_attr(Ino(ino)) };
+    let tell = |request: &FsRequest, reply: FsReply, inodes: &[Attr], undisturbed: &[Ino]| {
+        let leased =
+            Leased { inodes: inodes.to_vec(), undisturbed: undisturbed.to_vec(), ..Leased::default() };
+        leases.ask(request).unwrap().answered(request, Some(&reply), &leased.to_payload());
+    };
+    let new = || NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0 };
+    let make = |text: &str| FsRequest::Mknod {
+        parent: DIR,
+        name: named(text),
+        new: new(),
+        kind: FileKind::File,
+        rdev: 0,
+    };
+    let rename = |from: (Ino, &str), to: (Ino, &str), mode| FsRequest::Rename {
+        parent: from.0,
+        name: named(from.1),
+        new_parent: to.0,
+        new_name: named(to.1),
+        mode,
+    };
+    // A directory that was made is empty.
+    let mkdir = FsRequest::Mkdir { parent: ROOT, name: name(), new: new() };
+    tell(&mkdir, FsReply::Attr(attr(DIR, 0)), &[attr(ROOT, 1), attr(DIR, 0)], &[]);
+    assert_eq!((look(DIR, "a"), look(ROOT, "a")), (Some(None), None));
+    assert_eq!(leases.look_up(DIR, &Name::new(TRASH_NAME).unwrap()), None, "that comes by itself");
+    for (ino, text) in [(10, "a"), (11, "b")] {
+        let asking = leases.ask(&make(text)).unwrap();
+        assert_eq!((look(DIR, "a"), look(DIR, "c")), (None, None), "while it is changed");
+        let leased =
+            Leased { inodes: vec![attr(DIR, 1), file(ino)], undisturbed: vec![DIR], ..Leased::default() };
+        asking.answered(&make(text), Some(&FsReply::Attr(file(ino))), &leased.to_payload());
+    }
+    assert_eq!(
+        (look(DIR, "a"), look(DIR, "b"), look(DIR, "c")),
+        (Some(Some(10)), Some(Some(11)), Some(None))
+    );
+    tell(
+        &rename((DIR, "a"), (DIR, "c"), RenameMode::Replace),
+        FsReply::Done,
+        &[attr(DIR, 2), file(10)],
+        &[DIR],
+    );
+    assert_eq!((look(DIR, "a"), look(DIR, "c")), (Some(None), Some(Some(10))));
+    // Two names of one file: nothing is done.
+    let link = FsRequest::Link { ino: Ino(10), parent: DIR, name: named("d") };
+    tell(&link, FsReply::Attr(file(10)), &[attr(DIR, 3), file(10)], &[DIR]);
+    tell(
+        &rename((DIR, "c"), (DIR, "d"), RenameMode::Replace),
+        FsReply::Done,
+        &[attr(DIR, 3), file(10)],
+        &[DIR],
+    );
+    assert_eq!((look(DIR, "c"), look(DIR, "d"), look(DIR, "e")), (None, Some(Some(10)), None));
+    tell(
+        &rename((DIR, "d"), (DIR, "b"), RenameMode::Exchange),
+        FsReply::Done,
+        &[attr(DIR, 3), file(10)],
+        &[DIR],
+    );
+    assert_eq!((look(DIR, "b"), look(DIR, "d")), (None, None));
+    tell(&make("e"), FsReply::Attr(file(12)), &[attr(DIR, 4), file(12)], &[DIR]);
+    assert_eq!(look(DIR, "e"), Some(Some(12)));
+    // Somebody else was there as well.
+    tell(&make("f"), FsReply::Attr(file(13)), &[attr(DIR, 6), file(13)], &[]);
+    assert_eq!((look(DIR, "e"), look(DIR, "f")), (None, None));
+    let unlink = FsRequest::Unlink { parent: DIR, name: named("f") };
+    tell(&unlink, FsReply::Done, &[attr(DIR, 0)], &[]);
+    assert_eq!(look(DIR, "f"), Some(None), "it is empty");
+    // What is recalled while it is changed is not known after it.
+    let asking = leases.ask(&make("g")).unwrap();
+    leases.forget_these(&[DIR]);
+    let leased = Leased { inodes: vec![attr(DIR, 2)], undisturbed: vec![DIR], ..Leased::default() };
+    asking.answered(&make("g"), Some(&FsReply::Attr(file(14))), &leased.to_payload());
+    assert_eq!((look(DIR, "g"), look(DIR, "h")), (None, None));
+}
+
+/// Rule 3, the rest of it.
+#[tokio::test(start_paused = true)]
+async fn a_change_in_doubt_ends_all_knowledge() {
+    let leases = leases();
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    drop(leases.ask(&remove()).unwrap());
+    assert_eq!(known(&leases), None);
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    assert_eq!(known(&leases), None, "it may come yet");
+    tokio::time::advance(DOUBT).await;
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    assert_eq!(known(&leases), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn extended_attributes_are_cached_until_the_inode_changes() {
+    let (leases, color) = (leases(), Bytes::from_static(b"user.color"));
+    assert!(leases.before_xattr(DIR).is_none());
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    let asked = leases.before_xattr(DIR).unwrap();
+    assert_eq!(leases.xattr(DIR, &color), None);
+    leases.keep_xattr(asked, color.clone(), None);
+    assert_eq!(leases.xattr(DIR, &color), Some(None));
+    leases.forget_these(&[DIR]);
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    leases.keep_xattr(asked, color.clone(), None);
+    assert_eq!(leases.xattr(DIR, &color), None, "the reply is older than the recall");
+}

@@ -1,0 +1,427 @@
+//! Calls to bricks: which member is asked, and what is done when it does not serve.
+//!
+//! 1. A change keeps its number through every retry, so that bricks know it again.
+//! 2. A read tries every serving member before it waits (`reads_survive_a_dead_member`); a
+//!    chunk is damaged only if every one of them says so (`a_damaged_copy_is_read_elsewhere`).
+//! 3. Nobody waits for a brick that the map has given up
+//!    (`tests`: `io_goes_on_when_a_brick_is_partitioned`), nor in line for one
+//!    (`writes_in_line_for_a_head_that_hangs_go_to_the_next_one`).
+//! 4. What is only slow is waited for, not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see [`super::throttle`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use wire::brick::{
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Extent, WriterId,
+};
+use wire::chunk::ChunkKey;
+use wire::durability::{Holders, Verdict};
+use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
+use wire::layout::{FileLayout, Piece};
+use wire::map::{Chain, ClusterMap, MemberState};
+use wire::net::typed::CallError;
+use wire::net::{Delivery, NetError};
+use wire::status::{Advice, Status};
+
+use super::Rpc;
+use super::loads::Counted;
+use super::retry::Retry;
+use super::throttle::{Standing, Turn};
+use crate::error::Error;
+use crate::metrics::add;
+
+/// Rounds through all members before a chunk counts as damaged.
+const DAMAGED_ROUNDS: u32 = 3;
+/// How long a change is refused for a block that nobody can read before the chunk counts as damaged: longer than the cluster takes to notice that
+/// somebody is away who may have it.
+const DAMAGED_FOR: Duration = Duration::from_secs(4);
+
+/// For each so many bytes an attempt may take its usual time once more. What is given up on a slow link is on its way all the same, and
+/// the next attempt would stand in line behind it.
+const BYTES_A_TIMEOUT: u64 = 512 << 10;
+
+/// A write that the replicas have acknowledged.
+#[derive(Debug, Clone)]
+pub(crate) struct Changed {
+    pub(crate) holders: Holders,
+    pub(crate) allocated_delta_bytes: i64,
+}
+
+/// The replies of bricks to a commit.
+#[derive(Debug)]
+pub(crate) struct Commits {
+    boots: BTreeMap<BrickId, Result<BootId, Error>>,
+    /// The cluster map after the replies.
+    map: Arc<ClusterMap>,
+}
+
+impl Commits {
+    /// Whether a write that was acknowledged before the commit is durable.
+    pub(crate) fn judge(&self, holders: &Holders) -> Verdict {
+        let boot = |brick| self.boots.get(&brick).and_then(|boot| boot.as_ref().ok().copied());
+        holders.judge(self.map.chains.get(&holders.chain), boot)
+    }
+
+    /// The first brick that did not commit.
+    pub(crate) fn failure(&self) -> Option<(BrickId, &Error)> {
+        self.boots.iter().find_map(|(brick, boot)| Some((*brick, boot.as_ref().err()?)))
+    }
+}
+
+/// Whether somebody is away who may have what the others can't read, and come back.
+fn may_come_back(chain: &Chain) -> bool {
+    chain.members.iter().any(|m| matches!(m.state, MemberState::Offline | MemberState::LastServing))
+}
+
+fn chain_of<'a>(map: &'a ClusterMap, layout: &FileLayout, index: u64) -> Option<&'a Chain> {
+    map.chains.get(&layout.chain(map, index)?)
+}
+
+impl Rpc {
+    /// One attempt of a call whose turn has come.
+    async fn transfer(
+        &self,
+        (map, chain): (&ClusterMap, &Chain),
+        turn: Turn,
+        (request, payload): (BrickRequest, Bytes),
+        retry: &Retry<'_>,
+    ) -> Result<(BrickReply, Bytes), CallError> {
+        let (usual, more) = (self.config.attempt_timeout, (turn.bytes / BYTES_A_TIMEOUT) as u32);
+        let (sent, deadline) = (payload.len(), retry.attempt(usual * (1 + more)));
+        let (reply, data) = tokio::select! {
+            biased;
+            answer = self.brick_once(map, turn.brick, request, payload, deadline) => answer?,
+            newer = self.outdated(chain, usual), if more > 0 => return Err(Status::OldMap(newer).into()),
+        };
+        turn.arrived(sent + data.len());
+        Ok((reply, data))
+    }
+
+    /// Returns, not before `after`, the epoch of a map in which this chain is another one: somebody else may have to be asked.
+    async fn outdated(&self, chain: &Chain, after: Duration) -> MapEpoch {
+        tokio::time::sleep(after).await;
+        let differs = |map: &Arc<ClusterMap>| map.epoch_of(chain.id) != Some(chain.epoch);
+        // The sender lives in `self`.
+        let _ = self.session.map_changes().wait_for(differs).await;
+        self.map().epoch
+    }
+
+    /// One attempt of one call.
+    async fn brick_once(
+        &self,
+        map: &ClusterMap,
+        brick: BrickId,
+        request: BrickRequest,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(BrickReply, Bytes), CallError> {
+        let through = self.detour(map, brick);
+        let asked = through.unwrap_or(brick);
+        let Some(endpoint) = map.endpoint_of(asked) else {
+            // A chain names bricks of its map only; a later map mends what contradicts it.
+            return Err(CallError::Status(Status::WrongMember));
+        };
+        add(&self.metrics.brick_calls, 1);
+        let _counted = Counted::new(self.loads.of(asked));
+        let request = if through.is_some() { request.to_be_relayed(brick)? } else { request };
+        let call = BrickCall { brick: asked, map: map.epoch, request };
+        let life = |brick: BrickId| map.bricks.get(&brick).map(|info| info.boot);
+        let ended = |brick: BrickId, detail: &str| {
+            self.loads.shun(brick);
+            let (to, delivery, detail) = (*endpoint, Delivery::Sent, detail.to_owned());
+            Err(CallError::Net(NetError::Closed { to, delivery, detail }))
+        };
+        let request = self.net.request::<BrickProtocol>(endpoint, &call, payload, deadline);
+        let result = tokio::select! {
+            biased;
+            result = request => result,
+            () = self.given_up(brick, life(brick)) => return ended(brick, "the cluster has given the brick up"),
+            () = self.given_up(asked, life(asked)), if through.is_some() => return ended(asked, "the cluster has given the brick up"),
+            () = self.out_of_reach(map, asked) => return ended(asked, "it can't be reached from here any more"),
+        };
+        match &result {
+            Err(CallError::Net(error)) => {
+                if self.loads.shun(asked) && !matches!(error, NetError::Deadline { .. }) {
+                    // Its process may have ended: the namespace finds out at once when it is told.
+                    self.suspect(asked, life(asked).unwrap_or(BootId(0))).await;
+                }
+            }
+            Ok(_) | Err(CallError::Status(_) | CallError::Malformed { .. }) => {
+                self.loads.heard(asked, Instant::now())
+            }
+        }
+        result
+    }
+
+    /// Returns when the map says that this life of a brick is over: whoever waits for its answer
+    /// waits in vain, and a silent connection is noticed later than that.
+    async fn given_up(&self, brick: BrickId, life: Option<BootId>) {
+        let mut maps = self.session.map_changes();
+        let over = |map: &Arc<ClusterMap>| {
+            map.bricks.get(&brick).is_none_or(|info| !info.alive || Some(info.boot) != life)
+        };
+        // The sender lives in `self`.
+        let _ = maps.wait_for(over).await;
+    }
+
+    /// Asks the serving members of a chunk's chain until one gives an answer, of so many bytes of data.
+    async fn ask_members(
+        &self,
+        layout: &FileLayout,
+        key: ChunkKey,
+        bytes: u32,
+        request: impl Fn(ChainRef) -> BrickRequest,
+    ) -> Result<(BrickReply, Bytes), Error> {
+        let mut retry = self.retry();
+        let (mut damaged_rounds, mut standing) = (0, Standing::New);
+        'round: loop {
+            let map = self.map();
+            let mut last = format!("no member of the chain of chunk {key} serves");
+            if let Some(chain) = chain_of(&map, layout, key.index) {
+                let mut members = self.loads.rank(chain.serving().collect());
+                let asked = members.len();
+                let mut damaged = 0;
+                while let Some(turn) =
+                    self.reading.turn(self.loads.best(&members), bytes.into(), standing).await
+                {
+                    retry.excuse(turn.excused);
+                    if self.map().epoch != map.epoch {
+                        // Others may serve by now.
+                        continue 'round;
+                    }
+                    let brick = turn.brick;
+                    members.retain(|member| *member != brick);
+                    let call = (request(ChainRef { id: chain.id, epoch: chain.epoch }), Bytes::new());
+                    let error = match self.transfer((&map, chain), turn, call, &retry).await {
+                        Ok(answer) => return Ok(answer),
+                        Err(error) => error,
+                    };
+                    standing = Standing::Again;
+                    last = format!("brick {brick}: {error}");
+                    match (error.advice(), &error) {
+                        (Advice::GiveUp, CallError::Status(_)) => {
+                            return Err(Error::of_call(format!("brick {brick}"), error));
+                        }
+                        (Advice::TryOtherCopy, _) => {
+                            tracing::warn!(chunk = %key, %brick, %error, "reading from another copy");
+                            add(&self.metrics.bad_copies, 1);
+                            damaged += 1;
+                        }
+                        // Known in the whole cluster alike: other members would say the same.
+                        (Advice::RefreshMap | Advice::NewSession, _) => break,
+                        (Advice::GiveUp | Advice::Retry, _) => {}
+                    }
+                }
+                // One that is being brought up to date was asked for it by those who serve, and has answered.
+                if damaged > 0 && damaged == asked && !may_come_back(chain) {
+                    damaged_rounds += 1;
+                    if damaged_rounds == DAMAGED_ROUNDS {
+                        return Err(Error::Corrupt { key });
+                    }
+                    // They may be repairing it.
+                    retry.take_time();
+                }
+            }
+            if self.is_leaderless()
+                && let Some(chain) = chain_of(&map, layout, key.index)
+                && let Some(back) = request(ChainRef { id: chain.id, epoch: chain.epoch }).to_look_back()
+            {
+                let attempt = retry.attempt(self.config.attempt_timeout);
+                if let Some(answer) = self.ask_what_was(&map, chain, back, attempt).await {
+                    return Ok(answer);
+                }
+            }
+            self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
+        }
+    }
+
+    /// Asks the members of a chain, none of which serves, what it had when they lost the namespace.
+    async fn ask_what_was(
+        &self,
+        map: &ClusterMap,
+        chain: &Chain,
+        request: BrickRequest,
+        deadline: Instant,
+    ) -> Option<(BrickReply, Bytes)> {
+        for brick in self.loads.rank(chain.serving().collect()) {
+            match self.brick_once(map, brick, request.clone(), Bytes::new(), deadline).await {
+                Ok(answer) => return Some(answer),
+                Err(error) => tracing::debug!(%brick, %error, "does not say what was"),
+            }
+        }
+        None
+    }
+
+    /// Waits before a chunk's chain, which has not served by `map`, is asked again.
+    async fn pause_for_chain(
+        &self,
+        retry: &mut Retry<'_>,
+        map: &ClusterMap,
+        (layout, key): (&FileLayout, ChunkKey),
+        last: &str,
+    ) -> Result<(), Error> {
+        self.pause_for_map(retry, map.epoch, "the bricks", last).await?;
+        let epoch_in = |map: &ClusterMap| chain_of(map, layout, key.index).map(|chain| chain.epoch);
+        if epoch_in(&self.map()) != epoch_in(map) {
+            // Who has just taken over may need a moment, which has nothing to do with how long the other was waited for.
+            retry.hurry();
+        }
+        Ok(())
+    }
+
+    /// The bytes of a piece; what is missing at the end is zeros.
+    pub(crate) async fn read_piece(
+        &self,
+        ino: Ino,
+        layout: &FileLayout,
+        piece: Piece,
+    ) -> Result<Bytes, Error> {
+        let key = piece.key(ino);
+        let (offset, len) = (piece.offset, piece.len);
+        let read = |chain| BrickRequest::Read { chain, key, offset, len };
+        match self.ask_members(layout, key, len, read).await? {
+            (BrickReply::Read { .. }, payload) if payload.len() <= len as usize => Ok(payload),
+            _ => Err(Error::unexpected("a brick", "the bytes asked for")),
+        }
+    }
+
+    /// Where a chunk holds data.
+    pub(crate) async fn extents(
+        &self,
+        ino: Ino,
+        layout: &FileLayout,
+        index: u64,
+    ) -> Result<Vec<Extent>, Error> {
+        let key = ChunkKey { ino, index };
+        match self.ask_members(layout, key, 0, |chain| BrickRequest::Extents { chain, key }).await? {
+            (BrickReply::Extents { extents, .. }, _) => Ok(extents),
+            _ => Err(Error::unexpected("a brick", "extents")),
+        }
+    }
+
+    /// Chunks of a file that exist in the chain of chunk `lane`, in order from an index on, `max` at most; and
+    /// whether none comes after.
+    pub(crate) async fn file_chunks(
+        &self,
+        ino: Ino,
+        layout: &FileLayout,
+        lane: u64,
+        from: u64,
+        max: u32,
+    ) -> Result<(Vec<ChunkSummary>, bool), Error> {
+        let key = ChunkKey { ino, index: lane };
+        let list = |chain| BrickRequest::ListFile { chain, ino, from, max };
+        match self.ask_members(layout, key, 0, list).await? {
+            (BrickReply::Chunks { chunks, end }, _) => Ok((chunks, end)),
+            _ => Err(Error::unexpected("a brick", "chunks")),
+        }
+    }
+
+    /// Changes a chunk through the head of its chain. The request goes out only in `session`, and only while `is_wanted`.
+    ///
+    /// # Errors
+    /// Among others [`Error::SessionOver`] if one of these conditions ends.
+    pub(crate) async fn change(
+        &self,
+        (session, is_wanted): (SessionId, impl Fn() -> bool),
+        (layout, key): (&FileLayout, ChunkKey),
+        (change, payload): (Change, Bytes),
+        deadline: Instant,
+    ) -> Result<Changed, Error> {
+        let number = self.loads.number();
+        let request = |chain: ChainRef, current: SessionId| {
+            if current != session || !is_wanted() {
+                return Err(Error::SessionOver);
+            }
+            let writer = WriterId { session, seq: CallSeq(number.seq) };
+            Ok(BrickRequest::Change { chain, key, writer, answered_below: number.answered_below(), change })
+        };
+        match self.ask_head(layout, key, request, payload, deadline).await? {
+            (chain, BrickReply::Changed { allocated_delta_bytes, members, .. }) if !members.is_empty() => {
+                Ok(Changed { holders: Holders::of(&chain, &members), allocated_delta_bytes })
+            }
+            _ => Err(Error::unexpected("a brick", "who has the change")),
+        }
+    }
+
+    /// Asks the head of a chunk's chain until it gives an answer, whoever is the head by then. With the chain as it was.
+    async fn ask_head(
+        &self,
+        layout: &FileLayout,
+        key: ChunkKey,
+        request: impl Fn(ChainRef, SessionId) -> Result<BrickRequest, Error>,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(Chain, BrickReply), Error> {
+        let mut retry = Retry::until(&self.metrics, deadline);
+        let (mut damaged_since, mut standing) = (None, Standing::New);
+        loop {
+            let head_in = |map: &ClusterMap| chain_of(map, layout, key.index).and_then(Chain::head);
+            let turn =
+                self.writing.turn(head_in(&self.map()).as_slice(), payload.len() as u64, standing).await;
+            retry.excuse(turn.as_ref().map_or(Duration::ZERO, |turn| turn.excused));
+            let (map, session) = (self.map(), self.session.id());
+            if head_in(&map) != turn.as_ref().map(|turn| turn.brick) {
+                // Another one has become the head meanwhile.
+                continue;
+            }
+            let mut last = format!("no member of the chain of chunk {key} serves");
+            if let Some((chain, turn)) = chain_of(&map, layout, key.index).zip(turn) {
+                let head = turn.brick;
+                let request = request(ChainRef { id: chain.id, epoch: chain.epoch }, session)?;
+                let error = match self.transfer((&map, chain), turn, (request, payload.clone()), &retry).await
+                {
+                    Ok((reply, _)) => return Ok((chain.clone(), reply)),
+                    Err(error) => error,
+                };
+                standing = Standing::Again;
+                last = format!("brick {head}: {error}");
+                match (error.advice(), &error) {
+                    (Advice::GiveUp, CallError::Status(_)) => {
+                        return Err(Error::of_call(format!("brick {head}"), error));
+                    }
+                    (Advice::NewSession, _) => self.reopen_session(session, retry.deadline()).await?,
+                    // A part of a block that nobody can read who is there.
+                    (_, CallError::Status(Status::Corrupt)) if may_come_back(chain) => damaged_since = None,
+                    (_, CallError::Status(Status::Corrupt))
+                        if damaged_since.get_or_insert_with(Instant::now).elapsed() >= DAMAGED_FOR =>
+                    {
+                        return Err(Error::Corrupt { key });
+                    }
+                    _ => {}
+                }
+            }
+            self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
+        }
+    }
+
+    /// Makes durable what a brick has acknowledged; says in which life it was. One attempt.
+    async fn commit_brick(&self, brick: BrickId, deadline: Instant) -> Result<BootId, Error> {
+        let map = self.map();
+        let attempt = deadline.min(Instant::now() + self.config.attempt_timeout);
+        match self.brick_once(&map, brick, BrickRequest::Commit, Bytes::new(), attempt).await {
+            Ok((BrickReply::Committed { boot }, _)) => Ok(boot),
+            Ok(_) => Err(Error::unexpected(format!("brick {brick}"), "committed")),
+            Err(error) => Err(Error::of_call(format!("brick {brick}"), error)),
+        }
+    }
+
+    /// Asks bricks to commit, all at once and each once.
+    pub(crate) async fn commit(self: &Arc<Self>, bricks: BTreeSet<BrickId>, deadline: Instant) -> Commits {
+        let mut calls = JoinSet::new();
+        for brick in bricks {
+            let rpc = self.clone();
+            calls.spawn(async move { (brick, rpc.commit_brick(brick, deadline).await) });
+        }
+        let mut boots = BTreeMap::new();
+        while let Some(done) = calls.join_next().await {
+            // A task that panicked counts as a brick that did not answer.
+            boots.extend(done);
+        }
+        Commits { boots, map: self.map() }
+    }
+}

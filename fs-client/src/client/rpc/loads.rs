@@ -1,0 +1,146 @@
+//! What the client knows of each brick's load and reachability, and the numbers of its writes.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use wire::id::{BrickId, CallSeq};
+
+use super::detours::Contact;
+use crate::locked;
+
+/// A brick that did not answer is asked last for so long.
+const SHUNNED_FOR: Duration = Duration::from_secs(2);
+
+/// What is known of one brick's load.
+#[derive(Debug, Default)]
+pub(super) struct Load {
+    in_flight: AtomicUsize,
+    shunned_until: Mutex<Option<Instant>>,
+    contact: Mutex<Contact>,
+}
+
+/// What is known of all bricks' loads.
+#[derive(Debug, Default)]
+pub(crate) struct Loads {
+    bricks: Mutex<HashMap<BrickId, Arc<Load>>>,
+    turn: AtomicUsize,
+    /// A brick is out of reach that was not before.
+    pub(super) lost_touch: Notify,
+    numbers: Mutex<Numbers>,
+}
+
+/// Numbers of changes: the last one given, and those not answered yet.
+#[derive(Debug, Default)]
+struct Numbers {
+    last: u64,
+    waiting: BTreeSet<u64>,
+}
+
+/// The number of a change, until it is answered or given up.
+pub(super) struct Number<'a> {
+    loads: &'a Loads,
+    pub(super) seq: u64,
+}
+
+impl Number<'_> {
+    /// Below this one, nothing is waited for.
+    pub(super) fn answered_below(&self) -> CallSeq {
+        CallSeq(locked(&self.loads.numbers).waiting.first().copied().unwrap_or(self.seq))
+    }
+}
+
+impl Drop for Number<'_> {
+    fn drop(&mut self) {
+        locked(&self.loads.numbers).waiting.remove(&self.seq);
+    }
+}
+
+impl Loads {
+    pub(super) fn of(&self, brick: BrickId) -> Arc<Load> {
+        locked(&self.bricks).entry(brick).or_default().clone()
+    }
+
+    pub(super) fn number(&self) -> Number<'_> {
+        let mut numbers = locked(&self.numbers);
+        numbers.last += 1;
+        let seq = numbers.last;
+        numbers.waiting.insert(seq);
+        Number { loads: self, seq }
+    }
+
+    /// Bricks that were ever asked something.
+    pub(super) fn all(&self) -> Vec<BrickId> {
+        locked(&self.bricks).keys().copied().collect()
+    }
+
+    /// Looks at, or changes, what was heard of a brick.
+    pub(super) fn contact<T>(&self, brick: BrickId, look: impl FnOnce(&mut Contact) -> T) -> T {
+        look(&mut locked(&self.of(brick).contact))
+    }
+
+    /// A brick has said something.
+    pub(super) fn heard(&self, brick: BrickId, now: Instant) {
+        let load = self.of(brick);
+        let still_asked = load.in_flight.load(Ordering::Relaxed) > 0;
+        if locked(&load.contact).heard(now, still_asked) {
+            tracing::info!(%brick, "can be reached from here again");
+        }
+    }
+
+    /// Asks this brick last for a while. Whether it was not shunned yet.
+    pub(super) fn shun(&self, brick: BrickId) -> bool {
+        let now = Instant::now();
+        let load = self.of(brick);
+        let before = locked(&load.shunned_until).replace(now + SHUNNED_FOR);
+        before.is_none_or(|until| until <= now)
+    }
+
+    fn is_shunned(&self, brick: BrickId, now: Instant) -> bool {
+        locked(&self.of(brick).shunned_until).is_some_and(|until| until > now)
+    }
+
+    /// Of ranked members, those that answer; all if none does.
+    pub(super) fn best<'a>(&self, ranked: &'a [BrickId]) -> &'a [BrickId] {
+        let now = Instant::now();
+        match ranked.iter().take_while(|brick| !self.is_shunned(**brick, now)).count() {
+            0 => ranked,
+            answering => &ranked[..answering],
+        }
+    }
+
+    /// Members in the order to be asked: those that answer first, then by load, in turn.
+    pub(super) fn rank(&self, mut members: Vec<BrickId>) -> Vec<BrickId> {
+        let now = Instant::now();
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        if !members.is_empty() {
+            let by = turn % members.len();
+            members.rotate_left(by);
+        }
+        members.sort_by_cached_key(|brick| {
+            (self.is_shunned(*brick, now), self.of(*brick).in_flight.load(Ordering::Relaxed))
+        });
+        members
+    }
+}
+
+pub(super) struct Counted(Arc<Load>);
+
+impl Counted {
+    pub(super) fn new(load: Arc<Load>) -> Self {
+        load.in_flight.fetch_add(1, Ordering::Relaxed);
+        locked(&load.contact).asked(Instant::now());
+        Self(load)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        if self.0.in_flight.fetch_sub(1, Ordering::Relaxed) == 1 {
+            locked(&self.0.contact).rests();
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Requests to the namespace and the bricks, with their retries. This layer knows nothing of leases or buffers.
+
+mod bricks;
+mod chunks;
+mod detours;
+mod leaderless;
+mod loads;
+mod namespace;
+mod renewal;
+mod retry;
+mod session;
+mod throttle;
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use wire::id::{Ino, SessionId};
+use wire::leader::Members;
+use wire::map::ClusterMap;
+use wire::meta::{Access, Recall, Recalls};
+use wire::net::Net;
+
+pub(crate) use bricks::Changed;
+pub(crate) use chunks::{ChunkListing, Fill};
+pub(crate) use leaderless::reads_file;
+pub(crate) use namespace::Answer;
+pub(crate) use retry::Retry;
+pub(crate) use session::{Asked, slept};
+
+use crate::config::ClientConfig;
+use crate::error::Error;
+use crate::locked;
+use crate::metrics::Metrics;
+use crate::stuck::Operations;
+
+/// The most bytes in one request to a brick. Every chunk size is a multiple of it.
+pub(crate) const PIECE_BYTES: u64 = wire::chunk::MAX_IO_BYTES as u64;
+/// How long background tasks may take to notice that the client stops.
+const STOP: Duration = Duration::from_secs(2);
+
+/// How the layers above hear from the namespace. No method may wait.
+pub(crate) trait Listener: Send + Sync {
+    /// The session has ended. No request is sent in `next` before this returns.
+    fn session_ended(self: Arc<Self>, next: SessionId);
+    /// A new session is in use.
+    fn session_began(self: Arc<Self>);
+    /// The session was renewed after the namespace may have taken its delegations.
+    fn renewed_late(&self);
+    /// The files to report to a new leader.
+    fn open_files(&self) -> Vec<(Ino, Access)>;
+    /// Other clients wait for write leases or directory delegations.
+    fn recalled(self: Arc<Self>, files: Recalls, dirs: &[Ino]);
+    /// Somebody has broken these locks.
+    fn locks_broken(self: Arc<Self>, recalls: Vec<Recall>);
+}
+
+/// A client's connection to the cluster.
+pub(crate) struct Rpc {
+    pub(crate) config: ClientConfig,
+    pub(crate) metrics: Metrics,
+    pub(crate) runtime: Handle,
+    pub(crate) session: session::Session,
+    pub(crate) operations: Operations,
+    net: Net,
+    /// The addresses of the namespace servers.
+    members: Members,
+    /// How many namespace servers vote. One server can have several addresses.
+    voters: AtomicUsize,
+    leaderless: leaderless::Leaderless,
+    loads: loads::Loads,
+    writing: throttle::Throttle,
+    reading: throttle::Throttle,
+    listener: OnceLock<Weak<dyn Listener>>,
+    stopping: watch::Sender<bool>,
+    tasks: Mutex<Vec<JoinHandle<()>>>,
+}
+
+impl Rpc {
+    /// Opens a session. [`Rpc::start`] keeps it alive.
+    pub(crate) async fn connect(config: ClientConfig, net: Net) -> Result<Arc<Rpc>, Error> {
+        let (members, metrics) = (Members::new(config.namespaces.clone()), Metrics::default());
+        let grant =
+            session::open((&config, &metrics), (&members, &net), Instant::now() + config.deadline).await?;
+        let rpc = Rpc {
+            config,
+            metrics,
+            runtime: Handle::current(),
+            session: session::Session::new(grant),
+            operations: Operations::default(),
+            net,
+            members,
+            voters: AtomicUsize::new(1),
+            leaderless: leaderless::Leaderless::default(),
+            loads: loads::Loads::default(),
+            writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
+            reading: throttle::Throttle::new(throttle::READ_HORIZON),
+            listener: OnceLock::new(),
+            stopping: watch::Sender::new(false),
+            tasks: Mutex::default(),
+        };
+        // The configuration may name one server, which may fail before the first renewal.
+        rpc.learn_members().await;
+        Ok(Arc::new(rpc))
+    }
+
+    /// Starts the background tasks.
+    pub(crate) fn start(self: &Arc<Self>, listener: Weak<dyn Listener>) {
+        self.listener.get_or_init(|| listener);
+        self.run_until_stopped(self.clone().keep_session());
+        self.run_until_stopped(self.clone().keep_map());
+        self.run_until_stopped(self.clone().keep_looking_for_leaders());
+        self.run_until_stopped(self.clone().keep_probing());
+    }
+
+    fn listener(&self) -> Option<Arc<dyn Listener>> {
+        self.listener.get()?.upgrade()
+    }
+
+    /// Spawns a task that ends when the client stops.
+    pub(crate) fn run_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        locked(&self.tasks).push(self.runtime.spawn(task));
+    }
+
+    /// Tells the background tasks to end. Returns false if they have been told before.
+    pub(crate) fn begin_stopping(&self) -> bool {
+        !self.stopping.send_replace(true)
+    }
+
+    /// Waits for the background tasks to end, and aborts those that do not.
+    pub(crate) async fn join_tasks(&self) {
+        let tasks = std::mem::take(&mut *locked(&self.tasks));
+        for mut task in tasks {
+            if timeout(STOP, &mut task).await.is_err() {
+                task.abort();
+            }
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Returns when the client stops.
+    pub(crate) async fn stopped(&self) {
+        // The sender lives in `self`.
+        let _ = self.stopping.subscribe().wait_for(|stop| *stop).await;
+    }
+
+    /// Sleeps. Returns false as soon as the client stops.
+    pub(crate) async fn sleep_unless_stopping(&self, time: Duration) -> bool {
+        tokio::select! {
+            () = sleep(time) => !self.is_stopping(),
+            () = self.stopped() => false,
+        }
+    }
+
+    /// The newest cluster map that the client has.
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
+        self.session.map()
+    }
+
+    /// The deadline of an operation that begins now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.config.deadline
+    }
+
+    /// The retries of an operation that begins now.
+    pub(crate) fn retry(&self) -> Retry<'_> {
+        Retry::until(&self.metrics, self.deadline())
+    }
+
+    /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than data has replicas.
+    pub(crate) fn inline_limit(&self) -> u64 {
+        let has_copies = self.voters.load(Ordering::Relaxed) >= usize::from(self.map().replicas);
+        if has_copies { self.config.kept_bytes.min(wire::meta::MAX_KEPT_BYTES) as u64 } else { 0 }
+    }
+}

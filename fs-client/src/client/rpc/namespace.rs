@@ -1,0 +1,132 @@
+//! Requests about files to the namespace, with their retries.
+//!
+//! 1. A change keeps its number through every retry, so the namespace applies it once (`lost_replies_do_not_repeat_changes`).
+//! 2. A new session does not know that number. A metadata operation or attribute change whose outcome is unknown is not
+//!    repeated there, because it could undo another client's work (`names_are_not_changed_again_in_another_session`,
+//!    `attributes_are_not_changed_again_in_another_session`). An exclusive mount repeats attribute changes
+//!    (`the_only_mount_cuts_and_sets_again_in_another_session`).
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use wire::id::{CallSeq, SessionId};
+use wire::meta::{FsReply, FsRequest, LeaseRequest, MetaCall, MetaReply, MetaRequest};
+use wire::net::{CallError, Delivery};
+use wire::status::{Advice, Status};
+
+use super::Rpc;
+use super::retry::Retry;
+use crate::config::Sharing;
+use crate::error::Error;
+use crate::metrics::add;
+
+/// A reply of the namespace.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) reply: FsReply,
+    /// The read leases that came with it.
+    pub(crate) beside: Bytes,
+    /// The session in which the request was answered.
+    pub(crate) session: SessionId,
+}
+
+/// Opens and closes are numbered too, so that a late close does not undo a later open.
+fn is_numbered(request: &FsRequest) -> bool {
+    request.is_change()
+        || matches!(request, FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Opens { .. }))
+}
+
+/// Whether a second execution could undo another client's work, or fail although the first one succeeded.
+fn is_for_once(request: &FsRequest, sharing: Sharing) -> bool {
+    use FsRequest as F;
+    match request {
+        F::Create { exclusive, .. } => *exclusive,
+        F::Mkdir { .. } | F::Mknod { .. } | F::Symlink { .. } | F::Link { .. } => true,
+        F::Unlink { .. } | F::Rmdir { .. } | F::Rename { .. } => true,
+        _ if sharing == Sharing::Sole => false,
+        F::Lease(LeaseRequest::Flush(flush)) => flush.then.is_some(),
+        F::SetAttr { .. } | F::SetXattr { .. } | F::RemoveXattr { .. } => true,
+        _ => false,
+    }
+}
+
+/// Whether what was asked may be done though this came of it. A member that does not lead may have led when it began, and one that stops says
+/// that it is busy, whatever it has done.
+fn may_be_done(error: &CallError) -> bool {
+    let has_not_begun = matches!(error, CallError::Status(Status::NamespaceBehind));
+    !has_not_begun && error.delivery() == Delivery::Sent
+}
+
+/// Logs a request that may have been executed in a session that has ended.
+fn not_again(request: &FsRequest) -> Error {
+    // File data and attribute values stay out of the log.
+    let request = match request {
+        FsRequest::Lease(LeaseRequest::Flush(flush)) => format!("{:?} of inode {}", flush.then, flush.ino),
+        FsRequest::SetXattr { ino, name, .. } => format!("attribute {name:?} of inode {ino}"),
+        request => format!("{request:?}"),
+    };
+    tracing::warn!(
+        %request,
+        "the session ended before this was answered: it may have been done, and is not done again; look at what is there"
+    );
+    Error::InDoubt
+}
+
+impl Rpc {
+    /// Whether the namespace has not answered for most of the time that an operation may take.
+    pub(crate) fn is_namespace_silent(&self) -> bool {
+        self.session.unheard_for() >= self.config.deadline / 2
+    }
+
+    /// Sends a request until it has a final answer or the deadline passes. `may_send` can refuse each attempt.
+    ///
+    /// # Errors
+    /// Among others [`Error::InDoubt`], see rule 2.
+    pub(crate) async fn call(
+        &self,
+        (request, beside): (&FsRequest, Bytes),
+        deadline: Instant,
+        may_send: impl Fn(SessionId) -> Result<(), Error>,
+    ) -> Result<Answer, Error> {
+        self.may_ask(request)?;
+        let number = is_numbered(request).then(|| self.session.take_number());
+        let seq = CallSeq(number.as_ref().map_or(0, |number| number.1));
+        // The namespace keeps only the answers to changes.
+        let _awaited = number.filter(|_| request.is_change());
+        let mut call = MetaCall {
+            session: None,
+            seq,
+            answered_below: CallSeq(0),
+            request: MetaRequest::Fs(request.clone()),
+        };
+        let (mut retry, mut in_doubt) = (Retry::until(&self.metrics, deadline), false);
+        loop {
+            let session = self.session.id();
+            if let Some(reply) = self.look_back(request, deadline).await {
+                return reply.map(|reply| Answer { reply, beside: Bytes::new(), session });
+            }
+            if in_doubt && call.session != Some(session) && is_for_once(request, self.config.sharing) {
+                return Err(not_again(request));
+            }
+            may_send(session)?;
+            (call.session, call.answered_below) = (Some(session), self.session.answered_below());
+            add(&self.metrics.meta_calls, 1);
+            let attempt = retry.attempt(self.config.attempt_timeout);
+            let error = match self.meta_with_payload(&call, beside.clone(), attempt).await {
+                Ok((MetaReply::Fs(reply), beside)) => {
+                    self.is_led();
+                    return Ok(Answer { reply, beside, session });
+                }
+                Ok(_) => return Err(Error::unexpected("the namespace", "one about files")),
+                Err(error) => error,
+            };
+            match error.advice() {
+                Advice::GiveUp => return Err(Error::of_call("the namespace", error)),
+                Advice::NewSession => self.reopen_session(session, deadline).await?,
+                Advice::Retry | Advice::RefreshMap | Advice::TryOtherCopy => {
+                    in_doubt |= may_be_done(&error);
+                    retry.pause("the namespace", &error).await?;
+                }
+            }
+        }
+    }
+}

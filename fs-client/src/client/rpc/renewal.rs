@@ -1,0 +1,293 @@
+//! Requests about the session and the cluster map, and the two tasks that keep both current.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use wire::id::{BootId, BrickId, CallSeq, MapEpoch, SessionId};
+use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest};
+use wire::net::CallError;
+use wire::status::Advice;
+
+use super::Rpc;
+use super::retry::Retry;
+use super::session::{self, Asked};
+use crate::error::Error;
+use crate::metrics::add;
+
+/// Longest wait for the map by a call that has failed, and is to be tried again.
+const REFRESH_WAIT: Duration = Duration::from_secs(2);
+/// Longest wait for the namespace to take note of a brick that does not answer.
+const SUSPECT_WAIT: Duration = Duration::from_millis(300);
+/// How long the background fetch of the map waits for a newer one. A namespace that stops lets
+/// calls it has begun come to their end, so this is also what a client can add to that.
+const MAP_POLL_MS: u32 = 2_000;
+
+impl Rpc {
+    /// One attempt of one call, outside the metrics. Returns what came beside the reply too.
+    pub(crate) async fn meta_with_payload(
+        &self,
+        call: &MetaCall,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(MetaReply, Bytes), CallError> {
+        self.members.ask(&self.net, call, payload, deadline).await
+    }
+
+    /// One attempt of one call.
+    pub(crate) async fn meta_once(&self, call: &MetaCall, deadline: Instant) -> Result<MetaReply, CallError> {
+        add(&self.metrics.meta_calls, 1);
+        self.meta_with_payload(call, Bytes::new(), deadline).await.map(|(reply, _)| reply)
+    }
+
+    /// A call about the cluster, within the session.
+    fn cluster_call(&self, request: ClusterRequest) -> MetaCall {
+        MetaCall {
+            session: Some(self.session.id()),
+            seq: CallSeq(0),
+            answered_below: self.session.answered_below(),
+            request: MetaRequest::Cluster(request),
+        }
+    }
+
+    /// One attempt of such a call.
+    async fn cluster_once(&self, request: ClusterRequest, deadline: Instant) -> Result<ClusterReply, Error> {
+        match self.meta_once(&self.cluster_call(request), deadline).await {
+            Ok(MetaReply::Cluster(reply)) => Ok(reply),
+            Ok(_) => Err(Error::unexpected("the namespace", "one about the cluster")),
+            Err(error) => Err(Error::of_call("the namespace", error)),
+        }
+    }
+
+    /// Tells the namespace that a brick does not answer; it looks for itself.
+    pub(crate) async fn suspect(&self, brick: BrickId, boot: BootId) {
+        let deadline = Instant::now() + SUSPECT_WAIT;
+        if let Err(error) = self.cluster_once(ClusterRequest::Suspect { brick, boot }, deadline).await {
+            tracing::debug!(%brick, %error, "could not tell the namespace of a brick that is away");
+        }
+    }
+
+    /// Waits before the next attempt of what has failed by the map `seen`: for the pause, or until there is a newer map.
+    ///
+    /// # Errors
+    /// As [`Retry::pause`].
+    pub(crate) async fn pause_for_map(
+        &self,
+        retry: &mut Retry<'_>,
+        seen: MapEpoch,
+        what: &str,
+        last: &str,
+    ) -> Result<(), Error> {
+        let mut maps = self.session.map_changes();
+        tokio::select! {
+            biased;
+            paused = retry.pause(what, last) => paused?,
+            // The sender lives in `self`.
+            _ = maps.wait_for(|map| map.epoch > seen) => {}
+        }
+        self.refresh_map(seen).await;
+        Ok(())
+    }
+
+    /// Has the map be newer than `seen` if there is such a one. None is waited for: a brick may be busy under the newest map
+    /// (`a_brick_that_is_busy_for_a_moment_is_asked_again_at_once`).
+    pub(crate) async fn refresh_map(&self, seen: MapEpoch) {
+        if self.map().epoch > seen {
+            return;
+        }
+        let entered = Instant::now();
+        let mut last_asked = self.session.refreshing.lock().await;
+        // One asks for all who wait meanwhile: were there a newer map, it would be here.
+        if self.map().epoch > seen || last_asked.is_some_and(|asked| asked >= entered) {
+            return;
+        }
+        *last_asked = Some(Instant::now());
+        self.fetch_map(seen, 0, Instant::now() + REFRESH_WAIT).await;
+    }
+
+    /// Asks for the map once, and passes on the recalls that come instead. Returns `None` after a failure, and otherwise
+    /// whether the next request should follow at once.
+    async fn fetch_map(&self, after: MapEpoch, wait_ms: u32, deadline: Instant) -> Option<bool> {
+        let reign = self.map().reign;
+        match self.cluster_once(ClusterRequest::GetMap { after, wait_ms }, deadline).await {
+            Ok(ClusterReply::Map(map)) => self.session.absorb_map(map),
+            Ok(ClusterReply::Recalls { map, recalls }) => {
+                self.session.absorb_map(map);
+                self.listener()?.locks_broken(recalls);
+            }
+            Ok(ClusterReply::Wanted { files, estates }) => {
+                self.listener()?.recalled(files, &estates);
+                return Some(true);
+            }
+            // The caller tries again, and reports its own failure.
+            Ok(_) | Err(_) => return None,
+        }
+        if self.map().reign != reign {
+            // A new leader waits for the list of open files, which goes with a renewal.
+            self.session.hurry.notify_one();
+        }
+        Some(self.map().epoch != after)
+    }
+
+    /// Returns when the client has this map. Every brick that it asks afterwards knows whom that map blocks.
+    pub(crate) async fn reach_map(&self, wanted: MapEpoch) -> Result<(), Error> {
+        let mut retry = self.retry();
+        while self.map().epoch < wanted {
+            let known = self.map().epoch;
+            self.refresh_map(known).await;
+            if self.map().epoch == known {
+                retry
+                    .pause("the namespace", &format!("the map is at {known}, and {wanted} is needed"))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a new session in place of one that has ended.
+    pub(super) async fn reopen_session(&self, gone: SessionId, deadline: Instant) -> Result<(), Error> {
+        let _one = self.session.reopening.lock().await;
+        if self.session.id() != gone {
+            return Ok(());
+        }
+        if self.is_stopping() {
+            return Err(Error::Stopping);
+        }
+        tracing::warn!(session = %gone, "the session is gone; opening a new one");
+        let (grant, asked) =
+            session::open((&self.config, &self.metrics), (&self.members, &self.net), deadline).await?;
+        self.session.absorb_map(grant.map.clone());
+        let listener = self.listener().ok_or(Error::Stopping)?;
+        listener.clone().session_ended(grant.session);
+        self.session.replace(&grant, asked);
+        listener.session_began();
+        self.session.renewed.notify_waiters();
+        Ok(())
+    }
+
+    /// Asks who the members of the namespace are, so that another one is found when this one goes.
+    pub(super) async fn learn_members(&self) {
+        // Renewals come after this.
+        let deadline = Instant::now() + self.renewal_limit();
+        match self.cluster_once(ClusterRequest::Members, deadline).await {
+            Ok(ClusterReply::Members(members)) => {
+                self.voters.store(members.iter().filter(|member| member.votes).count(), Ordering::Relaxed);
+                self.members.learn(members.into_iter().map(|member| member.endpoint));
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "could not ask for the namespace's members"),
+        }
+    }
+
+    /// How long a renewal may take.
+    fn renewal_limit(&self) -> Duration {
+        self.session.renew_every().max(Duration::from_millis(500))
+    }
+
+    /// Keeps the session alive until the client stops.
+    pub(crate) async fn keep_session(self: Arc<Self>) {
+        let (mut tell, mut map) = (false, self.map().epoch);
+        let (mut silent, mut warned) = (false, false);
+        loop {
+            let pause = match (silent, tell) {
+                // Another member may lead by now.
+                (true, _) => self.session.renew_every() / 4,
+                (false, true) => Duration::ZERO,
+                (false, false) => self.session.renew_every(),
+            };
+            let goes_on = tokio::select! {
+                goes_on = self.sleep_unless_stopping(pause) => goes_on,
+                // Who does not answer is asked often enough.
+                () = self.session.hurry.notified(), if !silent => !self.is_stopping(),
+            };
+            if !goes_on {
+                return;
+            }
+            let session = self.session.id();
+            // First: what is in the list is closed by a later call.
+            let number = tell.then(|| self.session.take_number());
+            let open = self.listener().filter(|_| tell).map(|listener| listener.open_files());
+            let asked = Asked::now();
+            let deadline = asked.at + self.renewal_limit();
+            let call = MetaCall {
+                session: Some(session),
+                seq: CallSeq(number.map_or(0, |number| number.1)),
+                answered_below: self.session.answered_below(),
+                request: MetaRequest::Cluster(ClusterRequest::Renew { map, open }),
+            };
+            match self.meta_once(&call, deadline).await {
+                Ok(MetaReply::Cluster(ClusterReply::Renewed { map: now, tell_open })) => {
+                    map = now;
+                    if warned {
+                        tracing::info!("the namespace answers again");
+                    }
+                    (silent, warned) = (false, false);
+                    if self.session.is_in_jeopardy()
+                        && let Some(listener) = self.listener()
+                    {
+                        listener.renewed_late();
+                    }
+                    self.session.note_heard(asked);
+                    self.is_led();
+                    // Told in this very call: asking again means it was lost on the way.
+                    tell = tell_open && !tell;
+                    self.learn_members().await;
+                }
+                Ok(_) => tracing::error!("the namespace answered a renewal with something else"),
+                // It was under way when the session was ended.
+                Err(_) if self.is_stopping() => return,
+                Err(error) if error.advice() == Advice::NewSession => {
+                    if let Err(error) = self.reopen_session(session, self.deadline()).await {
+                        tracing::warn!(%error, "could not open a new session; trying again");
+                    }
+                }
+                Err(error) => {
+                    silent = true;
+                    // Whoever takes over from a leader, or starts again, has answered by then.
+                    if !warned && self.session.unheard_for() >= self.session.renew_every() * 2 {
+                        tracing::warn!(%error, "could not renew the session; trying again");
+                        warned = true;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Keeps the map fresh until the client stops.
+    pub(crate) async fn keep_map(self: Arc<Self>) {
+        let mut pause = Duration::ZERO;
+        while self.sleep_unless_stopping(pause).await {
+            let deadline =
+                Instant::now() + Duration::from_millis(u64::from(MAP_POLL_MS)) + self.config.attempt_timeout;
+            let begun = Instant::now();
+            let fetched = tokio::select! {
+                fetched = self.fetch_map(self.map().epoch, MAP_POLL_MS, deadline) => fetched,
+                () = self.stopped() => return,
+            };
+            // A server that answers at once without news must not be asked in a tight loop.
+            pause = match fetched {
+                Some(false) => Duration::from_millis(100).saturating_sub(begun.elapsed()),
+                Some(true) => Duration::ZERO,
+                None => Duration::from_millis(200),
+            };
+        }
+    }
+
+    /// Ends the session. Tried until `deadline`: who was idle may not know yet that another member leads.
+    pub(crate) async fn close_session(&self, deadline: Instant) -> Result<(), Error> {
+        let call = self.cluster_call(ClusterRequest::CloseSession);
+        let mut retry = Retry::until(&self.metrics, deadline);
+        loop {
+            match self.meta_once(&call, deadline).await {
+                Ok(MetaReply::Cluster(ClusterReply::Done)) => return Ok(()),
+                Ok(_) => return Err(Error::unexpected("the namespace", "done")),
+                Err(error) if error.advice() == Advice::GiveUp => {
+                    return Err(Error::of_call("the namespace", error));
+                }
+                Err(error) => retry.pause("the namespace", &error).await?,
+            }
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The session: its number, how long the namespace is certain to keep it, its request numbers, and the cluster map.
+//!
+//! 1. `answered_below` never passes a request whose answer is awaited: one lock covers taking and reading the numbers.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use wire::id::{CallSeq, SessionId};
+use wire::leader::Members;
+use wire::map::ClusterMap;
+use wire::meta::{Attempt, ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest, SessionGrant};
+use wire::net::Net;
+use wire::status::Advice;
+
+use super::retry::Retry;
+use crate::config::ClientConfig;
+use crate::error::Error;
+use crate::locked;
+use crate::metrics::{Metrics, add};
+
+/// How long this machine has been suspended since it booted.
+pub(crate) fn slept() -> Duration {
+    let read = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default();
+    read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic))
+}
+
+/// Numbers of calls.
+#[derive(Debug)]
+struct Numbers {
+    next: u64,
+    awaited: BTreeSet<u64>,
+}
+
+/// When something was asked for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Asked {
+    pub(super) at: Instant,
+    /// How long the machine had slept by then.
+    slept: Duration,
+}
+
+impl Asked {
+    pub(crate) fn now() -> Self {
+        // First: what it sleeps in between counts.
+        let slept = slept();
+        Self { at: Instant::now(), slept }
+    }
+
+    /// How long ago that was, on a machine that has `slept` so long by now: its clock stood still then, and the namespace's did not.
+    fn ago(&self, slept: Duration) -> Duration {
+        self.at.elapsed() + slept.saturating_sub(self.slept)
+    }
+}
+
+/// What is known of the session.
+#[derive(Debug)]
+pub(crate) struct Session {
+    current: Mutex<(SessionId, Duration)>,
+    numbers: Mutex<Numbers>,
+    /// How long it lives without being heard, and when the last call was made that kept it alive.
+    trust: Mutex<(Duration, Asked)>,
+    /// When steps in estates were told last that were taken: who is at work there is heard by that, though it does not keep the session alive.
+    told: Mutex<Asked>,
+    /// It was heard, or another one has taken its place.
+    pub(crate) renewed: Notify,
+    /// Somebody wants to know now whether it is heard.
+    pub(crate) hurry: Notify,
+    map: watch::Sender<Arc<ClusterMap>>,
+    /// One fetch of the map at a time; when the namespace was asked last.
+    pub(super) refreshing: tokio::sync::Mutex<Option<Instant>>,
+    /// One opening of a session at a time.
+    pub(super) reopening: tokio::sync::Mutex<()>,
+}
+
+impl Session {
+    /// One that was `asked` for then.
+    pub(crate) fn new((grant, asked): (SessionGrant, Asked)) -> Self {
+        Self {
+            trust: Mutex::new((ttl_of(&grant), asked)),
+            told: Mutex::new(asked),
+            renewed: Notify::new(),
+            hurry: Notify::new(),
+            current: Mutex::new((grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))))),
+            numbers: Mutex::new(Numbers { next: 1, awaited: BTreeSet::new() }),
+            map: watch::Sender::new(Arc::new(grant.map)),
+            refreshing: tokio::sync::Mutex::default(),
+            reopening: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn id(&self) -> SessionId {
+        locked(&self.current).0
+    }
+
+    /// A new session takes the place of this one.
+    pub(super) fn replace(&self, grant: &SessionGrant, asked: Asked) {
+        *locked(&self.trust) = (ttl_of(grant), asked);
+        *locked(&self.current) = (grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))));
+    }
+
+    /// The namespace has answered a call that keeps the session alive and was made then.
+    pub(super) fn note_heard(&self, asked: Asked) {
+        let mut trust = locked(&self.trust);
+        if asked.at > trust.1.at {
+            trust.1 = asked;
+        }
+        drop(trust);
+        self.renewed.notify_waiters();
+    }
+
+    /// The namespace has taken steps that it was told then.
+    pub(crate) fn note_told(&self, asked: Asked) {
+        *locked(&self.told) = asked;
+        self.renewed.notify_waiters();
+    }
+
+    /// How long ago the last call was made of which it is known that the namespace has heard it.
+    pub(crate) fn silent_for(&self) -> Duration {
+        let told = *locked(&self.told);
+        told.ago(slept()).min(self.unheard_for())
+    }
+
+    /// Whether the namespace may be about to give the session up: what it holds cannot be relied on any more.
+    pub(crate) fn is_in_jeopardy(&self) -> bool {
+        let (ttl, heard) = *locked(&self.trust);
+        heard.ago(slept()) >= ttl * 3 / 4
+    }
+
+    /// For how long the namespace is certain to keep the session, with a tenth off for clocks that run at different rates.
+    pub(crate) fn guaranteed_for(&self) -> Duration {
+        let (ttl, heard) = *locked(&self.trust);
+        (ttl * 9 / 10).saturating_sub(heard.ago(slept()))
+    }
+
+    /// How long ago the last call was made that kept it alive.
+    pub(crate) fn unheard_for(&self) -> Duration {
+        let heard = locked(&self.trust).1;
+        heard.ago(slept())
+    }
+
+    pub(crate) fn renew_every(&self) -> Duration {
+        locked(&self.current).1
+    }
+
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
+        self.map.borrow().clone()
+    }
+
+    pub(crate) fn map_changes(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.map.subscribe()
+    }
+
+    /// Takes a map if it is newer than the one known.
+    pub(crate) fn absorb_map(&self, map: ClusterMap) {
+        if let Err(broken) = map.verify() {
+            tracing::error!(epoch = %map.epoch, broken, "refused a map that contradicts itself");
+            return;
+        }
+        self.map.send_if_modified(|known| {
+            let newer = map.epoch > known.epoch;
+            if newer {
+                *known = Arc::new(map);
+            }
+            newer
+        });
+    }
+
+    /// Numbers a request. The namespace keeps its answer until the number is dropped.
+    pub(super) fn take_number(&self) -> Awaited<'_> {
+        let mut numbers = locked(&self.numbers);
+        let number = numbers.next;
+        numbers.next += 1;
+        numbers.awaited.insert(number);
+        Awaited(self, number)
+    }
+
+    pub(super) fn answered_below(&self) -> CallSeq {
+        let numbers = locked(&self.numbers);
+        CallSeq(numbers.awaited.first().copied().unwrap_or(numbers.next))
+    }
+}
+
+/// A number whose answer is awaited while this lives.
+pub(super) struct Awaited<'a>(&'a Session, pub(super) u64);
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        locked(&self.0.numbers).awaited.remove(&self.1);
+    }
+}
+
+fn ttl_of(grant: &SessionGrant) -> Duration {
+    Duration::from_millis(u64::from(grant.ttl_ms))
+}
+
+/// Opens a session; tries until `deadline` unless something has to be mended. Also when it was asked for.
+pub(super) async fn open(
+    (config, metrics): (&ClientConfig, &Metrics),
+    (members, net): (&Members, &Net),
+    deadline: Instant,
+) -> Result<(SessionGrant, Asked), Error> {
+    let call = || MetaCall {
+        session: None,
+        seq: CallSeq(0),
+        answered_below: CallSeq(0),
+        request: MetaRequest::Cluster(ClusterRequest::OpenSession {
+            client: config.client,
+            host: config.host.clone(),
+            mount: config.mount.clone(),
+            sharing: config.sharing,
+            class: config.class,
+            attempt: Attempt::next(),
+        }),
+    };
+    let mut retry = Retry::until(metrics, deadline);
+    loop {
+        if members.count() == 0 {
+            return Err(no_namespace());
+        }
+        add(&metrics.meta_calls, 1);
+        let attempt = retry.attempt(config.attempt_timeout);
+        let asked = Asked::now();
+        match members.ask(net, &call(), Bytes::new(), attempt).await {
+            Ok((MetaReply::Cluster(ClusterReply::Session(grant)), _)) => {
+                add(&metrics.sessions, 1);
+                tracing::info!(session = %grant.session, map = %grant.map.epoch, "opened a session");
+                return Ok((grant, asked));
+            }
+            Ok(_) => return Err(Error::unexpected("the namespace", "a session")),
+            Err(error) if error.advice() == Advice::GiveUp => {
+                return Err(Error::of_call("the namespace", error));
+            }
+            Err(error) => retry.pause("the namespace", &error).await?,
+        }
+    }
+}
+
+fn no_namespace() -> Error {
+    Error::Protocol { who: "the configuration".to_owned(), detail: "it names no namespace".to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::id::ClusterId;
+
+    use super::*;
+
+    /// Who tells steps need not ask whether it is heard, but has to renew its session all the same.
+    #[tokio::test(start_paused = true)]
+    async fn whoever_tells_steps_is_heard() {
+        let map = ClusterMap::new(ClusterId([1; 16]), 1);
+        let grant = SessionGrant { session: SessionId(1), ttl_ms: 12_000, renew_ms: 3_000, map };
+        let session = Session::new((grant, Asked::now()));
+        let long = Duration::from_secs(9);
+        tokio::time::advance(long).await;
+        assert!(session.silent_for() >= long);
+        session.note_told(Asked::now());
+        assert!(session.silent_for() < long && session.unheard_for() >= long && session.is_in_jeopardy());
+    }
+
+    /// Others do not wait longer for a machine because it sleeps.
+    #[test]
+    fn time_asleep_counts() {
+        let hour = Duration::from_secs(3600);
+        let asked = Asked { at: Instant::now(), slept: hour };
+        assert!(asked.ago(hour) < hour);
+        assert!(asked.ago(hour * 2) >= hour);
+    }
+}
