@@ -15,7 +15,7 @@ use crate::admin::{bricks, check, masters, members, salvage, services, sessions,
 use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
 use crate::up;
-use crate::user::{ha, quota, trash, watch};
+use crate::user::{clone, ha, quota, trash, watch};
 
 /// What `--version` says: programs of the same protocol work together, whatever else is new in one.
 static VERSION: LazyLock<String> =
@@ -121,6 +121,16 @@ enum Command {
     /// DIR --for 30d`). What lies there are ordinary files: ls, cp and mv do as well as these commands.
     #[command(subcommand)]
     Trash(trash::Order),
+    /// Copy a file or a tree within one mount, sharing its blocks
+    ///
+    /// The copy takes no space until either side is changed, but quotas count it in full. Files below 256 KiB are copied.
+    /// Nothing is overwritten: DST must not exist, or must be a directory that has no entry with SRC's name.
+    ///
+    /// Like `cp -a`, it keeps modes, times, links, holes, special files, extended attributes and ACLs. It keeps owners when
+    /// root runs it. It follows no symbolic link in the tree, and is not a snapshot of a tree that is being changed.
+    ///
+    /// Exit code 0: the copy is complete and durable; 1: it was refused, or the listed entries are missing from it.
+    Clone(clone::CloneOptions),
     /// Run the scheduler's master, or look after the masters of a cluster
     ///
     /// Run it on two or three machines. One is active, and the others take over when it dies, hangs or is cut off.
@@ -283,6 +293,7 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         Command::Salvage(options) => salvage::run(&options),
         Command::Watch(options) => watch::run(&options),
         Command::Trash(order) => trash::run(&order),
+        Command::Clone(options) => clone::run(&options),
         Command::Master(master::Options { order: Some(order), .. }) => masters::run(order).map_err(advise),
         Command::Master(options) => {
             logging::start(&cli.log)?;

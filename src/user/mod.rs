@@ -1,5 +1,6 @@
 //! Commands that work through a mount and need no credential.
 
+pub mod clone;
 pub mod ha;
 pub mod quota;
 pub mod trash;

@@ -1,0 +1,83 @@
+//! Gives a copy the owner, extended attributes, ACLs, mode and times of its source.
+
+use std::os::unix::fs::MetadataExt;
+
+use anyhow::{Context, Result};
+use rustix::fs::{self, AtFlags, CWD, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use wire::meta::{ACL_ACCESS, ACL_DEFAULT};
+
+use super::node::Node;
+
+/// Linux limits a value, and a list of names, to this size.
+const MAX_XATTR_BYTES: usize = 64 << 10;
+/// These attributes are settings of the filesystem, such as quotas. A copy does not inherit them.
+const SETTINGS: &[u8] = b"user.brickyard.";
+
+/// The order matters: `chown` clears set-ID bits and capabilities, and an ACL changes the mode.
+pub(super) fn copy(source: &Node, copy: &Node) -> Result<()> {
+    let dropped = copy_owner(source, copy).context("cannot set the owner")?;
+    copy_xattrs(source, copy)?;
+    if !source.meta.is_symlink() {
+        let mode = Mode::from_raw_mode(source.meta.mode()) - dropped;
+        fs::chmod(copy.path(), mode).context("cannot set the mode")?;
+    }
+    let meta = &source.meta;
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: meta.atime(), tv_nsec: meta.atime_nsec() },
+        last_modification: Timespec { tv_sec: meta.mtime(), tv_nsec: meta.mtime_nsec() },
+    };
+    fs::utimensat(CWD, copy.path(), &times, AtFlags::empty()).context("cannot set the times")
+}
+
+/// Root keeps owner and group. Another user keeps the group if the user belongs to it. Returns the set-ID bits that
+/// the copy must not get, because they would stand for another owner or group.
+fn copy_owner(source: &Node, copy: &Node) -> Result<Mode, Errno> {
+    let (uid, gid) = (source.meta.uid(), source.meta.gid());
+    if (uid, gid) == (copy.meta.uid(), copy.meta.gid()) {
+        return Ok(Mode::empty());
+    }
+    let is_root = geteuid().is_root();
+    let mut dropped = if is_root || uid == copy.meta.uid() { Mode::empty() } else { Mode::SUID };
+    match fs::chown(copy.path(), is_root.then(|| Uid::from_raw(uid)), Some(Gid::from_raw(gid))) {
+        Err(Errno::PERM) if !is_root => dropped |= Mode::SGID,
+        changed => changed?,
+    }
+    Ok(dropped)
+}
+
+fn xattr_names(node: &Node) -> Result<Vec<Vec<u8>>> {
+    let mut list = vec![0; MAX_XATTR_BYTES];
+    let length = fs::listxattr(node.path(), &mut list[..]).context("cannot list the extended attributes")?;
+    let names = list[..length].split(|byte| *byte == 0);
+    Ok(names.filter(|name| !name.is_empty() && !name.starts_with(SETTINGS)).map(<[u8]>::to_vec).collect())
+}
+
+fn is_acl(name: &[u8]) -> bool {
+    name == ACL_ACCESS || name == ACL_DEFAULT
+}
+
+fn copy_xattrs(source: &Node, copy: &Node) -> Result<()> {
+    let mut names = xattr_names(source)?;
+    // The copy may have inherited ACLs from its new directory.
+    for name in xattr_names(copy)?.iter().filter(|name| is_acl(name) && !names.contains(name)) {
+        fs::removexattr(copy.path(), name.as_slice()).context("cannot remove an inherited ACL")?;
+    }
+    // An ACL can take away the write permission that the other attributes need.
+    names.sort_by_key(|name| is_acl(name));
+    let mut value = vec![0; MAX_XATTR_BYTES];
+    for name in names {
+        let copied = fs::getxattr(source.path(), name.as_slice(), &mut value[..]).and_then(|length| {
+            fs::setxattr(copy.path(), name.as_slice(), &value[..length], XattrFlags::empty())
+        });
+        match copied {
+            // The attribute was removed after the listing.
+            Err(Errno::NODATA) => {}
+            // Only root can set capabilities and security labels.
+            Err(Errno::PERM | Errno::ACCESS) if name.starts_with(b"security.") && !geteuid().is_root() => {}
+            copied => copied.with_context(|| format!("cannot copy the attribute {}", name.escape_ascii()))?,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! `brickyard clone`: copies a file or a tree within one mount, so that the copy shares the source's blocks.
+//!
+//! This file checks the arguments. [`tree`] makes the copy, and [`attributes`] gives it the source's metadata.
+
+mod attributes;
+mod node;
+mod tree;
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use rustix::fs::{CWD, Mode};
+
+use node::Node;
+
+/// Options of `brickyard clone`.
+#[derive(Debug, Clone, Args)]
+pub struct CloneOptions {
+    /// A file or directory on a mount
+    #[arg(value_name = "SRC")]
+    pub source: PathBuf,
+    /// A new name on the same mount, or an existing directory to clone into
+    #[arg(value_name = "DST")]
+    pub destination: PathBuf,
+}
+
+/// Makes the clone. An entry of a tree that fails is reported, and the other entries are still cloned.
+///
+/// # Errors
+/// The arguments are refused, or the source itself cannot be cloned.
+pub fn run(options: &CloneOptions) -> Result<ExitCode> {
+    let from = options.source.as_path();
+    let source = Node::open(CWD, from).with_context(|| format!("cannot clone {}", shown(from)))?;
+    let (parent_path, name) = target(options, &source)?;
+    let to = parent_path.join(&name);
+    let parent = Node::directory(&parent_path).with_context(|| format!("cannot create {}", shown(&to)))?;
+    let mounts = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
+    ensure!(
+        is_brickyard(&String::from_utf8_lossy(&mounts), source.meta.dev()),
+        "{} is not on a Brickyard mount; use cp -a to copy it",
+        shown(from)
+    );
+    ensure!(
+        parent.meta.dev() == source.meta.dev(),
+        "{} and {} are not on the same Brickyard mount; use cp -a to copy between filesystems",
+        shown(from),
+        shown(&to)
+    );
+    ensure!(Node::open(&parent, &name).is_err(), "{} already exists", shown(&to));
+    ensure!(!is_within(&parent, &source), "cannot clone {} into itself, to {}", shown(from), shown(&to));
+
+    // Every new entry is private until it gets the source's mode.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let failures = tree::clone(&source, from, &parent, &name)
+        .with_context(|| format!("cannot clone {} to {}", shown(from), shown(&to)))?;
+    // Each file is synced already. One more fsync makes all earlier metadata operations of the mount durable.
+    let synced = parent.read().or_else(|_| Node::open(&parent, &name)?.read());
+    synced.and_then(|file| file.sync_all()).with_context(|| format!("cannot sync {}", shown(&to)))?;
+    ensure!(
+        failures == 0,
+        "{} is incomplete: {} could not be cloned",
+        shown(&to),
+        crate::term::show::counted(failures, "entry", "entries")
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+fn shown(path: &Path) -> String {
+    crate::term::show::path(path.as_os_str().as_bytes())
+}
+
+/// The directory that gets the clone, and the clone's name in it.
+fn target(options: &CloneOptions, source: &Node) -> Result<(PathBuf, OsString)> {
+    let (from, to) = (&options.source, &options.destination);
+    if to.is_dir() {
+        let resolved = if from.file_name().is_some() { from.clone() } else { from.canonicalize()? };
+        let name = resolved.file_name().context("the root directory has no name; give DST a new name")?;
+        return Ok((to.clone(), name.to_owned()));
+    }
+    let text = to.as_os_str().as_bytes();
+    let wants_directory = text.ends_with(b"/.") || (text.ends_with(b"/") && !source.meta.is_dir());
+    let (Some(parent), Some(name), false) = (to.parent(), to.file_name(), wants_directory) else {
+        bail!("{} is not a directory", shown(to));
+    };
+    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+    Ok((parent.to_owned(), name.to_owned()))
+}
+
+/// Whether the mount table lists a device as a Brickyard mount.
+fn is_brickyard(mountinfo: &str, device: u64) -> bool {
+    let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    mountinfo.lines().filter_map(|line| line.split_once(" - ")).any(|(mount, filesystem)| {
+        mount.split(' ').nth(2) == Some(device.as_str())
+            && (filesystem.starts_with("fuse.brickyard ") || filesystem.starts_with("fuse brickyard "))
+    })
+}
+
+/// Whether `directory` is `top` or lies below it. [`tree`] catches the cases that an unsearchable ancestor hides.
+fn is_within(directory: &Node, top: &Node) -> bool {
+    let up = |node: &Node| Node::open(node, "..").ok().filter(|parent| parent.id() != node.id());
+    directory.id() == top.id() || std::iter::successors(up(directory), up).any(|node| node.id() == top.id())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_is_recognized_by_its_device_and_type() {
+        let table = "36 35 0:45 / /mnt/a\\040b rw shared:2 - fuse.brickyard h1,h2:/ rw\n\
+                     37 35 0:46 / /mnt/ssh rw - fuse.sshfs brickyard rw\n\
+                     38 35 0:47 / /mnt/c rw - fuse brickyard rw\n";
+        let found = [45, 46, 47, 4].map(|minor| is_brickyard(table, rustix::fs::makedev(0, minor)));
+        assert_eq!(found, [true, false, true, false]);
+    }
+}
