@@ -358,8 +358,9 @@ mod tests {
         golden.push(1);
         golden.extend([0x0d; 16]);
         golden.push(3);
-        assert_eq!(hello().encode(), golden);
-        assert_eq!(Hello::decode(&golden, 1).unwrap(), hello());
+        let first = Hello { version: 1, ..hello() };
+        assert_eq!(first.encode(), golden);
+        assert_eq!(Hello::decode(&golden, 1).unwrap(), first);
 
         let mut golden = b"BRYD\x01\x00\x00".to_vec();
         golden.extend([0xc1; 16]);
@@ -383,15 +384,15 @@ mod tests {
     /// Programs of two versions learn each other's, whatever follows the prefix.
     #[test]
     fn another_version_is_told_apart() {
-        let newer = Hello { version: 2, ..hello() };
+        let older = Hello { version: 1, ..hello() };
         let certified = identity(Role::Client);
-        let answer = doorkeeper().judge(&newer.encode(), &certified).unwrap();
-        assert_eq!(answer, Answer::Refused(Refusal::OtherVersion { theirs: 1 }));
+        let answer = doorkeeper().judge(&older.encode(), &certified).unwrap();
+        assert_eq!(answer, Answer::Refused(Refusal::OtherVersion { theirs: PROTOCOL_VERSION }));
         let heard = Answer::decode(b"BRYD\x07\x00 of a later age", 1).unwrap();
         assert_eq!(heard, Answer::Refused(Refusal::OtherVersion { theirs: 7 }));
         let Answer::Refused(refusal) = heard else { panic!("refused above") };
         assert_eq!(
-            refusal.explain(&hello()),
+            refusal.explain(&older),
             "it speaks protocol version 7, and this program version 1; upgrade the older one"
         );
     }
@@ -429,7 +430,7 @@ mod tests {
         fn any_bytes_are_judged(bytes in proptest::collection::vec(any::<u8>(), 0..80), magic: bool) {
             let mut bytes = bytes;
             if magic {
-                bytes.splice(0..0, *b"BRYD\x01\x00");
+                bytes.splice(0..0, MAGIC.into_iter().chain(PROTOCOL_VERSION.to_le_bytes()));
             }
             let _ = doorkeeper().judge(&bytes, &identity(Role::Client));
             let _ = Answer::decode(&bytes, PROTOCOL_VERSION);

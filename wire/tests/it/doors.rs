@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use wire::frame::Frame;
+use wire::handshake::PROTOCOL_VERSION;
 use wire::id::NodeId;
 use wire::net::{Delivery, Endpoint, Net, NetConfig, NetError, Refusal, Role, Service, Whose};
 
@@ -49,24 +50,27 @@ async fn a_forged_authority_is_refused() {
     }
 }
 
-/// A program of another version learns both versions.
+/// A program of protocol 1 or of a later protocol learns both versions, and no request of it is served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_version_is_refused_with_both_numbers() {
     for listen in everywhere() {
         let pair = pair(listen).await;
-        let config = NetConfig { protocol_version: 7, ..NetConfig::default() };
-        let newer = pair.cluster.net_with(Role::Client, config);
-        let error = refused(&newer, &pair.to, Service::Brick).await;
-        let NetError::Refused { refusal, .. } = &error else { panic!("{error:?}") };
-        assert_eq!(*refusal, Refusal::OtherVersion { theirs: 1 });
-        assert_eq!(
-            error.to_string(),
-            format!(
-                "{} refused the connection: it speaks protocol version 1, and this program \
-                 version 7; upgrade the older one",
-                pair.to
-            )
-        );
+        for version in [1, PROTOCOL_VERSION + 1] {
+            let config = NetConfig { protocol_version: version, ..NetConfig::default() };
+            let other = pair.cluster.net_with(Role::Client, config);
+            let error = refused(&other, &pair.to, Service::Brick).await;
+            let NetError::Refused { refusal, .. } = &error else { panic!("{error:?}") };
+            assert_eq!(*refusal, Refusal::OtherVersion { theirs: PROTOCOL_VERSION });
+            assert_eq!(
+                error.to_string(),
+                format!(
+                    "{} refused the connection: it speaks protocol version {PROTOCOL_VERSION}, and this program \
+                     version {version}; upgrade the older one",
+                    pair.to
+                )
+            );
+        }
+        assert_eq!(pair.watched.begun(), 0);
     }
 }
 

@@ -1,12 +1,10 @@
 //! Bytes of strangers: understood or refused, and never more than that.
 
-use wire::brick::{Again, BrickCall, BrickReply, BrickRequest, ChainRef, Change, WriterId};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Change, WriterId};
 use wire::chunk::ChunkKey;
 use wire::fuzz::Campaign;
 use wire::handshake::{Answer, Hello, Identity};
-use wire::id::{
-    BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, ClusterId, Ino, MapEpoch, NodeId, SessionId,
-};
+use wire::id::{BrickId, CallSeq, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, NodeId, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, MetaReply};
 use wire::net::{Role, Service};
@@ -29,18 +27,7 @@ fn mangled_messages_are_understood_or_refused() {
     let change = Change::Write { offset: 4096 };
     let requests = [
         BrickRequest::Read { chain, key, offset: 1, len: 1 << 20 },
-        BrickRequest::Change {
-            chain,
-            key,
-            writer,
-            answered_below: CallSeq(7),
-            change,
-            again: Some(Again {
-                version: ChunkVersion(8),
-                first: ChunkVersion(7),
-                took: vec![(BrickId(1), BootId(2))],
-            }),
-        },
+        BrickRequest::Change { chain, key, writer, answered_below: CallSeq(7), change },
         BrickRequest::Commit,
         BrickRequest::Settled { chain, keys: vec![key; 3], wait: true },
         BrickRequest::Ping.to_be_relayed(BrickId(4)).unwrap(),

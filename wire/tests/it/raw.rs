@@ -35,7 +35,7 @@ fn client_config(credential: &Credential, with_certificate: bool) -> ClientConfi
     } else {
         config.with_no_client_auth()
     };
-    config.alpn_protocols = vec![b"brickyard/1".to_vec()];
+    config.alpn_protocols = vec![format!("brickyard/{PROTOCOL_VERSION}").into_bytes()];
     config
 }
 
