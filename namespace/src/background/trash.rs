@@ -22,7 +22,7 @@ use crate::background::{Stop, stopped};
 use crate::config::DISCARD_NAMES;
 use crate::error::Error;
 use crate::machine::command::{Op, Outcome};
-use crate::machine::trash;
+use crate::machine::{flags, trash};
 use crate::namespace::{Namespace, lock};
 use crate::ops::room;
 use crate::soft::clock::WallClock;
@@ -142,7 +142,10 @@ fn is_settling(namespace: &Namespace, since: Option<Instant>) -> Result<bool, Er
 async fn tidy(namespace: &Namespace, trashes: &Trashes) -> Result<(), Error> {
     for (of, trash) in trashes {
         let is_over = trash.home != Ino(0) && !matches!(trash.rule, TrashRule::Keep { .. });
-        if is_over && !namespace.db.any(&keys::listing(trash.home))? {
+        if is_over
+            && !namespace.db.any(&keys::listing(trash.home))?
+            && !flags::protect_entry(&*namespace.db, *of, trash.home)?
+        {
             let tidied = namespace.propose(Op::Discard { of: *of, names: Vec::new() }).await;
             tracing::debug!(dir = %of, ?tidied, "a trash that gets nothing any more is empty");
         }
@@ -172,31 +175,42 @@ struct Place {
     dir: Ino,
     /// Those up to this one were.
     after: DirCookie,
-    /// Its own name, which goes last.
-    name: (Ino, Name),
+    /// Its own entry, which goes last. `None` if file flags protect that entry or one below it.
+    name: Option<(Ino, Name)>,
 }
 
 /// Removes what is in a heap, the oldest first, and the heap itself; or only so much that these bytes are freed. How many were.
 async fn discard(namespace: &Namespace, heap: &Heap, enough: u64) -> Result<u64, Error> {
-    let top = Place { dir: heap.ino, after: DirCookie(0), name: (heap.home, heap.name.clone()) };
+    let entry = |parent: Ino, name: Name, ino: Ino| {
+        flags::protect_entry(&*namespace.db, parent, ino)
+            .map(|is_protected| (!is_protected).then_some((parent, name)))
+    };
+    let top =
+        Place { dir: heap.ino, after: DirCookie(0), name: entry(heap.home, heap.name.clone(), heap.ino)? };
     let mut way = vec![top];
     let (mut names, mut expected, mut freed) = (Vec::new(), 0u64, 0u64);
     while let Some(place) = way.last_mut() {
-        match next(namespace, place)? {
+        let removed = match next(namespace, place)? {
             Some(Listed { name, ino, kind: FileKind::Directory }) => {
-                let name = (place.dir, name);
+                let name = entry(place.dir, name, ino)?;
                 way.push(Place { dir: ino, after: DirCookie(0), name });
                 continue;
             }
             Some(Listed { name, ino, .. }) => {
-                names.push((place.dir, name));
-                if enough < u64::MAX {
+                let name = entry(place.dir, name, ino)?;
+                if name.is_some() && enough < u64::MAX {
                     expected = expected.saturating_add(size(namespace, ino)?);
                 }
+                name
             }
-            None => names.extend(way.pop().map(|place| place.name)),
+            None => way.pop().and_then(|place| place.name),
+        };
+        match (removed, way.last_mut()) {
+            (Some(name), _) => names.push(name),
+            (None, Some(parent)) => parent.name = None,
+            (None, None) => {}
         }
-        if names.len() < DISCARD_NAMES && expected < enough && !way.is_empty() {
+        if names.is_empty() || (names.len() < DISCARD_NAMES && expected < enough && !way.is_empty()) {
             continue;
         }
         let (of, batch) = (heap.of, std::mem::take(&mut names));

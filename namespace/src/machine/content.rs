@@ -1,7 +1,7 @@
 //! Content of small files, kept here: nobody asks bricks for it, and it is durable with the call that brings it.
 //!
 //! ```text
-//!            KeepContent                    TakeContent               DropContent
+//!          Storage::Inline                Storage::Moving           Storage::Moved
 //!   empty ───────────────> kept (N ino) ───────────────> taken ─────────────────────> on bricks
 //!     ^                     │       ^                      │
 //!     └── cut to nothing ───┘       └── its session ends ──┘
@@ -50,6 +50,16 @@ pub fn others_write(txn: &Txn<'_>, session: SessionId, ino: Ino) -> Do<bool> {
     Ok(others)
 }
 
+/// Rule 2, for content that a session has made from the file as it was at the `ctime` `of`.
+pub fn may_keep(txn: &Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, of: Timestamp) -> Do<bool> {
+    let knows_all = if inode.is_kept() {
+        inode.ctime == of
+    } else {
+        inode.size == 0 && !inode.dirty_tail && txn.get(&keys::cut(ino))?.is_none()
+    };
+    Ok(knows_all && !others_write(txn, session, ino)?)
+}
+
 /// Keeps the content of a file, where rule 2 allows that.
 pub fn keep(txn: &mut Txn<'_>, session: SessionId, ino: Ino, brought: &Brought<'_>) -> Do<FsReply> {
     let Brought { bytes, of, mtime, then, closes } = *brought;
@@ -57,12 +67,7 @@ pub fn keep(txn: &mut Txn<'_>, session: SessionId, ino: Ino, brought: &Brought<'
     if inode.kind != FileKind::File || bytes.is_empty() || bytes.len() > MAX_KEPT_BYTES {
         return Err(FsError::Invalid.into());
     }
-    let knows_all = if inode.is_kept() {
-        inode.ctime == of
-    } else {
-        inode.size == 0 && !inode.dirty_tail && txn.get(&keys::cut(ino))?.is_none()
-    };
-    if !knows_all || others_write(txn, session, ino)? {
+    if !may_keep(txn, session, ino, &inode, of)? {
         return Ok(FsReply::NotKept(inode.attr(ino)));
     }
     let taken_by = txn.load::<Content>(&keys::content(ino))?.and_then(|content| content.taken_by);

@@ -236,6 +236,7 @@ fn take_step(
             is_late && (is_anothers(txn, step.at, ino)? || content::others_write(txn, session, ino)?);
         if is_theirs { Err(FsError::Stale.into()) } else { Ok(()) }
     };
+    flags::check_delegated(txn, &step.deed)?;
     match &step.deed {
         Deed::Create { parent, name, ino, new, is_open } => {
             if inodes::give_this(txn, *ino)? {
@@ -245,7 +246,7 @@ fn take_step(
                 return Ok(None);
             }
             let mut inode = txn.inode(*ino)?;
-            files::add_writer(txn, session, *ino, &mut inode)?;
+            file_leases::grant_to_creator(txn, session, *ino, &mut inode)?;
             return Ok(Some((*ino, inode.layout)));
         }
         Deed::Mkdir { parent, name, ino, new } => {
@@ -316,7 +317,7 @@ fn take_step(
 }
 
 /// Gives what a refused step was to give a name another one, see [`Deed::set_aside`]: in the same directory, or in `/lost+found` if others have
-/// removed that.
+/// removed that or made it immutable.
 fn set_aside(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<()> {
     let Some(mut deed) = step.deed.set_aside() else { return Ok(()) };
     let done = txn.step(|txn| {
@@ -324,7 +325,8 @@ fn set_aside(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<()> {
         | Deed::Mkdir { parent, .. }
         | Deed::Symlink { parent, .. }
         | Deed::Link { parent, .. } = &mut deed
-            && txn.load::<Inode>(&keys::inode(*parent))?.is_none_or(|dir| dir.nlink == 0)
+            && (txn.load::<Inode>(&keys::inode(*parent))?.is_none_or(|dir| dir.nlink == 0)
+                || flags::of_number(txn, *parent)?.immutable)
         {
             repair::make_lost_found(txn)?;
             *parent = repair::lost_found(txn)?.ok_or(FsError::NotFound)?;
@@ -353,7 +355,10 @@ fn write(txn: &mut Txn<'_>, session: SessionId, ino: Ino, bytes: &Bytes, mtime: 
 /// What was written to a file is lost. It counts as changed by others from now on, so that what was done to it later is not done either: it would
 /// take the place of another one without its content.
 fn leave_to_others(txn: &mut Txn<'_>, ino: Ino, now: Timestamp) -> Do<()> {
-    if let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? {
+    // File flags refuse those later operations anyway.
+    if let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))?
+        && !flags::of(txn, ino, &inode)?.any()
+    {
         files::changed(&mut inode, now);
         txn.put_inode(ino, &inode)?;
     }
@@ -366,10 +371,7 @@ fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<
     match &step.deed {
         Deed::Create { parent, ino, is_open: true, .. } => {
             if let Some(mut inode) = txn.load::<Inode>(&keys::inode(*ino))? {
-                // Another session may have had the write lease since.
-                if file_leases::is_unleased(txn, *ino)? {
-                    files::add_writer(txn, session, *ino, &mut inode)?;
-                }
+                file_leases::grant_to_creator(txn, session, *ino, &mut inode)?;
                 return Ok(Some((*ino, inode.layout)));
             }
             // Removed by others since. Who writes to it learns that as with any file: when its bytes have gone somewhere, and that is reported.

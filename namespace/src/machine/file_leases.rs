@@ -16,7 +16,7 @@ use wire::status::{FsError, Status};
 use crate::error::Error;
 use crate::machine::content::{self, Brought};
 use crate::machine::txn::{Do, Txn, load};
-use crate::machine::{files, flags};
+use crate::machine::{files, flags, trims};
 use crate::store::records::{Content, Inode};
 use crate::store::{Read, keys};
 
@@ -36,6 +36,15 @@ pub fn get(state: &dyn Read, ino: Ino) -> Result<FileLease, Error> {
 /// Whether a file has had no grant but that to its creator.
 pub fn is_unleased(txn: &Txn<'_>, ino: Ino) -> Do<bool> {
     Ok(txn.get(&keys::file_lease(ino))?.is_none())
+}
+
+/// Grants the lease for a delegated create, unless the create is repeated and the file has had another grant since.
+pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> Do<()> {
+    if !is_unleased(txn, ino)? {
+        return Ok(());
+    }
+    files::add_writer(txn, session, ino, inode)?;
+    txn.put_inode(ino, inode)
 }
 
 /// The inode of a regular file.
@@ -122,6 +131,11 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
     if (truncates || storage.is_some()) && lease.mode == WriteMode::Shared {
         return Err(Status::Malformed.into());
     }
+    if matches!(storage, Some(Storage::Inline(_)))
+        && !content::may_keep(txn, session, ino, &inode, inode.ctime)?
+    {
+        return Ok(FsReply::NotKept(inode.attr(ino)));
+    }
     if truncates {
         lease.versions.truncations += 1;
         txn.put(keys::file_lease(ino), &lease)?;
@@ -130,18 +144,25 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
         Some(Storage::Inline(bytes)) => {
             let mtime = written.map_or(txn.at, |written| written.mtime);
             let brought = Brought { bytes, of: inode.ctime, mtime, then: then.as_ref(), closes: release };
-            return match content::keep(txn, session, ino, &brought)? {
-                FsReply::Attr(_) => reply(txn, session, ino),
-                declined => Ok(declined),
-            };
+            content::keep(txn, session, ino, &brought)?;
+            return reply(txn, session, ino);
         }
         Some(Storage::Moving) => drop(content::take(txn, session, ino)?),
-        Some(Storage::Moved) => drop(content::put_on_bricks(txn, session, ino, inode.ctime)?),
+        Some(Storage::Moved) => {
+            // The client may have begun the move in an earlier session, under the grant that it has resumed.
+            content::take(txn, session, ino)?;
+            content::put_on_bricks(txn, session, ino, inode.ctime)?;
+        }
         Some(Storage::Layout(layout)) => {
-            if inode.size > 0 || inode.is_kept() || !layout.is_valid() || layout.chains(&txn.map).is_none() {
+            if inode.is_kept() || !layout.is_valid() || layout.chains(&txn.map).is_none() {
                 return Err(FsError::Invalid.into());
             }
-            txn.put_inode(ino, &Inode { layout: *layout, ..inode.clone() })?;
+            if inode.size > 0 {
+                // The holder has found only zeros, whose chunks would be on the wrong chains.
+                trims::expect_nothing(txn, ino)?;
+                trims::record(txn, ino, &inode, 0, trims::Targets::AllBricks)?;
+            }
+            txn.put_inode(ino, &Inode { layout: *layout, allocated_bytes: 0, ..inode.clone() })?;
         }
         None => {}
     }

@@ -77,7 +77,8 @@ fn set_attr_at(
     Ok(FsReply::Attr(inode.attr(ino)))
 }
 
-fn valid(time: Timestamp) -> Result<Timestamp, FsError> {
+/// Refuses a time whose nanoseconds are a second or more.
+pub fn valid(time: Timestamp) -> Result<Timestamp, FsError> {
     if time.nanos < 1_000_000_000 { Ok(time) } else { Err(FsError::Invalid) }
 }
 

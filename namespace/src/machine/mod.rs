@@ -246,7 +246,7 @@ impl<S: Write> Machine<S> {
             .and_then(|outcome| estates::guard(txn, &estates, session, &command.op).map(|()| outcome))
             .and_then(|outcome| trims::follow(txn, &before).map(|()| outcome))
             .and_then(|outcome| usage::follow(txn, &command.op).map(|()| outcome))
-            .and_then(|outcome| usage::tell(txn, outcome));
+            .and_then(|outcome| usage::tell(txn, &command.op, outcome));
         let answer = match done {
             Ok(outcome) => {
                 txn.keep(mark, session);
@@ -389,7 +389,7 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         F::Rename { parent, name, new_parent, new_name, mode } => {
             rename::rename(txn, (*parent, name), (*new_parent, new_name), *mode)
         }
-        F::SetXattr { ino, name, value, mode } => xattrs::set(txn, *ino, name, value, *mode),
+        F::SetXattr { ino, name, value, mode } => xattrs::set(txn, session, *ino, name, value, *mode),
         F::RemoveXattr { ino, name } => xattrs::remove(txn, *ino, name),
         F::Lease(request) => file_leases::apply(txn, session, request),
         F::Lock(wish) => locks::lock(txn, session, wish),

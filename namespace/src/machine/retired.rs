@@ -3,9 +3,12 @@
 //! A log can hold such commands that some servers applied before an upgrade and others apply after it. They must have
 //! the same effect on both, so this code is frozen. No client can send them, see [`FsRequest::is_retired`].
 
+use std::ops::Range;
+
+use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{Ino, SessionId};
-use wire::meta::{Access, FsReply, FsRequest, Timestamp, WriteReport};
-use wire::status::Status;
+use wire::meta::{Access, FileKind, FsReply, FsRequest, Timestamp, WriteReport};
+use wire::status::{FsError, Status};
 
 use crate::machine::content::{self, Brought};
 use crate::machine::txn::{Do, Txn};
@@ -39,9 +42,24 @@ pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<F
         }
         F::TakeContent { ino } => content::take(txn, session, *ino),
         F::DropContent { ino, of } => content::put_on_bricks(txn, session, *ino, *of),
-        F::NoteHole { .. } => Ok(FsReply::Noted(txn.map.epoch)),
+        F::NoteHole { ino, bytes, knew } => answer_hole(txn, *ino, bytes, *knew),
         _ => Err(Status::Malformed.into()),
     }
+}
+
+/// Whether a retired command is answered with [`FsReply::Full`] once a quota of its file is used up.
+pub fn reports_quota(request: &FsRequest) -> bool {
+    use FsRequest as F;
+    matches!(request, F::ReportWrite { .. } | F::KeepContent { .. } | F::Open { access: Access::Write, .. })
+}
+
+/// Only the answer is stored.
+fn answer_hole(txn: &Txn<'_>, ino: Ino, bytes: &Range<u64>, knew: Timestamp) -> Do<FsReply> {
+    if txn.inode(ino)?.kind != FileKind::File || bytes.is_empty() || bytes.end > MAX_FILE_BYTES {
+        return Err(FsError::Invalid.into());
+    }
+    files::valid(knew)?;
+    Ok(FsReply::Noted(txn.map.epoch))
 }
 
 /// Records a truncation that was made without a lease, for [`refuse_report`].
@@ -65,6 +83,9 @@ fn refuse_report(
     report: &WriteReport,
 ) -> Do<Option<FsReply>> {
     let Some(cut) = txn.load::<Cut>(&keys::cut(ino))? else { return Ok(None) };
+    if report.end > MAX_FILE_BYTES {
+        return Err(FsError::TooLarge.into());
+    }
     let knew = |since: Timestamp| report.knew >= since;
     if report.end <= cut.size || cut.over.is_some_and(knew) || (cut.by == session && knew(cut.at)) {
         return Ok(None);

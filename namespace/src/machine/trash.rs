@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use wire::id::Ino;
 use wire::meta::trash::{Day, numbered};
-use wire::meta::{FileKind, FsReply, Name, TRASH_NAME, TrashRule, TrashSetting, What};
+use wire::meta::{FLAGS_XATTR, FileKind, FsReply, Name, TRASH_NAME, TrashRule, TrashSetting, What};
 use wire::status::{FsError, Status};
 
 use crate::config::{TRASH_DEPTH, TRASHES};
@@ -30,7 +30,7 @@ use crate::machine::dirs::{MAX_DIR_LINKS, add_name, drop_link, remove_name};
 use crate::machine::files::{changed, modified};
 use crate::machine::looks::path;
 use crate::machine::txn::{Do, Fail, Txn, load};
-use crate::machine::{FIRST_COOKIE, inodes, journal, rename, xattrs};
+use crate::machine::{FIRST_COOKIE, flags, inodes, journal, rename, xattrs};
 use crate::store::records::{Entry, Inode, Listed, Place, Trash, Trashes, decode};
 use crate::store::{Read, keys};
 
@@ -171,7 +171,7 @@ fn tidy(txn: &mut Txn<'_>, of: Ino) -> Do<()> {
     let name = home_name()?;
     match txn.entry(of, &name)? {
         Some(entry) if entry.ino == home => {
-            if txn.inode(home)?.size == 0 {
+            if txn.inode(home)?.size == 0 && !flags::protect_entry(txn, of, home)? {
                 free(txn, of, &name, &entry)?;
             }
         }
@@ -217,7 +217,9 @@ fn rights(txn: &Txn<'_>, ino: Ino, inode: &Inode) -> Do<Vec<(Vec<u8>, Bytes)>> {
     if inode.xattrs > 0 {
         for prefix in RIGHTS {
             for (key, value) in txn.all(&keys::xattr(ino, prefix))? {
-                rights.push((keys::rest(&key).to_vec(), decode(&key, &value)?));
+                if keys::rest(&key) != FLAGS_XATTR {
+                    rights.push((keys::rest(&key).to_vec(), decode(&key, &value)?));
+                }
             }
         }
     }
@@ -406,7 +408,7 @@ fn find(txn: &Txn<'_>, way: &[Step], name: &Name) -> Do<Option<Slot>> {
     let Some((first, rest)) = way.split_first() else { return Ok(None) };
     let home = match home(txn, first.dir.0)? {
         Home::There(home) => home,
-        Home::Missing if first.dir.1.nlink == MAX_DIR_LINKS => return Ok(None),
+        Home::Missing if !takes_directories(txn, first.dir.0, &first.dir.1)? => return Ok(None),
         Home::Missing => {
             let missing = way.iter().filter_map(|step| numbered(&step.name, 1)).collect();
             return Ok(numbered(name, 1).map(|name| Slot { home: None, at: None, missing, name }));
@@ -460,15 +462,22 @@ impl Slot {
 /// Whether what has this name in a directory of the trash, or could get it, can stand for a step of the way.
 fn fits(txn: &Txn<'_>, parent: Ino, name: Name, step: &Step) -> Do<Option<Found>> {
     let Some(entry) = txn.entry(parent, &name)? else {
-        let has_room = txn.dir(parent)?.nlink < MAX_DIR_LINKS;
-        return Ok(has_room.then_some(Found::Free(name)));
+        return Ok(takes_directories(txn, parent, &txn.dir(parent)?)?.then_some(Found::Free(name)));
     };
     if entry.kind != FileKind::Directory {
         return Ok(None);
     }
     let inode = txn.dir(entry.ino)?;
+    if flags::of(txn, entry.ino, &inode)?.immutable {
+        return Ok(None);
+    }
     let (ino, model) = &step.dir;
     Ok(are_alike(txn, (entry.ino, &inode), (*ino, model))?.then_some(Found::There(entry.ino)))
+}
+
+/// Whether a directory can get another subdirectory.
+fn takes_directories(txn: &Txn<'_>, ino: Ino, dir: &Inode) -> Do<bool> {
+    Ok(dir.nlink < MAX_DIR_LINKS && !flags::of(txn, ino, dir)?.immutable)
 }
 
 /// What is found by the first number, or by one behind which nothing was found: by few questions, however many numbers are taken.
@@ -494,6 +503,7 @@ fn first_fit<T>(mut ask: impl FnMut(u32) -> Do<Option<T>>) -> Do<Option<T>> {
 }
 
 /// Names in the trash of a directory go for good. What was taken out of it meanwhile stays, and so do directories that are not empty.
+/// Entries that file flags protect stay too.
 pub fn discard(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> Do<Outcome> {
     match discard_all(txn, of, names) {
         // It must not stop the machine, and would be tried again for ever.
@@ -512,7 +522,8 @@ fn discard_all(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> Do<Outcome>
         }
         let Some(entry) = txn.entry(*parent, name)? else { continue };
         let Some(inode) = txn.load::<Inode>(&keys::inode(entry.ino))? else { continue };
-        if inode.kind == FileKind::Directory && inode.size > 0 {
+        let has_entries = inode.kind == FileKind::Directory && inode.size > 0;
+        if has_entries || flags::protect_entry(txn, *parent, entry.ino)? {
             continue;
         }
         if inode.nlink == 1 {

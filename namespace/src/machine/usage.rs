@@ -7,7 +7,7 @@
 //! 3. A limit stops what would make more of something. It never stops what makes less, what stays below the same limit, nor reports of data
 //!    that bricks have already (`a_limit_stops_what_makes_more`).
 //!
-//! Not here: how a mount keeps a file from growing ([`FsReply::Full`] tells it).
+//! Not here: how a mount keeps a file from growing ([`wire::meta::FileState::is_full`] tells it).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -19,6 +19,7 @@ use wire::status::{FsError, Status};
 use crate::error::Error;
 use crate::machine::command::{Op, Outcome};
 use crate::machine::repair::Flaw;
+use crate::machine::retired;
 use crate::machine::txn::{Do, Fail, Former, Txn, load};
 use crate::store::records::{Entry, Inode, Owned, Place, Tree, decode, encode};
 use crate::store::{Changes, Read, Write, keys};
@@ -378,11 +379,19 @@ fn limits_above(state: &dyn Read, ino: Ino, see: &mut dyn FnMut(&Tree)) -> Resul
 }
 
 /// Tells who writes to a file that nothing more is to be stored in it, where that is so.
-pub fn tell(txn: &Txn<'_>, mut outcome: Outcome) -> Do<Outcome> {
-    if let Outcome::Fs(FsReply::File(file)) = &mut outcome {
-        file.is_full = is_full(txn, file.attr.ino, file.attr.uid)?;
-    }
-    Ok(outcome)
+pub fn tell(txn: &Txn<'_>, op: &Op, outcome: Outcome) -> Do<Outcome> {
+    Ok(match (op, outcome) {
+        (_, Outcome::Fs(FsReply::File(mut file))) => {
+            file.is_full = is_full(txn, file.attr.ino, file.attr.uid)?;
+            Outcome::Fs(FsReply::File(file))
+        }
+        (Op::Fs(request), Outcome::Fs(FsReply::Attr(attr)))
+            if retired::reports_quota(request) && is_full(txn, attr.ino, attr.uid)? =>
+        {
+            Outcome::Fs(FsReply::Full(attr))
+        }
+        (_, outcome) => outcome,
+    })
 }
 
 /// Sets what may be used.

@@ -1,6 +1,6 @@
 //! Extended attributes.
 
-use wire::id::Ino;
+use wire::id::{Ino, SessionId};
 use wire::meta::{
     FLAGS_XATTR, FsReply, MAX_XATTR_LIST_BYTES, MAX_XATTR_VALUE_BYTES, OWN_XATTRS, What, XattrMode,
 };
@@ -32,7 +32,14 @@ pub fn check_name(name: &[u8]) -> Result<(), FsError> {
 }
 
 /// Sets an attribute.
-pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8], mode: XattrMode) -> Do<FsReply> {
+pub fn set(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    name: &[u8],
+    value: &[u8],
+    mode: XattrMode,
+) -> Do<FsReply> {
     check_name(name)?;
     if name.starts_with(OWN_XATTRS) {
         return Err(FsError::NotPermitted.into());
@@ -42,7 +49,7 @@ pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8], mode: XattrMo
     }
     let mut inode = txn.inode(ino)?;
     if name == FLAGS_XATTR {
-        flags::before_set(txn, ino, &inode, value)?;
+        flags::before_set(txn, session, ino, &inode, value)?;
     }
     match (txn.get(&keys::xattr(ino, name))?.is_some(), mode) {
         (true, XattrMode::Create) => return Err(FsError::Exists.into()),

@@ -56,15 +56,19 @@ impl Namespace {
         let mut recalled = self.watchers.bells.hear(session.unwrap_or(SessionId(0)));
         loop {
             recalled.borrow_and_update();
-            if let Some(session) = session {
+            let recalls = session.map(|session| recalls(&*self.db, session)).transpose();
+            let recalls = recalls.map_err(|error| self.failed(&error))?.unwrap_or_default();
+            // `Wanted` carries no map and no locks, and other clients can ask questions without a pause.
+            if let Some(session) = session
+                && self.map().epoch <= after
+                && (recalls.is_empty() || !lock(&self.watchers.file_leases).is_turn_of_locks(session))
+            {
                 let files = lock(&self.watchers.file_leases).take(session);
                 let estates = lock(&self.watchers.estates).wanted(session);
                 if !files.is_empty() || !estates.is_empty() {
                     return Ok(ClusterReply::Wanted { files, estates });
                 }
             }
-            let recalls = session.map(|session| recalls(&*self.db, session)).transpose();
-            let recalls = recalls.map_err(|error| self.failed(&error))?.unwrap_or_default();
             if !recalls.is_empty() {
                 return Ok(ClusterReply::Recalls { map: self.map().as_ref().clone(), recalls });
             }

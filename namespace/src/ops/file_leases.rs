@@ -2,7 +2,8 @@
 //!
 //! 1. A reader gets its reply after every grant that existed at its request is released, or its holder is unresponsive
 //!    (`a_reader_waits_for_the_writer`).
-//! 2. Only a writer evicts an unresponsive holder (`only_a_writer_evicts_an_unresponsive_holder`).
+//! 2. Only a writer evicts an unresponsive holder (`only_a_writer_evicts_an_unresponsive_holder`). A client that sets
+//!    file flags counts as a writer (`setting_flags_evicts_an_unresponsive_holder`).
 //! 3. A file that another session executes gets no write lease (`an_executed_file_is_not_written`).
 
 use std::time::Duration;
@@ -29,6 +30,20 @@ pub(super) const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 type Grants = Vec<(SessionId, DataVersion)>;
 
+/// An open that may still fail. It ends when this is dropped.
+struct PendingOpen<'a> {
+    namespace: &'a Namespace,
+    session: SessionId,
+    ino: Ino,
+    access: Access,
+}
+
+impl Drop for PendingOpen<'_> {
+    fn drop(&mut self) {
+        lock(&self.namespace.watchers.opens).end_pending(self.session, self.ino, self.access);
+    }
+}
+
 impl Namespace {
     /// Answers a request about a file's data.
     pub(crate) async fn lease_request(&self, who: Caller, request: LeaseRequest) -> Result<FsReply, Status> {
@@ -37,7 +52,7 @@ impl Namespace {
             LeaseRequest::Open { ino, access } => self.open(session, who.seq, ino, access).await,
             LeaseRequest::Opens { opened, closed } => self.note_opens(session, who.seq, &opened, &closed),
             LeaseRequest::Read { ino } => {
-                self.recall_writers(session, ino).await?;
+                self.recall_writers(Some(session), ino).await?;
                 self.metrics.read();
                 Ok(FsReply::File(Box::new(self.describe(session, ino)?)))
             }
@@ -74,31 +89,40 @@ impl Namespace {
         ino: Ino,
         access: Access,
     ) -> Result<FsReply, Status> {
+        if !lock(&self.watchers.opens).begin_pending(session, ino, access) {
+            return Err(FsError::Stale.into());
+        }
+        let _pending = PendingOpen { namespace: self, session, ino, access };
+        match access {
+            Access::Read => {}
+            Access::Write => self.refuse_if_executed(session, ino).await?,
+            Access::Execute => {
+                // A writer that found no executor before this open has its grant by the time it leaves the queue.
+                drop(self.enter_queue(ino, Instant::now() + PATIENCE).await?);
+                self.recall_writers(Some(session), ino).await?;
+            }
+        }
+        let mut file = self.describe(session, ino)?;
+        if access == Access::Write {
+            file.is_full = self.told(usage::is_full(&*self.db, ino, file.attr.uid).map_err(Fail::Store))?;
+        }
+        self.record_open(session, seq, ino, access)?;
+        Ok(FsReply::File(Box::new(file)))
+    }
+
+    /// Records an open that has succeeded.
+    pub(super) fn record_open(
+        &self,
+        session: SessionId,
+        seq: CallSeq,
+        ino: Ino,
+        access: Access,
+    ) -> Result<(), Status> {
         if !lock(&self.watchers.opens).open(session, seq, ino, access) {
             return Err(FsError::Stale.into());
         }
-        let opened = async {
-            match access {
-                Access::Read => {}
-                Access::Write => self.refuse_if_executed(session, ino).await?,
-                Access::Execute => {
-                    // A writer that found no executor before this open has its grant by the time it leaves the queue.
-                    drop(self.enter_queue(ino, Instant::now() + PATIENCE).await?);
-                    self.recall_writers(session, ino).await?;
-                }
-            }
-            let mut file = self.describe(session, ino)?;
-            if access == Access::Write {
-                file.is_full =
-                    self.told(usage::is_full(&*self.db, ino, file.attr.uid).map_err(Fail::Store))?;
-            }
-            Ok(FsReply::File(Box::new(file)))
-        };
-        let opened = opened.await;
-        if opened == Err(FsError::Stale.into()) {
-            lock(&self.watchers.opens).close(session, seq, ino, access);
-        }
-        opened
+        // The session may have ended while the request waited.
+        self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.watchers.opens).end(session))
     }
 
     fn note_opens(
@@ -161,9 +185,9 @@ impl Namespace {
     }
 
     /// Rule 1.
-    pub(super) async fn recall_writers(&self, session: SessionId, ino: Ino) -> Result<(), Status> {
+    pub(super) async fn recall_writers(&self, session: Option<SessionId>, ino: Ino) -> Result<(), Status> {
         self.log.read_lease().await?;
-        let before = self.file_lease(ino)?.others(Some(session));
+        let before = self.file_lease(ino)?.others(session);
         if before.is_empty() {
             return Ok(());
         }
@@ -171,11 +195,23 @@ impl Namespace {
         let first = before.iter().map(|(_, grant)| *grant).max();
         let left = |lease: &FileLease| {
             let is_earlier = |grant| Some(grant) <= first || Some(lease.first) <= first;
-            let mut grants = lease.others(Some(session));
+            let mut grants = lease.others(session);
             grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_unresponsive(*holder));
             grants
         };
         self.recall(ino, RecalledFor::Reader, Instant::now() + PATIENCE, left).await
+    }
+
+    /// Returns when no other session holds the write lease. Later writers wait until the guard is dropped.
+    pub(super) async fn exclude_writers(
+        &self,
+        session: SessionId,
+        ino: Ino,
+    ) -> Result<OwnedMutexGuard<()>, Status> {
+        let until = Instant::now() + PATIENCE;
+        let turn = self.enter_queue(ino, until).await?;
+        self.recall(ino, RecalledFor::Writer, until, |lease| lease.others(Some(session))).await?;
+        Ok(turn)
     }
 
     /// Recalls the grants that `in_the_way` finds, until it finds none.
@@ -245,7 +281,10 @@ impl Namespace {
         // The requests in the queue wait for a holder, so a holder must not wait for them.
         let is_holder = self.file_lease(ino)?.grants.contains_key(&session);
         let _turn = if is_holder { None } else { Some(self.enter_queue(ino, until).await?) };
-        self.refuse_if_executed(session, ino).await?;
+        // An execution waits for the holder, which may have to resume its lease before it can release it.
+        if !(is_holder && resume.is_some()) {
+            self.refuse_if_executed(session, ino).await?;
+        }
         let granted = file_leases::mode_for(&self.told(file_leases::regular(&*self.db, ino))?, mode);
         let conflicts = |lease: &FileLease| match lease.clone().grant(session, granted, resume) {
             Err(Denial::Conflict(grants)) => grants,
@@ -264,10 +303,13 @@ impl Namespace {
         if matches!(flush.storage, Some(Storage::Inline(_))) && !has_copies {
             return Ok(FsReply::NotKept(self.describe(who.session, ino)?.attr));
         }
-        if flush.then.is_none_or(|then| then.changes.size.is_none()) {
+        let truncates = flush.then.is_some_and(|then| then.changes.size.is_some());
+        if !truncates && !matches!(flush.storage, Some(Storage::Layout(_))) {
             return self.change_lease(who, LeaseRequest::Flush(flush)).await;
         }
-        self.watchers.after_lull().await;
+        if truncates {
+            self.watchers.after_lull().await;
+        }
         // A larger size must not bring back bytes that an earlier truncation has yet to remove.
         self.wait_for_trims(ino).await?;
         let mut reply = self.change_lease(who, LeaseRequest::Flush(flush)).await?;

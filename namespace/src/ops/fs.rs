@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Access, FLAGS_XATTR, FsReply, FsRequest};
-use wire::status::{FsError, Status};
+use wire::status::Status;
 
 use super::file_leases::PATIENCE;
 use crate::machine::command::{Caller, Op, Outcome};
@@ -34,23 +34,23 @@ impl Namespace {
             FsRequest::Create { access: Access::Read, .. } => {
                 let _creating = Held::new(self);
                 let reply = self.done(who, request).await?;
-                let mut opens = lock(&self.watchers.opens);
                 // Only a retry can find the file gone: it was unlinked after the first answer.
-                let is_open =
-                    reply.attr().is_some_and(|attr| opens.open(session, who.seq, attr.ino, Access::Read));
-                if is_open { Ok(reply) } else { Err(FsError::Stale.into()) }
+                self.record_open(session, who.seq, reply.attr().ok_or(Status::Malformed)?.ino, Access::Read)?;
+                Ok(reply)
             }
             FsRequest::SetAttr { ino, ref changes } if changes.mtime.is_some() => {
                 // A later flush of earlier writes would replace this mtime.
-                self.recall_writers(session, ino).await?;
+                self.recall_writers(Some(session), ino).await?;
                 self.done(who, request).await
             }
-            FsRequest::SetXattr { ino, ref name, .. } | FsRequest::RemoveXattr { ino, ref name }
-                if name == FLAGS_XATTR =>
-            {
-                // A holder learns the flags with its grant.
+            FsRequest::SetXattr { ino, ref name, .. } if name == FLAGS_XATTR => {
+                // A holder learns the flags with its grant, so not even an unresponsive one may keep its lease.
+                let _turn = self.exclude_writers(session, ino).await?;
+                self.done(who, request).await
+            }
+            FsRequest::RemoveXattr { ino, ref name } if name == FLAGS_XATTR => {
                 let _turn = self.enter_queue(ino, Instant::now() + PATIENCE).await?;
-                self.recall_writers(session, ino).await?;
+                self.recall_writers(Some(session), ino).await?;
                 self.done(who, request).await
             }
             FsRequest::Lock(wish) => {

@@ -5,12 +5,12 @@
 //! 1. The attributes include every write that returned before the request, unless its client is unresponsive
 //!    (`stat_shows_unflushed_writes_and_recalls_nothing`).
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
-use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp, Written};
-use wire::status::Status;
+use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp, WriteMode, Written};
+use wire::status::{FsError, Status};
 
 use super::file_leases::{ASK_AGAIN, PATIENCE};
 use crate::namespace::{Namespace, lock};
@@ -35,11 +35,13 @@ impl Namespace {
         session: Option<SessionId>,
         request: &FsRequest,
     ) -> Result<FsReply, Status> {
+        if let FsRequest::GetContent { ino } = request {
+            self.recall_writers(session, *ino).await?;
+            return self.look(request).await;
+        }
         let read = lock(&self.watchers.leases).now();
         let mut reply = self.look(request).await?;
-        if !matches!(request, FsRequest::GetContent { .. }) {
-            self.glimpse(session, files_in(&mut reply), read).await?;
-        }
+        self.glimpse(session, files_in(&mut reply), read).await?;
         Ok(reply)
     }
 
@@ -50,58 +52,68 @@ impl Namespace {
         mut files: Vec<&mut Attr>,
         read: u64,
     ) -> Result<(), Status> {
-        let mut questions = Vec::new();
+        // A listing can name a file twice.
+        let (mut questions, mut shared) = (BTreeSet::new(), BTreeSet::new());
         for attr in &files {
-            let holders = self.file_lease(attr.ino)?.others(session);
-            questions.extend(holders.into_iter().map(|(holder, _)| (holder, attr.ino)));
+            let lease = self.file_lease(attr.ino)?;
+            questions.extend(lease.others(session).into_iter().map(|(holder, _)| (holder, attr.ino)));
+            shared.extend((lease.mode == WriteMode::Shared).then_some(attr.ino));
         }
-        let answers = self.ask_holders(questions).await?;
+        let mut answers = self.ask_holders(questions).await?;
+        answers.values_mut().for_each(|of_file| of_file.sort_unstable_by_key(|written| written.mtime));
         for attr in &mut files {
             // A holder may have flushed, and even released its lease, since the attributes were read.
-            if lock(&self.watchers.leases).shown(&[attr.ino]) > read
-                && let Ok(FsReply::Attr(now)) = self.get_attr(attr.ino)
-            {
-                **attr = now;
+            if lock(&self.watchers.leases).may_have_changed(attr.ino, read) {
+                match self.get_attr(attr.ino) {
+                    Ok(FsReply::Attr(now)) => **attr = now,
+                    // The file has been freed since.
+                    Ok(_) | Err(Status::Fs(FsError::Stale)) => {}
+                    Err(status) => return Err(status),
+                }
             }
-            let mut answers: Vec<&Written> = answers.get(&attr.ino).into_iter().flatten().flatten().collect();
-            answers.sort_unstable_by_key(|written| written.mtime);
-            for written in answers {
+            for written in answers.get(&attr.ino).into_iter().flatten() {
                 // The flush will limit the writer's time in the same way.
-                Written { mtime: written.mtime.min(Timestamp::now()), ..*written }.apply_to(attr);
+                let mut mtime = written.mtime.min(Timestamp::now());
+                if shared.contains(&attr.ino) {
+                    // Another holder may have flushed a later write.
+                    mtime = mtime.max(attr.mtime.min(attr.ctime));
+                }
+                Written { mtime, ..*written }.apply_to(attr);
             }
         }
         Ok(())
     }
 
-    /// Returns the answers of the holders that are responsive, by file.
+    /// Returns the unflushed writes of the holders that are responsive, by file.
     async fn ask_holders(
         &self,
-        mut questions: Vec<(SessionId, Ino)>,
-    ) -> Result<HashMap<Ino, Vec<Option<Written>>>, Status> {
+        mut questions: BTreeSet<(SessionId, Ino)>,
+    ) -> Result<HashMap<Ino, Vec<Written>>, Status> {
         let until = Instant::now() + PATIENCE;
-        let mut answers: HashMap<Ino, Vec<Option<Written>>> = HashMap::new();
-        loop {
-            questions
-                .retain(|(holder, _)| self.session(Some(*holder)).is_ok() && !self.is_unresponsive(*holder));
-            if questions.is_empty() {
-                return Ok(answers);
-            }
+        let can_answer = |holder| self.session(Some(holder)).is_ok() && !self.is_unresponsive(holder);
+        questions.retain(|(holder, _)| can_answer(*holder));
+        let ask = |(holder, ino)| (holder, ino, lock(&self.watchers.file_leases).new_glimpse(holder));
+        let mut unanswered: Vec<_> = questions.into_iter().map(ask).collect();
+        let mut answers: HashMap<Ino, Vec<Written>> = HashMap::new();
+        while !unanswered.is_empty() {
             if Instant::now() >= until || *self.watchers.stopping.borrow() {
                 return Err(Status::Busy);
             }
-            let asked: Vec<_> = {
-                let mut leases = lock(&self.watchers.file_leases);
-                questions.drain(..).map(|(holder, ino)| (holder, ino, leases.glimpse(holder, ino))).collect()
-            };
-            asked.iter().for_each(|(holder, ..)| self.watchers.bells.ring(*holder));
+            for (holder, ino, (number, _)) in &unanswered {
+                lock(&self.watchers.file_leases).send_glimpse(*number, *ino);
+                self.watchers.bells.ring(*holder);
+            }
             let ask_again = Instant::now() + ASK_AGAIN;
-            for (holder, ino, answer) in asked {
-                let of_file = answers.entry(ino).or_default();
-                match timeout_at(ask_again, answer).await {
-                    Ok(Ok(written)) => of_file.push(written),
-                    Ok(Err(_)) | Err(_) => questions.push((holder, ino)),
+            for (holder, ino, (number, mut answer)) in std::mem::take(&mut unanswered) {
+                match timeout_at(ask_again, &mut answer).await {
+                    Ok(Ok(written)) => answers.entry(ino).or_default().extend(written),
+                    _ if !can_answer(holder) => {}
+                    // A new leader term has dropped the question.
+                    Ok(Err(_)) => return Err(Status::Busy),
+                    Err(_) => unanswered.push((holder, ino, (number, answer))),
                 }
             }
         }
+        Ok(answers)
     }
 }

@@ -14,6 +14,8 @@ use wire::meta::{MAX_LEASE_BATCH, RecalledFor, Recalls, Written};
 struct Outbox {
     leases: BTreeMap<Ino, (DataVersion, RecalledFor)>,
     glimpses: BTreeMap<u64, Ino>,
+    /// See [`FileLeases::is_turn_of_locks`].
+    is_turn_of_locks: bool,
 }
 
 /// See the module's documentation.
@@ -49,16 +51,22 @@ impl FileLeases {
         *asked = (grant, reason).max(*asked);
     }
 
-    /// Asks a session for its unflushed writes to a file.
-    pub fn glimpse(&mut self, holder: SessionId, ino: Ino) -> oneshot::Receiver<Option<Written>> {
+    /// Numbers a question to a session about its unflushed writes, for [`FileLeases::send_glimpse`].
+    pub fn new_glimpse(&mut self, holder: SessionId) -> (u64, oneshot::Receiver<Option<Written>>) {
         if self.awaited.len() == self.awaited.capacity() {
             self.forget_abandoned();
         }
         let (answer, answered) = oneshot::channel();
         self.glimpses += 1;
         self.awaited.insert(self.glimpses, (holder, answer));
-        self.outboxes.entry(holder).or_default().glimpses.insert(self.glimpses, ino);
-        answered
+        (self.glimpses, answered)
+    }
+
+    /// Sends a question unless it is answered. A repeated question keeps its number, so a slow answer still counts.
+    pub fn send_glimpse(&mut self, number: u64, ino: Ino) {
+        if let Some((holder, _)) = self.awaited.get(&number) {
+            self.outboxes.entry(*holder).or_default().glimpses.insert(number, ino);
+        }
     }
 
     fn forget_abandoned(&mut self) {
@@ -76,6 +84,13 @@ impl FileLeases {
             // The `stat` may have timed out.
             let _ = answer.send(written);
         }
+    }
+
+    /// Alternates while a session has broken locks to give up, so that neither they nor the questions here starve.
+    pub fn is_turn_of_locks(&mut self, session: SessionId) -> bool {
+        let outbox = self.outboxes.entry(session).or_default();
+        outbox.is_turn_of_locks = !outbox.is_turn_of_locks;
+        outbox.is_turn_of_locks
     }
 
     /// Takes questions for a session, at most [`MAX_LEASE_BATCH`] of each kind.
@@ -115,7 +130,8 @@ mod tests {
     #[test]
     fn only_the_holder_answers_a_glimpse_of_this_leader() {
         let mut leases = FileLeases::after(10);
-        let mut answer = leases.glimpse(A, FILE);
+        let (number, mut answer) = leases.new_glimpse(A);
+        leases.send_glimpse(number, FILE);
         assert_eq!(leases.take(A).glimpses, [(11, FILE)]);
         leases.glimpsed(A, 1, None);
         leases.glimpsed(SessionId(2), 11, None);

@@ -187,6 +187,12 @@ impl Leases {
         self.place(ino).busy_until.is_some_and(|until| now < until)
     }
 
+    /// Whether an inode may have changed since [`Leases::now`] returned `read`.
+    pub fn may_have_changed(&mut self, ino: Ino, read: u64) -> bool {
+        let place = self.place(ino);
+        place.writing > 0 || place.changed > read
+    }
+
     /// Number of the last change: to be asked for before something is read that a lease is to be given on.
     pub fn now(&self) -> u64 {
         self.changes
@@ -223,7 +229,7 @@ impl Leases {
     ) -> Option<(u64, u64)> {
         let may = inodes.iter().all(|ino| {
             let place = *self.place(*ino);
-            let is_still = place.writing == 0 && place.changed <= read;
+            let is_still = !self.may_have_changed(*ino, read);
             let own = self.own_changes.get(ino);
             is_still
                 && place.busy_until.is_none_or(|until| until <= now)
@@ -457,6 +463,17 @@ mod tests {
         assert!(leases.give((A, 1), &[DIR], after, now).is_some());
     }
 
+    /// The database shows a change a moment before the table hears that it is written.
+    #[test]
+    fn a_change_that_is_being_written_may_follow_any_read() {
+        let (mut leases, inodes) = (Leases::default(), BTreeSet::from([DIR]));
+        leases.changing(&inodes, Instant::now());
+        let read = leases.now();
+        assert!(leases.may_have_changed(DIR, read) && !leases.may_have_changed(Ino(8), read));
+        leases.changed(&inodes);
+        assert!(leases.may_have_changed(DIR, read) && !leases.may_have_changed(DIR, leases.now()));
+    }
+
     /// Invariant 3.
     #[test]
     fn who_does_not_answer_is_waited_for_until_its_leases_are_over() {
@@ -580,6 +597,25 @@ mod tests {
         assert!(again.is_some() && again != first && leases.has_room(A));
     }
 
+    /// Invariant 6.
+    #[test]
+    fn lapsed_leases_are_resumed_after_their_recalls() {
+        let now = Instant::now();
+        let mut leases = leased(&[], now);
+        let first = leases.give((A, 1), &[DIR, Ino(8)], leases.now(), now);
+        let lapsed = now + LEASE_COUNTED + BUSY;
+        let changed = change(&mut leases, DIR, lapsed);
+        assert_eq!(leases.known_until(changed, lapsed), None, "nobody waits for a lapsed lease");
+        assert_eq!(leases.renew(A, lapsed), None);
+        assert_eq!(leases.give((A, 1), &[Ino(9)], changed, lapsed), None, "that would resume the others too");
+        let (reign, number, inodes, _) = leases.recalled(A, lapsed);
+        assert_eq!(inodes, [DIR]);
+        leases.forgotten(A, reign, number);
+        assert!(first.is_some() && leases.renew(A, lapsed) == first);
+        let changed = change(&mut leases, Ino(8), lapsed);
+        assert_eq!(leases.known_until(changed, lapsed), Some(lapsed + LEASE_COUNTED));
+    }
+
     /// Whoever had none for a while is told so: its clock may have stood still.
     #[test]
     fn leases_that_begin_anew_are_told_apart() {
@@ -589,8 +625,9 @@ mod tests {
         let first = leases.give((A, 1), &[DIR], read, now);
         assert_eq!(leases.give((A, 1), &[Ino(8)], read, now + LEASE_COUNTED / 2), first);
         assert_eq!(leases.renew(A, now + LEASE_COUNTED), first, "they go on");
-        assert_eq!(leases.renew(A, now + LEASE_COUNTED * 2), None, "there are none any more");
-        let other = leases.give((A, 1), &[Ino(9)], read, now + LEASE_COUNTED * 2);
+        let over = now + LEASE_COUNTED * 2 + LEASE_RESUMABLE;
+        assert_eq!(leases.renew(A, over), None, "there are none any more");
+        let other = leases.give((A, 1), &[Ino(9)], read, over);
         assert!(other.is_some() && other != first);
         leases.begin(6);
         assert_ne!(leases.give((A, 1), &[Ino(9)], read, now), other);

@@ -21,6 +21,8 @@ pub struct Opens {
     /// Each with the last call that opened it.
     by_session: HashMap<SessionId, HashMap<(Ino, Access), CallSeq>>,
     holders: HashMap<Ino, BTreeSet<(Access, SessionId)>>,
+    /// Opens that wait for other sessions, and may still fail.
+    pending: HashMap<Ino, Vec<(Access, SessionId)>>,
     freeing: HashSet<Ino>,
     next_create: u64,
     creating: BTreeSet<u64>,
@@ -44,6 +46,27 @@ impl Opens {
         *opened = seq.max(*opened);
         self.holders.entry(ino).or_default().insert((kind(access), session));
         true
+    }
+
+    /// An open begins to wait. It counts as open until [`Opens::end_pending`]. False if the file is being freed.
+    #[must_use]
+    pub fn begin_pending(&mut self, session: SessionId, ino: Ino, access: Access) -> bool {
+        if self.freeing.contains(&ino) {
+            return false;
+        }
+        self.pending.entry(ino).or_default().push((access, session));
+        true
+    }
+
+    /// A pending open has failed, or is recorded by [`Opens::open`].
+    pub fn end_pending(&mut self, session: SessionId, ino: Ino, access: Access) {
+        let Some(pending) = self.pending.get_mut(&ino) else { return };
+        if let Some(index) = pending.iter().position(|open| *open == (access, session)) {
+            pending.swap_remove(index);
+        }
+        if pending.is_empty() {
+            self.pending.remove(&ino);
+        }
     }
 
     /// The session has it open no more, unless a later call than this has opened it.
@@ -78,14 +101,16 @@ impl Opens {
 
     /// Whether any session has a file open.
     pub fn is_open(&self, ino: Ino) -> bool {
-        self.holders.contains_key(&ino)
+        self.holders.contains_key(&ino) || self.pending.contains_key(&ino)
     }
 
     /// The sessions that execute a file.
     pub fn executors(&self, ino: Ino) -> Vec<SessionId> {
         let holders =
             self.holders.get(&ino).into_iter().flat_map(|all| all.range((Access::Execute, SessionId(0))..));
-        holders.map(|(_, session)| *session).collect()
+        let pending =
+            self.pending.get(&ino).into_iter().flatten().filter(|(access, _)| *access == Access::Execute);
+        holders.chain(pending).map(|(_, session)| *session).collect()
     }
 
     /// A create begins; hand what it gives to [`Opens::created`].
@@ -108,7 +133,7 @@ impl Opens {
         for ino in orphans {
             // Creates that begin once it is an orphan cannot find it.
             let seen = *self.seen.entry(*ino).or_insert(self.next_create);
-            if oldest >= seen && !self.holders.contains_key(ino) && self.freeing.insert(*ino) {
+            if oldest >= seen && !self.is_open(*ino) && self.freeing.insert(*ino) {
                 free.push(*ino);
             }
         }
@@ -152,6 +177,18 @@ mod tests {
         assert!(opens.free(&[X]).is_empty());
         opens.freed(&[X]);
         assert!(opens.open(A, CALL, X, Access::Read));
+    }
+
+    #[test]
+    fn a_pending_open_counts_until_it_ends() {
+        let mut opens = Opens::default();
+        assert!(opens.begin_pending(A, X, Access::Execute) && opens.begin_pending(B, X, Access::Write));
+        assert_eq!(opens.executors(X), [A]);
+        opens.end_pending(A, X, Access::Execute);
+        assert!(opens.executors(X).is_empty() && opens.free(&[X]).is_empty());
+        opens.end_pending(B, X, Access::Write);
+        assert_eq!(opens.free(&[X]), [X]);
+        assert!(!opens.begin_pending(A, X, Access::Read));
     }
 
     /// Invariant 2.

@@ -11,7 +11,7 @@ use namespace::store::records::Trim;
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, Ino, StoreId};
 use wire::map::MemberState;
-use wire::meta::{Access, BrickRefusal, FsRequest, WriteReport};
+use wire::meta::{BrickRefusal, Flush, FsRequest, NewBrick, Written};
 use wire::net::Endpoint;
 use wire::status::Status;
 
@@ -53,12 +53,15 @@ fn ack(world: &mut World, ino: Ino, brick: u32, size: u64) {
 /// nothing.
 #[test]
 fn who_joins_owes_what_the_others_owe() {
-    let mut world = with_bricks(3);
+    let mut world = with_bricks(2);
     let file = world.written_file(ROOT, "f", 10_000);
     world.set_size(file, 10);
-    let two: Vec<u32> = owed(&world, file).iter().map(|(brick, _)| *brick).collect();
-    assert_eq!(two.len(), 2);
-    let third = (0..3).find(|brick| !two.contains(brick)).unwrap();
+    let (two, third) = ([0, 1], 2);
+    let up = registration(third, 1, Endpoint::Memory(1));
+    let new = NewBrick { store: up.store, node: up.node, host: up.host, endpoint: up.endpoint };
+    assert_eq!(world.op(Op::AddBrick(new)), Ok(Outcome::Added(BrickId(third))));
+    register(&mut world, third, 1, &[]);
+    assert_eq!(owed(&world, file), [(0, 10), (1, 10)]);
     let map = world.machine.map();
     let cuts = |map, bricks: &[u32]| {
         let bricks = bricks.iter().map(|brick| (BrickId(*brick), 10)).collect();
@@ -91,10 +94,10 @@ const GIB: u64 = 1 << 30;
 
 /// Something is written to a file, which ends at a GiB then.
 fn write(world: &mut World, ino: Ino, allocated_delta_bytes: u64) {
-    world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
+    world.acquire(ino);
     let (mtime, allocated_delta_bytes) = (world.at(), allocated_delta_bytes as i64);
-    let report = WriteReport { end: GIB, mtime, allocated_delta_bytes, ..WriteReport::NOTHING };
-    world.fs(FsRequest::ReportWrite { ino, report, then: None, closes: true }).unwrap();
+    let written = Some(Written { end: GIB, mtime, allocated_delta_bytes });
+    world.flush(ino, |empty| Flush { written, release: true, ..empty });
 }
 
 /// Bricks have freed so much of a file, and all who owe its cut have made it, if `settles`.
@@ -150,12 +153,13 @@ fn what_was_not_told_is_not_taken_off() {
     let mut world = with_bricks(3);
     let me = world.session;
     let other = world.open_session(2);
-    // Another machine writes to it.
+    // Another holder of a shared lease is evicted.
     let shared = world.file(ROOT, "shared");
     write(&mut world, shared, 64 * KIB);
-    world.session = other;
-    world.fs(FsRequest::Open { ino: shared, access: Access::Write }).unwrap();
-    world.session = me;
+    world.acquire_shared(shared);
+    world.as_session(other, |world| world.acquire_shared(shared));
+    world.evict(other);
+    world.acquire(shared);
     world.set_size(shared, GIB / 2);
     freed(&mut world, shared, 64 * KIB, true);
     assert_eq!(world.attr(shared).allocated_bytes, 64 * KIB);
@@ -166,7 +170,7 @@ fn what_was_not_told_is_not_taken_off() {
     freed(&mut world, file, 12 * KIB, true);
     assert_eq!(world.attr(file).allocated_bytes, 64 * KIB);
     // Who has cut it dies with it open, and may have written behind the end.
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
+    world.acquire(file);
     world.set_size(file, GIB / 2);
     world.op(Op::EndSession { session: me, clean: false }).unwrap();
     freed(&mut world, file, 32 * KIB, true);
@@ -284,14 +288,15 @@ fn a_replaced_disk_is_synced_or_given_up() {
 fn cuts_are_owed_where_bytes_are() {
     let mut world = with_bricks(6);
     let small = world.written_file(ROOT, "small", 10);
-    world.set_size(small, 0);
+    world.unlink(ROOT, "small").unwrap();
+    world.op(Op::Reclaim(vec![small])).unwrap();
     assert_eq!(owed(&world, small).len(), 2, "one chunk, two copies");
     let empty = world.file(ROOT, "empty");
     world.unlink(ROOT, "empty").unwrap();
     world.op(Op::Reclaim(vec![empty])).unwrap();
     assert!(owed(&world, empty).is_empty());
     let open = world.written_file(ROOT, "open", 10);
-    world.fs(FsRequest::Open { ino: open, access: Access::Write }).unwrap();
+    world.acquire(open);
     world.set_size(open, 5);
     assert_eq!(owed(&world, open).len(), 6, "a writer may have written anywhere");
     world.set_size(open, 3);
@@ -334,20 +339,19 @@ fn dead_writers_leave_no_tail() {
     let alone = world.written_file(ROOT, "alone", 100);
     let shared = world.written_file(ROOT, "shared", 100);
     let living = world.open_session(7);
-    for ino in [alone, shared] {
-        world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
-    }
+    world.acquire(alone);
+    world.acquire_shared(shared);
     let dying = std::mem::replace(&mut world.session, living);
-    world.fs(FsRequest::Open { ino: shared, access: Access::Write }).unwrap();
+    world.acquire_shared(shared);
     world.op(Op::EndSession { session: dying, clean: false }).unwrap();
     assert_eq!(owed(&world, alone), [(0, 100), (1, 100)]);
     assert!(owed(&world, shared).is_empty());
     world.sound();
-    world.fs(FsRequest::Close { ino: shared, access: Access::Write }).unwrap();
+    world.release(shared);
     assert_eq!(owed(&world, shared), [(0, 100), (1, 100)]);
     // A clean end cuts nothing.
     let clean = world.written_file(ROOT, "clean", 100);
-    world.fs(FsRequest::Open { ino: clean, access: Access::Write }).unwrap();
+    world.acquire(clean);
     world.op(Op::EndSession { session: living, clean: true }).unwrap();
     assert!(owed(&world, clean).is_empty());
     world.sound();
@@ -358,11 +362,11 @@ fn dead_writers_leave_no_tail() {
 fn a_writer_keeps_a_removed_file() {
     let mut world = with_bricks(2);
     let file = world.written_file(ROOT, "f", 100);
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
+    world.acquire(file);
     world.fs(FsRequest::Unlink { parent: ROOT, name: name("f") }).unwrap();
     world.op(Op::Reclaim(vec![file])).unwrap();
     assert_eq!(world.attr(file).nlink, 0);
-    world.fs(FsRequest::Close { ino: file, access: Access::Write }).unwrap();
+    world.release(file);
     world.op(Op::Reclaim(vec![file])).unwrap();
     assert!(world.fs(FsRequest::GetAttr { ino: file }).is_err());
     assert_eq!(owed(&world, file), [(0, 0), (1, 0)]);
@@ -405,9 +409,9 @@ fn collecting_leaves_what_is_of_use() {
     let mut world = with_bricks(2);
     let held = world.written_file(ROOT, "held", 10);
     assert_eq!(collect(&mut world, held, 0), 0, "it holds the bytes of the file");
-    world.fs(FsRequest::Open { ino: held, access: Access::Write }).unwrap();
+    world.acquire(held);
     assert_eq!(collect(&mut world, held, 1), 0, "somebody writes");
-    world.fs(FsRequest::Close { ino: held, access: Access::Write }).unwrap();
+    world.release(held);
     world.set_size(held, 5);
     let before = owed(&world, held);
     ack(&mut world, held, before[0].0, 5);
@@ -416,7 +420,7 @@ fn collecting_leaves_what_is_of_use() {
     let dying = world.written_file(ROOT, "dying", 10);
     let living = world.open_session(7);
     let first = std::mem::replace(&mut world.session, living);
-    world.fs(FsRequest::Open { ino: dying, access: Access::Write }).unwrap();
+    world.acquire(dying);
     world.fs(FsRequest::Unlink { parent: ROOT, name: name("dying") }).unwrap();
     world.op(Op::EndSession { session: first, clean: false }).unwrap();
     assert_eq!(collect(&mut world, dying, 0), 0, "a writer keeps it");

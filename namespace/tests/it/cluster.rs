@@ -481,25 +481,12 @@ impl Client {
         }
     }
 
-    /// A file with `end` bytes that is closed again.
-    pub async fn file(&self, text: &str, end: u64) -> Ino {
-        let ino = self.create(text, Access::Write).await;
-        let report = WriteReport {
-            end,
-            mtime: Timestamp::now(),
-            allocated_delta_bytes: end as i64,
-            ..WriteReport::NOTHING
-        };
-        self.fs(FsRequest::ReportWrite { ino, report, then: None, closes: true }).await.unwrap();
-        ino
-    }
-
     pub async fn create(&self, text: &str, access: Access) -> Ino {
         let request = FsRequest::Create {
             parent: Ino::ROOT,
             name: Name::new(text.as_bytes().to_vec()).unwrap(),
             new: NewInode { mode: 0o644, umask: 0, uid: 1, gid: 1 },
-            exclusive: false,
+            exclusive: true,
             access,
         };
         self.attr(request).await.unwrap().ino
@@ -508,11 +495,6 @@ impl Client {
     pub async fn unlink(&self, text: &str) {
         let name = Name::new(text.as_bytes().to_vec()).unwrap();
         self.fs(FsRequest::Unlink { parent: Ino::ROOT, name }).await.unwrap();
-    }
-
-    pub async fn set_size(&self, ino: Ino, size: u64) -> Result<Attr, Status> {
-        let changes = AttrChanges { size: Some(size), ..AttrChanges::default() };
-        self.attr(FsRequest::SetAttr { ino, changes }).await
     }
 }
 

@@ -1,114 +1,117 @@
-//! Content of small files.
+//! Inline data under the write lease.
 
 use bytes::Bytes;
 use namespace::machine::command::Op;
-use wire::id::{Ino, SessionId};
-use wire::meta::{Access, Attr, AttrChanges, FsReply, FsRequest, MAX_KEPT_BYTES, SetTime, Timestamp};
+use wire::id::Ino;
+use wire::meta::*;
 use wire::status::{FsError, Status};
 
-use crate::harness::{World, name, new};
+use crate::harness::{ROOT, World, acquire, file_state, name, new, truncation, written};
 
-fn keep(ino: Ino, content: &[u8], of: Timestamp, closes: bool) -> FsRequest {
-    let content = Bytes::copy_from_slice(content);
-    FsRequest::KeepContent { ino, content, of, mtime: Timestamp { secs: 1, nanos: 0 }, then: None, closes }
+fn inline(bytes: &[u8]) -> Storage {
+    Storage::Inline(Bytes::copy_from_slice(bytes))
 }
 
-/// What is kept, and who puts it on bricks; `None`: bricks have it.
-fn kept(world: &mut World, request: FsRequest) -> Option<(Bytes, Option<SessionId>, Attr)> {
-    match world.fs(request).unwrap() {
-        FsReply::Content { content, taken_by, attr, .. } => Some((content, taken_by, attr)),
-        FsReply::Attr(attr) => {
-            assert!(!attr.kept);
-            None
+impl World {
+    fn try_store(&mut self, ino: Ino, storage: Storage) -> Result<FsReply, Status> {
+        self.try_flush(ino, |empty| Flush { storage: Some(storage), ..empty })
+    }
+
+    fn store_as(&mut self, ino: Ino, storage: Storage) -> FileState {
+        file_state(self.try_store(ino, storage))
+    }
+
+    /// A file with the inline data `hello`, whose creator still holds the write lease.
+    fn inline_file(&mut self) -> Ino {
+        let (parent, access) = (ROOT, Access::Write);
+        let create =
+            FsRequest::Create { parent, name: name("file"), new: new(0o644), exclusive: true, access };
+        let ino = self.attr_of(create).ino;
+        self.store_as(ino, inline(b"hello"));
+        ino
+    }
+
+    fn inline_data(&mut self, ino: Ino) -> Option<Bytes> {
+        match self.fs(FsRequest::GetContent { ino }) {
+            Ok(FsReply::Content { content, .. }) => Some(content),
+            Ok(FsReply::Attr(attr)) if !attr.kept => None,
+            other => panic!("{other:?}"),
         }
-        other => panic!("{other:?}"),
     }
 }
 
-fn create(world: &mut World, text: &str) -> Attr {
-    let access = Access::Write;
-    world.attr_of(FsRequest::Create {
-        parent: Ino::ROOT,
-        name: name(text),
-        new: new(0o644),
-        exclusive: true,
-        access,
-    })
-}
-
-/// Rule 2.
 #[test]
 fn only_who_has_it_alone_brings_it() {
     let mut world = World::new();
-    let made = create(&mut world, "file");
-    let ino = made.ino;
-    let attr = world.attr_of(keep(ino, b"hello", made.ctime, true));
+    let ino = world.inline_file();
+    let attr = world.attr(ino);
     assert_eq!((attr.kept, attr.size, attr.allocated_bytes), (true, 5, 4096));
-    assert_eq!(kept(&mut world, FsRequest::GetContent { ino }).unwrap().0, "hello");
-    // Who does not know what there is brings nothing.
-    assert_eq!(world.fs(keep(ino, b"other", made.ctime, false)), Ok(FsReply::NotKept(attr.clone())));
-    assert_eq!(kept(&mut world, FsRequest::GetContent { ino }).unwrap().0, "hello");
-    // Nor who is not alone.
-    let me = world.session;
-    world.session = world.open_session(2);
-    world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
-    world.session = me;
-    assert_eq!(world.fs(keep(ino, b"hello, you", attr.ctime, false)), Ok(FsReply::NotKept(attr.clone())));
-    for (content, error) in [(&b""[..], FsError::Invalid), (&[1; MAX_KEPT_BYTES + 1], FsError::Invalid)] {
-        assert_eq!(world.err(keep(ino, content, attr.ctime, false)), error);
+    assert_eq!(world.store_as(ino, inline(b"bye")).attr.size, 3);
+    for bytes in [&b""[..], &[1; MAX_KEPT_BYTES + 1]] {
+        assert_eq!(world.try_store(ino, inline(bytes)), Err(FsError::Invalid.into()));
     }
-    // What was written to bricks is not replaced.
-    let written = world.written_file(Ino::ROOT, "written", 100);
-    let attr = world.attr(written);
-    assert_eq!(world.fs(keep(written, b"small", attr.ctime, false)), Ok(FsReply::NotKept(attr)));
+    assert_eq!(world.inline_data(ino).unwrap(), "bye");
+    let shared = world.file(ROOT, "shared");
+    world.acquire_shared(shared);
+    assert_eq!(world.try_store(shared, inline(b"small")), Err(Status::Malformed));
     world.sound();
 }
 
-/// Content of the same length, brought after somebody has set the time by hand: who knows what there was before does not replace it.
 #[test]
-fn what_is_brought_after_a_time_was_set_is_noticed() {
+fn a_declined_flush_changes_nothing() {
     let mut world = World::new();
-    let made = create(&mut world, "file");
-    let ino = made.ino;
-    world.fs(keep(ino, b"hello", made.ctime, true)).unwrap();
+    let ino = world.written_file(ROOT, "on bricks", 100);
+    let (attr, lease) = (world.acquire(ino).attr, world.lease(ino));
+    let (storage, then) = (Some(inline(b"small")), truncation(3, world.at()));
+    let reply = world.try_flush(ino, |empty| Flush { storage, then, release: true, ..empty });
+    assert_eq!(reply, Ok(FsReply::NotKept(attr.clone())));
+    assert_eq!((world.attr(ino), world.lease(ino)), (attr, lease));
+}
+
+#[test]
+fn inline_data_that_is_replaced_moves_the_times() {
+    let mut world = World::new();
+    let ino = world.inline_file();
     let mtime = Some(SetTime::To(Timestamp { secs: 17, nanos: 0 }));
-    let changes = AttrChanges { mtime, ..AttrChanges::default() };
-    let known = world.attr_of(FsRequest::SetAttr { ino, changes });
-    let brought = world.attr_of(keep(ino, b"first", known.ctime, true));
-    assert!(brought.ctime > known.ctime && brought.mtime > known.mtime);
-    assert_eq!(world.fs(keep(ino, b"other", known.ctime, true)), Ok(FsReply::NotKept(brought)));
-    assert_eq!(kept(&mut world, FsRequest::GetContent { ino }).unwrap().0, "first");
+    let set =
+        world.attr_of(FsRequest::SetAttr { ino, changes: AttrChanges { mtime, ..AttrChanges::default() } });
+    let (storage, written) = (Some(inline(b"other")), written(5, Timestamp { secs: 1, nanos: 0 }));
+    let file = world.flush(ino, |empty| Flush { storage, written, ..empty });
+    assert!(file.attr.ctime > set.ctime && file.attr.mtime > set.mtime);
+    assert_eq!(file.inline.unwrap(), "other");
     world.sound();
 }
 
-/// Rule 1.
 #[test]
 fn one_session_at_a_time_puts_it_on_bricks() {
     let mut world = World::new();
-    let made = create(&mut world, "file");
-    let ino = made.ino;
-    let first = world.attr_of(keep(ino, b"hello", made.ctime, true));
-    let me = world.session;
-    let other = world.open_session(2);
-    let taken = kept(&mut world, FsRequest::TakeContent { ino }).unwrap();
-    assert_eq!((&taken.0[..], taken.1, taken.2.ctime), (&b"hello"[..], Some(me), first.ctime));
-    world.session = other;
-    assert_eq!(kept(&mut world, FsRequest::TakeContent { ino }).unwrap().1, Some(me), "it waits");
-    let of = first.ctime;
-    assert!(world.attr_of(FsRequest::DropContent { ino, of }).kept, "it is not the one");
-    // It changes meanwhile: what bricks have is old.
-    let changes = AttrChanges { size: Some(2), ..AttrChanges::default() };
-    world.fs(FsRequest::SetAttr { ino, changes }).unwrap();
-    world.session = me;
-    assert!(world.attr_of(FsRequest::DropContent { ino, of }).kept);
-    // It ends, and the next one does it.
-    world.op(Op::EndSession { session: me, clean: false }).unwrap();
-    world.session = other;
-    let (content, taken_by, attr) = kept(&mut world, FsRequest::TakeContent { ino }).unwrap();
-    assert_eq!((&content[..], taken_by), (&b"he"[..], Some(other)));
-    assert!(!world.attr_of(FsRequest::DropContent { ino, of: attr.ctime }).kept);
-    assert!(kept(&mut world, FsRequest::GetContent { ino }).is_none());
-    assert_eq!(world.attr(ino).size, 2);
+    let ino = world.inline_file();
+    let (first, second) = (world.session, world.open_session(2));
+    assert_eq!(world.store_as(ino, Storage::Moving).inline.unwrap(), "hello");
+    world.session = second;
+    assert_eq!(world.fs(acquire(ino, WriteMode::Shared, None)), Err(Status::Busy));
+    world.evict(first);
+    let granted = world.acquire_shared(ino);
+    assert_eq!((granted.mode, granted.inline.unwrap()), (WriteMode::Exclusive, "hello".into()));
+    assert!(world.machine.map().blocked.since(first).is_some_and(|since| since <= granted.map));
+    world.store_as(ino, Storage::Moving);
+    let moved = world.store_as(ino, Storage::Moved);
+    assert_eq!((moved.inline, moved.attr.size, world.inline_data(ino)), (None, 5, None));
+    assert_eq!(world.acquire_shared(ino).mode, WriteMode::Shared);
+    world.sound();
+}
+
+/// If the file stayed inline, readers would get zeros for everything that the client has written to the bricks.
+#[test]
+fn a_resumed_lease_completes_the_move_to_the_bricks() {
+    let mut world = World::new();
+    let ino = world.inline_file();
+    let lost = world.store_as(ino, Storage::Moving).versions.data;
+    world.session = world.open_session(1);
+    file_state(world.fs(acquire(ino, WriteMode::Exclusive, Some(lost))));
+    let (storage, written) = (Some(Storage::Moved), written(9000, world.at()));
+    let file = world.flush(ino, |empty| Flush { storage, written, release: true, ..empty });
+    assert_eq!((file.attr.size, file.inline), (9000, None));
     world.sound();
 }
 
@@ -116,38 +119,28 @@ fn one_session_at_a_time_puts_it_on_bricks() {
 #[test]
 fn content_goes_with_its_file() {
     let mut world = World::new();
-    let made = create(&mut world, "file");
-    let ino = made.ino;
-    world.fs(keep(ino, b"hello", made.ctime, true)).unwrap();
+    let ino = world.inline_file();
     assert_eq!(world.set_size(ino, 3).size, 3);
     assert_eq!(world.set_size(ino, 6).size, 6);
-    assert_eq!(kept(&mut world, FsRequest::GetContent { ino }).unwrap().0, "hel", "zeros follow");
-    let cut = world.set_size(ino, 0);
-    assert!(!cut.kept && kept(&mut world, FsRequest::GetContent { ino }).is_none());
-    world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
-    assert!(
-        world.attr_of(keep(ino, b"again", cut.ctime, true)).kept,
-        "it is empty, and nobody else writes to it"
-    );
-    world.unlink(Ino::ROOT, "file").unwrap();
+    assert_eq!(world.inline_data(ino).unwrap(), "hel", "zeros follow");
+    assert!(!world.set_size(ino, 0).kept && world.inline_data(ino).is_none());
+    assert!(world.store_as(ino, inline(b"again")).attr.kept);
+    world.release(ino);
+    world.unlink(ROOT, "file").unwrap();
     world.op(Op::Reclaim(vec![ino])).unwrap();
-    assert_eq!(world.fs(FsRequest::GetContent { ino }), Err(Status::Fs(FsError::Stale)));
+    assert_eq!(world.err(FsRequest::GetContent { ino }), FsError::Stale);
     world.sound();
 }
 
-/// Who was to put it on bricks has gone, and may have written there what is cut now: it must not show when the file grows.
+/// An evicted holder may have copied the data to the bricks. That copy must not show when the file grows.
 #[test]
 fn what_was_left_on_bricks_does_not_come_back() {
     let mut world = World::new();
-    let made = create(&mut world, "file");
-    let ino = made.ino;
-    world.fs(keep(ino, b"hello", made.ctime, true)).unwrap();
-    let me = world.session;
-    kept(&mut world, FsRequest::TakeContent { ino }).unwrap();
-    world.op(Op::EndSession { session: me, clean: false }).unwrap();
+    let ino = world.inline_file();
+    world.store_as(ino, Storage::Moving);
+    world.evict(world.session);
     world.session = world.open_session(2);
     assert!(world.set_size(ino, 0).kept && world.set_size(ino, 5).kept);
-    let (content, taken_by, _) = kept(&mut world, FsRequest::TakeContent { ino }).unwrap();
-    assert_eq!((content.len(), taken_by), (0, Some(world.session)), "a hole is made over all of it first");
+    assert_eq!(world.acquire(ino).inline, Some(Bytes::new()));
     world.sound();
 }

@@ -9,13 +9,13 @@ use namespace::store::records::{Teller, encode};
 use namespace::store::{Read, keys};
 use tokio::time::timeout;
 use wire::fuzz::Campaign;
-use wire::id::{BootId, DirCookie, Ino, MapEpoch, NodeId, SessionId};
+use wire::id::{BootId, DataVersion, DirCookie, Ino, MapEpoch, NodeId, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
 use crate::cluster::{Client, Cluster, LONG};
-use crate::harness::{ROOT, World, name, new};
+use crate::harness::{ROOT, World, empty_flush, flush, name, new, written};
 
 fn take(dir: Ino, numbers: u32) -> FsRequest {
     FsRequest::TakeEstate { dir, uid: 10, numbers }
@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Tells steps that were taken in a session, perhaps in a later one.
-    fn follow_once(&mut self, taken_in: SessionId, which: (u64, u64), deeds: &[Deed]) -> Followed {
+    pub fn follow_once(&mut self, taken_in: SessionId, which: (u64, u64), deeds: &[Deed]) -> Followed {
         match self.fs(follow_once(taken_in, which, deeds)) {
             Ok(FsReply::Followed { failures, layouts, .. }) => (failures, layouts),
             other => panic!("{other:?}"),
@@ -75,7 +75,7 @@ impl World {
     }
 
     /// Tells steps that were taken before the session lost its estates and `others` did something; which of them could not be taken.
-    fn follow_late(&mut self, deeds: &[Deed], others: impl FnOnce(&mut Self)) -> Vec<u32> {
+    pub fn follow_late(&mut self, deeds: &[Deed], others: impl FnOnce(&mut Self)) -> Vec<u32> {
         let (session, at) = (self.session, at(self.now));
         let other = self.open_session(2);
         self.op(Op::LoseEstates(session)).unwrap();
@@ -91,13 +91,6 @@ impl World {
     fn names(&mut self, dir: Ino) -> Vec<(Name, Ino)> {
         let (entries, _) = self.page(dir, DirCookie(0), 100);
         entries.into_iter().map(|entry| (entry.name, entry.ino)).collect()
-    }
-
-    fn as_session<T>(&mut self, session: SessionId, work: impl FnOnce(&mut Self) -> T) -> T {
-        let own = std::mem::replace(&mut self.session, session);
-        let done = work(self);
-        self.session = own;
-        done
     }
 }
 
@@ -433,12 +426,11 @@ fn what_others_write_is_not_removed_late() {
     world.estate(dir, 0);
     let deeds = files.map(|(text, ino)| Deed::Unlink { parent: dir, name: name(text), ino });
     let refused = world.follow_late(&deeds, |world| {
-        let [(_, open), (_, written), _] = files;
-        for ino in [open, written] {
-            world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
+        let [(_, leased), (_, changed), _] = files;
+        for ino in [leased, changed] {
+            world.acquire(ino);
         }
-        let report = WriteReport { end: 9, mtime: at(1), ..WriteReport::NOTHING };
-        world.fs(FsRequest::ReportWrite { ino: written, report, then: None, closes: true }).unwrap();
+        world.flush(changed, |empty| Flush { written: written(9, at(1)), release: true, ..empty });
     });
     assert_eq!(refused, [0, 1]);
     assert_eq!(files.map(|(text, _)| world.lookup(dir, text).is_ok()), [true, true, false]);
@@ -514,13 +506,13 @@ fn what_was_written_is_told_without_harm() {
     assert!(tell(&mut world, 5, &[write(0), Deed::Close { ino: ino(0) }]).is_empty());
     let told = world.attr(ino(0));
     assert_eq!((told.mtime, told.ctime), (moment(11), moment(11)));
-    let keep = |ino: Ino, of: Timestamp| {
-        let (content, mtime) = ("their".into(), moment(1));
-        FsRequest::KeepContent { ino, content, of, mtime, then: None, closes: true }
+    let keep = |world: &mut World, ino: Ino| {
+        let (storage, written) = (Some(Storage::Inline("their".into())), written(5, moment(1)));
+        world.acquire(ino);
+        world.flush(ino, |empty| Flush { storage, written, release: true, ..empty }).attr
     };
     let file = world.file(ROOT, "asked");
-    let of = world.attr(file).ctime;
-    let asked = world.attr_of(keep(file, of));
+    let asked = keep(&mut world, file);
     let seen = |attr: &Attr| (attr.size, attr.allocated_bytes, attr.kept);
     assert_eq!(seen(&told), seen(&asked));
     // The rest is told when the session is over, and others were there, one of them with a clock that is behind.
@@ -528,8 +520,8 @@ fn what_was_written_is_told_without_harm() {
     world.session = world.open_session(1);
     let other = world.open_session(2);
     world.as_session(other, |world| {
-        world.attr_of(keep(ino(2), moment(10)));
-        world.fs(FsRequest::Open { ino: ino(3), access: Access::Write }).unwrap();
+        keep(world, ino(2));
+        world.acquire(ino(3));
     });
     let failures = tell(&mut world, 7, &[write(1), write(2), write(3)]);
     assert_eq!(failures, [(1, FsError::Stale), (2, FsError::Stale)]);
@@ -540,8 +532,7 @@ fn what_was_written_is_told_without_harm() {
         }
     }
     // Without its content it takes no other one's place, though nobody is at it any more.
-    let close = FsRequest::Close { ino: ino(3), access: Access::Write };
-    world.as_session(other, |world| world.fs(close)).unwrap();
+    world.as_session(other, |world| world.release(ino(3)));
     let (new_parent, new_name) = (dir, name("old"));
     let replace = Deed::Rename { parent: dir, name: name("open"), ino: ino(3), new_parent, new_name };
     assert_eq!(tell(&mut world, 10, &[replace]), [(0, FsError::Stale)]);
@@ -593,9 +584,8 @@ fn an_answer_lost_with_the_session_repeats_nothing() {
     assert!(is_open(&world, ino(0)), "in the session that there is now");
     assert!(!is_open(&world, ino(1)) && !is_open(&world, ino(4)));
     // What is written to a file that is gone ends as it always does.
-    let report = WriteReport { end: 9, mtime: at(1000), ..WriteReport::NOTHING };
-    let written = FsRequest::ReportWrite { ino: ino(1), report, then: None, closes: true };
-    assert_eq!(world.err(written), FsError::Stale);
+    let late = Flush { written: written(9, at(1000)), ..empty_flush(ino(1), DataVersion(0)) };
+    assert_eq!(world.err(flush(late)), FsError::Stale);
     // What comes next is taken, once, and so is what another life of the mount does.
     for (which, text, ino) in [((7, 9), "next", ino(5)), ((8, 1), "anew", ino(6))] {
         let deeds = [create(dir, text, ino, false)];

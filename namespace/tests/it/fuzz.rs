@@ -6,13 +6,17 @@ use tokio::time::{Duration, Instant};
 use wire::frame::Frame;
 use wire::fuzz::Campaign;
 use wire::id::{
-    BootId, CallSeq, ChainEpoch, ChainId, DirCookie, Ino, LockHandle, LockOwner, MapEpoch, NodeId, SessionId,
+    BootId, CallSeq, ChainEpoch, ChainId, DataVersion, DirCookie, Ino, LockHandle, LockOwner, MapEpoch,
+    NodeId, SessionId,
 };
+use wire::layout::FileLayout;
 use wire::meta::*;
 use wire::net::{NetError, Role, Service};
 
 use crate::cluster::{Client, Cluster};
-use crate::harness::{name, new};
+use crate::harness::{
+    APPEND_ONLY, acquire, empty_flush, flush, name, new, release, set_flags, truncation, written,
+};
 
 /// Calls of a mount, about inodes that exist.
 fn of_a_mount(dir: Ino, file: Ino) -> Vec<FsRequest> {
@@ -25,13 +29,10 @@ fn of_a_mount(dir: Ino, file: Ino) -> Vec<FsRequest> {
         range: LockRange { start: 5, end: 900 },
         pid: 3,
     };
-    let report = WriteReport {
-        end: 5000,
-        mtime: Timestamp { secs: 5, nanos: 6 },
-        allocated_delta_bytes: 8192,
-        knew: Timestamp { secs: 7, nanos: 8 },
-    };
-    let changes = AttrChanges { mode: Some(0o755), uid: Some(1), size: Some(70), ..AttrChanges::default() };
+    let (at, grant) = (Timestamp { secs: 5, nanos: 6 }, DataVersion(0));
+    let empty = empty_flush(file, grant);
+    let store = |storage| flush(Flush { storage: Some(storage), ..empty.clone() });
+    let changes = AttrChanges { mode: Some(0o755), uid: Some(1), ..AttrChanges::default() };
     vec![
         FsRequest::Lookup { parent: dir, name: name("file") },
         FsRequest::LookupParent { ino: dir },
@@ -70,12 +71,20 @@ fn of_a_mount(dir: Ino, file: Ino) -> Vec<FsRequest> {
         },
         FsRequest::GetXattr { ino: file, name: b"user.a"[..].into() },
         FsRequest::ListXattr { ino: file },
-        FsRequest::GetCuts { ino: file },
-        FsRequest::NoteHole { ino: file, bytes: 5..9000, knew: Timestamp::default() },
+        set_flags(dir, APPEND_ONLY),
         FsRequest::StatFs,
-        FsRequest::Open { ino: file, access: Access::Write },
-        FsRequest::Close { ino: file, access: Access::Write },
-        FsRequest::ReportWrite { ino: file, report, then: None, closes: false },
+        FsRequest::Lease(LeaseRequest::Open { ino: file, access: Access::Write }),
+        FsRequest::Lease(LeaseRequest::Opens {
+            opened: vec![(file, Access::Read)],
+            closed: vec![(file, Access::Execute)],
+        }),
+        FsRequest::Lease(LeaseRequest::Read { ino: file }),
+        FsRequest::Lease(LeaseRequest::Glimpsed(vec![(7, written(5000, at))])),
+        acquire(file, WriteMode::Exclusive, Some(grant)),
+        flush(Flush { written: written(5000, at), then: truncation(70, at), ..empty.clone() }),
+        store(Storage::Inline("inline".into())),
+        store(Storage::Layout(FileLayout::default())),
+        release(file, grant),
         FsRequest::Lock(lock),
         FsRequest::TestLock(lock),
         FsRequest::ListLocks { ino: file },

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use namespace::machine::Machine;
 use namespace::machine::command::{Answer, Applied, Caller, Command, LogIndex, Op, Outcome};
+use namespace::machine::file_leases;
 use namespace::machine::looks::{look, path};
 use namespace::machine::txn::Fail;
 use namespace::store::Write;
 use namespace::verify::verify;
-use wire::id::{BootId, BrickId, CallSeq, ClusterId, Ino, NodeId, SessionId, StoreId};
+use wire::id::{BootId, BrickId, CallSeq, ClusterId, DataVersion, Ino, NodeId, SessionId, StoreId};
 use wire::meta::*;
 use wire::net::Endpoint;
 use wire::status::{FsError, Status};
@@ -35,6 +36,47 @@ pub fn registration(id: u32, boot: u64, endpoint: Endpoint) -> BrickRegistration
         node: NodeId([id as u8; 16]),
         host: "host".into(),
         endpoint,
+    }
+}
+
+pub fn acquire(ino: Ino, mode: WriteMode, resume: Option<DataVersion>) -> FsRequest {
+    FsRequest::Lease(LeaseRequest::Acquire { ino, mode, resume })
+}
+
+pub fn release(ino: Ino, grant: DataVersion) -> FsRequest {
+    FsRequest::Lease(LeaseRequest::Release(vec![(ino, grant)]))
+}
+
+pub fn flush(flush: Flush) -> FsRequest {
+    FsRequest::Lease(LeaseRequest::Flush(Box::new(flush)))
+}
+
+pub fn empty_flush(ino: Ino, grant: DataVersion) -> Flush {
+    Flush { ino, grant, storage: None, written: None, then: None, release: false }
+}
+
+/// Writes that allocate every byte up to `end`.
+pub fn written(end: u64, mtime: Timestamp) -> Option<Written> {
+    Some(Written { end, mtime, allocated_delta_bytes: end as i64 })
+}
+
+pub fn truncation(size: u64, at: Timestamp) -> Option<LateChanges> {
+    Some(LateChanges { changes: AttrChanges { size: Some(size), ..AttrChanges::default() }, at })
+}
+
+pub fn set_flags(ino: Ino, flags: FileFlags) -> FsRequest {
+    let value = Bytes::copy_from_slice(&flags.encode());
+    FsRequest::SetXattr { ino, name: FLAGS_XATTR.into(), value, mode: XattrMode::Any }
+}
+
+pub const IMMUTABLE: FileFlags = FileFlags { immutable: true, append_only: false };
+pub const APPEND_ONLY: FileFlags = FileFlags { immutable: false, append_only: true };
+
+#[track_caller]
+pub fn file_state(reply: Result<FsReply, Status>) -> FileState {
+    match reply {
+        Ok(FsReply::File(file)) => *file,
+        other => panic!("{other:?}"),
     }
 }
 
@@ -91,6 +133,17 @@ impl<S: Write> World<S> {
             Outcome::Session(session) => Ok(session),
             other => panic!("{other:?}"),
         }
+    }
+
+    pub fn as_session<T>(&mut self, session: SessionId, work: impl FnOnce(&mut Self) -> T) -> T {
+        let own = std::mem::replace(&mut self.session, session);
+        let done = work(self);
+        self.session = own;
+        done
+    }
+
+    pub fn evict(&mut self, session: SessionId) {
+        self.op(Op::EndSession { session, clean: false }).unwrap();
     }
 
     pub fn command(&mut self, request: FsRequest) -> Command {
@@ -151,11 +204,40 @@ impl<S: Write> World<S> {
 
     pub fn written_file(&mut self, parent: Ino, text: &str, end: u64) -> Ino {
         let ino = self.file(parent, text);
-        self.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
-        let mtime = Timestamp { secs: self.now, nanos: 5 };
-        let report = WriteReport { end, mtime, allocated_delta_bytes: end as i64, ..WriteReport::NOTHING };
-        self.fs(FsRequest::ReportWrite { ino, report, then: None, closes: true }).unwrap();
+        self.acquire(ino);
+        let written = written(end, Timestamp { secs: self.now, nanos: 5 });
+        self.flush(ino, |empty| Flush { written, release: true, ..empty });
         ino
+    }
+
+    pub fn lease(&self, ino: Ino) -> FileLease {
+        file_leases::get(&**self.machine.store(), ino).unwrap()
+    }
+
+    /// The grant under which the current session holds the write lease.
+    pub fn grant(&self, ino: Ino) -> Option<DataVersion> {
+        self.lease(ino).grants.get(&self.session).copied()
+    }
+
+    pub fn acquire(&mut self, ino: Ino) -> FileState {
+        file_state(self.fs(acquire(ino, WriteMode::Exclusive, None)))
+    }
+
+    pub fn acquire_shared(&mut self, ino: Ino) -> FileState {
+        file_state(self.fs(acquire(ino, WriteMode::Shared, None)))
+    }
+
+    /// Flushes under the session's grant. `fill` gets an empty flush.
+    pub fn try_flush(&mut self, ino: Ino, fill: impl FnOnce(Flush) -> Flush) -> Result<FsReply, Status> {
+        self.fs(flush(fill(empty_flush(ino, self.grant(ino).unwrap()))))
+    }
+
+    pub fn flush(&mut self, ino: Ino, fill: impl FnOnce(Flush) -> Flush) -> FileState {
+        file_state(self.try_flush(ino, fill))
+    }
+
+    pub fn release(&mut self, ino: Ino) {
+        assert_eq!(self.fs(release(ino, self.grant(ino).unwrap())), Ok(FsReply::Done));
     }
 
     pub fn rename(&mut self, from: (Ino, &str), to: (Ino, &str), mode: RenameMode) -> Result<(), Status> {
@@ -182,9 +264,14 @@ impl<S: Write> World<S> {
         self.fs(FsRequest::SetTrash { ino, rule }).map(|_| ())
     }
 
+    /// Truncates a file. A session that does not hold the write lease takes it for that time.
     pub fn set_size(&mut self, ino: Ino, size: u64) -> Attr {
-        let changes = AttrChanges { size: Some(size), ..AttrChanges::default() };
-        self.attr_of(FsRequest::SetAttr { ino, changes })
+        let release = self.grant(ino).is_none();
+        if release {
+            self.acquire(ino);
+        }
+        let then = truncation(size, self.at());
+        self.flush(ino, |empty| Flush { then, release, ..empty }).attr
     }
 
     pub fn set_xattr(&mut self, ino: Ino, text: &str, value: &[u8]) -> Result<(), Status> {

@@ -13,7 +13,7 @@ use wire::id::{DirCookie, Ino, JournalIndex};
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
-use crate::harness::{CLUSTER, ROOT, World, name, new};
+use crate::harness::{CLUSTER, ROOT, World, acquire, empty_flush, flush, name, new, truncation, written};
 use crate::store::MemStore;
 
 type Listing = BTreeMap<Name, Ino>;
@@ -66,19 +66,23 @@ struct Step {
 const NAMES: [&str; 4] = ["a", "b", "c", ".brickyard.watch"];
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let step = (0..14u8, 0..6usize, 0..6usize, 0..4usize, 0..4usize, any::<u8>())
+    let step = (0..15u8, 0..6usize, 0..6usize, 0..4usize, 0..4usize, any::<u8>())
         .prop_map(|(verb, dir, other, x, y, n)| Step { verb, dir, other, x, y, n });
     prop::collection::vec(step, 1..120)
 }
 
-fn request(step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsRequest {
+fn request(world: &World, step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsRequest {
     let (parent, other) = (dirs[step.dir % dirs.len()], dirs[step.other % dirs.len()]);
     let (x, y) = (name(NAMES[step.x]), name(NAMES[step.y]));
     let ino = inodes[usize::from(step.n) % inodes.len()];
+    let empty = empty_flush(ino, world.grant(ino).unwrap_or_default());
     let new = new(0o755);
     match step.verb {
         0 | 1 => FsRequest::Mkdir { parent, name: x, new },
-        2 => FsRequest::Create { parent, name: x, new, exclusive: step.n & 1 == 0, access: Access::Write },
+        2 => {
+            let access = if step.n & 1 == 0 { Access::Write } else { Access::Read };
+            FsRequest::Create { parent, name: x, new, exclusive: access == Access::Write, access }
+        }
         3 => FsRequest::Mknod { parent, name: x, new, kind: FileKind::Fifo, rdev: 0 },
         4 => FsRequest::Symlink { parent, name: x, target: "to".into(), new },
         5 => FsRequest::Link { ino, parent, name: x },
@@ -95,22 +99,18 @@ fn request(step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsRequest {
             let mode = modes[usize::from(step.n) % modes.len()];
             FsRequest::Rename { parent, name: x, new_parent: other, new_name: y, mode }
         }
+        11 if step.n & 1 == 0 => {
+            flush(Flush { then: truncation(u64::from(step.n), Timestamp::default()), ..empty })
+        }
         11 => {
-            let size = (step.n & 1 == 0).then_some(u64::from(step.n));
-            FsRequest::SetAttr {
-                ino,
-                changes: AttrChanges { mode: Some(0o700), size, ..AttrChanges::default() },
-            }
+            FsRequest::SetAttr { ino, changes: AttrChanges { mode: Some(0o700), ..AttrChanges::default() } }
         }
         12 => {
             let name = "user.a".into();
             FsRequest::SetXattr { ino, name, value: "x".into(), mode: XattrMode::Any }
         }
-        _ => {
-            let report =
-                WriteReport { end: u64::from(step.n), mtime: Timestamp::default(), ..WriteReport::NOTHING };
-            FsRequest::ReportWrite { ino, report, then: None, closes: false }
-        }
+        13 => acquire(ino, WriteMode::Exclusive, None),
+        _ => flush(Flush { written: written(u64::from(step.n), Timestamp::default()), ..empty }),
     }
 }
 
@@ -133,7 +133,7 @@ proptest! {
         let mut commands: Vec<Command> = Vec::new();
         let mut moments: Vec<(u64, BTreeMap<Ino, Listing>)> = Vec::new();
         for step in &steps {
-            let command = world.command(request(step, &dirs, &inodes));
+            let command = world.command(request(&world, step, &dirs, &inodes));
             commands.push(command.clone());
             let before = journal(&world);
             let answer = world.batch(vec![command]).answers.remove(0);
@@ -231,7 +231,7 @@ fn the_name_of_the_watch_is_not_made() {
             parent,
             name: watch.clone(),
             new: new(0),
-            exclusive: false,
+            exclusive: true,
             access: Access::Write,
         },
     ] {

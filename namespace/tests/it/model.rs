@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::meta::{FileKind, RenameMode};
+use wire::id::{DataVersion, SessionId};
+use wire::meta::{FileKind, RenameMode, WriteMode};
 use wire::status::FsError;
 
 #[derive(Debug, Clone)]
@@ -20,6 +21,32 @@ pub struct Node {
 pub struct Model {
     pub nodes: BTreeMap<u64, Node>,
     pub next: u64,
+}
+
+/// The write lease of a file.
+#[derive(Debug, Default)]
+pub struct Lease {
+    pub version: DataVersion,
+    pub mode: WriteMode,
+    pub holders: BTreeMap<SessionId, DataVersion>,
+    /// Grants that cannot be resumed.
+    pub superseded: BTreeSet<DataVersion>,
+}
+
+impl Lease {
+    /// The new grant, unless another holder conflicts with it.
+    pub fn grant(&mut self, session: SessionId, mode: WriteMode, resumes: bool) -> Option<DataVersion> {
+        let is_shared = mode == WriteMode::Shared;
+        if self.holders.keys().any(|holder| *holder != session) && !(is_shared && self.mode == mode) {
+            return None;
+        }
+        (self.version, self.mode) = (DataVersion(self.version.0 + 1), mode);
+        if is_shared || !resumes {
+            self.superseded.extend((0..self.version.0 + u64::from(is_shared)).map(DataVersion));
+        }
+        self.holders.insert(session, self.version);
+        Some(self.version)
+    }
 }
 
 type R<T> = Result<T, FsError>;

@@ -7,7 +7,7 @@ use wire::id::Ino;
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
-use crate::harness::{ROOT, World, name, new};
+use crate::harness::{ROOT, World, acquire, name, new, truncation};
 
 fn changes() -> AttrChanges {
     AttrChanges::default()
@@ -88,7 +88,7 @@ fn a_file_is_made_without_a_name() {
     assert_eq!(world.lookup(dir, "named").unwrap().ino, kept.ino);
     assert_eq!(world.paths(&[kept.ino, lost.ino]), ["/dir/named", "?"]);
     for ino in [kept.ino, lost.ino] {
-        world.fs(FsRequest::Close { ino, access: Access::Write }).unwrap();
+        world.release(ino);
     }
     let late = FsRequest::Link { ino: lost.ino, parent: dir, name: name("late") };
     assert_eq!(world.err(late), FsError::NotFound);
@@ -164,223 +164,6 @@ fn times_grow_strictly() {
     assert_eq!(world.err(FsRequest::SetAttr { ino: file, changes }), FsError::Invalid);
 }
 
-/// `cp -p`: the time set by hand outlives reports of writes before it, and not those after.
-#[test]
-fn late_reports_keep_the_time_set_by_hand() {
-    let mut world = World::new();
-    let file = world.file(ROOT, "f");
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
-    let written = Timestamp { secs: world.now, nanos: 500 };
-    let by_hand = Timestamp { secs: 17, nanos: 0 };
-    let changes = AttrChanges { mtime: Some(SetTime::To(by_hand)), ..changes() };
-    world.attr_of(FsRequest::SetAttr { ino: file, changes });
-    let report = WriteReport { end: 10, mtime: written, allocated_delta_bytes: 4096, ..WriteReport::NOTHING };
-    let attr = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: false });
-    assert_eq!((attr.mtime, attr.size, attr.allocated_bytes), (by_hand, 10, 4096));
-    world.now += 10;
-    let later = Timestamp { secs: world.now, nanos: 500 };
-    let report = WriteReport { end: 5, mtime: later, allocated_delta_bytes: 0, ..WriteReport::NOTHING };
-    let attr = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: false });
-    assert_eq!((attr.mtime, attr.size), (later, 10));
-    // More of the same moment: time moves as little as can be, so that others look again.
-    let again = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: false });
-    assert_eq!((again.mtime, again.size), (attr.mtime.next(), 10));
-    // And of a moment before it: somebody else's write was told first.
-    let report = WriteReport { mtime: written, ..report };
-    let earlier = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: false });
-    assert_eq!(earlier.mtime, again.mtime.next());
-    let report = WriteReport::NOTHING;
-    let nothing = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: true });
-    assert_eq!(nothing, earlier);
-    world.sound();
-}
-
-/// Who knew of the time that was set by hand has written after it, though its clock is behind. Whatever was written moves `ctime`.
-#[test]
-fn who_knew_the_time_set_by_hand_wrote_later() {
-    let mut world = World::new();
-    let file = world.file(ROOT, "f");
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
-    let by_hand = Timestamp { secs: 17, nanos: 0 };
-    let changes = AttrChanges { mtime: Some(SetTime::To(by_hand)), ..changes() };
-    let set = world.attr_of(FsRequest::SetAttr { ino: file, changes });
-    let mtime = Timestamp { secs: world.now - 50, nanos: 0 };
-    let told = |knew| {
-        let report = WriteReport { mtime, knew, ..WriteReport::NOTHING };
-        FsRequest::ReportWrite { ino: file, report, then: None, closes: false }
-    };
-    let before = world.attr_of(told(set.ctime.before()));
-    assert_eq!((before.mtime, before.ctime), (by_hand, set.ctime.next()));
-    let after = world.attr_of(told(set.ctime));
-    assert_eq!((after.mtime, after.ctime), (set.ctime.next(), before.ctime.next()));
-    world.sound();
-}
-
-/// A file is cut while another session writes to it that does not know: what that one reports counts as gone, until it has written
-/// knowing of the cut. Whoever writes alone never hears of it.
-#[test]
-fn who_wrote_during_a_cut_writes_again() {
-    let mut world = World::new();
-    let file = world.file(ROOT, "f");
-    let (one, two) = (world.session, world.open_session(2));
-    for session in [one, two] {
-        world.session = session;
-        world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
-    }
-    let mtime = Timestamp { secs: world.now, nanos: 500 };
-    let told = |end, knew: &Attr| {
-        let report = WriteReport { end, mtime, allocated_delta_bytes: 0, knew: knew.ctime };
-        FsRequest::ReportWrite { ino: file, report, then: None, closes: false }
-    };
-    let new = world.attr(file);
-    let before = world.attr_of(told(9000, &new));
-    world.session = one;
-    let size = AttrChanges { size: Some(4096), ..AttrChanges::default() };
-    let cut = world.attr_of(FsRequest::SetAttr { ino: file, changes: size });
-    world.session = two;
-    assert_eq!(world.attr_of(told(4096, &before)).size, 4096, "what lies before it is untouched");
-    for knew in [&before, &cut] {
-        // It was over at the earliest when this was first asked.
-        let answer = world.fs(told(9000, knew)).unwrap();
-        assert!(matches!(&answer, FsReply::BeenCut { attr, size: 4096 } if attr.size == 4096), "{answer:?}");
-    }
-    let FsReply::BeenCut { attr: known, .. } = world.fs(told(9000, &before)).unwrap() else {
-        panic!("told as new")
-    };
-    assert_eq!(world.attr_of(told(9000, &known)).size, 9000);
-    // Both close: who opens it next knows.
-    for session in [one, two] {
-        world.session = session;
-        world.fs(FsRequest::Close { ino: file, access: Access::Write }).unwrap();
-    }
-    world.session = one;
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
-    assert_eq!(world.attr_of(told(9001, &before)).size, 9001);
-    // It has cut it itself: what it writes knowing that is taken at once, what it wrote not knowing is not.
-    let size = AttrChanges { size: Some(10), ..AttrChanges::default() };
-    let own = world.attr_of(FsRequest::SetAttr { ino: file, changes: size });
-    assert_eq!(world.attr_of(told(20, &own)).size, 20);
-    assert!(matches!(world.fs(told(30, &known)), Ok(FsReply::BeenCut { .. })));
-    world.sound();
-}
-
-/// What was cut out of a file since it had a `ctime`.
-fn cut_since(world: &mut World, ino: Ino, ctime: Timestamp) -> Vec<(u64, u64)> {
-    let Ok(FsReply::Cuts { cuts, .. }) = world.fs(FsRequest::GetCuts { ino }) else { panic!("no cuts") };
-    cuts.since(ctime).map(|cut| (cut.bytes.start, cut.bytes.end)).collect()
-}
-
-/// They outlast its writers and its growth.
-#[test]
-fn past_cuts_are_kept_as_long_as_their_file() {
-    let mut world = World::new();
-    let ino = world.file(ROOT, "f");
-    world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
-    let times = [9000, 10, 9000, 5000, 9000].map(|size| world.set_size(ino, size).ctime);
-    world.fs(FsRequest::Close { ino, access: Access::Write }).unwrap();
-    let least = times.map(|ctime| cut_since(&mut world, ino, ctime).iter().map(|cut| cut.0).min());
-    assert_eq!(least, [Some(10), Some(5000), Some(5000), None, None]);
-    world.unlink(ROOT, "f").unwrap();
-    world.op(Op::Reclaim(vec![ino])).unwrap();
-    world.sound();
-}
-
-/// A hole takes nothing that was reported while it was being made, nor later, whatever its maker says of the time.
-#[test]
-fn a_hole_comes_after_what_was_reported_before_it_was_begun() {
-    let mut world = World::new();
-    let ino = world.file(ROOT, "f");
-    world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
-    let report = |world: &mut World| {
-        let report = WriteReport { end: 9000, ..WriteReport::NOTHING };
-        world.attr_of(FsRequest::ReportWrite { ino, report, then: None, closes: false }).ctime
-    };
-    let (before, meanwhile) = (report(&mut world), report(&mut world));
-    let hole = |bytes, knew| FsRequest::NoteHole { ino, bytes, knew };
-    world.fs(hole(10..20, before)).unwrap();
-    world.fs(hole(30..40, Timestamp { secs: i64::MAX, nanos: 0 })).unwrap();
-    let later = report(&mut world);
-    assert_eq!(cut_since(&mut world, ino, before), [(10, 20), (30, 40)]);
-    assert_eq!(cut_since(&mut world, ino, meanwhile), [(30, 40)]);
-    assert_eq!(cut_since(&mut world, ino, later), []);
-    for no_hole in [7..7, 7..u64::MAX] {
-        assert_eq!(world.fs(hole(no_hole, later)), Err(FsError::Invalid.into()));
-    }
-    world.sound();
-}
-
-/// A report is no change of its own: what it tells of was seen when it was written, and `ctime` says so. A file
-/// that was only closed does not look changed.
-#[test]
-fn a_report_tells_when_it_was_written() {
-    let mut world = World::new();
-    let file = world.file(ROOT, "f");
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
-    world.now += 100;
-    let written = Timestamp { secs: world.now - 40, nanos: 7 };
-    let report = WriteReport { end: 10, mtime: written, allocated_delta_bytes: 4096, ..WriteReport::NOTHING };
-    let attr = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: true });
-    assert_eq!((attr.mtime, attr.ctime), (written, written));
-    // Told after a change that came later, it is noticed, and moves time as little as can be.
-    let changes = AttrChanges { mode: Some(0o600), ..changes() };
-    let before = world.attr_of(FsRequest::SetAttr { ino: file, changes });
-    let report = WriteReport { end: 20, ..report };
-    let after = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: false });
-    assert_eq!(after.ctime, before.ctime.next());
-    world.sound();
-}
-
-/// Writes and the `setattr` after them, told in one call: the same as one after the other, at the time at which
-/// they were made.
-#[test]
-fn a_report_may_bring_the_setattr_after_it() {
-    let mut world = World::new();
-    let file = world.file(ROOT, "f");
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
-    world.now += 100;
-    let written = Timestamp { secs: world.now - 40, nanos: 7 };
-    let at = Timestamp { secs: world.now - 30, nanos: 8 };
-    let by_hand = Timestamp { secs: 17, nanos: 0 };
-    let report = WriteReport { end: 10, mtime: written, allocated_delta_bytes: 4096, ..WriteReport::NOTHING };
-    let changes = AttrChanges {
-        mode: Some(0o4711),
-        uid: Some(5),
-        mtime: Some(SetTime::To(by_hand)),
-        atime: Some(SetTime::Now),
-        ..changes()
-    };
-    let then = Some(LateChanges { changes, at });
-    let attr = world.attr_of(FsRequest::ReportWrite { ino: file, report, then, closes: true });
-    assert_eq!((attr.mode, attr.uid, attr.size, attr.allocated_bytes), (0o4711, 5, 10, 4096));
-    assert_eq!((attr.mtime, attr.atime, attr.ctime), (by_hand, at, at));
-    // It was a close, too, and a late report of the same writes does not undo the time set by hand.
-    let again = world.attr_of(FsRequest::ReportWrite { ino: file, report, then: None, closes: false });
-    assert_eq!(again.mtime, by_hand);
-    // A cut among them takes what was written before it.
-    let size = AttrChanges { size: Some(3), ..AttrChanges::default() };
-    let report = WriteReport { end: 5000, ..report };
-    let then = Some(LateChanges { changes: size, at: Timestamp { secs: world.now, nanos: 0 } });
-    let attr = world.attr_of(FsRequest::ReportWrite { ino: file, report, then, closes: false });
-    assert_eq!((attr.size, attr.mtime), (3, attr.ctime));
-    // Nothing written, only attributes: they are a change of their own.
-    let then = Some(LateChanges { changes: AttrChanges { mode: Some(0o600), ..AttrChanges::default() }, at });
-    let report = WriteReport::NOTHING;
-    let last = world.attr_of(FsRequest::ReportWrite { ino: file, report, then, closes: false });
-    assert_eq!((last.mode, last.mtime, last.ctime), (0o600, attr.mtime, attr.ctime.next()));
-    // What makes no sense is refused whole.
-    let bad = Timestamp { secs: 0, nanos: 1_000_000_000 };
-    let changes = AttrChanges { mtime: Some(SetTime::To(bad)), ..AttrChanges::default() };
-    let request = FsRequest::ReportWrite {
-        ino: file,
-        report: WriteReport { end: 77, mtime: at, allocated_delta_bytes: 0, ..WriteReport::NOTHING },
-        then: Some(LateChanges { changes, at }),
-        closes: false,
-    };
-    assert_eq!(world.err(request), FsError::Invalid);
-    assert_eq!(world.attr(file), last);
-    world.sound();
-}
-
 /// A set-group-id directory gives its group to all, and the bit to directories.
 #[test]
 fn set_group_id_directories_pass_it_on() {
@@ -428,12 +211,10 @@ fn refusals_have_their_reason() {
         }),
         FsError::Invalid
     );
-    let size = |size| AttrChanges { size: Some(size), ..AttrChanges::default() };
-    assert_eq!(world.err(FsRequest::SetAttr { ino: dir, changes: size(0) }), FsError::IsDirectory);
-    assert_eq!(
-        world.err(FsRequest::SetAttr { ino: file, changes: size(MAX_FILE_BYTES + 1) }),
-        FsError::TooLarge
-    );
+    assert_eq!(world.err(acquire(dir, WriteMode::Exclusive, None)), FsError::IsDirectory);
+    world.acquire(file);
+    let then = truncation(MAX_FILE_BYTES + 1, world.at());
+    assert_eq!(world.try_flush(file, |empty| Flush { then, ..empty }), Err(FsError::TooLarge.into()));
     let long = Bytes::from(vec![b'x'; MAX_SYMLINK_BYTES + 1]);
     assert_eq!(
         world.err(FsRequest::Symlink { parent: ROOT, name: n(), target: long, new: new(0) }),

@@ -7,15 +7,15 @@ use bytes::Bytes;
 use namespace::machine::command::{Answer, Command, Op, Outcome};
 use namespace::machine::txn::load;
 use namespace::store::db::Db;
-use namespace::store::records::{Cut, Inode};
+use namespace::store::records::Inode;
 use namespace::store::{Write, keys};
 use proptest::prelude::*;
-use wire::id::{CallSeq, Ino, SessionId};
+use wire::id::{CallSeq, DataVersion, Ino, SessionId};
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
-use crate::harness::{World, name, new};
-use crate::model::Model;
+use crate::harness::{World, acquire, empty_flush, flush, name, new, release};
+use crate::model::{Lease, Model};
 
 /// Raw material of one step; what it means depends on what there is then.
 #[derive(Debug, Clone, Copy)]
@@ -29,22 +29,29 @@ struct Step {
 }
 
 fn steps(most: usize) -> impl Strategy<Value = Vec<Step>> {
-    let step = (0u8..32, any::<u16>(), any::<u16>(), 0u8..5, 0u8..5, any::<u32>())
+    let step = (0u8..38, any::<u16>(), any::<u16>(), 0u8..5, 0u8..5, any::<u32>())
         .prop_map(|(verb, a, b, x, y, n)| Step { verb, a, b, x, y, n });
     prop::collection::vec(step, 1..most)
 }
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// Who writes to what, by session.
-type Writers = BTreeSet<(u64, SessionId)>;
+/// The part of an answer that the model predicts.
+#[derive(Debug, PartialEq)]
+enum Expected {
+    Done,
+    /// The state of a file, with this data version.
+    File(DataVersion),
+    Superseded,
+    Failed(Status),
+}
 
 struct Run<S: Write> {
     world: World<S>,
     model: Model,
-    writers: Writers,
+    leases: BTreeMap<u64, Lease>,
     sessions: [SessionId; 2],
-    batch: Vec<(Command, Result<(), FsError>)>,
+    batch: Vec<(Command, Expected)>,
     /// Calls answered, to be made again.
     past: Vec<(Command, Answer)>,
     freed: BTreeSet<u64>,
@@ -57,7 +64,7 @@ impl<S: Write> Run<S> {
         Self {
             world,
             model: Model::new(),
-            writers: Writers::new(),
+            leases: BTreeMap::new(),
             sessions,
             batch: Vec::new(),
             past: Vec::new(),
@@ -81,6 +88,14 @@ impl<S: Write> Run<S> {
 
     /// Queues a verb, with what the model says must come of it.
     fn push(&mut self, which: usize, request: FsRequest, expected: Result<(), FsError>) {
+        self.expect(
+            which,
+            request,
+            expected.map_or_else(|error| Expected::Failed(error.into()), |()| Expected::Done),
+        );
+    }
+
+    fn expect(&mut self, which: usize, request: FsRequest, expected: Expected) {
         self.world.session = self.sessions[which];
         let command = self.world.command(request);
         self.batch.push((command, expected));
@@ -157,17 +172,17 @@ impl<S: Write> Run<S> {
             }
             23 | 24 => self.xattr(who, ino, x, step),
             25 | 26 => self.set_attr(who, ino, step),
-            27 => self.open(who, ino),
-            28 => self.close(who, step),
-            29 => self.finish_session(step),
-            30 => self.reclaim(),
+            27..=30 => self.acquire(who, step),
+            31..=34 => self.flush_or_release(step),
+            35 => self.finish_session(step),
+            36 => self.reclaim(),
             _ => self.again(step),
         }
     }
 
     fn create(&mut self, who: usize, parent: u64, x: &str, step: Step) {
-        let exclusive = step.n & 2 != 0;
         let access = if step.n & 4 != 0 { Access::Write } else { Access::Read };
+        let exclusive = step.n & 2 != 0 || access == Access::Write;
         let found = self.model.entry(parent, x);
         let expected = match found {
             Ok(Some(ino)) => match self.model.nodes[&ino].kind {
@@ -179,7 +194,7 @@ impl<S: Write> Run<S> {
             _ => self.model.make(parent, x, FileKind::File, 0o600),
         };
         if let (Ok(ino), Access::Write) = (expected, access) {
-            self.writers.insert((ino, self.sessions[who]));
+            self.leases.entry(ino).or_default().holders.insert(self.sessions[who], DataVersion(0));
         }
         let request =
             FsRequest::Create { parent: Ino(parent), name: name(x), new: new(0o600), exclusive, access };
@@ -216,89 +231,64 @@ impl<S: Write> Run<S> {
     }
 
     fn set_attr(&mut self, who: usize, ino: u64, step: Step) {
-        let size = (step.n & 1 != 0).then_some(u64::from(step.n >> 8));
         let mode = (step.n & 2 != 0).then_some((step.n >> 4) as u16 & 0o7777);
-        let expected = match self.model.nodes.get_mut(&ino) {
-            None => Err(FsError::Stale),
-            Some(node) => match (size, node.kind) {
-                (Some(_), FileKind::Directory) => Err(FsError::IsDirectory),
-                (Some(_), kind) if kind != FileKind::File => Err(FsError::Invalid),
-                _ => {
-                    node.size = size.unwrap_or(node.size);
-                    node.mode = mode.unwrap_or(node.mode);
-                    Ok(())
-                }
-            },
-        };
-        let changes = AttrChanges { size, mode, ..AttrChanges::default() };
+        let node = self.model.nodes.get_mut(&ino).ok_or(FsError::Stale);
+        let expected = node.map(|node| node.mode = mode.unwrap_or(node.mode));
+        let changes = AttrChanges { mode, ..AttrChanges::default() };
         self.push(who, FsRequest::SetAttr { ino: Ino(ino), changes }, expected);
     }
 
-    fn open(&mut self, who: usize, ino: u64) {
+    fn acquire(&mut self, who: usize, step: Step) {
+        // Half of the requests go to files that have had a holder, so that they conflict.
+        let leased = self.leases.keys().nth(usize::from(step.a) % (2 * self.leases.len() + 1));
+        let ino = leased.copied().unwrap_or_else(|| self.any_inode(step.b));
+        let mode = if step.x < 2 { WriteMode::Shared } else { WriteMode::Exclusive };
+        let resume = (step.y == 0).then_some(DataVersion(u64::from(step.n >> 8) % 3));
         let expected = match self.model.nodes.get(&ino).map(|n| n.kind) {
-            None => Err(FsError::Stale),
-            Some(FileKind::File) => Ok(()),
-            Some(FileKind::Directory) => Err(FsError::IsDirectory),
-            Some(_) => Err(FsError::Invalid),
+            None => Expected::Failed(FsError::Stale.into()),
+            Some(FileKind::File) => {
+                let lease = self.leases.entry(ino).or_default();
+                if resume.is_some_and(|grant| lease.superseded.contains(&grant) || grant > lease.version) {
+                    Expected::Superseded
+                } else {
+                    let granted = lease.grant(self.sessions[who], mode, resume.is_some());
+                    granted.map_or(Expected::Failed(Status::Busy), Expected::File)
+                }
+            }
+            Some(FileKind::Directory) => Expected::Failed(FsError::IsDirectory.into()),
+            Some(_) => Expected::Failed(FsError::Invalid.into()),
         };
-        if expected.is_ok() {
-            self.writers.insert((ino, self.sessions[who]));
-        }
-        self.push(who, FsRequest::Open { ino: Ino(ino), access: Access::Write }, expected);
+        self.expect(who, acquire(Ino(ino), mode, resume), expected);
     }
 
-    fn close(&mut self, who: usize, step: Step) {
-        let mine: Vec<_> = self.writers.iter().filter(|(_, s)| *s == self.sessions[who]).copied().collect();
-        if mine.is_empty() {
-            return;
+    fn flush_or_release(&mut self, step: Step) {
+        let who = (step.n & 1) as usize;
+        let (session, pick) = (self.sessions[who], usize::from(step.a) % self.leases.len().max(1));
+        let Some((&ino, lease)) = self.leases.iter_mut().nth(pick) else { return };
+        let held = lease.holders.get(&session).copied();
+        let grant = held.filter(|_| step.n & 14 != 0).unwrap_or(DataVersion(u64::from(step.y)));
+        if step.verb == 31 {
+            lease.holders.retain(|holder, held| (*holder, *held) != (session, grant));
+            return self.push(who, release(Ino(ino), grant), Ok(()));
         }
-        let (ino, session) = mine[usize::from(step.a) % mine.len()];
-        let mtime = Timestamp { secs: self.world.now, nanos: 9 };
-        let end = self.reported_end(
-            who,
-            ino,
-            WriteReport { end: u64::from(step.n % 100_000), mtime, ..WriteReport::NOTHING },
-        );
-        self.writers.remove(&(ino, session));
-        let node = self.model.nodes.get_mut(&ino).unwrap();
-        node.size = node.size.max(end);
-        let allocated_delta_bytes = i64::from(step.n % 9000) - 1000;
-        let report = WriteReport { end, mtime, allocated_delta_bytes, ..WriteReport::NOTHING };
-        let then = (step.x == 0).then(|| {
-            let changes = AttrChanges {
-                mode: Some(step.b & 0o7777),
-                size: (step.y == 0).then_some(u64::from(step.n % 50_000)),
-                ..AttrChanges::default()
-            };
-            node.mode = step.b & 0o7777;
-            node.size = changes.size.unwrap_or(node.size);
-            LateChanges { changes, at: mtime }
-        });
-        self.push(who, FsRequest::ReportWrite { ino: Ino(ino), report, then, closes: true }, Ok(()));
-    }
-
-    /// How far it may be reported at once. Where the other session has cut the file meanwhile, the first report only says so; and it goes on
-    /// saying so while bricks are at it.
-    fn reported_end(&mut self, who: usize, ino: u64, report: WriteReport) -> u64 {
-        self.flush();
-        let cut = |random: &Self| {
-            let store = &**random.world.machine.store();
-            let cut = load::<Cut>(store, &keys::cut(Ino(ino))).unwrap()?;
-            let is_own = cut.by == random.sessions[who];
-            Some(cut).filter(|cut| report.end > cut.size && cut.over.is_none() && !is_own)
+        let (end, mtime) = (u64::from(step.n % 100_000), Timestamp { secs: self.world.now, nanos: 9 });
+        let written = Some(Written { end, mtime, allocated_delta_bytes: i64::from(step.n % 9000) - 1000 });
+        let mode = (step.x == 0).then_some(step.b & 0o7777);
+        let size = (step.y < 2).then_some(u64::from(step.n % 50_000));
+        let changes = AttrChanges { mode, size, ..AttrChanges::default() };
+        let then = (changes != AttrChanges::default()).then_some(LateChanges { changes, at: mtime });
+        let release = step.n & 16 != 0;
+        let expected = if held != Some(grant) {
+            Expected::Superseded
+        } else if size.is_some() && lease.mode == WriteMode::Shared {
+            Expected::Failed(Status::Malformed)
+        } else {
+            let node = self.model.nodes.get_mut(&ino).unwrap();
+            (node.size, node.mode) = (size.unwrap_or(node.size.max(end)), mode.unwrap_or(node.mode));
+            lease.holders.retain(|holder, _| !release || *holder != session);
+            Expected::File(lease.version)
         };
-        if cut(self).is_none() {
-            return report.end;
-        }
-        let before = self.model.nodes[&ino].size;
-        self.push(who, FsRequest::ReportWrite { ino: Ino(ino), report, then: None, closes: true }, Ok(()));
-        self.flush();
-        let answer = &self.past.last().unwrap().1;
-        assert!(
-            matches!(answer, Ok(Outcome::Fs(FsReply::BeenCut { attr, .. })) if attr.size == before),
-            "{answer:?}"
-        );
-        cut(self).map_or(report.end, |cut| cut.size)
+        self.expect(who, flush(Flush { written, then, release, ..empty_flush(Ino(ino), grant) }), expected);
     }
 
     fn finish_session(&mut self, step: Step) {
@@ -306,7 +296,7 @@ impl<S: Write> Run<S> {
         let which = usize::from(step.a % 2);
         let session = self.sessions[which];
         self.world.op(Op::EndSession { session, clean: step.n & 1 == 0 }).unwrap();
-        self.writers.retain(|(_, s)| *s != session);
+        self.leases.values_mut().for_each(|lease| lease.holders.retain(|holder, _| *holder != session));
         self.past.retain(|(c, _)| c.who.unwrap().session != session);
         self.sessions[which] = self.world.open_session(which as u8 + 1);
         assert!(self.sessions[which] > session);
@@ -318,7 +308,8 @@ impl<S: Write> Run<S> {
             self.model.nodes.keys().filter(|i| self.model.is_removed(**i)).copied().collect();
         self.world.op(Op::Reclaim(gone.iter().copied().map(Ino).collect())).unwrap();
         for ino in gone {
-            if !self.writers.iter().any(|(i, _)| *i == ino) {
+            if self.leases.get(&ino).is_none_or(|lease| lease.holders.is_empty()) {
+                self.leases.remove(&ino);
                 self.model.nodes.remove(&ino);
                 self.freed.insert(ino);
             }
@@ -346,9 +337,17 @@ impl<S: Write> Run<S> {
         }
         let applied = self.world.batch(commands.clone());
         for ((command, expected), answer) in commands.into_iter().zip(expected).zip(applied.answers) {
-            let got = answer.clone().map(|_| ());
-            assert_eq!(got, expected.map_err(Status::Fs), "{:?}", command.op);
-            self.past.push((command, answer));
+            let got = match &answer {
+                Ok(Outcome::Fs(FsReply::File(file))) => Expected::File(file.versions.data),
+                Ok(Outcome::Fs(FsReply::Superseded)) => Expected::Superseded,
+                Ok(_) => Expected::Done,
+                Err(status) => Expected::Failed(*status),
+            };
+            assert_eq!(got, expected, "{:?}", command.op);
+            // The namespace does not store `Busy`, so a retry may succeed.
+            if got != Expected::Failed(Status::Busy) {
+                self.past.push((command, answer));
+            }
         }
     }
 
@@ -371,6 +370,9 @@ impl<S: Write> Run<S> {
                 assert_eq!(inode.parent.0, self.model.parent(*ino));
             }
             found.insert(*ino, inode);
+        }
+        for (ino, lease) in &self.leases {
+            assert_eq!(self.world.lease(Ino(*ino)).grants, lease.holders, "inode {ino}");
         }
         for ino in &self.freed {
             assert!(load::<Inode>(store, &keys::inode(Ino(*ino))).unwrap().is_none());

@@ -115,7 +115,7 @@ fn tree() -> (World, Tree) {
     let deep = world.written_file(sub, "deep", 300);
     world.set_xattr(deep, "user.a", b"1").unwrap();
     let written = world.written_file(ROOT, "written", 9000);
-    world.fs(FsRequest::Open { ino: written, access: Access::Write }).unwrap();
+    world.acquire(written);
     world.lock_of(written);
     (world, Tree { dir, sub, file, deep, written })
 }

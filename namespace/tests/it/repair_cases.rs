@@ -339,10 +339,10 @@ pub const HELD: &[Case] = &[
         paths_are_as_before,
     ),
     (
-        "past cuts of no file",
-        |world, _| world.spoil(keys::past_cuts(Ino(9999)), &PastCuts::default()),
-        "past cuts of inode 9999",
-        "are gone",
+        "a lease record of no file",
+        |world, _| world.spoil(keys::file_lease(Ino(9999)), &FileLease::default()),
+        "a lease record of inode 9999",
+        "is gone",
         paths_are_as_before,
     ),
 ];

@@ -13,38 +13,35 @@ use wire::meta::*;
 use wire::net::Role;
 
 use crate::cluster::{Client, Cluster, FakeBrick, LONG, until};
-use crate::service_helpers::gone;
+use crate::harness::file_state;
+use crate::service_helpers::{gone, open};
 
-/// Invariant 3 of the room: a shrink is answered when the bricks have done it; growing, opening and looking
-/// wait for it too; a dead brick is not waited for.
+/// A truncation and the next grant are answered when the live bricks have truncated their chunks. `stat` does not wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_is_answered_when_it_is_done() {
     let cluster = Cluster::new(2, |_| {}).await;
-    let client = Arc::new(cluster.client(1).await);
+    let (client, next) = (Arc::new(cluster.client(1).await), Arc::new(cluster.client(2).await));
     let file = client.file("f", 10_000).await;
     cluster.bricks[1].gate.send_replace(false);
-    let spawn = |size| {
+    let shrink = tokio::spawn({
         let client = client.clone();
-        tokio::spawn(async move { client.set_size(file, size).await })
-    };
-    let shrink = spawn(10);
+        async move { client.set_size(file, 10).await }
+    });
     until("one brick has cut", async || (!cluster.cut_by(file, 10).is_empty()).then_some(())).await;
-    let grow = spawn(500);
-    let opener = {
-        let client = client.clone();
-        tokio::spawn(async move { client.attr(FsRequest::Open { ino: file, access: Access::Write }).await })
-    };
-    let looker = {
-        let client = client.clone();
-        tokio::spawn(async move { client.attr(FsRequest::GetAttr { ino: file }).await })
-    };
-    until("the cut is recorded", async || (cluster.status().await.trims == 1).then_some(())).await;
-    assert!(!shrink.is_finished() && !grow.is_finished() && !opener.is_finished() && !looker.is_finished());
+    assert_eq!(next.attr(FsRequest::GetAttr { ino: file }).await.unwrap().size, 10);
+    let grow = tokio::spawn({
+        let next = next.clone();
+        async move { next.set_size(file, 500).await }
+    });
+    until("the next writer holds the lease", async || {
+        let state = file_state(client.fs(open(file, Access::Read)).await);
+        state.others_write.then_some(())
+    })
+    .await;
+    assert!(!shrink.is_finished() && !grow.is_finished());
     cluster.bricks[1].gate.send_replace(true);
     assert_eq!(shrink.await.unwrap().unwrap().size, 10);
-    assert_eq!(looker.await.unwrap().unwrap().size, 10);
     assert_eq!(grow.await.unwrap().unwrap().size, 500);
-    assert!(opener.await.unwrap().is_ok());
     assert_eq!(cluster.cut_by(file, 10).len(), 2);
     // A brick that neither answers nor beats is waited for until it counts as dead.
     cluster.bricks[1].gate.send_replace(false);
@@ -349,7 +346,6 @@ async fn syncs_among_steady_cuts(cluster: &Cluster, event: impl Future<Output = 
     for node in 10..26 {
         let client = cluster.client(node).await;
         let ino = client.file(&node.to_string(), 1 << 20).await;
-        client.attr(FsRequest::Open { ino, access: Access::Write }).await.unwrap();
         cutters.spawn(async move {
             for size in (0..1 << 20).rev() {
                 client.set_size(ino, size).await.unwrap();

@@ -11,7 +11,7 @@ use wire::timing::RELEASED_WITHIN;
 
 use crate::cluster::{Client, Cluster, LONG, until};
 
-fn whole_file(ino: Ino) -> LockWish {
+pub fn whole_file(ino: Ino) -> LockWish {
     LockWish {
         ino,
         kind: LockKind::Flock,

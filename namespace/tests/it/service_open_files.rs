@@ -7,7 +7,8 @@ use wire::meta::*;
 use wire::status::{FsError, Status};
 
 use crate::cluster::{Cluster, until};
-use crate::service_helpers::{exists, gone};
+use crate::harness::{ROOT, file_state, name, new, release};
+use crate::service_helpers::{CREATORS_GRANT, close, exists, gone, open};
 
 /// Invariant 2 of the room.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -16,17 +17,17 @@ async fn unlinked_files_live_while_open() {
     let (one, two) = (cluster.client(1).await, cluster.client(2).await);
     let kept = one.file("kept", 100).await;
     let other = one.file("other", 100).await;
-    two.fs(FsRequest::Open { ino: kept, access: Access::Read }).await.unwrap();
+    two.fs(open(kept, Access::Read)).await.unwrap();
     one.unlink("kept").await;
     one.unlink("other").await;
     gone(&one, other).await;
     assert_eq!(one.attr(FsRequest::GetAttr { ino: kept }).await.unwrap().nlink, 0);
     assert_eq!(cluster.status().await.orphans, 1);
-    two.fs(FsRequest::Close { ino: kept, access: Access::Read }).await.unwrap();
+    two.fs(close(kept, Access::Read)).await.unwrap();
     gone(&one, kept).await;
     until("chunks are cut", async || (cluster.cut_by(kept, 0).len() == 2).then_some(())).await;
     until("nothing is owed", async || (cluster.status().await.trims == 0).then_some(())).await;
-    assert_eq!(two.fs(FsRequest::Open { ino: kept, access: Access::Read }).await, Err(FsError::Stale.into()));
+    assert_eq!(two.fs(open(kept, Access::Read)).await, Err(FsError::Stale.into()));
     // A session that ends lets go of what it had.
     let held = two.create("held", Access::Read).await;
     one.unlink("held").await;
@@ -41,24 +42,16 @@ async fn unlinked_files_live_while_open() {
 async fn a_late_close_frees_no_file() {
     let cluster = Cluster::new(0, |_| {}).await;
     let one = cluster.client(1).await;
-    let (ino, other) = (one.create("kept", Access::Read).await, one.create("other", Access::Write).await);
-    let closes = [
-        (one.next(), FsRequest::Close { ino, access: Access::Read }),
-        (one.next(), FsRequest::CloseAll(vec![(ino, Access::Read), (other, Access::Write)])),
-    ];
-    let close = async || {
-        for (seq, request) in &closes {
-            one.fs_as(*seq, request.clone()).await.unwrap();
-        }
-    };
-    close().await;
-    one.fs(FsRequest::Open { ino, access: Access::Read }).await.unwrap();
-    close().await;
+    let (ino, other) = (one.create("kept", Access::Read).await, one.file("other", 0).await);
+    let seq = one.next();
+    one.fs_as(seq, close(ino, Access::Read)).await.unwrap();
+    one.fs(open(ino, Access::Read)).await.unwrap();
+    one.fs_as(seq, close(ino, Access::Read)).await.unwrap();
     one.unlink("kept").await;
     one.unlink("other").await;
     gone(&one, other).await;
     assert!(exists(&one, ino).await);
-    one.fs(FsRequest::Close { ino, access: Access::Read }).await.unwrap();
+    one.fs(close(ino, Access::Read)).await.unwrap();
     gone(&one, ino).await;
 }
 
@@ -81,7 +74,7 @@ async fn open_files_survive_a_restart() {
     assert!(!two.renew(Some(Vec::new())).await.unwrap());
     gone(&one, other).await;
     assert!(exists(&one, kept).await);
-    one.fs(FsRequest::Close { ino: kept, access: Access::Read }).await.unwrap();
+    one.fs(close(kept, Access::Read)).await.unwrap();
     gone(&one, kept).await;
     cluster.sound().await;
 }
@@ -111,4 +104,60 @@ async fn removed_files_do_not_wait_for_the_silent() {
     })
     .await;
     assert_eq!(silent.renew(None).await, Ok(true));
+}
+
+/// A lease outlives `close`, so the leader has to recall it before it frees the file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unlinked_file_is_recalled_from_its_holder_and_freed() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let (holder, other) = (cluster.client(1).await, cluster.client(2).await);
+    let ino = holder.file("f", 100).await;
+    let grant = holder.acquire(ino).await.versions.data;
+    other.unlink("f").await;
+    assert_eq!(holder.until_recalled(ino, grant).await, RecalledFor::Reader);
+    assert!(exists(&holder, ino).await);
+    holder.fs(release(ino, grant)).await.unwrap();
+    gone(&other, ino).await;
+    until("the chunks are freed", async || (cluster.cut_by(ino, 0).len() == 2).then_some(())).await;
+    cluster.sound().await;
+}
+
+/// Only the write lease keeps a created file until its client reports the open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reported_open_outlives_the_creators_lease() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let client = cluster.client(1).await;
+    let named = client.create("named", Access::Write).await;
+    let unnamed = client.attr(FsRequest::CreateUnnamed { parent: ROOT, new: new(0o600) }).await.unwrap().ino;
+    for ino in [named, unnamed] {
+        let (opened, closed) = (vec![(ino, Access::Write)], Vec::new());
+        client.fs(FsRequest::Lease(LeaseRequest::Opens { opened, closed })).await.unwrap();
+        client.fs(release(ino, CREATORS_GRANT)).await.unwrap();
+    }
+    client.unlink("named").await;
+    let later = client.file("later", 0).await;
+    client.unlink("later").await;
+    gone(&client, later).await;
+    assert!(exists(&client, named).await && exists(&client, unnamed).await);
+    client.acquire(unnamed).await;
+    let link = FsRequest::Link { ino: unnamed, parent: ROOT, name: name("linked") };
+    assert_eq!(client.attr(link).await.unwrap().nlink, 1);
+    client.fs(close(named, Access::Write)).await.unwrap();
+    gone(&client, named).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_open_does_not_keep_the_file() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let (runner, writer) = (cluster.client(1).await, cluster.client(2).await);
+    let (refused, read) = (runner.file("refused", 9).await, runner.file("read", 9).await);
+    file_state(writer.fs(open(read, Access::Read)).await);
+    for (text, ino) in [("read", read), ("refused", refused)] {
+        file_state(runner.fs(open(ino, Access::Execute)).await);
+        assert_eq!(writer.fs(open(ino, Access::Write)).await, Err(FsError::TextBusy.into()));
+        runner.fs(close(ino, Access::Execute)).await.unwrap();
+        runner.unlink(text).await;
+    }
+    gone(&runner, refused).await;
+    assert!(exists(&runner, read).await, "an earlier open of the same session still counts");
 }

@@ -54,7 +54,7 @@ async fn a_silent_session_expires() {
     .await;
     let silent = cluster.client(1).await;
     let written = silent.file("written", 100).await;
-    silent.fs(FsRequest::Open { ino: written, access: Access::Write }).await.unwrap();
+    silent.acquire(written).await;
     let before = cluster.map().await.epoch;
     let waited = cluster.ask(ClusterRequest::GetMap { after: before, wait_ms: 20_000 }).await.unwrap();
     let ClusterReply::Map(map) = waited else { panic!("{waited:?}") };

@@ -17,7 +17,8 @@ use wire::net::Role;
 use wire::status::{FsError, Status};
 
 use crate::cluster::{Client, Cluster, until};
-use crate::harness::{ROOT, World, name, new};
+use crate::harness::{ROOT, World, name, new, written};
+use crate::service_helpers::CREATORS_GRANT;
 
 const DAY_S: i64 = 86_400;
 
@@ -148,7 +149,7 @@ fn what_is_passing_is_freed() {
     let (lock, log, empty) =
         (world.file(ROOT, "lock"), world.written_file(ROOT, "log", 5), world.file(ROOT, "empty"));
     for ino in [lock, log] {
-        world.fs(FsRequest::Open { ino, access: Access::Write }).unwrap();
+        world.acquire(ino);
     }
     world.now += 60;
     for text in ["lock", "log", "empty"] {
@@ -156,12 +157,12 @@ fn what_is_passing_is_freed() {
     }
     assert!(world.is_free(lock) && !world.is_free(log) && !world.is_free(empty));
     // Who has it open goes on with it.
-    let report = WriteReport { end: 900, mtime: world.at(), ..WriteReport::NOTHING };
-    world.fs(FsRequest::ReportWrite { ino: log, report, then: None, closes: true }).unwrap();
+    let written = written(900, world.at());
+    world.flush(log, |empty| Flush { written, release: true, ..empty });
     assert_eq!((world.attr(log).size, world.path(log)), (900, "/.trash/1970-01-01/log".into()));
     let unnamed = world.attr_of(FsRequest::CreateUnnamed { parent: ROOT, new: new(0o600) }).ino;
     world.now += 60;
-    world.fs(FsRequest::Close { ino: unnamed, access: Access::Write }).unwrap();
+    world.release(unnamed);
     assert!(world.is_free(unnamed));
     world.sound();
 }
@@ -479,12 +480,12 @@ fn place(world: &World, ino: Ino) -> Ino {
 }
 
 impl Client {
-    async fn mkdir(&self, parent: Ino, text: &str) -> Ino {
+    pub async fn mkdir(&self, parent: Ino, text: &str) -> Ino {
         self.attr(FsRequest::Mkdir { parent, name: name(text), new: new(0o755) }).await.unwrap().ino
     }
 
     /// What a path stands for, from the root.
-    async fn find(&self, path: &str) -> Option<Ino> {
+    pub async fn find(&self, path: &str) -> Option<Ino> {
         let mut at = Ino::ROOT;
         for part in path.split('/') {
             at = match self.attr(FsRequest::Lookup { parent: at, name: name(part) }).await {
@@ -497,20 +498,14 @@ impl Client {
     }
 
     /// Makes files in a directory and removes them.
-    async fn remove_files(&self, parent: Ino, count: usize, bytes: u64) {
+    pub async fn remove_files(&self, parent: Ino, count: usize, bytes: u64) {
         for number in 0..count {
             let name = name(&format!("file{number}"));
             let access = Access::Write;
             let create =
                 FsRequest::Create { parent, name: name.clone(), new: new(0o644), exclusive: true, access };
             let ino = self.attr(create).await.unwrap().ino;
-            let report = WriteReport {
-                end: bytes,
-                mtime: Timestamp::now(),
-                allocated_delta_bytes: bytes as i64,
-                ..WriteReport::NOTHING
-            };
-            self.fs(FsRequest::ReportWrite { ino, report, then: None, closes: true }).await.unwrap();
+            self.write_and_release(ino, CREATORS_GRANT, bytes).await;
             self.fs(FsRequest::Unlink { parent, name }).await.unwrap();
         }
     }

@@ -41,12 +41,9 @@ impl World {
     fn write(&mut self, ino: Ino, blocks: i64) -> bool {
         let mtime = Timestamp { secs: self.now, nanos: 5 };
         let allocated_delta_bytes = blocks * BLOCK as i64;
-        let report = WriteReport { end: 1, mtime, allocated_delta_bytes, ..WriteReport::NOTHING };
-        match self.fs(FsRequest::ReportWrite { ino, report, then: None, closes: false }) {
-            Ok(FsReply::Attr(_)) => true,
-            Ok(FsReply::Full(_)) => false,
-            other => panic!("{other:?}"),
-        }
+        let written = Some(Written { end: 1, mtime, allocated_delta_bytes });
+        self.acquire(ino);
+        !self.flush(ino, |empty| Flush { written, release: true, ..empty }).is_full
     }
 }
 
@@ -114,7 +111,7 @@ fn a_limit_stops_what_makes_more() {
     let file = world.written_file(ann, "file", 2 * BLOCK);
     world.written_file(other, "large", 5 * BLOCK);
     world.limit(QuotaOf::Dir(home), Some(4 * BLOCK), Some(4));
-    world.fs(FsRequest::Open { ino: file, access: Access::Write }).unwrap();
+    assert!(!world.acquire(file).is_full);
     assert!(world.write(file, 1));
     let refused = Err(wire::status::Status::Fs(FsError::QuotaExceeded));
     assert_eq!(world.rename((other, "large"), (ann, "large"), RenameMode::Replace), refused);
@@ -122,7 +119,7 @@ fn a_limit_stops_what_makes_more() {
     assert!(!world.write(file, 3));
     assert_eq!(world.held(home), (6, 1, 1));
     assert_eq!(world.make(ann, "new"), Err(FsError::QuotaExceeded));
-    assert!(matches!(world.fs(FsRequest::Open { ino: file, access: Access::Write }), Ok(FsReply::Full(_))));
+    assert!(world.acquire(file).is_full);
     // Within the same limit all may be moved, and out of it.
     world.rename((ann, "file"), (home, "file"), RenameMode::Replace).unwrap();
     let elsewhere = world.written_file(other, "small", 0);
@@ -181,6 +178,20 @@ fn users_have_limits() {
     assert_eq!(world.err(FsRequest::SetQuota { of: QuotaOf::User(0), limits }), FsError::Invalid);
     world.reopen();
     assert_eq!(world.quota(user).limits, Limits { bytes: None, files: Some(3) });
+    world.sound();
+}
+
+#[test]
+fn a_holder_learns_that_the_owners_quota_is_used_up() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "file");
+    world.limit(QuotaOf::User(10), Some(2 * BLOCK), None);
+    assert!(world.write(file, 1));
+    assert!(!world.write(file, 4), "the flush succeeds over the limit");
+    assert_eq!(world.quota(QuotaOf::User(10)).usage.bytes, 5 * BLOCK);
+    assert!(world.acquire(file).is_full);
+    world.set_size(file, 0);
+    assert!(!world.flush(file, |empty| empty).is_full);
     world.sound();
 }
 
