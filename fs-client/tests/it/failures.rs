@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use brickyard_fs_client::{ClientConfig, Error, FallocateMode, OpenOptions};
 use rustix::io::Errno;
 use wire::brick::BrickRequest;
-use wire::chunk::DEFAULT_CHUNK_BYTES;
-use wire::id::{BrickId, Ino, NodeId};
+use wire::id::BrickId;
 use wire::map::MemberState;
-use wire::meta::{AttrChanges, Name};
 use wire::status::{FsError, Status};
 
-use crate::cluster::{Cluster, FakeBrick, Fault, pattern, read_write, until};
+use crate::bricks::Fault;
+use crate::cluster::{Cluster, pattern, read_write, until};
+use crate::holds::is_flush;
 
 fn is_change(request: &BrickRequest) -> bool {
     matches!(request, BrickRequest::Change { .. })
@@ -60,7 +60,7 @@ async fn a_used_up_quota_stops_who_writes_more() {
     let client = cluster.client().await;
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let mut data = pattern(1, 100_000);
-    cluster.namespace.most_bytes.store(50_000, Ordering::SeqCst);
+    cluster.namespace.inner.lock().unwrap().quota_bytes = Some(50_000);
     client.write_at(&file, 0, &data).await.unwrap();
     client.fsync(&file).await.unwrap();
     let refused = |result: Result<(), Error>| result.unwrap_err().errno() == Errno::DQUOT;
@@ -76,7 +76,7 @@ async fn a_used_up_quota_stops_who_writes_more() {
     }
     client.write_at(&file, 0, &data).await.unwrap();
     client.setattr(file.ino(), size(100_000)).await.unwrap();
-    cluster.namespace.most_bytes.store(u64::MAX, Ordering::SeqCst);
+    cluster.namespace.inner.lock().unwrap().quota_bytes = None;
     client.write_at(&file, 100_000, b"more").await.unwrap();
     data.extend_from_slice(b"more");
     client.fsync(&file).await.unwrap();
@@ -252,72 +252,16 @@ async fn an_end_waits_for_who_gets_on() {
     }
 }
 
-/// What a restarted brick lost is sent again before fsync returns.
-#[tokio::test(flavor = "multi_thread")]
-async fn data_lost_by_a_restarted_brick_is_sent_again() {
-    let cluster = Cluster::start().await;
-    let client = cluster.client().await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let mut data = pattern(1, 3 << 20);
-    client.write_at(&file, 0, &data).await.unwrap();
-    client.flush(&file).await.unwrap();
-    // Overwritten after the restart of one: the old bytes must not come back.
-    cluster.world.restart(BrickId(0));
-    client.write_at(&file, 500_000, &[9; 50_000]).await.unwrap();
-    data[500_000..550_000].fill(9);
-    cluster.world.restart_all();
-    client.fsync(&file).await.unwrap();
-    assert!(client.metrics().resends > 0);
-    let attr = cluster.namespace.attr_of(file.ino());
-    assert_eq!(attr.size, 3 << 20);
-    assert!(cluster.world.durable_file(file.ino(), &attr.layout, attr.size) == data);
-    assert!(client.read_at(&file, 0, 4 << 20).await.unwrap() == data);
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// A file is cut while data of it that restarted bricks have lost is sent again: what was cut stays away.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_is_sent_again_does_not_come_back_after_a_cut() {
-    let cluster = Cluster::start().await;
-    let client = Arc::new(cluster.client().await);
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let ino = file.ino();
-    let sized = move |size| AttrChanges { size: Some(size), ..AttrChanges::default() };
-    client.write_at(&file, 0, &pattern(1, 300_000)).await.unwrap();
-    client.flush(&file).await.unwrap();
-    let held = cluster.namespace.held_cuts.write().await;
-    let cut = tokio::spawn({
-        let client = client.clone();
-        async move { client.setattr(ino, sized(100)).await }
-    });
-    until("the cut to be asked for", || cluster.namespace.cuts_under_way.load(Ordering::SeqCst) == 1).await;
-    cluster.world.fault(|_, request| is_change(request).then_some(Fault::Slow(Duration::from_millis(200))));
-    let commits = cluster.world.commits.load(Ordering::SeqCst);
-    cluster.world.restart_all();
-    until("the loss to be found", || cluster.world.commits.load(Ordering::SeqCst) > commits).await;
-    drop(held);
-    cut.await.unwrap().unwrap();
-    client.setattr(ino, sized(300_000)).await.unwrap();
-    client.fsync(&file).await.unwrap();
-    cluster.world.heal();
-    let read = client.read_at(&file, 0, 300_000).await.unwrap();
-    assert!(read[..100] == pattern(1, 300_000)[..100], "what was not cut is gone");
-    assert!(read[100..].iter().all(|byte| *byte == 0), "what was cut is back");
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
 /// The size is being told to the namespace when fsync is called: it returns when that is done, and not before.
 #[tokio::test(flavor = "multi_thread")]
 async fn fsync_waits_for_a_report_under_way() {
     let cluster = Cluster::start().await;
     let client = Arc::new(cluster.client().await);
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let held = cluster.namespace.held_cuts.write().await;
+    let held = cluster.namespace.hold_requests(is_flush);
     client.write_at(&file, 0, &pattern(1, 300_000)).await.unwrap();
     // Nobody asked for it: it is told when it is old enough.
-    until("a report", || cluster.namespace.reports_under_way.load(Ordering::SeqCst) > 0).await;
+    held.until_caught().await;
     let (syncing, synced) = (client.clone(), file.clone());
     let mut sync = tokio::spawn(async move { syncing.fsync(&synced).await });
     let early = tokio::time::timeout(Duration::from_millis(500), &mut sync).await;
@@ -327,214 +271,6 @@ async fn fsync_waits_for_a_report_under_way() {
     assert_eq!(cluster.namespace.size_of(file.ino()), 300_000);
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
-}
-
-/// All bricks have restarted, and what they had in memory is not sent again yet: whoever wrote it reads it all the same, and
-/// finds it when looking for data.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_restarted_bricks_have_lost_is_read() {
-    let cluster = Cluster::start().await;
-    let client = cluster.client().await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let old = pattern(1, 300_000);
-    client.write_at(&file, 0, &old).await.unwrap();
-    client.fsync(&file).await.unwrap();
-    let mut new = pattern(2, 300_000);
-    client.write_at(&file, 0, &new).await.unwrap();
-    client.write_at(&file, 170 * 4096, &new).await.unwrap();
-    client.flush(&file).await.unwrap();
-    // Commits tell nothing: what was lost is not found by them.
-    cluster.world.refuse_commits();
-    cluster.world.restart_all();
-    let newest = cluster.world.map.borrow().epoch;
-    until("the map to be known", || client.map().epoch >= newest).await;
-    assert_eq!(client.seek_data(&file, 400_000).await.unwrap(), 170 * 4096);
-    let read = client.read_at(&file, 0, 300_000).await.unwrap();
-    assert!(read == new, "older bytes, or none");
-    // Newer ones are not hidden by what is sent again.
-    client.write_at(&file, 1000, b"newest").await.unwrap();
-    new[1000..1006].copy_from_slice(b"newest");
-    assert!(client.read_at(&file, 0, 300_000).await.unwrap() == new);
-    cluster.world.heal();
-    client.fsync(&file).await.unwrap();
-    let layout = client.getattr(file.ino()).await.unwrap().layout;
-    assert!(cluster.world.durable_file(file.ino(), &layout, 300_000) == new);
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// Bricks have lost what this machine wrote, and somebody else writes over it while it is sent again: who reads that here waits for the
-/// bricks, and sees what they have.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_read_waits_for_what_is_sent_again() {
-    let cluster = Cluster::start().await;
-    let config = ClientConfig { attempt_timeout: Duration::from_secs(10), ..cluster.config() };
-    let (client, other) = (cluster.client_with(config).await, cluster.client().await);
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let mut model = pattern(1, 100_000);
-    client.write_at(&file, 0, &model).await.unwrap();
-    client.flush(&file).await.unwrap();
-    let is_again = |request: &BrickRequest| matches!(request, BrickRequest::Change { again: Some(_), .. });
-    cluster.world.fault(move |_, r| is_again(r).then_some(Fault::Slow(Duration::from_secs(1))));
-    cluster.world.restart_all();
-    until("it to be sent again", || client.metrics().resends > 0).await;
-    let theirs = other.open(file.ino(), read_write()).await.unwrap();
-    other.write_at(&theirs, 50, b"newer").await.unwrap();
-    other.flush(&theirs).await.unwrap();
-    model[50..55].copy_from_slice(b"newer");
-    let read = client.read_at(&file, 0, 100_000).await.unwrap();
-    assert!(read == model, "not what the bricks have");
-    client.fsync(&file).await.unwrap();
-    assert!(other.read_at(&theirs, 0, 100_000).await.unwrap() == model);
-    other.release(theirs).await.unwrap();
-    client.release(file).await.unwrap();
-    other.shutdown().await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// A hole in what was told long ago makes no file longer that somebody else has cut since, though other writes of this machine are yet to be
-/// told.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_hole_in_what_was_told_makes_no_file_longer() {
-    let cluster = Cluster::start().await;
-    let config = ClientConfig { flush_age: Duration::from_secs(3600), ..cluster.config() };
-    let (client, other) = (cluster.client_with(config).await, cluster.client().await);
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    client.write_at(&file, 0, &pattern(1, 300_000)).await.unwrap();
-    // Another write comes while that is being told: the end of the first stays noted.
-    let held = cluster.namespace.held_cuts.write().await;
-    let syncing = tokio::spawn({
-        let (client, file) = (client.clone(), file.clone());
-        async move { client.fsync(&file).await }
-    });
-    until("a report", || cluster.namespace.reports_under_way.load(Ordering::SeqCst) > 0).await;
-    client.write_at(&file, 0, b"more").await.unwrap();
-    drop(held);
-    syncing.await.unwrap().unwrap();
-    let cut = AttrChanges { size: Some(100), ..AttrChanges::default() };
-    other.setattr(file.ino(), cut).await.unwrap();
-    client.fallocate(&file, FallocateMode::PunchHole, 200_000, 50_000).await.unwrap();
-    client.fsync(&file).await.unwrap();
-    assert_eq!(cluster.namespace.size_of(file.ino()), 100);
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-    other.shutdown().await.unwrap();
-}
-
-/// Another machine cuts the file while this one writes behind the cut, knowing nothing of it: what fsync acknowledges is there. What was
-/// told before stays cut.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_others_cut_meanwhile_is_written_again() {
-    let cluster = Cluster::start().await;
-    // Nothing is told before it is asked for.
-    let config = ClientConfig { flush_age: Duration::from_secs(3600), ..cluster.config() };
-    let client = cluster.client_with(config).await;
-    let other = cluster.client().await;
-    let file = client.create_path(b"f", 0o600, OpenOptions { direct: true, ..read_write() }).await.unwrap();
-    let ino = file.ino();
-    let mut model = pattern(1, 300_000);
-    client.write_at(&file, 0, &model).await.unwrap();
-    client.fsync(&file).await.unwrap();
-    client.write_at(&file, 400_000, &pattern(2, 1000)).await.unwrap();
-    client.flush(&file).await.unwrap();
-    let pieces = [(50, 3), (250_000, 4), (500_000, 5)];
-    for (at, seed) in pieces {
-        client.write_at(&file, at, &pattern(seed, 1000)).await.unwrap();
-    }
-    other.setattr(ino, AttrChanges { size: Some(100), ..AttrChanges::default() }).await.unwrap();
-    client.write_at(&file, 600_000, &pattern(6, 1000)).await.unwrap();
-    client.fsync(&file).await.unwrap();
-
-    model.truncate(100);
-    for (at, seed) in pieces.into_iter().chain([(600_000, 6)]) {
-        model.resize(model.len().max(at as usize + 1000), 0);
-        model[at as usize..at as usize + 1000].copy_from_slice(&pattern(seed, 1000));
-    }
-    assert_eq!(cluster.namespace.size_of(ino), 601_000);
-    let layout = other.getattr(ino).await.unwrap().layout;
-    assert!(cluster.world.durable_file(ino, &layout, 601_000) == model, "acknowledged by fsync, and gone");
-    assert!(client.read_at(&file, 0, 700_000).await.unwrap() == model);
-    // It knows now, and is not told again.
-    let reports = cluster.namespace.reports_under_way.load(Ordering::SeqCst);
-    client.write_at(&file, 700_000, &pattern(7, 1000)).await.unwrap();
-    client.fsync(&file).await.unwrap();
-    assert_eq!(cluster.namespace.reports_under_way.load(Ordering::SeqCst), reports + 1);
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-    other.shutdown().await.unwrap();
-}
-
-/// A file gets longer without anything being written there, after others have cut it and before this client was told: it is as long as was asked
-/// for.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cut_elsewhere_takes_no_length_that_was_asked_for_later() {
-    let cluster = Cluster::start().await;
-    let (client, other) = (cluster.client().await, cluster.client().await);
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let ino = file.ino();
-    client.write_at(&file, 0, &pattern(1, 300_000)).await.unwrap();
-    client.fsync(&file).await.unwrap();
-    for mode in [FallocateMode::Allocate { keep_size: false }, FallocateMode::ZeroRange { keep_size: false }]
-    {
-        other.setattr(ino, AttrChanges { size: Some(100), ..AttrChanges::default() }).await.unwrap();
-        client.fallocate(&file, mode, 50, 5000).await.unwrap();
-        assert_eq!(cluster.namespace.size_of(ino), 5050, "{mode:?}");
-    }
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-    other.shutdown().await.unwrap();
-}
-
-/// What was reported and is not durable is sent again when bricks lose it, also if the session has ended in between.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_was_told_before_a_session_ended_is_still_kept() {
-    let cluster = Cluster::start().await;
-    let config = ClientConfig { flush_age: Duration::from_secs(3600), ..cluster.config() };
-    let client = cluster.client_with(config).await;
-    let file = client.create_path(b"f", 0o600, OpenOptions { direct: true, ..read_write() }).await.unwrap();
-    let ino = file.ino();
-    let model = pattern(1, 200_000);
-    client.write_at(&file, 0, &model[..100_000]).await.unwrap();
-    client.flush(&file).await.unwrap();
-    client.write_at(&file, 100_000, &model[100_000..]).await.unwrap();
-    cluster.namespace.expire_sessions();
-    client.flush(&file).await.unwrap();
-    assert_eq!(client.metrics().sessions, 2);
-    cluster.world.restart_all();
-    client.fsync(&file).await.unwrap();
-    let layout = client.getattr(ino).await.unwrap().layout;
-    assert!(cluster.world.durable_file(ino, &layout, 200_000) == model, "acknowledged by fsync, and gone");
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// Nothing could be committed for so long that bricks, which have restarted, can't tell any more what was written since. It is sent again
-/// if nobody else has written, as after all servers were down.
-#[tokio::test(start_paused = true)]
-async fn what_is_sent_again_too_late_undoes_nothing() {
-    for another_writes in [false, true] {
-        let cluster = Cluster::start().await;
-        let client = cluster.client().await;
-        let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-        cluster.world.refuse_commits();
-        client.write_at(&file, 0, b"old").await.unwrap();
-        client.flush(&file).await.unwrap();
-        cluster.namespace.deaf.store(u64::MAX, Ordering::SeqCst);
-        tokio::time::sleep(wire::brick::AGAIN_WITHIN).await;
-        cluster.namespace.deaf.store(0, Ordering::SeqCst);
-        if another_writes {
-            let other =
-                cluster.client_with(ClientConfig { client: NodeId([6; 16]), ..cluster.config() }).await;
-            let same = other.open(file.ino(), read_write()).await.unwrap();
-            other.write_at(&same, 0, b"new").await.unwrap();
-            other.release(same).await.unwrap();
-        }
-        cluster.world.restart_all();
-        cluster.world.heal();
-        let synced = client.fsync(&file).await.map_err(|error| error.errno());
-        let expected = if another_writes { (Err(Errno::IO), 0) } else { (Ok(()), 1) };
-        assert_eq!((synced, client.metrics().resends), expected);
-    }
 }
 
 /// An error that turns up when the kernel gives a handle back, which nobody listens to, is told to who opens the file next.
@@ -552,116 +288,6 @@ async fn an_error_after_the_last_close_is_told_to_the_next() {
     assert_eq!(client.fsync(&next).await.unwrap_err().errno(), Errno::NOSPC);
     client.fsync(&next).await.unwrap();
     client.release(next).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// A truncation ends in an error and comes all the same, later, when the program has written behind it and was told that this is durable.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cut_that_comes_late_takes_nothing_that_is_durable() {
-    let cluster = Cluster::start().await;
-    let config = ClientConfig { deadline: Duration::from_secs(2), ..cluster.config() };
-    let client = cluster.client_with(config).await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let ino = file.ino();
-    let mut model = pattern(1, 300_000);
-    client.write_at(&file, 0, &model).await.unwrap();
-    client.fsync(&file).await.unwrap();
-
-    let held = cluster.namespace.held_cuts.write().await;
-    let size = AttrChanges { size: Some(100), ..AttrChanges::default() };
-    assert_eq!(client.setattr(ino, size).await.unwrap_err().errno(), Errno::IO);
-    client.write_at(&file, 200_000, b"new").await.unwrap();
-    assert_eq!(client.fsync(&file).await.unwrap_err().errno(), Errno::IO, "durable, though it may be cut");
-    drop(held);
-    until("the cut", || cluster.namespace.size_of(ino) == 100).await;
-    client.fsync(&file).await.unwrap();
-
-    model.truncate(100);
-    model.resize(200_000, 0);
-    model.extend(b"new");
-    let layout = client.getattr(ino).await.unwrap().layout;
-    assert!(cluster.world.durable_file(ino, &layout, 200_003) == model);
-    assert!(client.read_at(&file, 0, 300_000).await.unwrap() == model);
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// A hole is made where restarted bricks have lost what was there: it is not sent again.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_is_sent_again_does_not_fill_a_hole() {
-    let cluster = Cluster::start().await;
-    let client = cluster.client().await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let data = pattern(1, 300_000);
-    client.write_at(&file, 0, &data).await.unwrap();
-    client.flush(&file).await.unwrap();
-    cluster.world.refuse_commits();
-    cluster.world.restart_all();
-    client.fallocate(&file, FallocateMode::PunchHole, 100_000, 100_000).await.unwrap();
-    cluster.world.heal();
-    client.fsync(&file).await.unwrap();
-    assert!(client.metrics().resends > 0, "nothing was to be sent again");
-    let read = client.read_at(&file, 0, 300_000).await.unwrap();
-    assert!(
-        read[..100_000] == data[..100_000] && read[200_000..] == data[200_000..],
-        "what is beside the hole is gone"
-    );
-    assert!(read[100_000..200_000].iter().all(|byte| *byte == 0), "the hole is filled");
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// A hole that can't be made leaves what fsync has to see to.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_hole_that_fails_forgets_nothing() {
-    let cluster = Cluster::start().await;
-    let config = ClientConfig { deadline: Duration::from_secs(3), ..cluster.config() };
-    let client = cluster.client_with(config).await;
-    let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let data = pattern(1, 300_000);
-    client.write_at(&file, 0, &data).await.unwrap();
-    client.flush(&file).await.unwrap();
-    // A short hole is made without asking which chunks there are.
-    let long = 70 * u64::from(DEFAULT_CHUNK_BYTES);
-    client.fallocate(&file, FallocateMode::Allocate { keep_size: false }, 0, long).await.unwrap();
-    cluster.world.fault(|_, request| {
-        let commits = matches!(request, BrickRequest::Commit);
-        let lists = matches!(request, BrickRequest::ListFile { .. } | BrickRequest::Extents { .. });
-        (commits || lists).then_some(Fault::Refuse(Status::Busy))
-    });
-    assert!(client.fallocate(&file, FallocateMode::PunchHole, 100_000, long).await.is_err());
-    cluster.world.restart_all();
-    cluster.world.heal();
-    client.fsync(&file).await.unwrap();
-    let layout = cluster.namespace.attr_of(file.ino()).layout;
-    assert!(cluster.world.durable_file(file.ino(), &layout, 300_000) == data, "fsync said yes");
-    client.release(file).await.unwrap();
-    client.shutdown().await.unwrap();
-}
-
-/// A closed file's unstable data is sent again by itself when the map tells of a restart, and
-/// not if the file was deleted meanwhile.
-#[tokio::test(flavor = "multi_thread")]
-async fn restarts_are_noticed_without_fsync() {
-    let cluster = Cluster::start().await;
-    let client = cluster.client().await;
-    let data = pattern(1, 100_000);
-    let kept = client.create_path(b"kept", 0o600, read_write()).await.unwrap();
-    let gone = client.create_path(b"gone", 0o600, read_write()).await.unwrap();
-    let (kept_ino, gone_ino) = (kept.ino(), gone.ino());
-    for file in [kept, gone] {
-        client.write_at(&file, 0, &data).await.unwrap();
-        client.release(file).await.unwrap();
-    }
-    client.unlink(Ino::ROOT, Name::new(&b"gone"[..]).unwrap()).await.unwrap();
-    cluster.world.restart_all();
-    let layout = cluster.namespace.attr_of(kept_ino).layout;
-    // First: what is on its way again does not count as uncommitted.
-    let is_durable = || cluster.world.durable_alike(kept_ino, &layout, 100_000).as_ref() == Ok(&data);
-    until("all members to have committed it", is_durable).await;
-    until("nothing unstable to be left", || client.metrics().uncommitted_bytes_now == 0).await;
-    let revived = |brick: &FakeBrick| brick.memory.keys().any(|key| key.ino == gone_ino);
-    assert!(!cluster.world.bricks.lock().unwrap().values().any(revived));
     client.shutdown().await.unwrap();
 }
 
@@ -818,32 +444,6 @@ async fn map_changes_are_followed() {
     client.release(reader).await.unwrap();
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
-}
-
-/// A brick restarts, and the rounds of several `fsync` and of the background race to send again what it lost: none returns before that is durable.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn fsync_waits_for_what_another_round_sends_again() {
-    let cluster = Cluster::start().await;
-    let client = cluster.client_with(ClientConfig { kept_bytes: 0, ..cluster.config() }).await;
-    let file = std::sync::Arc::new(client.create_path(b"file", 0o644, read_write()).await.unwrap());
-    for round in 0..1500 {
-        let data = pattern(round, 100);
-        client.write_at(&file, 0, &data).await.unwrap();
-        client.flush(&file).await.unwrap();
-        cluster.world.restart(BrickId(round as u32 % 3));
-        let layout = cluster.namespace.attr_of(file.ino()).layout;
-        let mut syncs = tokio::task::JoinSet::new();
-        for _ in 0..4 {
-            let (client, file, world) = (client.clone(), file.clone(), cluster.world.clone());
-            syncs.spawn(async move {
-                client.fsync(&file).await.unwrap();
-                world.durable_alike(file.ino(), &layout, 100)
-            });
-        }
-        for durable in syncs.join_all().await {
-            assert_eq!(durable, Ok(data.clone()), "round {round}");
-        }
-    }
 }
 
 /// That there is no room counts once a brick lives.

@@ -9,15 +9,14 @@ use tokio::task::JoinSet;
 use wire::brick::BrickRequest;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    Access, AttrChanges, FileKind, FsRequest, Name, NewInode, RenameMode, SetTime, Timestamp, XattrMode,
+    Access, AttrChanges, FileKind, FsRequest, NewInode, RenameMode, SetTime, Timestamp, XattrMode,
 };
 use wire::status::{FsError, Status};
 
-use crate::cluster::{Cluster, Fault, pattern, read_write, until};
-
-fn name(text: &str) -> Name {
-    Name::new(text.as_bytes().to_vec()).unwrap()
-}
+use crate::bricks::Fault;
+use crate::cluster::{Cluster, pattern, read_write, until};
+use crate::holds::{as_flush, is_opens, is_release, is_stat};
+use crate::operations::{content, create, name};
 
 const NEW: NewInode = NewInode { mode: 0o644, umask: 0, uid: 3, gid: 4 };
 
@@ -67,41 +66,61 @@ async fn names_come_and_go() {
     client.shutdown().await.unwrap();
 }
 
-/// The namespace hears of the first handle of each kind and of the last one's end.
+/// A file is open at the namespace until its last handle is closed.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_namespace_knows_what_is_open() {
+async fn a_file_is_open_until_its_last_handle_is_closed() {
     let cluster = Cluster::start().await;
-    let client = cluster.client().await;
-    let first = client.create_path(b"f", 0o600, read_write()).await.unwrap();
+    let (client, namespace) = (cluster.client().await, &cluster.namespace);
+    let first = create(&client, "f").await;
     let ino = first.ino();
     let second = client.open(ino, read_write()).await.unwrap();
     let reader = client.open(ino, OpenOptions::read_only()).await.unwrap();
-    assert!(cluster.namespace.is_open(ino, Access::Write) && cluster.namespace.is_open(ino, Access::Read));
     client.write_at(&first, 0, b"hello").await.unwrap();
-    client.release(first).await.unwrap();
-    assert!(cluster.namespace.is_open(ino, Access::Write));
-    client.release(second).await.unwrap();
-    assert!(!cluster.namespace.is_open(ino, Access::Write) && cluster.namespace.is_open(ino, Access::Read));
-    assert_eq!(cluster.namespace.size_of(ino), 5);
-    client.release(reader).await.unwrap();
-    assert!(!cluster.namespace.is_open(ino, Access::Read));
-    // Creating what exists opens it, too, also right after it was closed here.
-    for _ in 0..20 {
-        let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-        assert!(cluster.namespace.is_open(ino, Access::Write));
+    for file in [first, second, reader] {
+        assert!(namespace.is_open(ino));
         client.release(file).await.unwrap();
     }
-    // A namespace that forgot is told.
+    assert!(!namespace.is_open(ino));
+    assert_eq!(namespace.size_of(ino), 5);
+    // A create opens an existing file, also right after its close.
+    for _ in 0..20 {
+        let file = create(&client, "f").await;
+        assert!(namespace.is_open(ino));
+        client.release(file).await.unwrap();
+    }
+    // A new leader asks for the open files.
     let file = client.open(ino, read_write()).await.unwrap();
-    cluster.namespace.tell_open.store(1, Ordering::SeqCst);
-    until("open inodes to be told", || *cluster.namespace.told.lock().unwrap() == [(ino, Access::Write)])
-        .await;
+    namespace.tell_open.store(1, Ordering::SeqCst);
+    until("the list of open files", || *namespace.told.lock().unwrap() == [(ino, Access::Read)]).await;
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
 }
 
-/// What a mount closes at about the same time costs a call or two, and is closed when it says so. One that is gone keeps the others
-/// from nothing.
+/// The client reports an open late, but before it releases the file's lease or unlinks the file.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_namespace_knows_what_is_open() {
+    for unlinks_itself in [false, true] {
+        let cluster = Cluster::start().await;
+        let closes_every = Duration::from_secs(3600);
+        let client = cluster.client_with(ClientConfig { closes_every, ..cluster.patient_config() }).await;
+        let other = cluster.client().await;
+        let file = create(&client, "f").await;
+        client.write_at(&file, 0, b"hello").await.unwrap();
+        assert!(!cluster.namespace.is_open(file.ino()), "the open is reported too early for this test");
+        if !unlinks_itself {
+            assert_eq!(content(&other, file.ino()).await, b"hello");
+        }
+        let unlinker = if unlinks_itself { &client } else { &other };
+        unlinker.unlink(Ino::ROOT, name("f")).await.unwrap();
+        assert!(cluster.namespace.is_open(file.ino()));
+        assert_eq!(client.read_at(&file, 0, 100).await.unwrap(), "hello");
+        client.release(file).await.unwrap();
+        client.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
+}
+
+/// A mount reports closes and releases in batches. A deleted file in a batch does not affect the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn closes_at_one_moment_are_one_call() {
     let cluster = Cluster::start().await;
@@ -117,7 +136,8 @@ async fn closes_at_one_moment_are_one_call() {
         }
         let gone = with_one_gone.then(|| files[0].ino());
         gone.into_iter().for_each(|ino| cluster.namespace.forget(ino));
-        let before = client.metrics().meta_calls;
+        let notices = || cluster.namespace.count(|request| is_opens(request) || is_release(request));
+        let before = notices();
         let mut closing = JoinSet::new();
         for file in files {
             let (client, ino) = (client.clone(), file.ino());
@@ -125,13 +145,11 @@ async fn closes_at_one_moment_are_one_call() {
         }
         for (ino, closed) in closing.join_all().await {
             assert!(closed.is_ok() || gone == Some(ino), "{closed:?}");
-            assert!(
-                !cluster.namespace.is_open(ino, Access::Write)
-                    && !cluster.namespace.is_open(ino, Access::Read)
-            );
+            let is_in_use = || cluster.namespace.is_open(ino) || cluster.namespace.is_leased(ino);
+            until("the close and the release", || !is_in_use()).await;
         }
-        let calls = client.metrics().meta_calls - before;
-        assert!(with_one_gone || calls < 10, "{calls} calls for 40 handles");
+        let calls = notices() - before;
+        assert!(calls < 10, "{calls} calls for 40 handles");
     }
     client.shutdown().await.unwrap();
 }
@@ -220,10 +238,7 @@ async fn attributes_of_a_written_file_are_told_with_its_writes() {
     client.release(file).await.unwrap();
     let told = log();
     assert!(
-        matches!(
-            told.as_slice(),
-            [FsRequest::Create { .. }, FsRequest::ReportWrite { then: Some(_), closes: true, .. }]
-        ),
+        matches!(&told[..], [FsRequest::Create { .. }, last] if as_flush(last).is_some_and(|flush| flush.then.is_some())),
         "{told:?}"
     );
     let attr = cluster.namespace.attr_of(ino);
@@ -234,10 +249,7 @@ async fn attributes_of_a_written_file_are_told_with_its_writes() {
     let file = client.open(ino, read_write()).await.unwrap();
     client.setattr_behind(ino, owner).await.unwrap();
     let told = log();
-    assert!(
-        matches!(told[2..], [FsRequest::SetAttr { .. }, FsRequest::Open { .. }, FsRequest::SetAttr { .. }]),
-        "{told:?}"
-    );
+    assert!(matches!(told[2..], [FsRequest::SetAttr { .. }, FsRequest::SetAttr { .. }]), "{told:?}");
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
 }
@@ -310,14 +322,14 @@ async fn an_old_answer_does_not_hide_a_report() {
         let file = client.create_path(entry.as_bytes(), 0o600, read_write()).await.unwrap();
         let ino = file.ino();
         client.write_at(&file, 0, b"hello").await.unwrap();
-        let held = cluster.namespace.held_looks.write().await;
+        let held = cluster.namespace.hold_replies(is_stat);
         let asking = {
             let client = client.clone();
             tokio::spawn(async move {
                 if by_name { client.lookup(Ino::ROOT, name(&entry)).await } else { client.getattr(ino).await }
             })
         };
-        until("the question", || cluster.namespace.looks_under_way.load(Ordering::SeqCst) == 1).await;
+        held.until_caught().await;
         client.fsync(&file).await.unwrap();
         client.release(file).await.unwrap();
         // Age has files looked after, and forgotten: these two show that it has come round.
@@ -617,6 +629,8 @@ async fn a_copy_that_fails_half_way_says_how_far_it_came() {
     });
     let from = client.open(ino, OpenOptions::read_only()).await.unwrap();
     let to = client.create_path(b"target", 0o600, read_write()).await.unwrap();
+    // A destination with data keeps its layout, so the client reads and writes instead of cloning.
+    client.write_at(&to, 0, b"x").await.unwrap();
     let len = data.len() as u64;
     let copied = client.copy_range(&from, 0, &to, 0, len).await.unwrap();
     assert!((1..=6 << 20).contains(&copied), "{copied} bytes");

@@ -17,7 +17,8 @@ use wire::brick::BrickRequest;
 use wire::meta::{ACL_ACCESS, FsRequest};
 use wire::status::Status;
 
-use crate::cluster::{Cluster, Fault, pattern, until};
+use crate::bricks::Fault;
+use crate::cluster::{Cluster, pattern, until};
 use crate::namespace::Fate;
 
 /// A mount in a directory of its own that goes away whatever happens.
@@ -43,7 +44,7 @@ impl Guard {
     }
 }
 
-/// The namespace is asked for each name: what is done without asking is tried in `estates`.
+/// The namespace is asked for each name: what is done without asking is tried in `delegations`.
 pub fn config() -> MountConfig {
     MountConfig { dir_sync: true, stop_timeout: Duration::from_secs(3), ..MountConfig::default() }
 }

@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use brickyard_fs_client::{Client, ClientConfig, Error, FallocateMode, File, Lock, OpenOptions};
+use brickyard_fs_client::{Client, ClientConfig, Error, FallocateMode, File, Lock, OpenOptions, Sharing};
 use tokio::sync::Notify;
 use wire::brick::BrickRequest;
 use wire::id::{Ino, LockGeneration, LockOwner, MapEpoch};
 use wire::meta::{AttrChanges, LockKind, LockMode, LockRange, Name, NewInode};
 use wire::status::{FsError, Status};
 
-use crate::cluster::{Cluster, Fault, pattern, until};
+use crate::bricks::Fault;
+use crate::cluster::{Cluster, pattern, until};
 
 fn lock(owner: u64, mode: LockMode) -> Lock {
     Lock { kind: LockKind::Range, owner: LockOwner(owner), range: LockRange::ALL, mode, pid: 7 }
@@ -245,9 +246,9 @@ async fn a_broken_lock_waits_for_its_writes() {
     client.shutdown().await.unwrap();
 }
 
-/// A broken lock is given up, too, where others have cut what was written under it and not told: that is written again first.
+/// Another client truncates the file and then breaks the lock. The release of the lock does not undo the truncation.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_lock_is_given_up_though_the_file_was_cut() {
+async fn a_broken_lock_is_released_after_a_truncation() {
     let cluster = Cluster::start().await;
     // Nothing is told before it is asked for.
     let config = ClientConfig { flush_age: Duration::from_secs(3600), ..cluster.config() };
@@ -263,9 +264,9 @@ async fn a_broken_lock_is_given_up_though_the_file_was_cut() {
     let broken = generation(&other, ino).await;
     other.break_lock(ino, broken).await.unwrap();
     until("it is given up", || cluster.namespace.locks() == 0).await;
-    assert_eq!(cluster.namespace.size_of(ino), 200_000);
+    assert_eq!(cluster.namespace.size_of(ino), 100);
     let theirs = other.open(ino, OpenOptions::read_only()).await.unwrap();
-    assert!(other.read_at(&theirs, 0, 200_000).await.unwrap() == data);
+    assert!(other.read_at(&theirs, 0, 200_000).await.unwrap() == data[..100]);
     let _ = one.release(held).await;
     other.release(theirs).await.unwrap();
     one.shutdown().await.unwrap();
@@ -343,7 +344,9 @@ async fn locks_that_could_not_be_given_up_are_later() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_may_be_about_to_lose_a_lock_waits() {
     let cluster = Cluster::start().await;
-    let client = cluster.client().await;
+    // On a shared mount every write waits, because another client may get the write lease.
+    let client =
+        cluster.client_with(ClientConfig { sharing: Sharing::Sole, ..cluster.patient_config() }).await;
     let (held, free) = (made(&client, "held").await, made(&client, "free").await);
     locked(&client, &held, 1).await;
     for lost in [false, true] {

@@ -2,16 +2,29 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
-mod appends;
+// The mock cluster and the helpers.
+mod bricks;
 mod cluster;
-mod content;
-mod estates;
+mod holds;
+mod namespace;
+mod namespace_leases;
+mod namespace_recalls;
+mod namespace_state;
+mod operations;
+
+// The tests.
+mod appends;
+mod clones;
+mod delegations;
 mod failures;
 mod files;
+mod flags;
 mod fuse;
+mod inline;
+mod leases;
 mod locks;
+mod lost_leases;
 mod model;
-mod namespace;
-mod namespace_state;
-mod past_cuts;
+mod replays;
 mod sessions;
+mod shared_writes;

@@ -1,4 +1,4 @@
-//! Random operations on one file, compared with a plain buffer.
+//! Random operations of one or more clients on one file, compared with a plain buffer.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,8 @@ use proptest::prelude::*;
 use wire::id::BrickId;
 use wire::meta::AttrChanges;
 
-use crate::cluster::{Cluster, pattern, read_write};
+use crate::cluster::{Cluster, pattern, read_write, until};
+use crate::operations::{create, to_append};
 
 const SPACE: u64 = 5 << 20;
 
@@ -26,6 +27,10 @@ enum Step {
     Flush,
     Restart(u32),
     Stat,
+    /// The bricks restart, and no client syncs.
+    RestartAll,
+    EndSessions,
+    Reopen,
 }
 
 fn len() -> impl Strategy<Value = usize> {
@@ -46,7 +51,10 @@ fn step() -> impl Strategy<Value = Step> {
         2 => Just(Step::Fsync),
         1 => Just(Step::Flush),
         1 => (0u32..3).prop_map(Step::Restart),
-        1 => Just(Step::Stat),
+        2 => Just(Step::Stat),
+        1 => Just(Step::RestartAll),
+        1 => Just(Step::EndSessions),
+        1 => Just(Step::Reopen),
     ]
 }
 
@@ -67,19 +75,36 @@ fn small(step: Step) -> Step {
     }
 }
 
+/// Up to `most` steps, each for one of so many clients.
+fn steps(
+    step: impl Strategy<Value = Step>,
+    clients: usize,
+    most: usize,
+) -> impl Strategy<Value = Vec<(usize, Step)>> {
+    proptest::collection::vec((0..clients, step), 1..most)
+}
+
+fn check(steps: Vec<(usize, Step)>, kept_bytes: usize) {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    runtime.block_on(run(steps, kept_bytes));
+}
+
 /// `kept_bytes`: see [`brickyard_fs_client::ClientConfig`].
-async fn run(steps: Vec<Step>, kept_bytes: usize) {
+async fn run(steps: Vec<(usize, Step)>, kept_bytes: usize) {
     let cluster = Cluster::start().await;
     // As many as the namespace has members, so that it keeps what is small.
     cluster.world.map.send_modify(|map| map.replicas = 1);
-    let client = cluster.client_with(ClientConfig { kept_bytes, ..cluster.config() }).await;
-    let file = client.create_path(b"file", 0o644, read_write()).await.unwrap();
-    let mut append = read_write();
-    append.append = true;
-    let appender = client.open(file.ino(), append).await.unwrap();
+    let mut users = Vec::new();
+    for _ in 0..=steps.iter().map(|(who, _)| *who).max().unwrap() {
+        let client = cluster.client_with(ClientConfig { kept_bytes, ..cluster.config() }).await;
+        let file = create(&client, "file").await;
+        let appender = client.open(file.ino(), to_append()).await.unwrap();
+        users.push((client, file, appender));
+    }
     let mut model: Vec<u8> = Vec::new();
     let mut synced = true;
-    for (nth, step) in steps.into_iter().enumerate() {
+    for (nth, (who, step)) in steps.into_iter().enumerate() {
+        let (client, file, appender) = users[who].clone();
         match step {
             Step::Write(offset, len) => {
                 let data = pattern(nth as u64, len);
@@ -165,7 +190,9 @@ async fn run(steps: Vec<Step>, kept_bytes: usize) {
             }
             Step::Flush => {
                 client.flush(&file).await.unwrap();
-                assert_eq!(cluster.namespace.size_of(file.ino()), model.len() as u64);
+                if users.len() == 1 {
+                    assert_eq!(cluster.namespace.size_of(file.ino()), model.len() as u64);
+                }
             }
             // What it lost is sent again.
             Step::Restart(brick) => {
@@ -174,24 +201,53 @@ async fn run(steps: Vec<Step>, kept_bytes: usize) {
                 client.fsync(&file).await.unwrap();
                 synced = true;
             }
+            Step::RestartAll => cluster.world.restart_all(),
+            Step::EndSessions => {
+                if users.len() > 1 {
+                    // Only an exclusive lease can be resumed, and only if no other client is faster.
+                    client.fallocate(&file, FallocateMode::PunchHole, 1 << 40, 1).await.unwrap();
+                }
+                let sessions: Vec<_> = users.iter().map(|(client, ..)| client.metrics().sessions).collect();
+                cluster.namespace.expire_sessions();
+                if users.len() > 1 {
+                    client.fsync(&file).await.unwrap();
+                    for ((client, ..), before) in users.iter().zip(sessions) {
+                        until("a new session", || client.metrics().sessions > before).await;
+                        client.getattr(file.ino()).await.unwrap();
+                    }
+                }
+            }
+            Step::Reopen => {
+                let ino = file.ino();
+                client.release(file.clone()).await.unwrap();
+                client.release(appender).await.unwrap();
+                users[who].1 = client.open(ino, read_write()).await.unwrap();
+                users[who].2 = client.open(ino, to_append()).await.unwrap();
+            }
             Step::Stat => {
                 assert_eq!(client.getattr(file.ino()).await.unwrap().size, model.len() as u64);
             }
         }
         if synced {
-            let attr = cluster.namespace.attr_of(file.ino());
-            assert_eq!(attr.size, model.len() as u64, "step {nth}: size after fsync");
-            let on_bricks = || cluster.world.durable_file(file.ino(), &attr.layout, attr.size);
-            let durable = cluster.namespace.content_of(file.ino()).unwrap_or_else(on_bricks);
+            assert_eq!(
+                cluster.namespace.size_of(file.ino()),
+                model.len() as u64,
+                "step {nth}: size after fsync"
+            );
+            let durable = cluster.durable(file.ino());
             assert!(durable == model, "step {nth}: what is durable differs");
         }
     }
-    let all = client.read_at(&file, 0, 16 << 20).await.unwrap();
-    assert!(all == model, "the whole differs at the end");
+    for (client, file, appender) in users {
+        assert!(
+            client.read_at(&file, 0, 16 << 20).await.unwrap() == model[..model.len().min(16 << 20)],
+            "the end differs"
+        );
+        client.release(file).await.unwrap();
+        client.release(appender).await.unwrap();
+        client.shutdown().await.unwrap();
+    }
     assert_eq!(cluster.world.overlaps.load(Ordering::Relaxed), 0);
-    client.release(file).await.unwrap();
-    client.release(appender).await.unwrap();
-    client.shutdown().await.unwrap();
 }
 
 proptest! {
@@ -199,17 +255,28 @@ proptest! {
     /// Whatever is done to a file, it reads as a plain buffer would, and what fsync returned
     /// for is durable on every member.
     #[test]
-    fn random_operations_equal_a_plain_buffer(steps in proptest::collection::vec(step(), 1..40)) {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        runtime.block_on(run(steps, 0));
+    fn random_operations_equal_a_plain_buffer(steps in steps(step(), 1, 40)) {
+        check(steps, 0);
     }
 
-    /// The same, where the namespace keeps what is small.
+    /// The same with inline data.
     #[test]
     fn random_operations_on_a_small_file_equal_a_plain_buffer(
-        steps in proptest::collection::vec(step().prop_map(small), 1..60), kept_bytes in 2000usize..5000,
+        steps in steps(step().prop_map(small), 1, 60), kept_bytes in 2000usize..5000,
     ) {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        runtime.block_on(run(steps, kept_bytes));
+        check(steps, kept_bytes);
+    }
+
+    /// Each client sees every write that has returned on another one.
+    #[test]
+    fn random_operations_of_three_clients_equal_a_plain_buffer(steps in steps(step(), 3, 30)) {
+        check(steps, 0);
+    }
+
+    #[test]
+    fn random_operations_of_two_clients_on_a_small_file_equal_a_plain_buffer(
+        steps in steps(step().prop_map(small), 2, 40), kept_bytes in 2000usize..5000,
+    ) {
+        check(steps, kept_bytes);
     }
 }

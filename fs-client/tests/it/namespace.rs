@@ -9,14 +9,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, Attr, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaProtocol, MetaReply,
-    MetaRequest, Recall, SessionGrant,
+    Access, Attr, ClusterReply, ClusterRequest, FsRequest, LeaseRequest, MetaCall, MetaProtocol, MetaReply,
+    MetaRequest, Recall, SessionGrant, WriteMode,
 };
 use wire::net::typed::TypedHandler;
 use wire::net::{BoxFuture, Peer};
 use wire::status::Status;
 
-use crate::cluster::{World, until};
+use crate::bricks::World;
+use crate::cluster::until;
+use crate::holds::{Hold, Holds, IsCall, Stage, is_release};
+use crate::namespace_recalls::Questions;
 use crate::namespace_state::{Answer, Inner};
 
 /// What becomes of the call with which a session ends.
@@ -30,12 +33,10 @@ pub enum Fate {
     Refused,
 }
 
-type IsCall = fn(&FsRequest) -> bool;
-
 pub struct FakeNamespace {
-    world: Arc<World>,
+    pub world: Arc<World>,
     pub inner: Mutex<Inner>,
-    /// Answers to so many changing calls get lost.
+    /// The replies to so many changes get lost. Releases do not count, because the client sends them at any time.
     pub lose_replies: AtomicU64,
     /// So many calls are answered with "busy".
     pub busy: AtomicU64,
@@ -45,42 +46,28 @@ pub struct FakeNamespace {
     pub no_names: AtomicBool,
     /// All that is told of estates.
     pub no_steps: AtomicBool,
-    /// Nobody is given the end of a file.
-    pub no_ends: AtomicBool,
     /// Nobody is given a session.
     pub no_sessions: AtomicBool,
-    /// What all content that is to be kept is answered.
-    pub no_keeping: Mutex<Option<Status>>,
+    /// Requests that get this status and are not executed.
+    pub refused: Mutex<Option<(IsCall, Status)>>,
     /// See [`FakeNamespace::end_session_at`].
     last_call: Mutex<Option<(IsCall, Fate)>>,
     /// All directories that are to be made.
     pub no_dirs: AtomicBool,
-    /// All questions for the cuts of files.
-    pub no_cuts: AtomicBool,
     /// So many ends of sessions are answered as by a member that does not lead.
     pub refused_ends: AtomicU64,
-    /// Files of this size use up a quota.
-    pub most_bytes: AtomicU64,
     /// Asks clients to tell what they have open.
     pub tell_open: AtomicU64,
-    /// Looks carried out and not answered.
-    pub looks_under_way: AtomicU64,
-    /// Answers to looks are kept back while somebody writes here.
-    pub held_looks: tokio::sync::RwLock<()>,
-    /// The same of lists of names.
-    pub held_lists: tokio::sync::RwLock<()>,
-    /// Changes of sizes, and notes of holes, that have come.
-    pub cuts_under_way: AtomicU64,
-    /// Reports of what was written that have come.
-    pub reports_under_way: AtomicU64,
-    /// Files opened for writing, without being made, of which that has come.
-    pub opens_under_way: AtomicU64,
-    /// Who has this alone keeps both from being made, and files from being opened for writing.
-    pub held_cuts: tokio::sync::RwLock<()>,
-    /// Somebody broke a lock.
-    recalled: Notify,
-    /// Every changing call that was carried out.
+    holds: Holds,
+    pub questions: Mutex<Questions>,
+    /// See [`FakeNamespace::partition`].
+    partitioned: Mutex<Option<SessionId>>,
+    /// The state or the questions have changed.
+    pub changed: Notify,
+    /// Every change that was executed, except releases.
     pub log: Mutex<Vec<FsRequest>>,
+    /// Every request about files that has arrived.
+    arrived: Mutex<Vec<FsRequest>>,
     pub told: Mutex<Vec<(Ino, Access)>>,
 }
 
@@ -95,54 +82,78 @@ impl FakeNamespace {
             inner: Mutex::new(Inner::with_root()),
             lose_replies: AtomicU64::new(0),
             busy: AtomicU64::new(0),
-            cuts_under_way: AtomicU64::new(0),
-            reports_under_way: AtomicU64::new(0),
-            opens_under_way: AtomicU64::new(0),
-            held_cuts: tokio::sync::RwLock::default(),
             deaf: AtomicU64::new(0),
             no_names: AtomicBool::new(false),
             no_steps: AtomicBool::new(false),
-            no_ends: AtomicBool::new(false),
             no_sessions: AtomicBool::new(false),
-            no_keeping: Mutex::default(),
+            refused: Mutex::default(),
             last_call: Mutex::default(),
             no_dirs: AtomicBool::new(false),
-            no_cuts: AtomicBool::new(false),
             refused_ends: AtomicU64::new(0),
-            most_bytes: AtomicU64::new(u64::MAX),
             tell_open: AtomicU64::new(0),
-            looks_under_way: AtomicU64::new(0),
-            held_looks: tokio::sync::RwLock::default(),
-            held_lists: tokio::sync::RwLock::default(),
-            recalled: Notify::new(),
+            holds: Holds::default(),
+            questions: Mutex::default(),
+            partitioned: Mutex::default(),
+            changed: Notify::new(),
+            arrived: Mutex::default(),
             log: Mutex::default(),
             told: Mutex::default(),
         }
     }
 
-    /// Forgets every session.
+    /// Ends every session.
     pub fn expire_sessions(&self) {
-        let mut inner = self.inner.lock().unwrap();
-        inner.sessions.clear();
-        inner.open.clear();
-        inner.locks.clear();
-        inner.recalls.clear();
-        inner
-            .nodes
-            .values_mut()
-            .filter_map(|node| node.content.as_mut())
-            .for_each(|(_, taken_by)| *taken_by = None);
+        let sessions = self.inner.lock().unwrap().sessions.clone();
+        sessions.into_iter().for_each(|session| self.expire_session(session));
     }
 
-    /// Forgets one, which holds nothing but open files.
+    /// Ends one session, with its opens, locks and leases.
     pub fn expire_session(&self, session: SessionId) {
-        let mut inner = self.inner.lock().unwrap();
-        inner.sessions.retain(|other| *other != session);
-        let Inner { open, nodes, left_at, .. } = &mut *inner;
-        for (_, ino, _) in open.iter().filter(|(by, _, access)| (*by, *access) == (session, Access::Write)) {
-            left_at.insert((session, *ino), nodes[ino].attr.size);
-        }
-        open.retain(|(by, ..)| *by != session);
+        self.inner.lock().unwrap().end_session(&self.world, session);
+        self.changed.notify_waiters();
+    }
+
+    /// Cuts a client off from the namespace until [`FakeNamespace::reconnect`]. Readers and glimpses do not wait for it,
+    /// and a writer evicts it. No client gets a new session meanwhile.
+    pub fn partition(&self, session: SessionId) {
+        self.no_sessions.store(true, Ordering::SeqCst);
+        *self.partitioned.lock().unwrap() = Some(session);
+        self.changed.notify_waiters();
+    }
+
+    pub fn reconnect(&self) {
+        *self.partitioned.lock().unwrap() = None;
+        self.no_sessions.store(false, Ordering::SeqCst);
+    }
+
+    pub fn is_partitioned(&self, session: SessionId) -> bool {
+        *self.partitioned.lock().unwrap() == Some(session)
+    }
+
+    /// Delays the execution of such requests.
+    pub fn hold_requests(&self, is_call: IsCall) -> Hold {
+        self.holds.add(Stage::Request, is_call)
+    }
+
+    /// Executes such requests, and delays their replies.
+    pub fn hold_replies(&self, is_call: IsCall) -> Hold {
+        self.holds.add(Stage::Reply, is_call)
+    }
+
+    /// How many such requests have arrived, retries included.
+    pub fn count(&self, is_call: IsCall) -> usize {
+        self.arrived.lock().unwrap().iter().filter(|request| is_call(request)).count()
+    }
+
+    /// The sessions that hold a file's write lease, and the mode of its last grant.
+    pub fn holders(&self, ino: Ino) -> (Vec<SessionId>, WriteMode) {
+        let lease =
+            self.inner.lock().unwrap().nodes.get(&ino).map(|node| node.lease.clone()).unwrap_or_default();
+        (lease.grants.into_keys().collect(), lease.mode)
+    }
+
+    pub fn is_leased(&self, ino: Ino) -> bool {
+        !self.holders(ino).0.is_empty()
     }
 
     /// The next such call is the last of its session, and there is no other one before [`FakeNamespace::between_sessions`] is through.
@@ -187,11 +198,12 @@ impl FakeNamespace {
     pub fn forget(&self, ino: Ino) {
         let mut inner = self.inner.lock().unwrap();
         inner.nodes.remove(&ino);
-        inner.open.retain(|(_, open, _)| *open != ino);
+        inner.open.retain(|(_, open), _| *open != ino);
     }
 
-    pub fn is_open(&self, ino: Ino, access: Access) -> bool {
-        self.inner.lock().unwrap().open.iter().any(|(_, i, a)| *i == ino && *a == access)
+    /// Whether a client has reported the file as open.
+    pub fn is_open(&self, ino: Ino) -> bool {
+        self.inner.lock().unwrap().is_open(ino)
     }
 
     pub fn size_of(&self, ino: Ino) -> u64 {
@@ -202,7 +214,7 @@ impl FakeNamespace {
     pub fn content_of(&self, ino: Ino) -> Option<Vec<u8>> {
         let inner = self.inner.lock().unwrap();
         let node = &inner.nodes[&ino];
-        node.content.as_ref().map(|(content, _)| {
+        node.content.as_ref().map(|content| {
             let mut content = content.to_vec();
             content.resize(node.attr.size as usize, 0);
             content
@@ -213,14 +225,13 @@ impl FakeNamespace {
         self.inner.lock().unwrap().nodes[&ino].attr.clone()
     }
 
-    fn fs(&self, call: &MetaCall, request: &FsRequest) -> Answer {
+    /// Executes a request at once. A repeated change gets its first answer.
+    pub fn fs(&self, call: &MetaCall, request: &FsRequest) -> Answer {
         let mut inner = self.inner.lock().unwrap();
         let session = call.session.filter(|s| inner.sessions.contains(s)).ok_or(Status::SessionGone)?;
         if !request.is_change() {
             return match request {
-                FsRequest::Open { .. } | FsRequest::Close { .. } | FsRequest::CloseAll(_) => {
-                    inner.change(&self.world, session, request)
-                }
+                FsRequest::Lease(request) => inner.lease(&self.world, (session, call.seq), request),
                 _ => inner.look(session, request),
             };
         }
@@ -228,31 +239,55 @@ impl FakeNamespace {
         if let Some(known) = inner.replies.get(&(session, call.seq)) {
             return known.clone();
         }
-        let writes =
-            matches!(request, FsRequest::ReportWrite { .. } | FsRequest::Open { access: Access::Write, .. });
-        let answer = match inner.change(&self.world, session, request) {
-            Ok(FsReply::Attr(attr)) if writes && attr.size >= self.most_bytes.load(Ordering::SeqCst) => {
-                Ok(FsReply::Full(attr))
-            }
-            answer => answer,
-        };
-        self.recalled.notify_waiters();
+        let answered_below = inner.answered_below.entry(session).or_insert(call.answered_below);
+        *answered_below = call.answered_below.max(*answered_below);
+        if call.seq < *answered_below {
+            // The client does not wait for this late attempt any more.
+            return Err(Status::Busy);
+        }
+        let answer = inner.change(&self.world, (session, call.seq), request);
+        if answer == Err(Status::Busy) {
+            return answer;
+        }
+        self.changed.notify_waiters();
         inner.replies.insert((session, call.seq), answer.clone());
         inner.replies.retain(|(s, seq), _| *s != session || *seq >= call.answered_below);
-        self.log.lock().unwrap().push(request.clone());
+        if !is_release(request) {
+            self.log.lock().unwrap().push(request.clone());
+        }
         answer
     }
 
-    /// The end of a file, once nobody else has it.
-    async fn end(&self, call: &MetaCall, ino: Ino, appended_in: Option<SessionId>) -> Answer {
-        for _ in 0..100 {
-            if let Some(end) = self.inner.lock().unwrap().take_end(call.session, ino, appended_in)? {
-                return Ok(end);
-            }
-            self.recalled.notify_waiters();
-            tokio::time::sleep(Duration::from_millis(2)).await;
+    /// Applies the faults that a test has set, and answers a request about files.
+    async fn serve(&self, call: &MetaCall, request: &FsRequest) -> Answer {
+        self.arrived.lock().unwrap().push(request.clone());
+        let is_refused = match request {
+            FsRequest::Lookup { .. } => self.no_names.load(Ordering::SeqCst),
+            FsRequest::Mkdir { .. } => self.no_dirs.load(Ordering::SeqCst),
+            FsRequest::FollowOnce { .. } => self.no_steps.load(Ordering::SeqCst),
+            _ => false,
+        };
+        if take_one(&self.busy) || is_refused {
+            return Err(Status::Busy);
         }
-        Err(Status::Busy)
+        let refusal = self.refused.lock().unwrap().filter(|(is_call, _)| is_call(request));
+        if let Some(status) = refusal.map(|(_, status)| status).or_else(|| self.end_session(call, request)) {
+            return Err(status);
+        }
+        let _passed = self.holds.pass(Stage::Request, request).await;
+        if let FsRequest::Lease(LeaseRequest::Glimpsed(answers)) = request {
+            self.questions.lock().unwrap().answers.extend(answers.iter().copied());
+            self.changed.notify_waiters();
+        }
+        let answer = self.after_recalls(call, request).await;
+        self.holds.pass(Stage::Reply, request).await;
+        if matches!(request, FsRequest::AwaitLock { .. }) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        if request.is_change() && !is_release(request) && take_one(&self.lose_replies) {
+            tokio::time::sleep(Duration::from_secs(3600)).await;
+        }
+        answer
     }
 
     async fn cluster(&self, call: &MetaCall, request: &ClusterRequest) -> Result<ClusterReply, Status> {
@@ -284,18 +319,14 @@ impl FakeNamespace {
                 let mut changes = self.world.map.subscribe();
                 let until = Instant::now() + Duration::from_millis(u64::from(*wait_ms));
                 loop {
-                    let recalled = self.recalled.notified();
-                    let mut ends = Vec::new();
-                    self.inner.lock().unwrap().wanted_ends.retain(|(of, ino), turn| {
-                        let is_own = Some(*of) == call.session;
-                        if is_own {
-                            ends.push((*ino, *turn));
-                        }
-                        !is_own
-                    });
-                    if !ends.is_empty() {
-                        let map = self.world.map.borrow().clone();
-                        return Ok(ClusterReply::Wanted { map, ends, estates: Vec::new() });
+                    let recalled = self.changed.notified();
+                    let is_live = |session: &SessionId| {
+                        self.inner.lock().unwrap().sessions.contains(session)
+                            && !self.is_partitioned(*session)
+                    };
+                    let Some(session) = call.session.filter(is_live) else { break };
+                    if let Some(files) = self.questions.lock().unwrap().unsent.remove(&session) {
+                        return Ok(ClusterReply::Wanted { files, estates: Vec::new() });
                     }
                     let recalls: Vec<Recall> = {
                         let inner = self.inner.lock().unwrap();
@@ -314,11 +345,7 @@ impl FakeNamespace {
             }
             ClusterRequest::CloseSession if take_one(&self.refused_ends) => Err(Status::NotLeader(None)),
             ClusterRequest::CloseSession => {
-                let mut inner = self.inner.lock().unwrap();
-                if let Some(session) = call.session {
-                    inner.sessions.remove(&session);
-                    inner.open.retain(|(s, _, _)| *s != session);
-                }
+                call.session.into_iter().for_each(|session| self.expire_session(session));
                 Ok(ClusterReply::Done)
             }
             _ => Err(Status::Malformed),
@@ -335,58 +362,8 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
     ) -> BoxFuture<'static, (Result<MetaReply, Status>, Bytes)> {
         Box::pin(async move {
             let answer = match &call.request {
-                MetaRequest::Fs(request) => {
-                    let asks_for_name = matches!(request, FsRequest::Lookup { .. });
-                    let tells_steps = matches!(request, FsRequest::FollowOnce { .. });
-                    let makes_dir = matches!(request, FsRequest::Mkdir { .. });
-                    let asks_for_cuts = matches!(request, FsRequest::GetCuts { .. });
-                    let is_refused = asks_for_name && self.no_names.load(Ordering::SeqCst)
-                        || makes_dir && self.no_dirs.load(Ordering::SeqCst)
-                        || asks_for_cuts && self.no_cuts.load(Ordering::SeqCst)
-                        || tells_steps && self.no_steps.load(Ordering::SeqCst);
-                    if take_one(&self.busy) || is_refused {
-                        return (Err(Status::Busy), Bytes::new());
-                    }
-                    let keeps = matches!(request, FsRequest::KeepContent { .. });
-                    let refusal = self.no_keeping.lock().unwrap().filter(|_| keeps);
-                    if let Some(status) = refusal.or_else(|| self.end_session(&call, request)) {
-                        return (Err(status), Bytes::new());
-                    }
-                    let resizes =
-                        matches!(request, FsRequest::SetAttr { changes, .. } if changes.size.is_some());
-                    if resizes || matches!(request, FsRequest::NoteHole { .. }) {
-                        self.cuts_under_way.fetch_add(1, Ordering::SeqCst);
-                        drop(self.held_cuts.read().await);
-                    }
-                    if matches!(request, FsRequest::ReportWrite { .. }) {
-                        self.reports_under_way.fetch_add(1, Ordering::SeqCst);
-                        drop(self.held_cuts.read().await);
-                    }
-                    if matches!(request, FsRequest::Open { access: Access::Write, .. }) {
-                        self.opens_under_way.fetch_add(1, Ordering::SeqCst);
-                        drop(self.held_cuts.read().await);
-                    }
-                    let answer = match request {
-                        FsRequest::TakeEnd { .. } if self.no_ends.load(Ordering::SeqCst) => Err(Status::Busy),
-                        FsRequest::TakeEnd { ino, appended_in } => self.end(&call, *ino, *appended_in).await,
-                        _ => self.fs(&call, request),
-                    };
-                    if matches!(request, FsRequest::GetAttr { .. } | FsRequest::Lookup { .. }) {
-                        self.looks_under_way.fetch_add(1, Ordering::SeqCst);
-                        drop(self.held_looks.read().await);
-                        self.looks_under_way.fetch_sub(1, Ordering::SeqCst);
-                    }
-                    if matches!(request, FsRequest::ReadDir { .. }) {
-                        drop(self.held_lists.read().await);
-                    }
-                    if matches!(request, FsRequest::AwaitLock { .. }) {
-                        tokio::time::sleep(Duration::from_millis(5)).await;
-                    }
-                    if request.is_change() && take_one(&self.lose_replies) {
-                        tokio::time::sleep(Duration::from_secs(3600)).await;
-                    }
-                    answer.map(MetaReply::Fs)
-                }
+                _ if call.session.is_some_and(|session| self.is_partitioned(session)) => Err(Status::Busy),
+                MetaRequest::Fs(request) => self.serve(&call, request).await.map(MetaReply::Fs),
                 MetaRequest::Cluster(request) => self.cluster(&call, request).await.map(MetaReply::Cluster),
                 MetaRequest::Check(_) | MetaRequest::LookBack(_) | MetaRequest::Peer => {
                     Err(Status::Malformed)

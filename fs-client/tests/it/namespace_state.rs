@@ -3,19 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use wire::id::{CallSeq, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
+use wire::id::{CallSeq, DataVersion, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
-    Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FsReply, FsRequest, LockHeld, LockKind, LockWish,
-    Name, NewInode, Numbers, PastCut, PastCuts, Recall, RenameMode, SetTime, StatFs, Step, Timestamp,
-    WriteReport, XattrMode,
+    Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FileLease, FsReply, FsRequest, LockHeld, LockKind,
+    LockWish, Name, NewInode, Numbers, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, XattrMode,
 };
 use wire::status::{FsError, Status};
 
-use crate::cluster::{CHUNK_BYTES, World};
+use crate::bricks::{CHUNK_BYTES, World};
 
-/// The layout of every file here.
-pub fn layout_of(ino: Ino) -> FileLayout {
+/// The layout of a new file.
+fn layout_of(ino: Ino) -> FileLayout {
     FileLayout { table: TableVersion(0), seed: ino.0 as u32, stripe: 0, chunk_bytes: CHUNK_BYTES }
 }
 
@@ -24,25 +23,12 @@ pub struct Node {
     parent: Ino,
     entries: BTreeMap<Name, (Ino, u64)>,
     target: Bytes,
-    xattrs: BTreeMap<Bytes, Bytes>,
-    /// Content that is kept here, and who puts it on bricks.
-    pub content: Option<(Bytes, Option<SessionId>)>,
-}
-
-/// A file was cut while somebody had it open for writing.
-#[derive(Debug, Clone, Copy)]
-struct Cut {
-    size: u64,
-    by: SessionId,
-    at: Timestamp,
-    /// Who knows of this `ctime` has begun to write after it was over. Nobody does before the first one was told.
-    over: Option<Timestamp>,
-}
-
-impl Cut {
-    fn is_known(&self, session: SessionId, knew: Timestamp) -> bool {
-        self.over.is_some_and(|over| knew >= over) || self.by == session && knew >= self.at
-    }
+    pub xattrs: BTreeMap<Bytes, Bytes>,
+    /// The inline data.
+    pub content: Option<Bytes>,
+    pub lease: FileLease,
+    /// A holder's session has ended. The last release trims what lies past the size.
+    pub has_dirty_tail: bool,
 }
 
 #[derive(Default)]
@@ -51,24 +37,21 @@ pub struct Inner {
     next_ino: u64,
     next_cookie: u64,
     clock: Timestamp,
-    pub open: BTreeSet<(SessionId, Ino, Access)>,
+    /// The number of the last request that opened or closed a file, and whether it opened it.
+    pub open: BTreeMap<(SessionId, Ino), (CallSeq, bool)>,
+    /// Each session has the answers to its changes below this number.
+    pub answered_below: HashMap<SessionId, CallSeq>,
     pub replies: HashMap<(SessionId, CallSeq), Result<FsReply, Status>>,
     pub sessions: BTreeSet<SessionId>,
     pub next_session: u64,
     pub locks: Vec<(Ino, LockKind, LockHeld)>,
     next_generation: u64,
-    /// Files cut that were open for writing.
-    cuts: HashMap<Ino, Cut>,
-    past_cuts: HashMap<Ino, PastCuts>,
     /// Open files that are to give up their locks.
     pub recalls: BTreeSet<(SessionId, Recall)>,
-    /// Who has the ends of files, and the numbers of these turns.
-    ends: HashMap<Ino, (SessionId, u64)>,
-    turns: u64,
-    /// Ends that others want, and who has them.
-    pub wanted_ends: BTreeMap<(SessionId, Ino), u64>,
-    /// Sizes of files when sessions ended that had them open for writing.
-    pub left_at: HashMap<(SessionId, Ino), u64>,
+    /// A file of this size uses up a quota.
+    pub quota_bytes: Option<u64>,
+    /// Every flush of inline data is answered with `NotKept`.
+    pub declines_inline: bool,
     /// The map that grants of locks name.
     pub lock_map: Option<MapEpoch>,
     /// Files without a name are not freed yet.
@@ -90,12 +73,12 @@ impl Inner {
         inner
     }
 
-    fn now(&mut self) -> Timestamp {
+    pub fn now(&mut self) -> Timestamp {
         self.clock = self.clock.next().max(Timestamp::now());
         self.clock
     }
 
-    fn node(&mut self, ino: Ino) -> Result<&mut Node, Status> {
+    pub fn node(&mut self, ino: Ino) -> Result<&mut Node, Status> {
         self.nodes.get_mut(&ino).ok_or(FsError::Stale.into())
     }
 
@@ -151,6 +134,8 @@ impl Inner {
                 target: Bytes::new(),
                 xattrs: BTreeMap::new(),
                 content: None,
+                lease: FileLease::default(),
+                has_dirty_tail: false,
             },
         );
     }
@@ -176,7 +161,7 @@ impl Inner {
     }
 
     /// Takes steps in estates: files are made there and closed, and their modes are changed.
-    fn follow(&mut self, session: SessionId, steps: &[Step], numbers: u32) -> Answer {
+    fn follow(&mut self, world: &World, session: SessionId, steps: &[Step], numbers: u32) -> Answer {
         let (mut layouts, mut failures) = (Vec::new(), Vec::new());
         for (number, step) in (0..).zip(steps) {
             match &step.deed {
@@ -191,7 +176,7 @@ impl Inner {
                         self.enter(*parent, name, *ino);
                     }
                     if *is_open {
-                        self.open.insert((session, *ino, Access::Write));
+                        self.grant_to_creator(session, *ino)?;
                         layouts.push((*ino, layout_of(*ino)));
                     }
                 }
@@ -199,12 +184,10 @@ impl Inner {
                     let attr = &mut self.node(*ino)?.attr;
                     attr.mode = changes.mode.unwrap_or(attr.mode);
                 }
-                Deed::Close { ino } => {
-                    self.open.remove(&(session, *ino, Access::Write));
-                }
+                Deed::Close { ino } => self.release(world, session, *ino),
                 Deed::Write { ino, content, mtime, .. } => {
                     let node = self.node(*ino)?;
-                    node.content = Some((content.clone(), None));
+                    node.content = Some(content.clone());
                     let attr = &mut node.attr;
                     (attr.kept, attr.size, attr.allocated_bytes) = (true, content.len() as u64, 4096);
                     (attr.mtime, attr.ctime) = (*mtime, attr.ctime.next().max(*mtime));
@@ -220,45 +203,20 @@ impl Inner {
         Ok(FsReply::Attr(self.node(ino)?.attr.clone()))
     }
 
-    fn content(&mut self, ino: Ino) -> Answer {
-        let node = self.node(ino)?;
-        let attr = node.attr.clone();
-        Ok(match node.content.clone() {
-            Some((content, taken_by)) => FsReply::Content { attr, content, taken_by, map: MapEpoch(0) },
-            None => FsReply::Attr(attr),
-        })
-    }
-
-    /// Gives the end of a file, if nobody else has it; who has it is asked for it.
-    pub fn take_end(
-        &mut self,
-        session: Option<SessionId>,
-        ino: Ino,
-        appended_in: Option<SessionId>,
-    ) -> Result<Option<FsReply>, Status> {
-        let session = session.filter(|s| self.sessions.contains(s)).ok_or(Status::SessionGone)?;
-        let writes = |session: SessionId| self.open.contains(&(session, ino, Access::Write));
-        if !writes(session) {
-            return Err(FsError::Invalid.into());
+    fn grant_to_creator(&mut self, session: SessionId, ino: Ino) -> Result<(), Status> {
+        let lease = &mut self.node(ino)?.lease;
+        if lease.versions.data == DataVersion(0) {
+            lease.grants.insert(session, DataVersion(0));
         }
-        let other = self.ends.get(&ino).filter(|(holder, _)| *holder != session && writes(*holder));
-        if let Some(&(holder, turn)) = other {
-            self.wanted_ends.insert((holder, ino), turn);
-            return Ok(None);
-        }
-        self.turns += 1;
-        self.ends.insert(ino, (session, self.turns));
-        let attr = self.node(ino)?.attr.clone();
-        let left_at = appended_in.and_then(|ended| self.left_at.get(&(ended, ino)).copied());
-        Ok(Some(FsReply::End { attr, map: MapEpoch(0), left_at }))
+        Ok(())
     }
 
-    fn is_open(&self, ino: Ino) -> bool {
-        self.open.iter().any(|(_, open, _)| *open == ino)
+    pub fn is_open(&self, ino: Ino) -> bool {
+        self.open.iter().any(|((_, open), (_, is_open))| *open == ino && *is_open)
     }
 
-    fn reap(&mut self, world: &World, ino: Ino) {
-        let is_removed = self.nodes.get(&ino).is_some_and(|n| n.attr.nlink == 0);
+    pub fn reap(&mut self, world: &World, ino: Ino) {
+        let is_removed = self.nodes.get(&ino).is_some_and(|n| n.attr.nlink == 0 && n.lease.grants.is_empty());
         if is_removed && !self.is_open(ino) && !self.keeps_removed {
             self.nodes.remove(&ino);
             world.trim(ino, 0);
@@ -276,23 +234,12 @@ impl Inner {
         Ok(())
     }
 
-    fn set(
-        &mut self,
-        world: &World,
-        by: SessionId,
-        ino: Ino,
-        changes: &AttrChanges,
-        at: Timestamp,
-    ) -> Result<(), Status> {
+    /// Applies changes other than a new size. The caller has set the ctime.
+    pub fn set(&mut self, ino: Ino, changes: &AttrChanges, at: Timestamp) -> Result<(), Status> {
         let attr = &mut self.node(ino)?.attr;
         attr.mode = changes.mode.unwrap_or(attr.mode);
         attr.uid = changes.uid.unwrap_or(attr.uid);
         attr.gid = changes.gid.unwrap_or(attr.gid);
-        attr.ctime = at.max(attr.ctime.next());
-        if let Some(size) = changes.size {
-            attr.size = size;
-            attr.mtime = attr.ctime;
-        }
         let set = |time: Option<SetTime>, old| match time {
             None => old,
             Some(SetTime::Now) => at,
@@ -300,45 +247,31 @@ impl Inner {
         };
         attr.atime = set(changes.atime, attr.atime);
         attr.mtime = set(changes.mtime, attr.mtime);
-        if let Some(size) = changes.size {
-            let ctime = attr.ctime;
-            self.past_cuts.entry(ino).or_default().note(PastCut { at: ctime, bytes: size..u64::MAX, by });
-            let node = self.node(ino)?;
-            match &mut node.content {
-                Some((_, None)) if size == 0 => (node.content, node.attr.kept) = (None, false),
-                Some((content, _)) => content.truncate(size as usize),
-                None => world.trim(ino, size),
-            }
-        }
         Ok(())
     }
 
-    pub fn change(&mut self, world: &World, session: SessionId, request: &FsRequest) -> Answer {
+    pub fn change(
+        &mut self,
+        world: &World,
+        (session, seq): (SessionId, CallSeq),
+        request: &FsRequest,
+    ) -> Answer {
         match request {
-            FsRequest::SetAttr { ino, changes } => {
+            FsRequest::Lease(request) => self.lease(world, (session, seq), request),
+            FsRequest::SetAttr { ino, changes } if changes.size.is_none() => {
                 let now = self.now();
-                self.set(world, session, *ino, changes, now)?;
-                let writes = |open: &&(SessionId, Ino, Access)| (open.1, open.2) == (*ino, Access::Write);
-                if let Some(size) = changes.size
-                    && self.open.iter().any(|open| writes(&open))
-                {
-                    let at = self.node(*ino)?.attr.ctime;
-                    let size = self.cuts.get(ino).map_or(size, |before| before.size.min(size));
-                    self.cuts.insert(*ino, Cut { size, by: session, at, over: None });
-                }
+                let attr = &mut self.node(*ino)?.attr;
+                attr.ctime = now.max(attr.ctime.next());
+                self.set(*ino, changes, now)?;
                 self.attr(*ino)
             }
-            FsRequest::Create { parent, name, new, exclusive, access } => {
-                let (ino, fresh) = match self.find(*parent, name) {
-                    Ok(_) if *exclusive => return Err(FsError::Exists.into()),
-                    Ok(ino) => (ino, false),
-                    Err(Status::Fs(FsError::NotFound)) => {
-                        (self.add(*parent, name, FileKind::File, new)?, true)
-                    }
-                    Err(other) => return Err(other),
-                };
-                self.open.insert((session, ino, *access));
-                Ok(FsReply::Created { attr: self.node(ino)?.attr.clone(), new: fresh })
+            FsRequest::Create { parent, name, new, exclusive: true, access } => {
+                let ino = self.add(*parent, name, FileKind::File, new)?;
+                match access {
+                    Access::Write => self.grant_to_creator(session, ino)?,
+                    _ => self.note_open((session, seq), ino, true),
+                }
+                Ok(FsReply::Created { attr: self.node(ino)?.attr.clone(), new: true })
             }
             FsRequest::Mkdir { parent, name, new } => {
                 let ino = self.add(*parent, name, FileKind::Directory, new)?;
@@ -422,107 +355,8 @@ impl Inner {
                 let node = self.node(*ino)?;
                 node.xattrs.remove(name).ok_or(FsError::NoAttribute)?;
                 node.attr.xattrs = node.xattrs.len() as u32;
+                node.attr.ctime = node.attr.ctime.next();
                 Ok(FsReply::Done)
-            }
-            FsRequest::Open { ino, access } => {
-                self.node(*ino)?;
-                self.open.insert((session, *ino, *access));
-                self.attr(*ino)
-            }
-            FsRequest::Close { ino, access } => {
-                self.open.remove(&(session, *ino, *access));
-                if let Some((_, taken_by)) = &mut self.node(*ino)?.content {
-                    taken_by.take_if(|by| *by == session && *access == Access::Write);
-                }
-                self.reap(world, *ino);
-                Ok(FsReply::Done)
-            }
-            FsRequest::CloseAll(closes) => {
-                for (ino, access) in closes {
-                    self.change(world, session, &FsRequest::Close { ino: *ino, access: *access })?;
-                }
-                Ok(FsReply::Done)
-            }
-            FsRequest::ReportWrite { ino, report, then, closes } => {
-                if let Some(&cut) = self.cuts.get(ino)
-                    && report.end > cut.size
-                    && !cut.is_known(session, report.knew)
-                {
-                    if cut.over.is_none() {
-                        let attr = &mut self.node(*ino)?.attr;
-                        attr.ctime = attr.ctime.next();
-                        let over = Some(attr.ctime);
-                        self.cuts.insert(*ino, Cut { over, ..cut });
-                    }
-                    return Ok(FsReply::BeenCut { attr: self.node(*ino)?.attr.clone(), size: cut.size });
-                }
-                let attr = &mut self.node(*ino)?.attr;
-                attr.size = attr.size.max(report.end);
-                if *report != WriteReport::NOTHING {
-                    attr.mtime = attr.mtime.next().max(report.mtime);
-                    // The change was made when it was written.
-                    attr.ctime = attr.ctime.next().max(report.mtime);
-                }
-                attr.allocated_bytes =
-                    attr.allocated_bytes.saturating_add_signed(report.allocated_delta_bytes);
-                if let Some(late) = then {
-                    self.set(world, session, *ino, &late.changes, late.at)?;
-                }
-                let attr = self.node(*ino)?.attr.clone();
-                if *closes {
-                    self.open.remove(&(session, *ino, Access::Write));
-                    self.reap(world, *ino);
-                }
-                Ok(FsReply::Attr(attr))
-            }
-            FsRequest::KeepContent { ino, content, of, mtime, then, closes } => {
-                let others = |open: &&(SessionId, Ino, Access)| {
-                    open.0 != session && (open.1, open.2) == (*ino, Access::Write)
-                };
-                let is_alone = !self.open.iter().any(|open| others(&open));
-                let was_cut = self.cuts.contains_key(ino);
-                let node = self.node(*ino)?;
-                let attr = &node.attr;
-                let knows_all = if attr.kept { attr.ctime == *of } else { attr.size == 0 && !was_cut };
-                if !is_alone || !knows_all {
-                    return Ok(FsReply::NotKept(attr.clone()));
-                }
-                let taken_by = node.content.take().and_then(|(_, taken_by)| taken_by);
-                node.content = Some((content.clone(), taken_by));
-                (node.attr.kept, node.attr.allocated_bytes) = (true, 4096);
-                let report = WriteReport {
-                    end: content.len() as u64,
-                    mtime: *mtime,
-                    allocated_delta_bytes: 0,
-                    knew: Timestamp::now(),
-                };
-                let report = FsRequest::ReportWrite { ino: *ino, report, then: *then, closes: *closes };
-                self.change(world, session, &report)
-            }
-            FsRequest::TakeContent { ino } => {
-                self.open.insert((session, *ino, Access::Write));
-                if let Some((_, taken_by)) = &mut self.node(*ino)?.content {
-                    taken_by.get_or_insert(session);
-                }
-                self.content(*ino)
-            }
-            FsRequest::NoteHole { ino, bytes, knew } => {
-                self.past_cuts.entry(*ino).or_default().note(PastCut {
-                    at: knew.next(),
-                    bytes: bytes.clone(),
-                    by: session,
-                });
-                Ok(FsReply::Noted(world.map.borrow().epoch))
-            }
-            FsRequest::DropContent { ino, of } => {
-                let node = self.node(*ino)?;
-                if node.attr.ctime == *of && node.content.as_ref().is_some_and(|(_, by)| *by == Some(session))
-                {
-                    node.content = None;
-                    node.attr.kept = false;
-                    node.attr.ctime = node.attr.ctime.next();
-                }
-                self.attr(*ino)
             }
             FsRequest::Lock(wish) => {
                 let own = |held: &LockHeld| (held.session, held.owner) == (session, wish.owner);
@@ -572,7 +406,7 @@ impl Inner {
                 self.estates.remove(dir);
                 Ok(FsReply::Done)
             }
-            FsRequest::FollowOnce { steps, numbers, .. } => self.follow(session, steps, *numbers),
+            FsRequest::FollowOnce { steps, numbers, .. } => self.follow(world, session, steps, *numbers),
             _ => Err(Status::Malformed),
         }
     }
@@ -600,17 +434,6 @@ impl Inner {
                 self.attr(parent)
             }
             FsRequest::GetAttr { ino } => self.attr(*ino),
-            FsRequest::GiveEnd { ino, turn } => {
-                if self.ends.get(ino) == Some(&(session, *turn)) {
-                    self.ends.remove(ino);
-                }
-                Ok(FsReply::Done)
-            }
-            FsRequest::GetCuts { ino } => {
-                let cuts = self.past_cuts.get(ino).cloned().unwrap_or_default();
-                Ok(FsReply::Cuts { attr: self.node(*ino)?.attr.clone(), cuts })
-            }
-            FsRequest::GetContent { ino } => self.content(*ino),
             FsRequest::Readlink { ino } => Ok(FsReply::Target(self.node(*ino)?.target.clone())),
             FsRequest::ReadDir { ino, after, max, with_attrs } => {
                 let mut found: Vec<(u64, Name, Ino)> = self

@@ -7,10 +7,12 @@ use brickyard_fs_client::{ClientConfig, OpenOptions, Sharing};
 use bytes::Bytes;
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{Access, AttrChanges, FsRequest, Name, NewInode, RenameMode, XattrMode};
+use wire::meta::{AttrChanges, FsRequest, Name, NewInode, RenameMode, XattrMode};
 
 use crate::cluster::{Cluster, read_write, until};
+use crate::holds::{is_flush, is_opens, is_stat, is_truncation};
 use crate::namespace::Fate;
+use crate::operations::{assert_overtaken_once, name};
 
 /// A call waits for long, and rightly. Others are asked who leads meanwhile, nobody does instead, and it is answered where it was asked, once.
 #[tokio::test(flavor = "multi_thread")]
@@ -22,14 +24,14 @@ async fn a_call_that_waits_rightly_goes_on_waiting() {
     config.namespaces.push(serving.endpoint());
     let client = cluster.client_with(config).await;
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
-    let held = cluster.namespace.held_looks.write().await;
+    let held = cluster.namespace.hold_replies(is_stat);
     let asking = tokio::spawn({
         let (client, ino) = (client.clone(), file.ino());
         async move { client.getattr(ino).await }
     });
     until("another member to be asked, again and again", || follower.asked.load(Ordering::SeqCst) >= 3).await;
     assert!(!asking.is_finished());
-    assert_eq!(cluster.namespace.looks_under_way.load(Ordering::SeqCst), 1, "it was asked for again");
+    assert_eq!(held.caught(), 1, "it was asked for again");
     drop(held);
     assert_eq!(asking.await.unwrap().unwrap().ino, file.ino());
     assert_eq!(client.metrics().retries, 0);
@@ -61,7 +63,6 @@ async fn lost_replies_do_not_repeat_changes() {
 async fn names_are_not_changed_again_in_another_session() {
     let cluster = Cluster::start().await;
     let (client, other) = (cluster.client().await, cluster.client().await);
-    let name = |text: &str| Name::new(text.as_bytes().to_vec()).unwrap();
     let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
     client.mkdir(Ino::ROOT, name("old"), new.clone()).await.unwrap();
     cluster.namespace.lose_replies.store(1, Ordering::SeqCst);
@@ -130,18 +131,15 @@ async fn a_file_is_not_cut_again_in_another_session() {
         let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
         let theirs = other.open(file.ino(), read_write()).await.unwrap();
         client.write_at(&file, 0, b"what was before").await.unwrap();
-        let cuts = |call: &FsRequest| {
-            matches!(call, FsRequest::SetAttr { .. } | FsRequest::ReportWrite { then: Some(_), .. })
-        };
-        cluster.namespace.end_session_at(cuts, fate);
+        cluster.namespace.end_session_at(is_truncation, fate);
         let cut = client.setattr_through(&file, AttrChanges { size: Some(0), ..AttrChanges::default() });
         let meanwhile = cluster.namespace.between_sessions(async {
             other.write_at(&theirs, 0, b"theirs").await.unwrap();
             other.fsync(&theirs).await.unwrap();
         });
         let (cut, ()) = tokio::join!(cut, meanwhile);
-        client.fsync(&file).await.unwrap();
-        other.getattr(file.ino()).await.unwrap();
+        // The first write was not committed when the other client got the lease.
+        assert_overtaken_once(&client, &file).await;
         let found = (other.read_at(&theirs, 0, 100).await.unwrap(), cut.err().map(|error| error.errno()));
         let expected =
             if fate == Fate::Done { ("theirs".into(), Some(Errno::IO)) } else { (Bytes::new(), None) };
@@ -168,7 +166,7 @@ async fn the_only_mount_cuts_and_sets_again_in_another_session() {
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let ino = file.ino();
     client.write_at(&file, 1 << 20, &[1; 4096]).await.unwrap();
-    namespace.end_session_at(|call| matches!(call, FsRequest::ReportWrite { then: Some(_), .. }), Fate::Done);
+    namespace.end_session_at(is_truncation, Fate::Done);
     let cut = client.setattr(ino, AttrChanges { size: Some(0), ..AttrChanges::default() });
     let (cut, ()) = tokio::join!(cut, namespace.between_sessions(async {}));
     client.fsync(&file).await.unwrap();
@@ -194,8 +192,7 @@ async fn attributes_that_are_told_late_outlive_a_session() {
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     client.write_at(&file, 0, b"data").await.unwrap();
     client.setattr_behind(file.ino(), to_mode(0o640)).await.unwrap();
-    let is_late = |call: &FsRequest| matches!(call, FsRequest::ReportWrite { then: Some(_), .. });
-    cluster.namespace.end_session_at(is_late, Fate::Lost);
+    cluster.namespace.end_session_at(is_flush, Fate::Lost);
     tokio::join!(client.fsync(&file), cluster.namespace.between_sessions(async {})).0.unwrap();
     let attr = cluster.namespace.attr_of(file.ino());
     assert_eq!((attr.size, attr.mode), (4, 0o640));
@@ -239,12 +236,12 @@ async fn a_lost_session_is_replaced() {
     cluster.namespace.expire_sessions();
     client.write_at(&file, 6, b" and after").await.unwrap();
     client.fsync(&file).await.unwrap();
-    assert!(cluster.namespace.is_open(file.ino(), Access::Write));
+    until("the file to be open", || cluster.namespace.is_open(file.ino())).await;
     assert_eq!(client.metrics().sessions, 2);
     // Idle sessions are replaced by the renewal.
     cluster.namespace.expire_sessions();
     until("a third session", || client.metrics().sessions == 3).await;
-    until("the file to be open in it", || cluster.namespace.is_open(file.ino(), Access::Write)).await;
+    until("the file to be open in it", || cluster.namespace.is_open(file.ino())).await;
     assert_eq!(&client.read_at(&file, 0, 100).await.unwrap()[..], b"before and after");
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
@@ -260,43 +257,45 @@ async fn a_new_session_knows_what_is_open() {
     let ino = file.ino();
     cluster.namespace.busy.store(1, Ordering::SeqCst);
     cluster.namespace.expire_sessions();
-    until("the file to be open again", || cluster.namespace.is_open(ino, Access::Write)).await;
+    until("the file to be open again", || cluster.namespace.is_open(ino)).await;
 
-    let opens = cluster.namespace.opens_under_way.load(Ordering::SeqCst);
-    let held = cluster.namespace.held_cuts.write().await;
+    let held = cluster.namespace.hold_requests(is_opens);
     cluster.namespace.expire_sessions();
-    until("it to be opened", || cluster.namespace.opens_under_way.load(Ordering::SeqCst) > opens).await;
+    held.until_caught().await;
     let closing = client.clone();
     let mut closing = tokio::spawn(async move { closing.release(file).await });
     let early = tokio::time::timeout(Duration::from_millis(300), &mut closing).await;
     assert!(early.is_err(), "closed before it is open: {early:?}");
     drop(held);
     closing.await.unwrap().unwrap();
-    assert!(!cluster.namespace.is_open(ino, Access::Write));
+    assert!(!cluster.namespace.is_open(ino));
     client.shutdown().await.unwrap();
 }
 
-/// No answer to it came in time.
+/// The namespace executes a close and its reply is lost, or it refuses the close until the deadline.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_close_that_failed_may_be_done() {
     let cluster = Cluster::start().await;
+    let namespace = &cluster.namespace;
     let client =
         cluster.client_with(ClientConfig { deadline: Duration::from_secs(2), ..cluster.config() }).await;
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let ino = file.ino();
-    cluster.namespace.lose_replies.store(u64::MAX, Ordering::SeqCst);
+    until("the file to be open", || namespace.is_open(ino)).await;
+    let held = namespace.hold_replies(is_opens);
     client.release(file).await.unwrap_err();
-    assert!(!cluster.namespace.is_open(ino, Access::Write));
-    cluster.namespace.lose_replies.store(0, Ordering::SeqCst);
+    assert!(!namespace.is_open(ino));
+    drop(held);
     let file = client.open(ino, read_write()).await.unwrap();
-    assert!(cluster.namespace.is_open(ino, Access::Write));
-    // Or not: it is made up for, though a reader stays.
-    let reader = client.open(ino, OpenOptions { write: false, ..read_write() }).await.unwrap();
-    cluster.namespace.busy.store(u64::MAX, Ordering::SeqCst);
+    until("the file to be open again", || namespace.is_open(ino)).await;
+    let reader = client.open(ino, OpenOptions::read_only()).await.unwrap();
+    client.write_at(&file, 0, b"data").await.unwrap();
+    namespace.busy.store(u64::MAX, Ordering::SeqCst);
     client.release(file).await.unwrap_err();
-    cluster.namespace.busy.store(0, Ordering::SeqCst);
-    until("it to be closed for writing", || !cluster.namespace.is_open(ino, Access::Write)).await;
-    assert!(cluster.namespace.is_open(ino, Access::Read));
+    namespace.busy.store(0, Ordering::SeqCst);
+    until("the lease to be released", || !namespace.is_leased(ino)).await;
+    assert!(namespace.is_open(ino), "the reader still has it open");
+    assert_eq!(cluster.durable(ino), b"data");
     client.release(reader).await.unwrap();
     client.shutdown().await.unwrap();
 }
@@ -317,7 +316,9 @@ async fn what_is_created_beside_its_close_is_open() {
         std::thread::sleep(Duration::from_micros(20 * round));
         file = create().await;
         closing.await.unwrap().unwrap();
-        assert!(cluster.namespace.is_open(file.ino(), Access::Write), "round {round}");
+        // An unlink sends the pending opens and closes first.
+        client.unlink(Ino::ROOT, name("missing")).await.unwrap_err();
+        assert!(cluster.namespace.is_open(file.ino()), "round {round}");
     }
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();

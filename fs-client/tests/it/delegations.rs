@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use brickyard_fs_client::{ClientConfig, Error, MountConfig, SessionClass, Sharing, Stuck};
+use brickyard_fs_client::{ClientConfig, Error, FallocateMode, MountConfig, SessionClass, Sharing, Stuck};
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 use wire::id::Ino;
@@ -15,6 +15,7 @@ use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, MAX_UNTOLD, Name, NewIn
 
 use crate::cluster::{Cluster, read_write, until};
 use crate::fuse::{Mounted, config, mounted_with};
+use crate::holds::is_inline_flush;
 
 /// A mount, and a namespace that gives directories to who asks.
 async fn mounted(class: SessionClass) -> Option<Mounted> {
@@ -175,7 +176,7 @@ async fn small_files_are_closed_at_once() {
     }
     m.run(|root| assert!(fs::read(root.join("dir/9")).unwrap() == [b'x'; 10])).await;
     let log = m.cluster.namespace.log.lock().unwrap().clone();
-    assert!(!log.iter().any(|request| matches!(request, FsRequest::KeepContent { .. })));
+    assert!(!log.iter().any(is_inline_flush));
     m.end().await;
 }
 
@@ -191,7 +192,7 @@ async fn what_is_changed_while_a_directory_is_taken_is_known() {
         .await;
     let ino = m.client.resolve(b"dir", true).await.unwrap().ino;
     let namespace = &m.cluster.namespace;
-    let held = namespace.held_lists.write().await;
+    let held = namespace.hold_replies(|request| matches!(request, FsRequest::ReadDir { .. }));
     m.run(|root| {
         for name in ["dir/1", "dir/2", "dir/3"] {
             drop(File::create_new(root.join(name)).unwrap());
@@ -288,6 +289,8 @@ async fn steps_that_wait_keep_no_answers() {
         let mut most = 0;
         loop {
             let file = m.client.open(ino, read_write()).await.unwrap();
+            // This takes the write lease and changes nothing.
+            m.client.fallocate(&file, FallocateMode::PunchHole, 0, 1).await.unwrap();
             m.client.release(file).await.unwrap();
             let kept = namespace.answers();
             if most >= 10 && kept < most / 2 {
@@ -330,7 +333,7 @@ async fn content_comes_after_the_names_before_it() {
 
 /// Files that were there before the directory was taken are found without asking what their names stand for.
 #[tokio::test(flavor = "multi_thread")]
-async fn names_in_an_estate_are_known() {
+async fn names_in_a_delegated_directory_are_known() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
     let (other, no_names) = (m.cluster.client().await, &m.cluster.namespace.no_names);
     m.run(|root| fs::create_dir(root.join("dir")).unwrap()).await;

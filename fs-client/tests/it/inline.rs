@@ -1,17 +1,17 @@
-//! Small files, whose content the namespace keeps.
+//! Small files, whose data the namespace stores inline.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use brickyard_fs_client::{Client, ClientConfig, File, OpenOptions, Sharing};
-use wire::brick::BrickRequest;
-use wire::id::{Ino, NodeId, SessionId};
-use wire::meta::{Access, AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMode, SetTime, Timestamp};
+use brickyard_fs_client::{Client, ClientConfig, Error, Sharing};
+use wire::id::{Ino, NodeId};
+use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMode, SetTime, Storage, Timestamp};
 use wire::status::Status;
 
-use crate::cluster::{Cluster, Fault, pattern, read_write, until};
+use crate::cluster::{Cluster, FIRST, pattern, read_write, until};
+use crate::holds::{as_flush, is_inline_flush};
 use crate::namespace::Fate;
+use crate::operations::{assert_overtaken_once, content, create, is_overtaken, text, write_synced};
 
 async fn keeper(cluster: &Cluster, sharing: Sharing) -> Client {
     keeper_with(cluster, sharing, cluster.config().flush_age).await
@@ -22,13 +22,6 @@ async fn keeper_with(cluster: &Cluster, sharing: Sharing, flush_age: Duration) -
     cluster.world.map.send_modify(|map| map.replicas = 1);
     let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, sharing, flush_age, ..cluster.config() };
     cluster.client_with(config).await
-}
-
-async fn content(client: &Client, ino: Ino) -> Vec<u8> {
-    let file = client.open(ino, OpenOptions::read_only()).await.unwrap();
-    let content = client.read_at(&file, 0, 1 << 20).await.unwrap().to_vec();
-    client.release(file).await.unwrap();
-    content
 }
 
 fn calls(cluster: &Cluster) -> Vec<FsRequest> {
@@ -83,10 +76,7 @@ async fn a_small_file_is_written_and_closed_in_one_call() {
     let ino = file.ino();
     client.release(file).await.unwrap();
     let calls = calls(&cluster);
-    assert!(
-        matches!(&calls[..], [FsRequest::Create { .. }, FsRequest::KeepContent { closes: true, .. }]),
-        "{calls:?}"
-    );
+    assert!(matches!(&calls[..], [FsRequest::Create { .. }, last] if is_inline_flush(last)), "{calls:?}");
     assert_eq!(client.metrics().brick_calls, 0);
     let attr = client.getattr(ino).await.unwrap();
     assert_eq!((attr.size, attr.mode, attr.mtime.secs, attr.kept), (10, 0o600, 7, true));
@@ -105,12 +95,13 @@ async fn a_write_that_is_sent_late_keeps_its_time() {
     let mtime = Some(SetTime::To(Timestamp { secs: 7, nanos: 8 }));
     client.setattr_behind(file.ino(), AttrChanges { mtime, ..AttrChanges::default() }).await.unwrap();
     let set_by = Timestamp::now();
+    cluster.namespace.inner.lock().unwrap().declines_inline = true;
     client.sync_all().await.unwrap();
-    let written_at = calls(&cluster).into_iter().find_map(|call| match call {
-        FsRequest::ReportWrite { report, .. } => Some(report.mtime),
-        _ => None,
-    });
-    assert!(written_at.unwrap() < set_by);
+    let written = calls(&cluster).iter().rev().find_map(|call| as_flush(call)?.written);
+    assert!(written.unwrap().mtime < set_by);
+    let attr = cluster.namespace.attr_of(file.ino());
+    assert_eq!((attr.kept, attr.mtime.secs), (false, 7));
+    assert_eq!(cluster.durable(file.ino()), b"hello");
     client.release(file).await.unwrap();
     client.shutdown().await.unwrap();
 }
@@ -179,45 +170,37 @@ async fn two_who_write_to_it_lose_nothing() {
     other.shutdown().await.unwrap();
 }
 
-/// One is cut off from the bricks while it moves the content there, and loses its session. Another one may move it then, and write over it.
+/// A client loses its session while it moves inline data to the bricks. Another client may overwrite the data meanwhile.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_lost_its_session_puts_no_old_content_on_bricks() {
-    let cluster = Cluster::start().await;
-    let one = keeper(&cluster, Sharing::Shared).await;
-    let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
-    let ino = file.ino();
-    one.write_at(&file, 0, &[1; 100]).await.unwrap();
-    one.fsync(&file).await.unwrap();
-    // Its first session, and the next.
-    cluster.world.fault(|_, request| {
-        let is_cut_off = matches!(request, BrickRequest::Change { writer, .. } if writer.session.0 <= 2);
-        is_cut_off.then_some(Fault::Refuse(Status::Busy))
-    });
-    let takings = || {
-        let log = cluster.namespace.log.lock().unwrap();
-        log.iter().filter(|call| matches!(call, FsRequest::TakeContent { .. })).count()
-    };
-    let grow = |client: Client, file: Arc<File>, at, bytes: Vec<u8>| {
-        tokio::spawn(async move {
-            client.write_at(&file, at, &bytes).await.unwrap();
-            client.fsync(&file).await.unwrap();
-            client.release(file).await.unwrap();
-        })
-    };
-    let first = grow(one.clone(), file, 10_000, vec![2; 100]);
-    until("it moves the content", || takings() == 1).await;
-    cluster.namespace.expire_sessions();
-    until("it has another session", || cluster.namespace.sessions() == 1).await;
-    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, client: NodeId([6; 16]), ..cluster.config() };
-    let other = cluster.client_with(config).await;
-    let second = grow(other.clone(), other.open(ino, read_write()).await.unwrap(), 0, vec![3; 5000]);
-    until("the other one is through, or waits for the first", || second.is_finished() || takings() > 3).await;
-    cluster.world.heal();
-    first.await.unwrap();
-    second.await.unwrap();
-    assert!(content(&other, ino).await == [vec![3; 5000], vec![0; 5000], vec![2; 100]].concat());
-    one.shutdown().await.unwrap();
-    other.shutdown().await.unwrap();
+async fn an_interrupted_move_to_the_bricks_overwrites_nothing() {
+    for other_writes in [false, true] {
+        let cluster = Cluster::start().await;
+        let (one, other) = (keeper(&cluster, Sharing::Shared).await, keeper(&cluster, Sharing::Shared).await);
+        let (file, namespace) = (create(&one, "file").await, &cluster.namespace);
+        one.write_at(&file, 0, &[1; 100]).await.unwrap();
+        one.fsync(&file).await.unwrap();
+        cluster.world.refuse_changes_of(FIRST);
+        one.write_at(&file, 10_000, &[2; 100]).await.unwrap();
+        let (synced, ()) = tokio::join!(one.fsync(&file), async {
+            let is_move =
+                |call: &FsRequest| as_flush(call).is_some_and(|flush| flush.storage == Some(Storage::Moving));
+            until("the move to begin", || namespace.log.lock().unwrap().iter().any(is_move)).await;
+            namespace.partition(FIRST);
+            namespace.expire_session(FIRST);
+            if other_writes {
+                write_synced(&other, file.ino(), 0, &[3; 5000]).await;
+            }
+            namespace.reconnect();
+        });
+        assert_eq!(is_overtaken(synced), other_writes);
+        one.fsync(&file).await.unwrap();
+        let expected =
+            if other_writes { vec![3; 5000] } else { [vec![1; 100], vec![0; 9900], vec![2; 100]].concat() };
+        assert!(content(&other, file.ino()).await == expected && cluster.durable(file.ino()) == expected);
+        one.release(file).await.unwrap();
+        one.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
 }
 
 /// Whether it notices that its session is over before it writes, or after.
@@ -232,17 +215,16 @@ async fn what_is_written_lies_above_content_kept_meanwhile() {
         let ino = small.ino();
         let file = one.open(ino, read_write()).await.unwrap();
         cluster.namespace.deaf.store(u64::MAX, Ordering::SeqCst);
-        cluster.namespace.expire_session(SessionId(1));
+        cluster.namespace.expire_session(FIRST);
         other.write_at(&small, 0, &[1; 100]).await.unwrap();
         other.release(small).await.unwrap();
         assert!(cluster.namespace.attr_of(ino).kept);
+        cluster.namespace.deaf.store(0, Ordering::SeqCst);
         if notices_first {
-            cluster.namespace.deaf.store(0, Ordering::SeqCst);
-            until("it is open again", || cluster.namespace.is_open(ino, Access::Write)).await;
+            until("the file to be open again", || cluster.namespace.is_open(ino)).await;
         }
         one.write_at(&file, 50, &[2; 5000]).await.unwrap();
         one.fsync(&file).await.unwrap();
-        cluster.namespace.deaf.store(0, Ordering::SeqCst);
         one.release(file).await.unwrap();
         assert!(content(&other, ino).await == [vec![1; 50], vec![2; 5000]].concat(), "{notices_first}");
         one.shutdown().await.unwrap();
@@ -250,19 +232,20 @@ async fn what_is_written_lies_above_content_kept_meanwhile() {
     }
 }
 
-/// Rule 4. Another machine writes between two sessions: nothing, beside what was offered, over it, or so much that it goes to bricks.
+/// The session ends with an inline flush. Another client then writes nothing, a few bytes, or too many for inline data.
 #[tokio::test(flavor = "multi_thread")]
-async fn content_that_may_have_been_kept_undoes_nothing() {
+async fn an_unanswered_inline_flush_overwrites_nothing() {
     let long = "B".repeat(5000);
     for (fate, at, theirs, expected, is_synced) in [
         (Fate::Done, 0, "BB", "BBaa....", false),
         (Fate::Done, 0, &long[..], &long[..], false),
         (Fate::Done, 0, "", "aaaa....", true),
-        (Fate::Done, 6, "BB", "aaaa..BB", true),
+        (Fate::Done, 6, "BB", "aaaa..BB", false),
         (Fate::Lost, 0, "", "aaaa....", true),
-        (Fate::Lost, 6, "BB", "aaaa..BB", true),
+        (Fate::Lost, 6, "BB", "......BB", false),
         (Fate::Lost, 0, "BB", "BB......", false),
-        (Fate::Refused, 0, "BB", "aaaa....", true),
+        (Fate::Refused, 0, "BB", "BB......", false),
+        (Fate::Refused, 0, "", "aaaa....", true),
     ] {
         let cluster = Cluster::start().await;
         let one = keeper_with(&cluster, Sharing::Shared, Duration::from_secs(30)).await;
@@ -272,17 +255,12 @@ async fn content_that_may_have_been_kept_undoes_nothing() {
         one.write_at(&file, 0, b"........").await.unwrap();
         one.fsync(&file).await.unwrap();
         one.write_at(&file, 0, b"aaaa").await.unwrap();
-        cluster.namespace.end_session_at(|call| matches!(call, FsRequest::KeepContent { .. }), fate);
-        let meanwhile = cluster.namespace.between_sessions(async {
-            let file = other.open(ino, read_write()).await.unwrap();
-            other.write_at(&file, at, theirs.as_bytes()).await.unwrap();
-            other.fsync(&file).await.unwrap();
-            other.release(file).await.unwrap();
-        });
+        cluster.namespace.end_session_at(is_inline_flush, fate);
+        let meanwhile = cluster.namespace.between_sessions(write_synced(&other, ino, at, theirs.as_bytes()));
         let (synced, ()) = tokio::join!(one.fsync(&file), meanwhile);
         let case = format!("{fate:?}, {} bytes at {at}", theirs.len());
         assert_eq!(String::from_utf8_lossy(&content(&other, ino).await), expected, "{case}");
-        assert_eq!(synced.is_ok(), is_synced, "{case}: {synced:?}");
+        assert_eq!(is_overtaken(synced), !is_synced, "{case}");
         // It can be written on.
         one.write_at(&file, 0, b"c").await.unwrap();
         one.release(file).await.unwrap();
@@ -296,41 +274,45 @@ async fn content_that_may_have_been_kept_undoes_nothing() {
     }
 }
 
-async fn write_synced(client: &Client, ino: Ino, bytes: &[u8]) {
-    let file = client.open(ino, read_write()).await.unwrap();
-    client.write_at(&file, 0, bytes).await.unwrap();
-    client.fsync(&file).await.unwrap();
-    client.release(file).await.unwrap();
-}
-
-/// Rule 4: only what was offered is given up, not what was written beside it or over it since.
+/// A write that follows an unanswered flush shares the fate of the lease.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_never_offered_is_not_given_up() {
-    for (at, expected) in [(6, "BBaa..cc"), (3, "BBacc..."), (8, "BBaa....cc")] {
-        let cluster = Cluster::start().await;
-        let one = keeper_with(&cluster, Sharing::Shared, Duration::from_secs(30)).await;
-        let other = keeper(&cluster, Sharing::Shared).await;
-        let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
-        one.write_at(&file, 0, b"........").await.unwrap();
-        one.fsync(&file).await.unwrap();
-        one.write_at(&file, 0, b"aaaa").await.unwrap();
-        cluster.namespace.end_session_at(|call| matches!(call, FsRequest::KeepContent { .. }), Fate::Done);
-        let meanwhile = cluster.namespace.between_sessions(async {
-            write_synced(&other, file.ino(), b"BB").await;
-            one.write_at(&file, at, b"cc").await.unwrap();
-        });
-        tokio::join!(one.fsync(&file), meanwhile).0.unwrap_err();
-        one.fsync(&file).await.unwrap();
-        assert_eq!(String::from_utf8_lossy(&content(&other, file.ino()).await), expected);
-        one.release(file).await.unwrap();
-        one.shutdown().await.unwrap();
-        other.shutdown().await.unwrap();
+async fn a_write_after_an_unanswered_inline_flush_is_kept_or_reported() {
+    for (at, expected) in [(6, "aaaa..cc"), (3, "aaacc..."), (8, "aaaa....cc")] {
+        for other_writes in [false, true] {
+            let cluster = Cluster::start().await;
+            let (one, other) =
+                (cluster.patient_client(MAX_KEPT_BYTES).await, keeper(&cluster, Sharing::Shared).await);
+            let (file, namespace) = (create(&one, "file").await, &cluster.namespace);
+            one.write_at(&file, 0, b"........").await.unwrap();
+            one.fsync(&file).await.unwrap();
+            let second = one.open(file.ino(), read_write()).await.unwrap();
+            one.write_at(&file, 0, b"aaaa").await.unwrap();
+            namespace.lose_replies.store(1, Ordering::SeqCst);
+            let (synced, ()) = tokio::join!(one.fsync(&file), async {
+                until("the flush", || namespace.lose_replies.load(Ordering::SeqCst) == 0).await;
+                one.write_at(&second, at, b"cc").await.unwrap();
+                namespace.partition(FIRST);
+                namespace.expire_session(FIRST);
+                if other_writes {
+                    write_synced(&other, file.ino(), 0, b"BB").await;
+                }
+                namespace.reconnect();
+            });
+            assert_eq!(is_overtaken(synced), other_writes);
+            if other_writes {
+                assert_overtaken_once(&one, &second).await;
+            }
+            one.fsync(&file).await.unwrap();
+            assert_eq!(text(&other, file.ino()).await, if other_writes { "BBaa...." } else { expected });
+            one.shutdown().await.unwrap();
+            other.shutdown().await.unwrap();
+        }
     }
 }
 
-/// Rule 4 is not for content that the namespace has not begun with until the deadline.
+/// The namespace refuses the flush until the deadline. The client keeps the data for the next `fsync`.
 #[tokio::test(flavor = "multi_thread")]
-async fn content_that_was_certainly_not_kept_is_written() {
+async fn a_refused_inline_flush_is_repeated() {
     let cluster = Cluster::start().await;
     let other = keeper(&cluster, Sharing::Shared).await;
     let (flush_age, deadline) = (Duration::from_secs(30), Duration::from_secs(3));
@@ -339,9 +321,11 @@ async fn content_that_was_certainly_not_kept_is_written() {
     let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
     one.write_at(&file, 0, b"........").await.unwrap();
     one.fsync(&file).await.unwrap();
+    write_synced(&other, file.ino(), 0, b"BB").await;
     one.write_at(&file, 0, b"aaaa").await.unwrap();
-    write_synced(&other, file.ino(), b"BB").await;
-    *cluster.namespace.no_keeping.lock().unwrap() = Some(Status::NamespaceBehind);
+    *cluster.namespace.refused.lock().unwrap() = Some((is_inline_flush, Status::NamespaceBehind));
+    assert!(matches!(one.fsync(&file).await, Err(Error::Deadline { .. })));
+    *cluster.namespace.refused.lock().unwrap() = None;
     one.fsync(&file).await.unwrap();
     assert_eq!(content(&other, file.ino()).await, b"aaaa....");
     one.release(file).await.unwrap();
@@ -363,7 +347,7 @@ async fn content_that_is_gone_is_not_waited_for() {
     synced.expect("it hangs").unwrap_err();
 }
 
-/// Nobody knows whether the namespace keeps it when its answer is lost: it is asked before bricks get anything.
+/// The client repeats an inline flush whose reply is lost.
 #[tokio::test]
 async fn a_lost_answer_loses_no_content() {
     let cluster = Cluster::start().await;

@@ -1,0 +1,416 @@
+//! Mock bricks, and the cluster map that they share with the mock namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use wire::brick::{
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, ChunkSummary, Extent, WriterId,
+};
+use wire::chunk::{BLOCK_BYTES, ChunkKey};
+use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ChunkVersion, Ino, SessionId};
+use wire::map::{ClusterMap, MemberState};
+use wire::net::typed::TypedHandler;
+use wire::net::{BoxFuture, Peer};
+use wire::status::Status;
+
+pub const CHUNK_BYTES: u32 = 1 << 20;
+
+/// What a brick is made to do with a call.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// Answers this instead of doing it.
+    Refuse(Status),
+    /// Does it after so long.
+    Slow(Duration),
+    /// Does it, and the answer is lost.
+    Mute,
+}
+
+type FaultRule = Arc<dyn Fn(BrickId, &BrickRequest) -> Option<Fault> + Send + Sync>;
+
+#[derive(Clone, Default)]
+pub struct FakeChunk {
+    pub data: Vec<u8>,
+    pub blocks: BTreeSet<u32>,
+    chain: Option<ChainId>,
+}
+
+impl FakeChunk {
+    fn write(&mut self, offset: u32, data: &[u8]) {
+        let end = offset as usize + data.len();
+        if self.data.len() < end {
+            self.data.resize(end, 0);
+        }
+        self.data[offset as usize..end].copy_from_slice(data);
+        self.blocks.extend(offset / BLOCK_BYTES..(end as u32).div_ceil(BLOCK_BYTES));
+    }
+
+    fn punch(&mut self, offset: u32, len: u32) {
+        let end = ((offset + len) as usize).min(self.data.len());
+        if (offset as usize) < end {
+            self.data[offset as usize..end].fill(0);
+        }
+        let last = if end == self.data.len() { u32::MAX } else { (offset + len) / BLOCK_BYTES };
+        self.blocks.retain(|b| *b < offset.div_ceil(BLOCK_BYTES) || *b >= last);
+    }
+
+    fn cut(&mut self, len: usize) {
+        self.data.truncate(len);
+        self.blocks.retain(|b| (*b * BLOCK_BYTES) < len as u32);
+    }
+
+    fn extents(&self) -> Vec<Extent> {
+        let mut out: Vec<Extent> = Vec::new();
+        for block in &self.blocks {
+            let offset = block * BLOCK_BYTES;
+            let len = BLOCK_BYTES.min(self.data.len() as u32 - offset);
+            match out.last_mut() {
+                Some(last) if last.offset + last.len == offset => last.len += len,
+                _ => out.push(Extent { offset, len }),
+            }
+        }
+        out
+    }
+}
+
+#[derive(Default)]
+pub struct FakeBrick {
+    pub boot: u64,
+    pub memory: BTreeMap<ChunkKey, FakeChunk>,
+    pub durable: BTreeMap<ChunkKey, FakeChunk>,
+}
+
+/// The offset and length of the bytes that a change covers.
+fn range_of(change: &Change, payload: &[u8]) -> (u32, u32) {
+    match *change {
+        Change::Write { offset } => (offset, payload.len() as u32),
+        Change::Punch { offset, len } | Change::Clone { offset, len, .. } => (offset, len),
+    }
+}
+
+impl FakeBrick {
+    fn change(&mut self, (chain, key): (ChainId, ChunkKey), change: &Change, payload: &[u8]) {
+        let (offset, len) = range_of(change, payload);
+        let source = match change {
+            Change::Clone { from, .. } => self.memory.get(from).filter(|c| c.chain == Some(chain)).cloned(),
+            _ => None,
+        };
+        let chunk = self.memory.entry(key).or_default();
+        chunk.chain = Some(chain);
+        if let Change::Write { .. } = change {
+            return chunk.write(offset, payload);
+        }
+        chunk.punch(offset, len);
+        let Some(source) = source else { return };
+        for start in source.blocks.range(offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES) {
+            let block = &source.data[(start * BLOCK_BYTES) as usize..];
+            chunk.write(start * BLOCK_BYTES, &block[..block.len().min(BLOCK_BYTES as usize)]);
+        }
+    }
+}
+
+/// Everything the fakes share.
+pub struct World {
+    pub map: tokio::sync::watch::Sender<ClusterMap>,
+    pub bricks: Mutex<BTreeMap<BrickId, FakeBrick>>,
+    pub fault: Mutex<Option<FaultRule>>,
+    /// Changes being carried out: chunk, start, end, and whose.
+    pub changing: Mutex<Vec<(ChunkKey, u32, u32, WriterId)>>,
+    /// How often one met another over the same bytes. Also itself, unless a brick was restarted: who hears of that tries again at once.
+    pub overlaps: AtomicUsize,
+    restarts: AtomicUsize,
+    pub changing_bytes: AtomicU64,
+    pub most_changing_bytes: AtomicU64,
+    pub changes: AtomicU64,
+    pub commits: AtomicU64,
+    pub reads: AtomicU64,
+    pub clones: AtomicU64,
+    /// The sessions that have ended. The bricks refuse their changes.
+    pub fenced: Mutex<BTreeSet<SessionId>>,
+}
+
+impl World {
+    pub fn new(map: ClusterMap) -> World {
+        let bricks = map.bricks.keys().map(|id| (*id, FakeBrick { boot: 1, ..FakeBrick::default() }));
+        World {
+            bricks: Mutex::new(bricks.collect()),
+            map: tokio::sync::watch::Sender::new(map),
+            fault: Mutex::default(),
+            changing: Mutex::default(),
+            overlaps: AtomicUsize::new(0),
+            restarts: AtomicUsize::new(0),
+            changing_bytes: AtomicU64::new(0),
+            most_changing_bytes: AtomicU64::new(0),
+            changes: AtomicU64::new(0),
+            commits: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
+            clones: AtomicU64::new(0),
+            fenced: Mutex::default(),
+        }
+    }
+
+    /// The bricks answer every change of one session with "busy".
+    pub fn refuse_changes_of(&self, session: SessionId) {
+        self.fault(move |_, request| {
+            matches!(request, BrickRequest::Change { writer, .. } if writer.session == session)
+                .then_some(Fault::Refuse(Status::Busy))
+        });
+    }
+
+    pub fn fault(&self, rule: impl Fn(BrickId, &BrickRequest) -> Option<Fault> + Send + Sync + 'static) {
+        *self.fault.lock().unwrap() = Some(Arc::new(rule));
+    }
+
+    pub fn heal(&self) {
+        *self.fault.lock().unwrap() = None;
+    }
+
+    /// A brick loses what it had not committed and comes back with a new life.
+    pub fn restart(&self, brick: BrickId) {
+        self.restart_together(&[brick]);
+    }
+
+    pub fn restart_all(&self) {
+        self.restart_together(&[0, 1, 2].map(BrickId));
+    }
+
+    fn restart_together(&self, these: &[BrickId]) {
+        self.restarts.fetch_add(1, Ordering::SeqCst);
+        let mut boots = Vec::new();
+        for (id, brick) in self.bricks.lock().unwrap().iter_mut().filter(|(id, _)| these.contains(id)) {
+            brick.boot += 1;
+            brick.memory = brick.durable.clone();
+            boots.push((*id, BootId(brick.boot)));
+        }
+        self.map.send_modify(|map| {
+            map.epoch.0 += 1;
+            for (brick, boot) in boots {
+                map.bricks.get_mut(&brick).unwrap().boot = boot;
+                for chain in map.chains.values_mut().filter(|chain| chain.state_of(brick).is_some()) {
+                    chain.epoch.0 += 1;
+                }
+            }
+        });
+    }
+
+    /// From now on nothing becomes durable, and nobody finds out by a commit what is lost.
+    pub fn refuse_commits(&self) {
+        self.fault(|_, request| {
+            matches!(request, BrickRequest::Commit).then_some(Fault::Refuse(Status::Busy))
+        });
+    }
+
+    pub fn set_state(&self, brick: BrickId, state: MemberState) {
+        self.map.send_modify(|map| {
+            map.epoch.0 += 1;
+            let epoch = map.epoch.0;
+            for chain in map.chains.values_mut() {
+                if let Some(member) = chain.members.iter_mut().find(|m| m.brick == brick) {
+                    member.state = state;
+                    chain.epoch = ChainEpoch(epoch);
+                    chain.members.sort_by_key(|m| m.state != MemberState::Serving);
+                }
+            }
+        });
+    }
+
+    /// What is durable of a file on every member of its chains, or a panic if they differ.
+    pub fn durable_file(&self, ino: Ino, layout: &wire::layout::FileLayout, size: u64) -> Vec<u8> {
+        self.durable_alike(ino, layout, size)
+            .unwrap_or_else(|chunk| panic!("members differ in chunk {chunk}"))
+    }
+
+    /// The same, or the first chunk in which they differ.
+    pub fn durable_alike(
+        &self,
+        ino: Ino,
+        layout: &wire::layout::FileLayout,
+        size: u64,
+    ) -> Result<Vec<u8>, u64> {
+        let map = self.map.borrow().clone();
+        let bricks = self.bricks.lock().unwrap();
+        let mut out = vec![0; size as usize];
+        for piece in layout.pieces(0, size, CHUNK_BYTES) {
+            let chain = &map.chains[&layout.chain(&map, piece.index).unwrap()];
+            let copies: Vec<Vec<u8>> = chain
+                .serving()
+                .map(|b| {
+                    let mut data = vec![0; CHUNK_BYTES as usize];
+                    if let Some(chunk) = bricks[&b].durable.get(&piece.key(ino)) {
+                        data[..chunk.data.len()].copy_from_slice(&chunk.data);
+                    }
+                    data
+                })
+                .collect();
+            if copies.windows(2).any(|w| w[0] != w[1]) {
+                return Err(piece.index);
+            }
+            let at = piece.at as usize;
+            out[at..at + piece.len as usize].copy_from_slice(&copies[0][..piece.len as usize]);
+        }
+        Ok(out)
+    }
+
+    pub fn trim(&self, ino: Ino, size: u64) {
+        for brick in self.bricks.lock().unwrap().values_mut() {
+            for chunks in [&mut brick.memory, &mut brick.durable] {
+                chunks.retain(|key, chunk| {
+                    if key.ino != ino {
+                        return true;
+                    }
+                    let start = key.index * u64::from(CHUNK_BYTES);
+                    if start >= size {
+                        return false;
+                    }
+                    chunk.cut(((size - start).min(u64::from(CHUNK_BYTES)) as usize).min(chunk.data.len()));
+                    true
+                });
+            }
+        }
+    }
+
+    fn serve(&self, call: &BrickCall, payload: &Bytes) -> Result<(BrickReply, Bytes), Status> {
+        let map = self.map.borrow().clone();
+        let check = |chain: &wire::brick::ChainRef| {
+            let known = &map.chains[&chain.id];
+            if known.epoch != chain.epoch {
+                return Err(Status::ChainChanged(known.epoch));
+            }
+            if known.state_of(call.brick) != Some(MemberState::Serving) {
+                return Err(Status::WrongMember);
+            }
+            Ok(known.clone())
+        };
+        let mut bricks = self.bricks.lock().unwrap();
+        let mine = bricks.get_mut(&call.brick).unwrap();
+        match &call.request {
+            BrickRequest::Read { chain, key, offset, len } => {
+                check(chain)?;
+                self.reads.fetch_add(1, Ordering::Relaxed);
+                let data = mine.memory.get(key).map(|c| c.data.as_slice()).unwrap_or_default();
+                let from = (*offset as usize).min(data.len());
+                let to = ((offset + len) as usize).min(data.len());
+                Ok((BrickReply::Read { version: ChunkVersion(1) }, Bytes::copy_from_slice(&data[from..to])))
+            }
+            BrickRequest::Change { chain, key, change, writer, .. } => {
+                let chain = check(chain)?;
+                if self.fenced.lock().unwrap().contains(&writer.session) {
+                    return Err(Status::SessionGone);
+                }
+                if chain.head() != Some(call.brick) {
+                    return Err(Status::WrongMember);
+                }
+                let mut members = Vec::new();
+                let mut delta = 0;
+                for member in chain.serving() {
+                    let brick = bricks.get_mut(&member).unwrap();
+                    let blocks =
+                        |brick: &FakeBrick| brick.memory.get(key).map_or(0, |c| c.blocks.len() as i64);
+                    let before = blocks(brick);
+                    brick.change((chain.id, *key), change, payload);
+                    delta = (blocks(brick) - before) * i64::from(BLOCK_BYTES);
+                    members.push((member, BootId(brick.boot)));
+                }
+                self.changes.fetch_add(1, Ordering::Relaxed);
+                self.clones.fetch_add(matches!(change, Change::Clone { .. }).into(), Ordering::Relaxed);
+                let changed =
+                    BrickReply::Changed { version: ChunkVersion(1), allocated_delta_bytes: delta, members };
+                Ok((changed, Bytes::new()))
+            }
+            BrickRequest::Commit => {
+                self.commits.fetch_add(1, Ordering::Relaxed);
+                mine.durable = mine.memory.clone();
+                Ok((BrickReply::Committed { boot: BootId(mine.boot) }, Bytes::new()))
+            }
+            BrickRequest::Extents { chain, key } => {
+                check(chain)?;
+                let chunk = mine.memory.get(key).cloned().unwrap_or_default();
+                let extents = chunk.extents();
+                Ok((BrickReply::Extents { len: chunk.data.len() as u32, extents }, Bytes::new()))
+            }
+            BrickRequest::ListFile { chain, ino, from, max } => {
+                check(chain)?;
+                let first = ChunkKey { ino: *ino, index: *from };
+                let last = ChunkKey { ino: *ino, index: u64::MAX };
+                let mut chunks: Vec<ChunkSummary> = mine
+                    .memory
+                    .range(first..=last)
+                    .filter(|(_, chunk)| chunk.chain == Some(chain.id))
+                    .map(|(key, chunk)| ChunkSummary {
+                        key: *key,
+                        chain: chain.id,
+                        version: ChunkVersion(1),
+                        len: chunk.data.len() as u32,
+                        allocated_bytes: chunk.blocks.len() as u32 * BLOCK_BYTES,
+                        digest: 0,
+                        writer: None,
+                    })
+                    .collect();
+                let end = chunks.len() <= *max as usize;
+                chunks.truncate(*max as usize);
+                Ok((BrickReply::Chunks { chunks, end }, Bytes::new()))
+            }
+            _ => Err(Status::Malformed),
+        }
+    }
+}
+
+pub struct BrickService(pub Arc<World>);
+
+impl TypedHandler<BrickProtocol> for BrickService {
+    fn handle(
+        self: Arc<Self>,
+        _peer: Arc<Peer>,
+        call: BrickCall,
+        payload: Bytes,
+    ) -> BoxFuture<'static, (Result<BrickReply, Status>, Bytes)> {
+        Box::pin(async move {
+            let world = &self.0;
+            let rule = world.fault.lock().unwrap().clone();
+            let fault = rule.and_then(|rule| rule(call.brick, &call.request));
+            let run = match &call.request {
+                BrickRequest::Change { key, change, writer, .. } => {
+                    let (from, len) = range_of(change, &payload);
+                    Some((*key, from, from + len, *writer))
+                }
+                _ => None,
+            };
+            if let Some((key, from, to, writer)) = run {
+                let mut changing = world.changing.lock().unwrap();
+                for met in changing.iter().filter(|(k, f, t, _)| *k == key && *f < to && from < *t) {
+                    eprintln!("{run:?} meets {met:?}");
+                    let is_excused = met.3 == writer && world.restarts.load(Ordering::SeqCst) > 0;
+                    world.overlaps.fetch_add(usize::from(!is_excused), Ordering::Relaxed);
+                }
+                changing.push((key, from, to, writer));
+                drop(changing);
+                let now = world.changing_bytes.fetch_add(payload.len() as u64, Ordering::SeqCst)
+                    + payload.len() as u64;
+                world.most_changing_bytes.fetch_max(now, Ordering::SeqCst);
+            }
+            if let Some(Fault::Slow(time)) = fault {
+                tokio::time::sleep(time).await;
+            }
+            let answer = match fault {
+                Some(Fault::Refuse(status)) => Err(status),
+                _ => world.serve(&call, &payload),
+            };
+            if let Some(run) = run {
+                let mut changing = world.changing.lock().unwrap();
+                let at = changing.iter().position(|r| *r == run).unwrap();
+                changing.swap_remove(at);
+                world.changing_bytes.fetch_sub(payload.len() as u64, Ordering::SeqCst);
+            }
+            if let Some(Fault::Mute) = fault {
+                tokio::time::sleep(Duration::from_secs(3600)).await;
+            }
+            match answer {
+                Ok((reply, payload)) => (Ok(reply), payload),
+                Err(status) => (Err(status), Bytes::new()),
+            }
+        })
+    }
+}
