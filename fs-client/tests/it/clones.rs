@@ -140,6 +140,20 @@ async fn a_clone_is_repeated_if_the_bricks_restart_before_its_commit() {
     );
 }
 
+/// The namespace trims the cloned chunks when the session ends before it has stored the size.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_is_repeated_if_the_session_ends_at_its_flush() {
+    for fate in [Fate::Refused, Fate::Lost, Fate::Done] {
+        let pair = Pair::new().await;
+        let namespace = &pair.cluster.namespace;
+        namespace.end_session_at(is_flush_of_clone, fate);
+        tokio::join!(pair.copy(), namespace.between_sessions(async {}));
+        pair.assert_copied().await;
+        let allocated_bytes = namespace.attr_of(pair.to.ino()).allocated_bytes;
+        assert!(allocated_bytes >= LEN as u64, "{fate:?}: {allocated_bytes} bytes");
+    }
+}
+
 /// One chunk finds no space. The others leave nothing past the destination's size.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_clone_leaves_the_destination_empty() {

@@ -107,6 +107,10 @@ impl Client {
     /// The attributes of a file, once the bricks have committed every write to it that has returned.
     pub(super) async fn settled(&self, inode: &Arc<Inode>) -> Result<Attr, Error> {
         self.files.commit_data(inode).await?;
+        if !inode.state().writeback.is_clean() {
+            // The end of the session would trim the chunks past the stored size while the caller lists or clones them.
+            self.files.sync(vec![inode.clone()]).await?;
+        }
         self.files.make_current(inode).await?;
         let state = inode.state();
         Ok(Attr { size: state.size(), ..state.stored.attr.clone() })
