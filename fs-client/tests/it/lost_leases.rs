@@ -60,6 +60,24 @@ async fn a_client_that_was_cut_off_for_a_minute_loses_nothing_or_reports_it() {
     }
 }
 
+/// The namespace trims the file at its stored size when the session ends, even if the bricks have committed more.
+#[tokio::test(start_paused = true)]
+async fn committed_data_past_the_stored_size_outlives_the_session() {
+    let cluster = Cluster::start().await;
+    let commit_age = Duration::from_millis(100);
+    let client = cluster.client_with(ClientConfig { commit_age, ..cluster.patient_config() }).await;
+    let (file, data) = (create(&client, "f").await, pattern(1, 2 << 20));
+    let (ino, layout) = (file.ino(), cluster.namespace.attr_of(file.ino()).layout);
+    client.write_at(&file, 0, &data).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(cluster.world.durable_file(ino, &layout, 2 << 20) == data && cluster.namespace.size_of(ino) == 0);
+    cluster.namespace.expire_sessions();
+    assert!(client.read_at(&file, 0, 16 << 20).await.unwrap() == data);
+    client.fsync(&file).await.unwrap();
+    assert!(cluster.durable(file.ino()) == data);
+    client.shutdown().await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_evicted_client_without_cached_writes_gets_no_error() {
     let cluster = Cluster::start().await;

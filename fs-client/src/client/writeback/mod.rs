@@ -188,7 +188,8 @@ impl Writeback {
         if range.is_empty() || self.lease.is(WriteMode::Shared) {
             return Vec::new();
         }
-        let unstable = self.unstable.within(range).filter(|(_, extent)| extent.stage != Stage::Durable);
+        // Committed extents count too: the namespace may trim them before the client hears that its session has ended.
+        let unstable = self.unstable.within(range);
         let flying = self.flights_within(range).filter(|(_, flight)| !flight.is_discarded);
         let older = unstable.map(|(at, extent)| extent.content.within(at, range));
         let newer = flying.map(|(at, flight)| flight.piece.content.within(at, range));
