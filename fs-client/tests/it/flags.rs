@@ -73,3 +73,25 @@ async fn an_append_only_file_takes_only_appends() {
         other.shutdown().await.unwrap();
     }
 }
+
+/// The flags are set while the writer is cut off. Its buffered overwrite must not change the file afterwards.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_evicted_writer_does_not_overwrite_a_flagged_file() {
+    for flags in [IMMUTABLE, APPEND_ONLY] {
+        let cluster = Cluster::start().await;
+        let (writer, other) = (cluster.patient_client(0).await, cluster.client().await);
+        let file = create(&writer, "f").await;
+        writer.write_at(&file, 0, b"synced").await.unwrap();
+        writer.fsync(&file).await.unwrap();
+        writer.write_at(&file, 0, b"LATE").await.unwrap();
+        cluster.namespace.partition(FIRST);
+        other.set_flags(file.ino(), flags).await.unwrap();
+        cluster.namespace.reconnect();
+        let synced = writer.fsync(&file).await;
+        assert_eq!(text(&other, file.ino()).await, "synced", "{flags:?}");
+        assert_refused(synced);
+        writer.fsync(&file).await.unwrap();
+        writer.shutdown().await.unwrap();
+        other.shutdown().await.unwrap();
+    }
+}

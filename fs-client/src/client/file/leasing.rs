@@ -102,7 +102,13 @@ impl Files {
         let refusal = match self.namespace.call(request, None, self.rpc.deadline()).await {
             Ok(Answer { reply: FsReply::File(file), session, .. }) if file.attr.layout.is_valid() => {
                 self.rpc.reach_map(file.map).await?;
-                self.update(inode, |state| state.granted(*file, session, true));
+                self.update(inode, |state| {
+                    // The cached writes were made before the flag was set, and may overwrite data that it protects.
+                    if resume.is_some() && file.flags.append_only && !state.stored.flags.append_only {
+                        self.discard(state, FsError::NotPermitted.into());
+                    }
+                    state.granted(*file, session, true);
+                });
                 return Ok(());
             }
             Ok(Answer { reply: FsReply::Superseded, .. }) if resume.is_some() => Error::Overtaken,
