@@ -120,6 +120,16 @@ async fn a_truncation_removes_the_unflushed_writes_of_another_holder() {
     writers.finish().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn fsync_by_a_shared_holder_stores_the_size_of_the_other_one() {
+    let mut writers = Writers::new().await;
+    writers.extend(1).await;
+    let (client, file) = &writers.both[0];
+    client.fsync(file).await.unwrap();
+    assert!(writers.cluster.durable(file.ino()) == writers.model);
+    writers.finish().await;
+}
+
 /// A shared grant cannot be resumed. The size of the last write was not flushed, so the namespace trims that write.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shared_holder_that_loses_its_session_reports_an_unflushed_write() {

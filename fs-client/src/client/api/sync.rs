@@ -1,6 +1,7 @@
 //! `fsync` of files and directories, and of everything.
 
 use wire::id::Ino;
+use wire::meta::WriteMode;
 
 use super::Client;
 use crate::client::file::File;
@@ -31,8 +32,9 @@ impl Client {
 
     async fn sync_all_writers(&self, file: &File) -> Result<(), Error> {
         let (files, inode) = (&self.files, &file.inode);
-        if inode.state().writeback.lease.is_none() {
-            // The recall makes another holder commit.
+        let lease = inode.state().writeback.lease.clone();
+        if lease.is_none() || lease.is(WriteMode::Shared) {
+            // The recall makes another holder commit its writes and flush their size.
             files
                 .make_current(inode)
                 .await
