@@ -97,7 +97,12 @@ pub(crate) struct Writeback {
 impl Writeback {
     /// Whether the lease can be released.
     pub(crate) fn is_clean(&self) -> bool {
-        self.dirty.total() == 0 && self.flights.is_empty() && self.unstable.is_empty() && !self.is_unflushed()
+        self.flights.is_empty() && self.has_no_writes()
+    }
+
+    fn has_no_writes(&self) -> bool {
+        let is_flying = self.flights.values().any(|flight| !flight.is_discarded);
+        self.dirty.total() == 0 && !is_flying && self.unstable.is_empty() && !self.is_unflushed()
     }
 
     pub(crate) fn is_unflushed(&self) -> bool {
@@ -371,7 +376,7 @@ impl Writeback {
     /// The client cannot rely on its grant any more. Returns false if that leaves writes which cannot be resumed.
     pub(crate) fn lose_lease(&mut self) -> bool {
         self.losses += 1;
-        if self.is_clean() {
+        if self.has_no_writes() {
             self.lease.end();
             return true;
         }
