@@ -34,6 +34,18 @@ pub async fn theirs(
     }
 }
 
+/// This copy and a peer's, as far as this chain is responsible for them. A truncated file can take another layout, so a
+/// chunk that this chain has removed can exist again on another one (`a_chain_leaves_the_chunks_of_another_alone`).
+async fn copies(
+    resync: &Resync,
+    view: &ChainView,
+    key: ChunkKey,
+    other: Option<ChunkSummary>,
+) -> Result<(Option<Header>, Option<ChunkSummary>), Status> {
+    let mine = resync.disk.chunk(key).await?.filter(|mine| mine.chain == view.chain.id);
+    Ok((mine, other.filter(|other| mine.is_some() || other.chain == view.chain.id)))
+}
+
 /// Whether two copies are the same.
 pub fn equal(mine: Option<&Header>, theirs: Option<&ChunkSummary>) -> bool {
     Stamp::of(mine) == Stamp::of_summary(theirs)
@@ -54,7 +66,7 @@ pub async fn reconcile_from(
     to: BrickId,
     other: Option<ChunkSummary>,
 ) -> Result<u64, Status> {
-    let mine = resync.disk.chunk(key).await?;
+    let (mine, other) = copies(resync, view, key, other).await?;
     if equal(mine.as_ref(), other.as_ref()) {
         return Ok(0);
     }
@@ -122,8 +134,7 @@ pub async fn reconcile_durably(
         }
         let boot = commit_there(resync, view, to).await?;
         // A replica that restarted before the commit has lost the patch.
-        let mine = resync.disk.chunk(key).await?;
-        let other = theirs(resync, view, key, to).await?;
+        let (mine, other) = copies(resync, view, key, theirs(resync, view, key, to).await?).await?;
         if equal(mine.as_ref(), other.as_ref()) {
             return Ok(boot);
         }

@@ -151,7 +151,7 @@ enum Writes {
     TakenBack,
 }
 
-/// Removes this copy, unless it is newer. The caller holds the chunk lock.
+/// Removes this copy, unless it is newer or belongs to another chain. The caller holds the chunk lock.
 async fn drop_here(
     resync: &Resync,
     chain: ChainRef,
@@ -160,7 +160,8 @@ async fn drop_here(
     writes: Writes,
 ) -> Result<(), Status> {
     lock(&resync.tombstones).set(key, version, Instant::now());
-    if resync.disk.chunk(key).await?.is_none_or(|header| header.version > version) {
+    if resync.disk.chunk(key).await?.is_none_or(|header| header.version > version || header.chain != chain.id)
+    {
         return Ok(());
     }
     if writes == Writes::TakenBack {

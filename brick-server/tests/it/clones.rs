@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use wire::brick::{BrickReply, BrickRequest, Change, WriterId};
 use wire::chunk::ChunkKey;
-use wire::id::{CallSeq, ChainId, ChunkVersion, SessionId};
+use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, SessionId};
 use wire::map::MemberState::{Offline, Serving, Syncing};
 use wire::net::Role;
 use wire::status::Status;
@@ -342,4 +342,31 @@ fn clones_and_sources_keep_their_own_bytes() {
         Ok(())
     });
     done.unwrap();
+}
+
+/// A file was truncated, took the layout of a clone's source, and has the chunk again on another chain. The first chain
+/// still has a removal to announce and a copy to reconcile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chain_leaves_the_chunks_of_another_alone() {
+    let cluster = Cluster::pair().await;
+    let (brick, admin) = (cluster.net(Role::Brick), cluster.net(Role::Admin));
+    for (holder, other_chain) in [(0, ChainId(2)), (1, ChainId(3))] {
+        cluster.namespace.set_chain(other_chain, &[(holder, Serving)]);
+        let moved = key(10 + u64::from(holder), 0);
+        let write = BrickRequest::Change {
+            chain: cluster.chain(other_chain),
+            key: moved,
+            writer: cluster.writer(),
+            answered_below: CallSeq(0),
+            change: Change::Write { offset: 0 },
+        };
+        cluster.call(holder, write, Bytes::from_static(b"moved")).await.unwrap();
+        let before = (cluster.holds(0).await, cluster.holds(1).await);
+        let (chain, map) = (cluster.chain(CHAIN), cluster.namespace.map().epoch);
+        let level = BrickRequest::Level { chain, key: moved, member: BrickId(1) };
+        cluster.raw(&admin, 0, map, level, Bytes::new()).await.unwrap();
+        let late = BrickRequest::Drop { chain, key: moved, version: ChunkVersion(1000) };
+        cluster.raw(&brick, holder, map, late, Bytes::new()).await.unwrap();
+        assert_eq!((cluster.holds(0).await, cluster.holds(1).await), before, "on brick {holder}");
+    }
 }
