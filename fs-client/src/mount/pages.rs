@@ -7,6 +7,19 @@
 
 use wire::meta::{Attr, FileKind};
 
+use super::kernel::Notifier;
+use crate::client::KernelPages;
+
+/// Drops the kernel's pages of a file whose content has changed.
+pub(super) async fn drop_stale(kernel: Notifier, pages: &KernelPages, attr: &Attr) {
+    pages.until_unlocked().await;
+    let node = attr.ino.0;
+    // The task fails only when the runtime stops.
+    if tokio::task::spawn_blocking(move || kernel.forget_pages(node)).await.is_ok() {
+        pages.dropped(attr);
+    }
+}
+
 /// The answer to a change of attributes. The kernel takes any time in it for its own doing, and keeps its pages: so the next answer has to differ.
 pub(super) fn after_setattr(attr: Attr) -> Attr {
     if attr.kind == FileKind::File { Attr { mtime: attr.mtime.before(), ..attr } } else { attr }

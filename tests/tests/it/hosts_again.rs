@@ -1,6 +1,5 @@
-//! Bricks lose what was not durable, once or twice, while the machine that wrote it is away; others go on with the same files, and are
-//! told that what they wrote is durable. When the first one is back it sends again what was lost, and undoes nothing by it: where that
-//! can't be done, its `fsync` says so.
+//! Bricks lose unstable writes while the client that made them is stopped. Another client changes the same files and
+//! syncs. The first client returns and overwrites nothing: it replays its writes, or its `fsync` reports their loss.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -109,6 +108,15 @@ impl Second {
     }
 }
 
+/// Syncs a file. Returns false if that reports lost writes.
+fn is_synced(path: &Path) -> Result<bool> {
+    match File::open(path)?.sync_all() {
+        Ok(()) => Ok(true),
+        Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => Ok(false),
+        Err(error) => Err(error).with_context(|| format!("fsync of {}", path.display())),
+    }
+}
+
 fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
     let (mut cluster, here, there) = with_two_mounts(3)?;
     let mut written = Vec::new();
@@ -126,14 +134,8 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
     }
     second.lose(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
-    let mut said_yes = Vec::new();
-    for number in 0..FILES {
-        said_yes.push(match File::open(here.join(number.to_string()))?.sync_all() {
-            Ok(()) => true,
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => false,
-            Err(error) => return Err(error).context(format!("fsync of file {number} by who was away")),
-        });
-    }
+    let said_yes: Vec<bool> =
+        (0..FILES).map(|number| is_synced(&here.join(number.to_string()))).collect::<Result<_>>()?;
     let judge = |mount: &Path, direct: i32| -> Result<()> {
         for (number, (expected, said_yes)) in expected.iter().zip(&said_yes).enumerate() {
             let path = mount.join(number.to_string());
@@ -151,14 +153,7 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
         judge(mount, rustix::fs::OFlags::DIRECT.bits() as i32)?;
     }
     let refused = said_yes.iter().filter(|yes| !**yes).count();
-    match second {
-        // It is known what the one life in between has done.
-        Second::Never => ensure!(refused == 0, "{refused} of {FILES} fsyncs failed"),
-        _ => ensure!(
-            (refused > 0) == cluster.mount.log().warned("bricks have restarted or been away more than once"),
-            "{refused} refused"
-        ),
-    }
+    ensure!((refused > 0) == cluster.mount.log().warned("written data is lost"), "{refused} refused");
     // Told once; what is written from now on is durable.
     for number in 0..FILES {
         let file = OpenOptions::new().read(true).write(true).open(here.join(number.to_string()))?;
@@ -215,7 +210,7 @@ fn what_was_lost_whole_stays_away(second: Second) -> Result<()> {
     second.lose(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
     for name in ["hole", "cut"] {
-        File::open(here.join(name))?.sync_all()?;
+        ensure!(!is_synced(&here.join(name))?, "{name}: the loss of the write was not reported");
         for mount in [&there, &here] {
             ensure!(read(mount, name)?, "{name}: filled again, seen at {}", mount.display());
         }

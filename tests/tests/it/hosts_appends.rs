@@ -183,9 +183,9 @@ fn who_dies_while_appending_is_not_waited_for_for_ever() -> Result<()> {
     cluster.finish()
 }
 
-/// A machine does not hear whether its line is known, and another one appends the same bytes: it does not take those for its own.
+/// A machine is evicted with an unsynced line, and another one appends the same bytes. The first one reports its loss.
 #[test]
-fn the_same_line_of_two_machines_is_there_twice() -> Result<()> {
+fn the_same_line_of_another_machine_hides_no_loss() -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     cluster.allow_log("");
     let (here, there) = (cluster.mountpoint().join("log"), cluster.add_mount()?.join("log"));
@@ -196,13 +196,13 @@ fn the_same_line_of_two_machines_is_there_twice() -> Result<()> {
     };
     tick(&here)?.sync_all()?;
     let ((written, is_written), (cut, is_cut), path) = (channel(), channel(), here.clone());
-    let waits = std::thread::spawn(move || -> Result<()> {
+    let waits = std::thread::spawn(move || -> Result<bool> {
         // Or the program that cuts the link would close it, and have the line told by that.
         own_files()?;
         let file = tick(&path)?;
         written.send(())?;
         is_cut.recv()?;
-        Ok(file.sync_all()?)
+        Ok(file.sync_all().is_ok())
     });
     is_written.recv()?;
     // It reaches the bricks still.
@@ -210,10 +210,10 @@ fn the_same_line_of_two_machines_is_there_twice() -> Result<()> {
     cut.send(())?;
     tick(&there)?.sync_all()?;
     cluster.client().unmute()?;
-    waits.join().map_err(|_| anyhow::anyhow!("it panicked"))??;
+    let is_synced = waits.join().map_err(|_| anyhow::anyhow!("it panicked"))??;
     for path in [here, there] {
         let text = std::fs::read_to_string(path)?;
-        ensure!(text == "tick\n".repeat(3), "{text:?}");
+        ensure!(text == "tick\n".repeat(2 + usize::from(is_synced)), "{text:?}, synced: {is_synced}");
     }
     cluster.check(true)?;
     cluster.finish()

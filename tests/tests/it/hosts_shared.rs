@@ -285,10 +285,11 @@ fn a_removed_directory_is_there_for_who_has_it() -> Result<()> {
 }
 
 /// What is stored through a mapping does not bring back what another machine has cut, though this kernel writes whole pages: it has not heard
-/// of the cut.
+/// of the cut. A page that the truncation has shortened counts as changed, so its write-back fails.
 #[test]
 fn a_mapping_brings_nothing_back_that_was_cut() -> Result<()> {
-    let (cluster, here, there) = two_mounts()?;
+    let (mut cluster, here, there) = two_mounts()?;
+    cluster.allow_log("another machine has changed mapped pages");
     for length in [0, 100] {
         let name = format!("file{length}");
         let ours = open(&here.join(&name))?;
@@ -298,11 +299,10 @@ fn a_mapping_brings_nothing_back_that_was_cut() -> Result<()> {
         let mut mapping = Mapping::shared(&ours, expected.len())?;
         for at in [10, 8000] {
             mapping.write(at, b"store");
-            expected[at..at + 5].copy_from_slice(b"store");
         }
         open(&there.join(&name))?.set_len(length)?;
         expected.truncate(length as usize);
-        mapping.sync()?;
+        ensure!(mapping.sync().is_ok() == (length == 0), "{name}: msync gave the wrong result");
         drop((mapping, ours));
         for mount in [&there, &here] {
             let read = std::fs::read(mount.join(&name))?;

@@ -196,7 +196,11 @@ fn there_are_no_more_streams_than_allowed() -> Result<()> {
     let other = File::open(other)?;
     ensure!(!scene.is_stream(&File::open(&scene.here)?)?, "it is a second stream");
     drop(other);
-    wait::until_true("its place is given to the next", LIMIT, || scene.is_stream(&File::open(&scene.here)?))?;
+    wait::until_true("its place is given to the next", LIMIT, || {
+        // A file whose pages the kernel has is no stream.
+        File::open(&scene.there)?.set_modified(std::time::SystemTime::now())?;
+        scene.is_stream(&File::open(&scene.here)?)
+    })?;
     scene.cluster.finish()
 }
 

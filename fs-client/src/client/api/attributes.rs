@@ -15,7 +15,7 @@ use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, SetTime, StatFs, T
 use wire::status::FsError;
 
 use super::Client;
-use crate::client::file::{File, Inode};
+use crate::client::file::{File, Inode, KernelPages};
 use crate::error::Error;
 
 /// Whether the namespace is certain to accept changes, so that they can be sent later.
@@ -62,6 +62,11 @@ impl Client {
     /// Whether a file that is in use here may have been written to, although its mtime does not say so.
     pub(crate) fn is_mtime_in_doubt(&self, ino: Ino) -> bool {
         self.files.table.get(ino).is_some_and(|inode| inode.state().is_mtime_in_doubt)
+    }
+
+    /// The age of the kernel's pages of a file that is in use.
+    pub(crate) fn kernel_pages(&self, ino: Ino) -> Option<Arc<KernelPages>> {
+        Some(self.files.table.get(ino)?.kernel.clone())
     }
 
     /// Sends a request that is answered with attributes.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Attr, FileState, Timestamp, WriteMode};
 
+use super::kernel::KernelPages;
 use super::pages::PageHashes;
 use crate::client::lease::blank_attr;
 use crate::client::lease::guards::Guard;
@@ -29,6 +30,7 @@ pub(crate) struct Inode {
     pub(super) gate: tokio::sync::Mutex<()>,
     /// Present while the kernel may have a writable mapping of the file.
     pub(crate) pages: Mutex<Option<PageHashes>>,
+    pub(crate) kernel: Arc<KernelPages>,
 }
 
 /// The errors of write-back. Each handle reports the last one once.
@@ -111,8 +113,8 @@ impl Inode {
             failures: Failures::default(),
             upkeep: Upkeep::default(),
         };
-        let (changed, order, gate, pages) = Default::default();
-        Self { ino, state: Mutex::new(state), changed, order, gate, pages }
+        let (changed, order, gate, pages, kernel) = Default::default();
+        Self { ino, state: Mutex::new(state), changed, order, gate, pages, kernel }
     }
 
     /// The state. A change of the write-back cache or the lease goes through [`Files::update`](super::Files::update).

@@ -8,7 +8,8 @@
 //! | `current` | makes sure that a read sees the writes of other clients |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
-//! | `closings`, `pages` | files that are being closed, and pages that the kernel may have mapped |
+//! | `closings` | files that are being closed |
+//! | `kernel`, `pages` | the age of the kernel's pages, and the hashes of those that it may have mapped |
 //!
 //! Locks are taken in this order: an inode's `order`, its `gate`, the delegations, the table, an inode's state.
 
@@ -21,6 +22,7 @@ mod guards;
 mod handle;
 mod inline;
 mod inode;
+mod kernel;
 mod leasing;
 mod locks;
 mod pages;
@@ -38,6 +40,7 @@ use wire::id::{DataVersion, Ino};
 pub(crate) use handle::ContentToken;
 pub use handle::{File, OpenOptions, SyncMode};
 pub(crate) use inode::{Inode, State};
+pub(crate) use kernel::KernelPages;
 pub(crate) use leasing::Turn;
 pub use locks::Lock;
 pub(crate) use pages::PAGE_BYTES;

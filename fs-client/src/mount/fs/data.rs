@@ -39,6 +39,7 @@ impl Adapter {
             return answer(&file, reply, bytes);
         }
         self.spawn(reply, |client, reply| async move {
+            let _request = file.kernel_pages().request().await;
             let bytes = or_reply!(reply, client.read_for(reader, &file, offset, size as usize).await);
             answer(&file, reply, bytes);
         });
@@ -86,6 +87,7 @@ impl Adapter {
         }
         let data = data.to_vec();
         self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
+            let _request = file.kernel_pages().request().await;
             let dropped = if drops { client.drop_privileges(&file).await } else { Ok(()) };
             let dropped = match dropped {
                 Ok(()) if drops_capabilities => client.drop_capabilities(&file).await,

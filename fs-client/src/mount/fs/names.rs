@@ -92,15 +92,26 @@ impl Adapter {
             let is_in_doubt = is_for_pages && client.is_mtime_in_doubt(ino);
             valid.attr(extended, reply, &if is_in_doubt { pages::by_last_change(attr) } else { attr });
         };
-        if let Some(attr) = self.client.known_inode(ino) {
-            return self.tell_known(&attr, Asked::ByNumber, |valid| {
-                answer(&self.client, valid, reply, attr.clone())
-            });
+        let pages = is_for_pages.then(|| self.client.kernel_pages(ino)).flatten();
+        let is_stale = |attr: &Attr| pages.as_ref().is_some_and(|pages| pages.are_stale(attr));
+        let known = self.client.known_inode(ino);
+        if let Some(attr) = known.as_ref().filter(|attr| !is_stale(attr)) {
+            return self
+                .tell_known(attr, Asked::ByNumber, |valid| answer(&self.client, valid, reply, attr.clone()));
         }
         let removed = self.removed.clone();
         self.spawn(reply, |client, reply| async move {
-            match client.getattr(ino).await {
-                Ok(attr) => answer(&client, valid, reply, attr),
+            let found = match known {
+                Some(attr) => Ok(attr),
+                None => client.getattr(ino).await,
+            };
+            match found {
+                Ok(attr) => {
+                    if let Some(pages) = pages.filter(|pages| pages.are_stale(&attr)) {
+                        pages::drop_stale(reply.notifier(), &pages, &attr).await;
+                    }
+                    answer(&client, valid, reply, attr);
+                }
                 Err(error) => match removed.get(ino).filter(|_| error.is_gone()) {
                     Some(left) => valid.attr(extended, reply, &left),
                     None => reply.error(errno(&error)),

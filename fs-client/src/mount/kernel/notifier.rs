@@ -22,6 +22,11 @@ impl Notifier {
         self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(u64::MAX).u64(0));
     }
 
+    /// The same, and the kernel drops the inode's pages. It blocks while one of them is locked or being written back.
+    pub(in crate::mount) fn forget_pages(&self, node: u64) {
+        self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(0).u64(0));
+    }
+
     fn tell(&self, code: u32, what: &Output) {
         let mut head = Output::default();
         // A few bytes long. No request has number 0.

@@ -51,7 +51,19 @@ impl Client {
     pub(super) fn new(number: usize, cluster: &mut Cluster) -> Self {
         let (session, now) = (cluster.open_session(), Instant::now());
         let (cache, pieces, commit, flush, abandoned, sync) = Default::default();
-        Self { number, session, cache, size: 0, now, is_recalled: false, pieces, commit, flush, abandoned, sync }
+        Self {
+            number,
+            session,
+            cache,
+            size: 0,
+            now,
+            is_recalled: false,
+            pieces,
+            commit,
+            flush,
+            abandoned,
+            sync,
+        }
     }
 
     pub(super) fn is_at_rest(&self) -> bool {
@@ -176,13 +188,21 @@ impl Client {
                 return Vec::new();
             }
             // A write waits while the session is in jeopardy, and while the lease is being released.
-            Next::Proceed(_) if !world.cluster.is_live(self.session) || self.is_recalled || self.is_truncating() => return Vec::new(),
+            Next::Proceed(_)
+                if !world.cluster.is_live(self.session) || self.is_recalled || self.is_truncating() =>
+            {
+                return Vec::new();
+            }
             Next::Proceed(grant) => grant,
         };
         let size = self.size.max(self.cache.end()) as usize;
         // Shared holders keep to their own parts of the file.
         let part = BYTES / CLIENTS;
-        let (first, end) = if grant.mode == WriteMode::Shared { (self.number * part, (self.number + 1) * part) } else { (0, BYTES) };
+        let (first, end) = if grant.mode == WriteMode::Shared {
+            (self.number * part, (self.number + 1) * part)
+        } else {
+            (0, BYTES)
+        };
         let start = if kind == 7 { size } else { first + world.random.below(end - first) };
         let range = start..end.min(start + 1 + world.random.below(12));
         let is_sent = self.cache.has_sent(&self.cache.barrier());
@@ -194,7 +214,8 @@ impl Client {
             }
             8 if is_sent && start < size => {
                 world.count("hole");
-                self.cache.punch(std::iter::once(start as u64..range.end.min(size) as u64), Timestamp::default());
+                self.cache
+                    .punch(std::iter::once(start as u64..range.end.min(size) as u64), Timestamp::default());
                 world.registers.write(self.number, start..range.end.min(size), 0);
             }
             9 if is_sent && self.flush.is_none() => {
@@ -208,7 +229,10 @@ impl Client {
     }
 
     fn read(&self, world: &mut World) {
-        if !self.cache.lease.is(WriteMode::Exclusive) || !world.cluster.is_live(self.session) || self.is_truncating() {
+        if !self.cache.lease.is(WriteMode::Exclusive)
+            || !world.cluster.is_live(self.session)
+            || self.is_truncating()
+        {
             return;
         }
         let mut content = world.cluster.chunk()[..self.size.max(self.cache.end()) as usize].to_vec();
@@ -282,7 +306,8 @@ impl Client {
             Some(((round, covers_sync), Some(boot))) => {
                 let judge = |holders: &Holders| holders.judge(None, |_| Some(boot));
                 self.cache.committed(&round, judge);
-                let is_durable = covers_sync && round.holders.iter().all(|holders| judge(holders) == Verdict::Durable);
+                let is_durable =
+                    covers_sync && round.holders.iter().all(|holders| judge(holders) == Verdict::Durable);
                 self.sync.iter_mut().for_each(|sync| sync.is_committed |= is_durable);
             }
         }
@@ -329,11 +354,19 @@ impl Client {
             self.begin_sync(world);
         }
         let cache = &self.cache;
-        if let Some(sync) = self.sync.take_if(|sync| sync.is_committed && !cache.needs_flush(&sync.barrier) && !cache.lease.is_lost()) {
+        if let Some(sync) = self
+            .sync
+            .take_if(|sync| sync.is_committed && !cache.needs_flush(&sync.barrier) && !cache.lease.is_lost())
+        {
             world.count("sync");
             world.registers.synced(self.number, sync.write);
         }
-        if let Some(grant) = self.cache.lease.grant().filter(|_| self.is_recalled && self.cache.is_clean() && self.flush.is_none()) {
+        if let Some(grant) = self
+            .cache
+            .lease
+            .grant()
+            .filter(|_| self.is_recalled && self.cache.is_clean() && self.flush.is_none())
+        {
             self.cache.lease.end();
             world.registers.synced(self.number, u64::MAX);
             world.cluster.release(grant.session, grant.version);

@@ -27,7 +27,16 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new() -> Self {
         let (lease, live, memory) = Default::default();
-        Self { lease, size: 0, live, sessions: 0, has_dirty_tail: false, boot: BootId(1), disk: vec![0; BYTES], memory }
+        Self {
+            lease,
+            size: 0,
+            live,
+            sessions: 0,
+            has_dirty_tail: false,
+            boot: BootId(1),
+            disk: vec![0; BYTES],
+            memory,
+        }
     }
 
     pub(super) fn open_session(&mut self) -> SessionId {

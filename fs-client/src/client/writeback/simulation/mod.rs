@@ -111,8 +111,10 @@ impl Drop for Seed {
 
 fn run(seed: u64, events: BTreeMap<&'static str, u64>) -> BTreeMap<&'static str, u64> {
     let _seed = Seed(seed);
-    let mut world = World { random: Random(seed), cluster: Cluster::new(), registers: Registers::new(), events };
-    let mut clients: Vec<Client> = (0..CLIENTS).map(|number| Client::new(number, &mut world.cluster)).collect();
+    let mut world =
+        World { random: Random(seed), cluster: Cluster::new(), registers: Registers::new(), events };
+    let mut clients: Vec<Client> =
+        (0..CLIENTS).map(|number| Client::new(number, &mut world.cluster)).collect();
     (0..STEPS).for_each(|_| step(&mut world, &mut clients));
     // Without further faults or writes, every client gets clean and releases its lease.
     for _ in 0..STEPS {
@@ -133,8 +135,20 @@ fn every_read_sees_the_last_write_and_no_synced_byte_is_lost() {
     if let Some(seed) = number("BRICKYARD_SEED") {
         return drop(run(seed, BTreeMap::new()));
     }
-    let events = (0..number("BRICKYARD_SIM_RUNS").unwrap_or(500)).fold(BTreeMap::new(), |events, seed| run(seed, events));
-    for event in ["read", "own read", "sync", "replay", "resumed", "superseded", "shared", "truncation", "hole", "lost flush"] {
+    let events = (0..number("BRICKYARD_SIM_RUNS").unwrap_or(500))
+        .fold(BTreeMap::new(), |events, seed| run(seed, events));
+    for event in [
+        "read",
+        "own read",
+        "sync",
+        "replay",
+        "resumed",
+        "superseded",
+        "shared",
+        "truncation",
+        "hole",
+        "lost flush",
+    ] {
         assert!(events.get(event).is_some_and(|count| *count >= 100), "too few of {event:?} in {events:?}");
     }
 }

@@ -46,7 +46,8 @@ impl Registers {
 
     /// A sync has confirmed a client's writes up to this one.
     pub(super) fn synced(&mut self, client: usize, write: u64) {
-        let is_synced = |value: &Value| value.pending.is_some_and(|(by, number)| by == client && number <= write);
+        let is_synced =
+            |value: &Value| value.pending.is_some_and(|(by, number)| by == client && number <= write);
         for values in &mut self.bytes {
             if let Some(last) = values.iter().rposition(is_synced) {
                 values.drain(..last);
@@ -96,7 +97,10 @@ impl Registers {
         for (at, values) in self.bytes.iter().enumerate() {
             let certain = values.iter().rposition(|value| !value.is_in_doubt).unwrap_or(0);
             let byte = content.get(at).copied().unwrap_or(0);
-            assert!(values[certain..].iter().any(|value| value.byte == byte), "byte {at} is {byte}, not one of {values:?}");
+            assert!(
+                values[certain..].iter().any(|value| value.byte == byte),
+                "byte {at} is {byte}, not one of {values:?}"
+            );
         }
     }
 }
