@@ -1,14 +1,23 @@
-//! What the kernel is told so that it drops its pages of a file that other machines may have written to.
+//! Makes the kernel drop the pages that differ from a file's content (`docs/internals/fuse.md`, "Page cache").
 //!
-//! Before each read it asks for the attributes, and drops the pages if size or time of modification are others than it knew. That misses two cases.
-//! In both it is told another time than the file has, in an answer that no program gets to see: `stat` asks for itself.
-//!
-//! 1. What was written elsewhere and closed is read here, whatever was done to the attributes since, and where (`attributes_hide_no_write`).
+//! Before each read the kernel fetches the attributes, and drops the pages if the size or the mtime has changed. This
+//! file covers the cases that its check misses. In two of them the mount reports a substitute mtime, in a reply that no
+//! program sees (`attributes_hide_no_write`).
 
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
-use super::kernel::Notifier;
-use crate::client::KernelPages;
+use super::handles::Handles;
+use super::kernel::{Notifier, Reply};
+use crate::client::{Client, File, KernelPages};
+
+/// The pause between two checks of the open files.
+const REFRESH_PERIOD: Duration = Duration::from_secs(1);
 
 /// Drops the kernel's pages of a file whose content has changed.
 pub(super) async fn drop_stale(kernel: Notifier, pages: &KernelPages, attr: &Attr) {
@@ -18,6 +27,39 @@ pub(super) async fn drop_stale(kernel: Notifier, pages: &KernelPages, attr: &Att
     if tokio::task::spawn_blocking(move || kernel.forget_pages(node)).await.is_ok() {
         pages.dropped(attr);
     }
+}
+
+/// Keeps the pages of open files current, and never returns.
+///
+/// The kernel fetches no attributes for a mapping, `sendfile`, `splice` or `copy_file_range`.
+pub(super) async fn refresh(client: Client, kernel: Notifier, files: Arc<Handles<File>>) {
+    loop {
+        tokio::time::sleep(REFRESH_PERIOD).await;
+        let readable: HashSet<Ino> =
+            files.all().iter().filter(|file| file.options().read).map(|file| file.ino()).collect();
+        for ino in readable {
+            let Some(pages) = client.kernel_pages(ino) else { continue };
+            match client.attr_unless_writing(ino).await {
+                Ok(Some(attr)) if pages.are_behind(&attr) => drop_stale(kernel.clone(), &pages, &attr).await,
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, %ino, "could not check an open file for changes"),
+            }
+        }
+    }
+}
+
+/// Answers a write with an error, and then drops the pages into which the kernel has copied its data.
+pub(super) fn fail_write(client: &Client, file: Arc<File>, range: (u64, u64), reply: Reply, number: Errno) {
+    let kernel = reply.notifier();
+    file.kernel_pages().write_failed();
+    reply.error(number);
+    client.runtime().spawn(async move {
+        file.kernel_pages().until_unlocked().await;
+        tokio::task::spawn_blocking(move || {
+            kernel.forget_range(file.ino().0, range.0, range.1);
+            file.kernel_pages().dropped_failed_write();
+        });
+    });
 }
 
 /// The answer to a change of attributes. The kernel takes any time in it for its own doing, and keeps its pages: so the next answer has to differ.

@@ -38,6 +38,7 @@ mod hosts_members;
 mod hosts_misuse;
 mod hosts_names;
 mod hosts_page;
+mod hosts_page_cache;
 mod hosts_resync;
 mod hosts_services;
 mod hosts_shared;

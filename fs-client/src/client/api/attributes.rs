@@ -69,6 +69,17 @@ impl Client {
         Some(self.files.table.get(ino)?.kernel.clone())
     }
 
+    /// The current attributes for a background check, or `None` while this client holds the file's exclusive lease.
+    pub(crate) async fn attr_unless_writing(&self, ino: Ino) -> Result<Option<Attr>, Error> {
+        if self.files.table.get(ino).is_some_and(|inode| inode.state().is_exclusive()) {
+            return Ok(None);
+        }
+        match self.known_inode(ino) {
+            Some(attr) => Ok(Some(attr)),
+            None => self.get_attr(ino).await.map(Some),
+        }
+    }
+
     /// Sends a request that is answered with attributes.
     pub(super) async fn attr_of(&self, request: FsRequest) -> Result<Attr, Error> {
         self.attr_in(self.namespace().fs(request).await?)

@@ -31,6 +31,8 @@ struct Known {
     pages: Option<Stamp>,
     /// The size in the last reply before a read.
     size: Option<u64>,
+    /// The number of failed writes whose data may still be in the pages.
+    failed_writes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -43,7 +45,8 @@ pub(crate) struct KernelPages {
 impl KernelPages {
     /// The first handle is opened. The kernel drops all pages that are older than this.
     pub(super) fn opened(&self, pages: Option<Stamp>) {
-        *locked(&self.known) = Known { pages, size: None };
+        let mut known = locked(&self.known);
+        (known.pages, known.size) = (pages, None);
     }
 
     /// Whether the mount has to drop the pages before it answers the request that precedes a read.
@@ -52,7 +55,23 @@ impl KernelPages {
     /// that case, and the mount drops the pages before the next read.
     pub(crate) fn are_stale(&self, attr: &Attr) -> bool {
         let mut known = locked(&self.known);
-        known.size.replace(attr.size) == Some(attr.size) && known.pages != Some(Stamp::of(attr))
+        let is_same_size = known.size.replace(attr.size) == Some(attr.size);
+        known.failed_writes > 0 || (is_same_size && known.pages != Some(Stamp::of(attr)))
+    }
+
+    /// Whether a page may be older than these attributes.
+    pub(crate) fn are_behind(&self, attr: &Attr) -> bool {
+        locked(&self.known).pages != Some(Stamp::of(attr))
+    }
+
+    /// A write has failed after the kernel copied its data into the pages.
+    pub(crate) fn write_failed(&self) {
+        locked(&self.known).failed_writes += 1;
+    }
+
+    /// The kernel has dropped the pages of one failed write.
+    pub(crate) fn dropped_failed_write(&self) {
+        locked(&self.known).failed_writes -= 1;
     }
 
     /// The kernel has dropped its pages after the file had these attributes.
@@ -88,5 +107,15 @@ mod tests {
         assert_eq!(stale, [false, false, true, true, false, true]);
         pages.dropped(&attr(6, 3));
         assert!(!pages.are_stale(&attr(6, 3)));
+    }
+
+    #[test]
+    fn a_failed_write_keeps_pages_stale_across_an_open() {
+        let (attr, pages) = (blank_attr(Ino(2)), KernelPages::default());
+        pages.write_failed();
+        pages.opened(Some(Stamp::of(&attr)));
+        assert!(pages.are_stale(&attr));
+        pages.dropped_failed_write();
+        assert!(!pages.are_stale(&attr));
     }
 }

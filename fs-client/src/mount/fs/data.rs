@@ -1,15 +1,18 @@
 //! Requests for the bytes of open files.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::{Adapter, MAX_WRITE_BYTES, answer_nothing};
-use crate::client::{FallocateMode, File, PAGE_BYTES, Position, Reader, SyncMode};
+use crate::client::{Client, FallocateMode, File, PAGE_BYTES, Position, Reader, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
+use crate::mount::pages;
 
 /// Copied in one request at most, so that others are served meanwhile.
 const MOST_COPIED_BYTES: u64 = 256 << 20;
@@ -65,8 +68,14 @@ impl Adapter {
         let drops_capabilities = file.options().direct && self.client.may_have_capabilities(&file);
         // Past the kernel's pages nothing else says so.
         let syncs = how.syncs && file.options().direct && file.options().sync == SyncMode::None;
-        let answer = move |file: &File, reply: Reply, data: &[u8], result: Result<(), Error>| {
-            or_reply!(reply, result);
+        let answer = move |client: &Client,
+                           file: Arc<File>,
+                           reply: Reply,
+                           data: &[u8],
+                           result: Result<(), Error>| {
+            if let Err(error) = result {
+                return pages::fail_write(client, file, (offset, data.len() as u64), reply, errno(&error));
+            }
             if !how.of_pages && !how.past_pages {
                 file.note_pages(offset, data.len() as u64, data);
             }
@@ -83,7 +92,7 @@ impl Adapter {
             && !syncs
             && let Some(result) = try_write()
         {
-            return answer(&file, reply, data, result);
+            return answer(&self.client, file, reply, data, result);
         }
         let data = data.to_vec();
         self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
@@ -102,7 +111,7 @@ impl Adapter {
                 Ok(()) if syncs => client.fsync(&file).await,
                 result => result,
             };
-            answer(&file, reply, &data, result);
+            answer(&client, file.clone(), reply, &data, result);
         });
     }
 

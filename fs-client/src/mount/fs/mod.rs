@@ -18,6 +18,7 @@ use super::guards::{self, Families};
 use super::handles::Handles;
 use super::kernel::{Handler, Interrupts, Notifier, Operation, Reply, Request, Wanted};
 use super::lent::Lent;
+use super::pages;
 use super::removed::Removed;
 use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
@@ -264,6 +265,14 @@ impl Handler for Adapter {
     fn begin(&self, maps_direct: bool, forgets: Option<Notifier>) {
         self.maps_direct.store(maps_direct, Ordering::Relaxed);
         if let Some(kernel) = forgets.filter(|_| self.sharing == Sharing::Shared) {
+            let refresh = pages::refresh(self.client.clone(), kernel.clone(), self.files.clone());
+            let mut ending = self.ending.subscribe();
+            self.client.runtime().spawn(async move {
+                tokio::select! {
+                    () = refresh => {}
+                    _ = ending.wait_for(|is_ending| *is_ending) => {}
+                }
+            });
             self.client.lend_to(self.lent.get_or_init(|| Arc::new(Lent::new(kernel, self.root))));
         }
     }

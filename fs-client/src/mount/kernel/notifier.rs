@@ -24,7 +24,12 @@ impl Notifier {
 
     /// The same, and the kernel drops the inode's pages. It blocks while one of them is locked or being written back.
     pub(in crate::mount) fn forget_pages(&self, node: u64) {
-        self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(0).u64(0));
+        self.forget_range(node, 0, 0);
+    }
+
+    /// The same for the pages that overlap a range. Length 0 reaches to the end of the file.
+    pub(in crate::mount) fn forget_range(&self, node: u64, offset: u64, len: u64) {
+        self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(offset).u64(len));
     }
 
     fn tell(&self, code: u32, what: &Output) {

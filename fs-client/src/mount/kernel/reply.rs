@@ -176,7 +176,9 @@ impl Reply {
     pub(in crate::mount) fn statfs(self, space: &StatFs, block: u32, inodes_free: u64, name: u32) {
         let blocks = |bytes: u64| bytes / u64::from(block);
         let mut output = Output::default();
-        output.u64(blocks(space.total_bytes)).u64(blocks(space.free_bytes)).u64(blocks(space.free_bytes));
+        // The two sums come from different calculations, and `df` prints their difference.
+        let free = blocks(space.free_bytes.min(space.total_bytes));
+        output.u64(blocks(space.total_bytes)).u64(free).u64(free);
         output.u64(space.inodes.saturating_add(inodes_free)).u64(inodes_free);
         self.give(output.u32(block).u32(name).u32(block).zeros(4 + 6 * 4));
     }
