@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use rustix::fs::{CWD, Mode};
+use rustix::fs::{CWD, IFlags, Mode, ioctl_getflags};
 
 use node::Node;
 
@@ -53,6 +53,12 @@ pub fn run(options: &CloneOptions) -> Result<ExitCode> {
     );
     ensure!(Node::open(&parent, &name).is_err(), "{} already exists", shown(&to));
     ensure!(!is_within(&parent, &source), "cannot clone {} into itself, to {}", shown(from), shown(&to));
+    // A file is created under a temporary name, which such a directory would keep.
+    ensure!(
+        source.meta.is_dir() || !is_append_only(&parent),
+        "{} is append-only; use cp -a, which also shares blocks",
+        shown(&parent_path)
+    );
 
     // Every new entry is private until it gets the source's mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
@@ -98,6 +104,11 @@ fn is_brickyard(mountinfo: &str, device: u64) -> bool {
         mount.split(' ').nth(2) == Some(device.as_str())
             && (filesystem.starts_with("fuse.brickyard ") || filesystem.starts_with("fuse brickyard "))
     })
+}
+
+/// Whether a directory has the flag of `chattr +a`. A user who cannot read the directory cannot find out.
+fn is_append_only(directory: &Node) -> bool {
+    directory.read().is_ok_and(|file| ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::APPEND)))
 }
 
 /// Whether `directory` is `top` or lies below it. [`tree`] catches the cases that an unsearchable ancestor hides.

@@ -82,6 +82,7 @@ fn wrong_arguments_are_refused_and_change_nothing() -> Result<()> {
         cluster.mount(),
         "mkdir -p dir/sub; echo a > file; echo b > dir/file; ln -s new link; ln -s dir/sub down",
     )?;
+    sh(cluster.mount(), "mkdir archive; chattr +a archive")?;
     let local = cluster.workshop().dir("local")?;
     fs::write(local.join("file"), "")?;
     let before = (tree::list(cluster.mount())?, tree::list(&local)?);
@@ -94,6 +95,7 @@ fn wrong_arguments_are_refused_and_change_nothing() -> Result<()> {
         ("file", "link", "already exists"),
         ("dir", "file", "already exists"),
         ("dir", ".", "already exists"),
+        ("file", "archive", "append-only"),
         ("dir", "dir", "into itself"),
         ("dir", "down/new", "into itself"),
         (".", "new", "into itself"),
