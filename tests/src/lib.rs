@@ -46,6 +46,7 @@ pub mod still;
 pub mod suites;
 pub mod thrash;
 pub mod tree;
+pub mod uncached;
 pub mod wait;
 pub mod workload;
 

@@ -66,7 +66,7 @@ fn walk(root: &Path, dir: &Path, entries: &mut BTreeMap<PathBuf, Entry>) -> Resu
 
 /// FNV-1a over a file's content.
 pub fn hash_file(path: &Path) -> Result<u64> {
-    let mut file = std::fs::File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+    let mut file = crate::uncached::open(path).with_context(|| format!("cannot open {}", path.display()))?;
     let mut buffer = vec![0; 1 << 20];
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     loop {

@@ -349,7 +349,7 @@ impl Worker {
     fn read(&mut self) -> Step {
         let Some((name, file)) = self.pick_name() else { return self.create() };
         self.say(format!("read of {name}"));
-        let actual = std::fs::read(self.path(&name))?;
+        let actual = crate::uncached::read(self.path(&name))?;
         if self.files.get(&file).is_some_and(|tracked| tracked.content.latest() != actual) {
             return Err(std::io::Error::new(
                 std::io::ErrorKind::InvalidData,
@@ -464,7 +464,8 @@ impl Worker {
         let names: Vec<(String, Node)> = self.names.0.clone().into_iter().collect();
         for (path, node) in names {
             let Node::File(file) = node else { continue };
-            let actual = std::fs::read(self.path(&path)).with_context(|| format!("cannot read {path}"))?;
+            let actual =
+                crate::uncached::read(self.path(&path)).with_context(|| format!("cannot read {path}"))?;
             let links = std::fs::metadata(self.path(&path))?.nlink();
             ensure!(links as usize == self.names.links(file), "{path} counts {links} links");
             let tracked = self.files.entry(file).or_default();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::{HostCluster, Shape, seed};
+use brickyard_tests::{HostCluster, Shape, seed, uncached};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::Signal;
 
@@ -276,7 +276,7 @@ fn what_was_cut_stays_away_in_a_file_that_has_grown() -> Result<()> {
     lose_all(&mut cluster)?;
     for (name, bytes) in expected {
         File::open(here.join(&name))?.sync_all()?;
-        ensure!(std::fs::read(there.join(&name))? == bytes, "file {name} has other bytes");
+        ensure!(uncached::read(there.join(&name))? == bytes, "file {name} has other bytes");
     }
     cluster.finish()
 }
@@ -294,12 +294,12 @@ fn a_cut_does_not_pass_for_a_lost_write() -> Result<()> {
     open(&here)?.write_all_at(&new, 0)?;
     cluster.mount.signal(Signal::STOP)?;
     lose_all(&mut cluster)?;
-    ensure!(std::fs::read(there.join("file"))? == old, "bricks have not lost it: nothing is shown by this");
+    ensure!(uncached::read(there.join("file"))? == old, "bricks have not lost it: nothing is shown by this");
     open(&there)?.set_len(LEFT as u64)?;
     lose_all(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
     let synced = open(&here)?.sync_all();
-    let read = std::fs::read(there.join("file"))?;
+    let read = uncached::read(there.join("file"))?;
     match synced {
         Ok(()) => ensure!(read == new, "fsync said yes, and it is not there"),
         Err(error) => {
@@ -334,7 +334,7 @@ fn a_brick_that_was_away_takes_what_its_fellow_has_lost() -> Result<()> {
     cluster.mount.signal(Signal::CONT)?;
     for number in 0..FILES {
         File::open(here.join(number.to_string()))?.sync_all()?;
-        let read = std::fs::read(there.join(number.to_string()))?;
+        let read = uncached::read(there.join(number.to_string()))?;
         ensure!(read == seed::bytes(number, 0, LENGTH), "file {number} has other bytes");
     }
     cluster.bricks[0].start()?;

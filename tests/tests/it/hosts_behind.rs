@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::hosts::Process;
-use brickyard_tests::{HostCluster, Shape, figure, seed, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, seed, still, uncached, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const BYTES: usize = 20_000_000;
@@ -32,7 +32,7 @@ fn fill(dir: &Path, time: u64) -> Result<()> {
 fn verify(dir: &Path, time: u64) -> Result<()> {
     for number in 0..FILES {
         let path = dir.join(format!("file-{number}"));
-        let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let content = uncached::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         ensure!(content == seed::bytes(number + 100 * time, 0, BYTES), "{} reads wrong", path.display());
     }
     Ok(())
@@ -379,7 +379,7 @@ fn what_was_only_written_after_the_backup_is_not_seen_in_new_files() -> Result<(
         // One hole, and nothing else.
         file.set_len(100_000)?;
         file.sync_all()?;
-        let there = std::fs::read(&path)?;
+        let there = uncached::read(&path)?;
         ensure!(there == vec![0; 100_000], "{} shows what it never had", path.display());
     }
     // It is told by the next heartbeat: nobody has come or gone.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::{Workshop, binary, mounts_below};
 use brickyard_tests::netns::World;
-use brickyard_tests::{HostCluster, Run, Shape, figure, seed, still, tree, wait};
+use brickyard_tests::{HostCluster, Run, Shape, figure, seed, still, tree, uncached, wait};
 
 use crate::bad_input::refused;
 
@@ -80,7 +80,7 @@ fn a_cluster_is_born_and_lives_on() -> Result<()> {
     }
     cluster.namespace.stop()?;
     cluster.namespace.start()?;
-    ensure!(std::fs::read(&big)? == content, "read wrong after restarts");
+    ensure!(uncached::read(&big)? == content, "read wrong after restarts");
     cluster.mount.stop()?;
     ensure!(mounts_below(cluster.mountpoint()).is_empty(), "still mounted after SIGTERM");
     cluster.start_mount()?;
@@ -113,7 +113,7 @@ fn verify(
     for part in ["wire", "namespace", "tests", "docs"] {
         tree::diff(&source.join(part), &stored.join(part))?;
     }
-    ensure!(std::fs::read(cluster.mountpoint().join("big"))? == big, "the big file reads wrong");
+    ensure!(uncached::read(cluster.mountpoint().join("big"))? == big, "the big file reads wrong");
     Ok(())
 }
 

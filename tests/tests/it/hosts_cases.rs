@@ -182,9 +182,11 @@ fn a_repeated_long_listing_makes_no_call_per_file() -> Result<()> {
         ensure!(listing.lines().count() as u64 == FILES + 1, "{listing}");
         Ok((meta_calls()? - before, listing))
     };
-    let ((first, _), (second, _)) = (list()?, list()?);
-    eprintln!("ls -l of {FILES} files made {first} calls, and then {second}");
-    ensure!(first > 0 && second < FILES / 10, "ls -l of {FILES} files made {first} calls, and then {second}");
+    ensure!(list()?.0 > 0, "the calls are not counted");
+    // The namespace gives no lease on a directory for a second after it has recalled one.
+    wait::until_true("ls -l makes fewer calls than a tenth of the files", LIMIT, || {
+        Ok(list()?.0 < FILES / 10)
+    })?;
     // The cached absence of an ACL ends when another mount sets one.
     Run::new("setfacl").args(["-m", "u:nobody:r"]).arg(here.join("dir/7")).ok()?;
     let (_, listing) = list()?;

@@ -11,7 +11,7 @@ use brickyard_tests::cluster::binary;
 use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::space::Space;
-use brickyard_tests::{HostCluster, Run, Shape, run, wait};
+use brickyard_tests::{HostCluster, Run, Shape, run, uncached, wait};
 
 use crate::hosts_coherence::{ensure_bytes, open, punch, write_model};
 
@@ -83,7 +83,7 @@ impl Family {
                 }
                 8 => {
                     log("read");
-                    ensure_bytes(&fs::read(&path)?, &model)?;
+                    ensure_bytes(&uncached::read(&path)?, &model)?;
                 }
                 _ => {
                     log("write");
@@ -102,7 +102,7 @@ impl Family {
         for mount in [&cluster.add_mount()?, &self.mounts[0], &self.mounts[1]] {
             for (name, model) in &self.models {
                 let path = mount.join(name.to_string());
-                ensure_bytes(&fs::read(&path)?, model).with_context(|| path.display().to_string())?;
+                ensure_bytes(&uncached::read(&path)?, model).with_context(|| path.display().to_string())?;
             }
         }
         Ok(())
@@ -185,12 +185,12 @@ fn copies_take_no_space_and_the_last_one_frees_it() -> Result<()> {
         before = after;
     }
     for name in ["source", "cp", "qemu"] {
-        ensure_bytes(&fs::read(there.join(name))?, &bytes).context(name)?;
+        ensure_bytes(&uncached::read(there.join(name))?, &bytes).context(name)?;
         fs::remove_file(here.join(name))?;
     }
     wait::until_true("three files are purged", LIMIT, || Ok(Space::of(&cluster)?.chunks == one.chunks))?;
     ensure!(Space::of(&cluster)?.bytes >= one.bytes, "the last clone has lost blocks");
-    ensure_bytes(&fs::read(there.join("clone"))?, &bytes).context("the last clone")?;
+    ensure_bytes(&uncached::read(there.join("clone"))?, &bytes).context("the last clone")?;
     cluster.check(true)?;
     fs::remove_file(here.join("clone"))?;
     wait_until_empty(&cluster, empty)?;

@@ -11,7 +11,7 @@ use brickyard_tests::cluster::binary;
 use brickyard_tests::disks::{self, Frozen};
 use brickyard_tests::hosts::{BRICK_PORT, Process};
 use brickyard_tests::rot::{find_all, flip_in};
-use brickyard_tests::{HostCluster, Run, Shape, seed, status, wait};
+use brickyard_tests::{HostCluster, Run, Shape, seed, status, uncached, wait};
 
 use crate::bad_input::refused;
 use crate::hosts_misuse::{brick, not_let_in, status_tells};
@@ -108,7 +108,7 @@ fn a_replacement_is_judged_again_when_it_comes_up() -> Result<()> {
     cluster.bricks[0].start()?;
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&file)? == vec![2; 3_000_000], "what the old disk had is lost");
+    ensure!(uncached::read(&file)? == vec![2; 3_000_000], "what the old disk had is lost");
 
     cluster.bricks[1].stop()?;
     write(3)?;
@@ -126,9 +126,9 @@ fn a_replacement_is_judged_again_when_it_comes_up() -> Result<()> {
     new.start()?;
     cluster.wait_whole(LIMIT)?;
     // What the other one lacked is gone; reading ends, and what is written from now on stays.
-    std::fs::read(&file)?;
+    uncached::read(&file)?;
     write(4)?;
-    ensure!(std::fs::read(&file)? == vec![4; 3_000_000], "what was written since reads wrong");
+    ensure!(uncached::read(&file)? == vec![4; 3_000_000], "what was written since reads wrong");
     new.stop()?;
     cluster.finish()
 }
@@ -166,7 +166,7 @@ fn a_write_into_a_damaged_block_waits_for_the_good_copy() -> Result<()> {
     for at in places {
         model[at + 20..at + 30].copy_from_slice(b"0123456789");
     }
-    ensure!(std::fs::read(&path)? == model, "the file reads wrong");
+    ensure!(uncached::read(&path)? == model, "the file reads wrong");
     cluster.wait_whole(LIMIT)?;
     cluster.check_and_repair()?;
     cluster.finish()
@@ -215,7 +215,7 @@ fn a_damaged_block_waits_for_a_copy_out_of_reach() -> Result<()> {
         program.join().map_err(|_| anyhow::anyhow!("a program's thread panicked"))??;
     }
     model[600_020..600_030].copy_from_slice(b"0123456789");
-    ensure!(std::fs::read(&path)? == model, "the file reads wrong");
+    ensure!(uncached::read(&path)? == model, "the file reads wrong");
     cluster.wait_whole(LIMIT)?;
     cluster.check(true)?;
     cluster.finish()
@@ -241,7 +241,7 @@ fn a_disk_is_replaced_while_nobody_was_heard_yet() -> Result<()> {
     new.start()?;
     cluster.wait_whole(LIMIT)?;
     cluster.bricks[1].stop()?;
-    ensure!(std::fs::read(&path)? == vec![1; 3_000_000], "the new disk lacks something");
+    ensure!(uncached::read(&path)? == vec![1; 3_000_000], "the new disk lacks something");
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
     new.stop()?;

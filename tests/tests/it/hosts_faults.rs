@@ -13,7 +13,7 @@ use brickyard_tests::hosts::BRICK_PORT;
 use brickyard_tests::netns::Host;
 use brickyard_tests::place::setting;
 use brickyard_tests::stall::Steady;
-use brickyard_tests::{HostCluster, Run, Shape, figure, seed, still, thrash, wait};
+use brickyard_tests::{HostCluster, Run, Shape, figure, seed, still, thrash, uncached, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -181,7 +181,7 @@ fn a_brick_that_nobody_can_reach_stays_where_it_is_needed() -> Result<()> {
     one.open(BRICK_PORT)?;
     waiting.join().map_err(|_| anyhow::anyhow!("the writer panicked"))??;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&path)? == seed::bytes(2, 0, 40 << 20), "what was written reads wrong");
+    ensure!(uncached::read(&path)? == seed::bytes(2, 0, 40 << 20), "what was written reads wrong");
     cluster.check(true)?;
     cluster.allow_log("could not commit in the background");
     cluster.allow_log("reach");
@@ -215,7 +215,7 @@ fn a_brick_that_the_namespace_cannot_reach_holds_up_no_cut() -> Result<()> {
     file.sync_all()?;
     let right = || -> Result<()> {
         for path in [cluster.mountpoint().join("file"), there.join("file")] {
-            let read = std::fs::read(&path)?;
+            let read = uncached::read(&path)?;
             let wrong = read.iter().zip(&model).position(|(read, written)| read != written);
             let is_right = wrong.is_none() && read.len() == model.len();
             ensure!(is_right, "{} reads wrong from byte {wrong:?}, and has {}", path.display(), read.len());
@@ -266,7 +266,7 @@ fn whoever_is_back_first_serves() -> Result<()> {
         }
         wait::until_true("everything is served", LIMIT, || Ok(cluster.status()?["health"] == "degraded"))?;
         for (path, bytes) in &files {
-            ensure!(std::fs::read(path)? == *bytes, "{} reads wrong", path.display());
+            ensure!(uncached::read(path)? == *bytes, "{} reads wrong", path.display());
             std::fs::write(path, &bytes[..1000])?;
         }
         cluster.bricks[late].start()?;
@@ -386,7 +386,7 @@ impl Churned {
         cluster.mount.stop()?;
         cluster.mount.start()?;
         ensure!(
-            std::fs::read(cluster.mountpoint().join(Self::NAME))? == self.synced,
+            uncached::read(cluster.mountpoint().join(Self::NAME))? == self.synced,
             "what was synced reads wrong"
         );
         Ok(())
@@ -427,7 +427,7 @@ fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
             if life == 3 {
                 let salvage = Run::new(binary()?).arg("salvage").arg(cluster.brick_dir(1));
                 salvage.arg("--out").arg(&out).ok()?;
-                let is_it = |path: PathBuf| std::fs::read(path).is_ok_and(|found| found == file.synced);
+                let is_it = |path: PathBuf| uncached::read(path).is_ok_and(|found| found == file.synced);
                 let mut found = std::fs::read_dir(&out)?.flatten();
                 ensure!(found.any(|entry| is_it(entry.path())), "salvage does not give what was synced");
             }
@@ -549,7 +549,7 @@ fn a_disk_that_hangs_is_left_and_taken_back() -> Result<()> {
     waiting.join().map_err(|_| anyhow::anyhow!("the writer panicked"))??;
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&path)? == vec![2; 300_000], "what was written while the disk hung reads wrong");
+    ensure!(uncached::read(&path)? == vec![2; 300_000], "what was written while the disk hung reads wrong");
     cluster.check(true)?;
     cluster.allow_log("");
     cluster.finish()
@@ -590,7 +590,7 @@ fn a_disk_replaced_late_gets_its_share_when_asked() -> Result<()> {
     std::fs::create_dir(&dir)?;
     wait::until_true("others have its chains", LIMIT, || Ok(brick(&cluster)?["chains"] == 0))?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&file)? == bytes, "reads wrong from the others");
+    ensure!(uncached::read(&file)? == bytes, "reads wrong from the others");
 
     let host = cluster.bricks[1].host().clone();
     let token = cluster.token("brick", &[])?;
@@ -603,7 +603,7 @@ fn a_disk_replaced_late_gets_its_share_when_asked() -> Result<()> {
     cluster.admin(&["brick", "rebalance"])?.arg("--wait").limit(LIMIT).ok()?;
     ensure!(brick(&cluster)?["chains"].as_u64() > Some(0), "it has got nothing: {}", brick(&cluster)?);
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&file)? == bytes, "reads wrong after its share came back");
+    ensure!(uncached::read(&file)? == bytes, "reads wrong after its share came back");
     cluster.check(true)?;
     cluster.finish()
 }
@@ -649,11 +649,11 @@ fn what_was_given_up_is_served_from_what_is_left() -> Result<()> {
     cluster.bricks[1].set_args(args);
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(root.join("old"))? == old, "what the other one had reads wrong");
+    ensure!(uncached::read(root.join("old"))? == old, "what the other one had reads wrong");
     // What only the lost one had is gone; reading it ends.
-    std::fs::read(root.join("new"))?;
+    uncached::read(root.join("new"))?;
     let again = store("again", 3)?;
-    ensure!(std::fs::read(root.join("again"))? == again);
+    ensure!(uncached::read(root.join("again"))? == again);
     cluster.check_of_loss()?;
     cluster.finish()
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::hosts::BRICK_PORT;
 use brickyard_tests::netns::{Errand, Host};
-use brickyard_tests::{HostCluster, Shape, figure, seed, status, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, seed, status, still, uncached, wait};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// Longest time that a call goes on for when links are back: a second until that is found out, and what bricks that were given up
@@ -86,7 +86,7 @@ fn name(root: &Path, number: u64) -> Result<()> {
 }
 
 fn read(root: &Path, _: u64) -> Result<()> {
-    let read = fs::read(root.join("read"))?;
+    let read = uncached::read(root.join("read"))?;
     ensure!(read == seed::bytes(1, 0, 3_000_000), "wrong bytes");
     Ok(())
 }
@@ -211,7 +211,7 @@ fn a_namespace_that_can_only_answer_cuts_files() -> Result<()> {
     let took = still::waited(begun);
     figure::timed("truncation while the namespace cannot open connections", took)?;
     file.set_len(1 << 20)?;
-    let read = fs::read(&path)?;
+    let read = uncached::read(&path)?;
     ensure!(
         read[..4096] == seed::bytes(1, 0, 4096) && read[4096..].iter().all(|byte| *byte == 0),
         "it reads wrong"
@@ -288,7 +288,10 @@ fn links_that_are_overrun_fail_nobody() -> Result<()> {
         Ok(file.sync_all()?)
     })?;
     all_at_once("read", &|number| {
-        ensure!(fs::read(roots[2].join(number.to_string()))? == seed::bytes(number, 0, BYTES), "wrong bytes");
+        ensure!(
+            uncached::read(roots[2].join(number.to_string()))? == seed::bytes(number, 0, BYTES),
+            "wrong bytes"
+        );
         Ok(())
     })?;
     ensure!(status::chain_epochs(&cluster.status()?)? == epochs, "a brick has left a chain");

@@ -589,10 +589,13 @@ fn a_session_is_ended_by_word() -> Result<()> {
     let unknown = cluster.admin(&["session", "end", "4711"])?.run()?;
     refused("no session", &unknown, &["there is no session 4711"])?;
     ensure!(attempt("flock", &here.join("locked"), &[])? == "busy");
+    // A mount that is reachable would report the open file again in its next session.
+    cluster.mounts[0].host().cut()?;
     let said = cluster.admin(&["session", "end", &session])?.arg("--force").ok()?.text();
     ensure!(said.contains("is ended") && said.contains(&there.display().to_string()), "{said}");
     ensure!(attempt("flock", &here.join("locked"), &[])? == "locked", "its lock is held still");
     wait::until_true("the removed file is freed", LIMIT, || Ok(kept(&cluster)? == Some(0)))?;
+    cluster.mounts[0].host().heal()?;
     // The mount is there, and goes on.
     drop((holder, open));
     wait::until_true("it has a new session", LIMIT, || {

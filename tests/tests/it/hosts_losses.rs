@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
-use brickyard_tests::{HostCluster, Shape, seed, wait};
+use brickyard_tests::{HostCluster, Shape, seed, uncached, wait};
 
 use crate::bad_input::refused;
 use crate::hosts_misuse::status_tells;
@@ -28,7 +28,7 @@ fn write(dir: &Path) -> Result<()> {
 fn verify(dir: &Path) -> Result<()> {
     for number in 0..FILES {
         let path = dir.join(format!("file-{number}"));
-        let there = fs::read(&path).with_context(|| path.display().to_string())?;
+        let there = uncached::read(&path).with_context(|| path.display().to_string())?;
         ensure!(there == seed::bytes(number, 0, FILE_BYTES), "{} is not what was written", path.display());
     }
     Ok(())
@@ -73,6 +73,9 @@ fn a_journal_that_lost_its_end_is_not_taken_for_whole() -> Result<()> {
         )?;
         cluster.bricks[brick].log().until_told(30, "the journal has lost its end")?;
         verify(cluster.mountpoint())?;
+        wait::until_true("the map lists the brick as down", LIMIT, || {
+            Ok(cluster.status()?["bricks"][brick]["state"] == "dead")
+        })?;
         cluster.admin(&["brick", "take-back", &brick.to_string()])?.ok()?;
         cluster.wait_whole(LIMIT)?;
         status_tells(&cluster, brick, &[])?;
@@ -205,15 +208,15 @@ fn a_rotten_state_of_the_namespace_is_told() -> Result<()> {
     let (table, whole) = backup.context("the name is in no table")?;
     cluster.namespace.start()?;
     cluster.start_mount()?;
-    ensure!(fs::read(dir.join(name(50))).is_err(), "a name that can't be read was found");
-    ensure!(fs::read(dir.join(name(0)))? == [0; 100], "another file can't be read");
+    ensure!(uncached::read(dir.join(name(50))).is_err(), "a name that can't be read was found");
+    ensure!(uncached::read(dir.join(name(0)))? == [0; 100], "another file can't be read");
     let told = cluster.admin(&["status"])?.ok()?.text();
     ensure!(told.contains("DAMAGED") && told.contains("backup"), "{told}");
     ensure!(cluster.status()?["health"] == "damaged", "{}", cluster.status()?);
     cluster.namespace.stop()?;
     fs::write(&table, whole)?;
     cluster.namespace.start()?;
-    ensure!(fs::read(dir.join(name(50)))? == [50; 100], "it is not what was written");
+    ensure!(uncached::read(dir.join(name(50)))? == [50; 100], "it is not what was written");
     cluster.check(true)?;
     cluster.finish()
 }

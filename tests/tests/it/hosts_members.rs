@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::hosts::Process;
 use brickyard_tests::stall::Steady;
-use brickyard_tests::{HostCluster, Shape, figure, kernel, seed, still, wait};
+use brickyard_tests::{HostCluster, Shape, figure, kernel, seed, still, uncached, wait};
 use rustix::io::Errno;
 
 use crate::bad_input::refused;
@@ -228,7 +228,7 @@ fn small_files_outlive_who_took_them() -> Result<()> {
         for number in 0..done.div_ceil(2) {
             let (small, grown) = small_file(number);
             let path = there.join(&name).join(number.to_string());
-            let read = fs::read(&path)?;
+            let read = uncached::read(&path)?;
             let is_right = match &grown {
                 Some(grown) if 2 * number + 1 < done => read == *grown,
                 // It was about to grow.
@@ -382,7 +382,8 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
         let made = if round == 0 { fs::File::create_new(busy.join("made")).ok() } else { None };
         wait::until_true("the mount says that it only reads", LIMIT, || Ok(said(&cluster) > before))?;
         let begun = Instant::now();
-        ensure!(fs::read(dir.join("large"))? == data && fs::read(dir.join("small"))? == b"small");
+        ensure!(fs::read(dir.join("large"))? == data, "a refused write can be read");
+        ensure!(uncached::read(dir.join("large"))? == data && uncached::read(dir.join("small"))? == b"small");
         ensure!(fs::read_link(dir.join("link"))? == Path::new("large"));
         ensure!(fs::read_dir(&dir)?.count() == 3, "it lists wrong");
         ensure!(fs::metadata(dir.join("none")).is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound));
@@ -438,7 +439,7 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
     cluster.namespace.start()?;
     cluster.members.clear();
     wait::until_true("files can be changed again", LIMIT, || Ok(fs::write(dir.join("new"), "new").is_ok()))?;
-    ensure!(fs::read(dir.join("large"))? == data && fs::read(dir.join("small"))? == b"small");
+    ensure!(uncached::read(dir.join("large"))? == data && uncached::read(dir.join("small"))? == b"small");
     cluster.wait_whole(LIMIT)?;
     cluster.check(false)?;
     cluster.finish()
@@ -471,7 +472,7 @@ fn a_mount_ends_without_a_namespace() -> Result<()> {
     ensure!(cluster.mount.log().warned("could not end the session"), "{}", cluster.mount.log().tail(10));
     cluster.namespace.start()?;
     cluster.start_mount()?;
-    ensure!(fs::read(&path)? == data);
+    ensure!(uncached::read(&path)? == data);
     cluster.finish()
 }
 

@@ -9,7 +9,7 @@ use brickyard_tests::cluster::binary;
 use brickyard_tests::disks;
 use brickyard_tests::hosts::{BRICK_PORT, Process};
 use brickyard_tests::netns::Host;
-use brickyard_tests::{HostCluster, Run, Shape, seed, tree, wait};
+use brickyard_tests::{HostCluster, Run, Shape, seed, tree, uncached, wait};
 use rustix::process::Signal;
 
 use crate::bad_input::refused;
@@ -193,7 +193,7 @@ fn a_replaced_empty_disk_is_not_taken_for_the_old_one() -> Result<()> {
     let done = brick(&host, &dir, Vec::new())?.run()?;
     refused("an empty disk", &done, &["holds no brick: its disk may not be mounted", "--replace"])?;
     ensure!(std::fs::read_dir(&dir)?.count() == 0, "something was made in it");
-    ensure!(std::fs::read(&file)? == bytes, "not readable from the copies");
+    ensure!(uncached::read(&file)? == bytes, "not readable from the copies");
 
     // The token of before: what was refused has not used it up.
     let mut args: Vec<OsString> = vec!["brick".into(), "--dir".into(), dir.into()];
@@ -202,14 +202,14 @@ fn a_replaced_empty_disk_is_not_taken_for_the_old_one() -> Result<()> {
     cluster.bricks[1].set_args(args);
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&file)? == bytes, "reads wrong after the disk was replaced");
+    ensure!(uncached::read(&file)? == bytes, "reads wrong after the disk was replaced");
 
     // The old disk is no brick any more, wherever it is put, also while the new one is away.
     cluster.allow_log("not let in");
     let old = cluster.workshop().path().join("old");
     replaced_disk_ends(&mut cluster, &old)?;
     status_tells(&cluster, 1, &["a disk at ", "another one has taken its place", "start the right one"])?;
-    ensure!(std::fs::read(&file)? == bytes, "reads wrong beside the old disk");
+    ensure!(uncached::read(&file)? == bytes, "reads wrong beside the old disk");
     cluster.wait_whole(LIMIT)?;
     cluster.bricks[1].stop()?;
     let plain = vec!["brick".into(), "--dir".into(), cluster.brick_dir(1).into()];
@@ -217,7 +217,7 @@ fn a_replaced_empty_disk_is_not_taken_for_the_old_one() -> Result<()> {
     replaced_disk_ends(&mut cluster, &old)?;
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&file)? == bytes, "reads wrong after the old disk was there");
+    ensure!(uncached::read(&file)? == bytes, "reads wrong after the old disk was there");
     cluster.check(true)?;
     cluster.finish()
 }
@@ -369,7 +369,7 @@ fn a_copy_of_a_brick_is_not_let_in() -> Result<()> {
     let stray = not_let_in(&mut cluster, "copy", &copy, "another process is heard as this brick")?;
     let until = std::time::Instant::now() + Duration::from_secs(4);
     while std::time::Instant::now() < until {
-        ensure!(std::fs::read(&file)? == bytes, "reads wrong beside a copy");
+        ensure!(uncached::read(&file)? == bytes, "reads wrong beside a copy");
     }
     ensure!(cluster.status()?["map_epoch"] == epochs, "the copy changed something");
     let place = format!("a second process at tls://{}:7100 on ", stray.host().address());
@@ -419,7 +419,7 @@ fn a_disk_that_was_set_back_is_not_let_in() -> Result<()> {
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
     status_tells(&cluster, 0, &[])?;
-    ensure!(std::fs::read(&file)? == vec![2; 100_000], "the file is not what it was");
+    ensure!(uncached::read(&file)? == vec![2; 100_000], "the file is not what it was");
     cluster.check(true)?;
     cluster.allow_log("");
     cluster.finish()
@@ -459,7 +459,7 @@ fn a_disk_that_was_set_back_within_a_life_is_not_let_in() -> Result<()> {
     cluster.bricks[0].start()?;
     cluster.wait_whole(LIMIT)?;
     for number in 1..=3 {
-        ensure!(std::fs::read(file(number))? == vec![number; 100_000], "file {number} is not what it was");
+        ensure!(uncached::read(file(number))? == vec![number; 100_000], "file {number} is not what it was");
     }
     cluster.check(true)?;
     // The right disk is lost. What the old one has is better than nothing: somebody says so.
@@ -470,13 +470,13 @@ fn a_disk_that_was_set_back_within_a_life_is_not_let_in() -> Result<()> {
     status_tells(&cluster, 0, &["brick take-back 0"])?;
     cluster.admin(&["brick", "take-back", "0"])?.ok()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(file(1))? == vec![1; 100_000], "file 1 is not what it was");
+    ensure!(uncached::read(file(1))? == vec![1; 100_000], "file 1 is not what it was");
     write(4)?;
     brick.stop()?;
     // It is the right disk now.
     brick.start()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(file(4))? == vec![4; 100_000], "file 4 is not what it was");
+    ensure!(uncached::read(file(4))? == vec![4; 100_000], "file 4 is not what it was");
     brick.stop()?;
     cluster.allow_log("");
     cluster.finish()
@@ -510,7 +510,7 @@ fn a_disk_that_was_set_back_to_its_beginning_is_not_let_in() -> Result<()> {
     std::fs::rename(&real, &dir)?;
     cluster.bricks[0].start()?;
     cluster.wait_whole(LIMIT)?;
-    ensure!(std::fs::read(&file)? == bytes, "the file is not what it was");
+    ensure!(uncached::read(&file)? == bytes, "the file is not what it was");
     cluster.check(true)?;
     cluster.allow_log("");
     cluster.finish()

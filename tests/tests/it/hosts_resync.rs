@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::hosts::Process;
-use brickyard_tests::{HostCluster, Run, Shape, seed, status, wait};
+use brickyard_tests::{HostCluster, Run, Shape, seed, status, uncached, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const FILE_BYTES: u64 = 128 << 20;
@@ -53,7 +53,7 @@ impl Scattered {
         eprintln!("{changed} bytes changed, {moved} bytes moved");
         ensure!(moved > 0 && moved <= 2 * changed, "{changed} bytes changed, {moved} bytes moved");
         drop(self.file);
-        ensure!(std::fs::read(&self.path)? == self.content, "the file reads wrong");
+        ensure!(uncached::read(&self.path)? == self.content, "the file reads wrong");
         cluster.check(true)?;
         cluster.allow_log("");
         cluster.finish()

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::disks::{self, Filler};
-use brickyard_tests::{HostCluster, Shape, seed, wait};
+use brickyard_tests::{HostCluster, Shape, seed, uncached, wait};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(150);
@@ -30,7 +30,7 @@ fn fill(dir: &Path) -> Result<()> {
 fn verify(dir: &Path) -> Result<()> {
     for number in 0..FILES {
         let path = dir.join(format!("file-{number}"));
-        let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let content = uncached::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         ensure!(content == seed::bytes(number, 0, FILE_BYTES), "{} reads wrong", path.display());
     }
     Ok(())
@@ -139,7 +139,7 @@ fn a_full_brick_stops_no_new_files() -> Result<()> {
             .with_context(|| format!("writing {name}"))
     };
     let verify = |name: &str, seed: u64, bytes: usize| -> Result<()> {
-        ensure!(std::fs::read(dir.join(name))? == seed::bytes(seed, 0, bytes), "{name} reads wrong");
+        ensure!(uncached::read(dir.join(name))? == seed::bytes(seed, 0, bytes), "{name} reads wrong");
         Ok(())
     };
     write("old", 99, FILE_BYTES)?;
@@ -291,7 +291,7 @@ fn files_on_full_bricks_are_written_over() -> Result<()> {
     write_until_full(&roots[0].join("rest"))?;
     write_all(10)?;
     for number in 0..6 {
-        let read = std::fs::read(roots[1 - number as usize % 2].join(number.to_string()))?;
+        let read = uncached::read(roots[1 - number as usize % 2].join(number.to_string()))?;
         ensure!(read == seed::bytes(10 + number, 0, BYTES), "file {number} reads wrong");
     }
     cluster.check(true)?;

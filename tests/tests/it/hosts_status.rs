@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
-use brickyard_tests::{HostCluster, Shape, disks, seed, wait};
+use brickyard_tests::{HostCluster, Shape, disks, seed, uncached, wait};
 
 use crate::bad_input::refused;
 
@@ -150,7 +150,10 @@ fn a_mount_waits_for_bricks_and_names_them() -> Result<()> {
     ensure!(std::fs::read_dir(cluster.mountpoint())?.count() >= 8, "names are missing");
     cluster.bricks[1].start()?;
     for n in 0..8 {
-        ensure!(std::fs::read(cluster.mountpoint().join(format!("file{n}")))? == vec![n; 100_000], "file{n}");
+        ensure!(
+            uncached::read(cluster.mountpoint().join(format!("file{n}")))? == vec![n; 100_000],
+            "file{n}"
+        );
     }
     cluster.finish()
 }
@@ -181,7 +184,7 @@ fn a_disk_that_is_gone_is_told_with_what_to_do() -> Result<()> {
     let note = until_noted(&cluster, 0, &words)?;
     eprintln!("{note}");
     eprintln!("{}", cluster.admin(&["status"])?.ok()?.text());
-    ensure!(std::fs::read(&file)? == bytes, "not readable from the copy");
+    ensure!(uncached::read(&file)? == bytes, "not readable from the copy");
     disks::put_back(&cluster, 0)?;
     cluster.wait_whole(LIMIT)?;
     until_noted(&cluster, 0, &[""])?;
