@@ -234,7 +234,7 @@ fn full_disks_are_reported_and_lose_nothing() -> Result<()> {
     fleet.finish()
 }
 
-/// Records the figures of `docs/performance.md`, with the default timeouts.
+/// Records the figures of `docs/scheduler-performance.md`, with the default timeouts.
 #[test]
 fn jobs_flow_between_mounts_and_past_dead_masters() -> Result<()> {
     const SAMPLES: usize = 21;
