@@ -14,6 +14,9 @@ use rustix::fs::OFlags;
 use crate::error::{At, Result};
 use crate::store::disk::{self, Disk};
 
+/// Limits the work in a directory that changes all the time.
+const MAX_LISTINGS: usize = 4;
+
 /// This process's entry. Its lock ends when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Presence {
@@ -45,10 +48,24 @@ pub(crate) fn is_alive(path: &Path) -> Result<Option<bool>> {
 
 /// The names of the entries whose processes are alive. A missing directory has none.
 pub(crate) fn alive(dir: &Path) -> Result<Vec<String>> {
+    alive_among(dir, || Ok(disk::optional(disk::names(dir))?.unwrap_or_default()))
+}
+
+/// An entry that is missing after the listing may have been renamed, so the directory is listed again.
+fn alive_among(dir: &Path, mut list: impl FnMut() -> Result<Vec<String>>) -> Result<Vec<String>> {
     let mut found = Vec::new();
-    for name in disk::optional(disk::names(dir))?.unwrap_or_default() {
-        if is_alive(&dir.join(&name))? == Some(true) {
-            found.push(name);
+    for _ in 0..MAX_LISTINGS {
+        found.clear();
+        let mut is_complete = true;
+        for name in list()? {
+            match is_alive(&dir.join(&name))? {
+                Some(true) => found.push(name),
+                Some(false) => {}
+                None => is_complete = false,
+            }
+        }
+        if is_complete {
+            break;
         }
     }
     Ok(found)
@@ -107,6 +124,18 @@ impl Presence {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_entry_that_is_renamed_after_the_listing_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut presence = Presence::enter(dir.path().join("up")).unwrap();
+        let found = alive_among(dir.path(), || {
+            let names = disk::names(dir.path())?;
+            presence.rename(dir.path().join("stopping"))?;
+            Ok(names)
+        });
+        assert_eq!(found.unwrap(), ["stopping"]);
+    }
 
     #[test]
     fn a_reader_cannot_keep_an_entry_alive() {
