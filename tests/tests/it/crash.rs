@@ -138,19 +138,25 @@ fn files_that_lost_everything_are_named() -> Result<()> {
     }
     cluster.kill9()?;
     cluster.up()?;
-    let said = cluster.check_after_loss()?.text();
-    let mut lost = 0;
+    let mut lost = Vec::new();
     for number in 0..FILES {
         let name = format!("file-{number}-");
         let content = std::fs::read(dir.join(&name))?;
-        let is_lost = content.iter().all(|byte| *byte == 0);
-        ensure!(is_lost || content == seed::bytes(number, 0, LENGTH), "{name} is neither whole nor zeros");
-        let is_named =
-            said.lines().any(|line| line.contains("nothing is left of file") && line.contains(&name));
-        ensure!(is_named == (is_lost && !content.is_empty()), "{name}, lost: {is_lost}: {said}");
-        lost += u64::from(is_lost);
+        let is_zeros = content.iter().all(|byte| *byte == 0);
+        ensure!(is_zeros || content == seed::bytes(number, 0, LENGTH), "{name} is neither whole nor zeros");
+        lost.push((name, is_zeros && !content.is_empty()));
     }
-    eprintln!("{lost} of {FILES} files were lost");
+    // The check skips a file until the namespace has ended the dead writer's lease and trimmed the file.
+    wait::until_true("check names all lost files", Duration::from_secs(60), || {
+        let (said, mut names_all) = (cluster.check_after_loss()?.text(), true);
+        for (name, is_lost) in &lost {
+            let is_named =
+                said.lines().any(|line| line.contains("nothing is left of file") && line.contains(name));
+            ensure!(*is_lost || !is_named, "{name} is not lost: {said}");
+            names_all &= is_named == *is_lost;
+        }
+        Ok(names_all)
+    })?;
     cluster.finish()
 }
 
