@@ -40,7 +40,9 @@ pub(super) async fn refresh(client: Client, kernel: Notifier, files: Arc<Handles
         for ino in readable {
             let Some(pages) = client.kernel_pages(ino) else { continue };
             match client.attr_unless_writing(ino).await {
-                Ok(Some(attr)) if pages.are_behind(&attr) => drop_stale(kernel.clone(), &pages, &attr).await,
+                Ok(Some(attr)) if pages.are_behind_and_unread(&attr) => {
+                    drop_stale(kernel.clone(), &pages, &attr).await;
+                }
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, %ino, "could not check an open file for changes"),
             }

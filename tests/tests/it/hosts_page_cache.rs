@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::Mapping;
 use brickyard_tests::{seed, wait};
-use rustix::fs::{IFlags, ioctl_setflags, sendfile};
+use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_setflags, sendfile};
 
 use crate::hosts_coherence::{ensure_bytes, open, two_mounts};
 
@@ -48,6 +48,33 @@ fn sendfile_and_mappings_follow_another_hosts_writes() -> Result<()> {
     ensure!(reader.metadata()?.len() == content.len() as u64, "stat shows the old size");
     ensure_bytes(&sent(&reader)?, &content).context("after stat")?;
     drop((mapping, reader, writer));
+    cluster.finish()
+}
+
+/// The reader's kernel learns a larger size between two reads, and another host truncates the file back.
+#[test]
+fn a_size_that_returns_to_its_old_value_reaches_the_kernel() -> Result<()> {
+    const SIZE: usize = 3 * PAGE;
+    const LARGER: u64 = 600 * PAGE as u64;
+    type Growth = fn(&File, &File) -> std::io::Result<()>;
+    let growths: [(&str, Growth); 4] = [
+        ("write", |reader, _| reader.write_all_at(&vec![1; LARGER as usize - SIZE], SIZE as u64)),
+        ("truncate", |reader, _| reader.set_len(LARGER)),
+        ("fallocate", |reader, _| Ok(fallocate(reader, FallocateFlags::empty(), 0, LARGER)?)),
+        ("stat", |reader, other| other.set_len(LARGER).and_then(|()| reader.metadata().map(drop))),
+    ];
+    let (cluster, [here, there]) = two_mounts()?;
+    for (name, grow) in growths {
+        fs::write(here.join(name), [1; SIZE])?;
+        let (reader, other) = (open(&here.join(name))?, open(&there.join(name))?);
+        let mut bytes = vec![0; LARGER as usize];
+        for _ in 0..2 {
+            let read = reader.read_at(&mut bytes, 0)?;
+            ensure!(read == SIZE, "{name}: {read} bytes instead of {SIZE}");
+            grow(&reader, &other)?;
+            other.set_len(SIZE as u64)?;
+        }
+    }
     cluster.finish()
 }
 

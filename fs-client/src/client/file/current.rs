@@ -17,7 +17,9 @@ impl Files {
         };
         let mut state = inode.state();
         state.saw(&attr);
-        state.view_of(&attr)
+        let view = state.view_of(&attr);
+        inode.kernel.size_shown(view.size);
+        view
     }
 
     /// Whether this client holds the exclusive lease and can rely on it.

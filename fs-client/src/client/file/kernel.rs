@@ -29,8 +29,10 @@ impl Stamp {
 struct Known {
     /// No cached page is older than this.
     pages: Option<Stamp>,
-    /// The size in the last reply before a read.
+    /// The size in the last reply before a read, unless the kernel may have learned another since.
     size: Option<u64>,
+    /// A program has read the file since the last periodic check.
+    was_read: bool,
     /// The number of failed writes whose data may still be in the pages.
     failed_writes: usize,
 }
@@ -55,13 +57,27 @@ impl KernelPages {
     /// that case, and the mount drops the pages before the next read.
     pub(crate) fn are_stale(&self, attr: &Attr) -> bool {
         let mut known = locked(&self.known);
+        known.was_read = true;
         let is_same_size = known.size.replace(attr.size) == Some(attr.size);
         known.failed_writes > 0 || (is_same_size && known.pages != Some(Stamp::of(attr)))
     }
 
-    /// Whether a page may be older than these attributes.
-    pub(crate) fn are_behind(&self, attr: &Attr) -> bool {
-        locked(&self.known).pages != Some(Stamp::of(attr))
+    /// Whether the periodic check has to drop the pages.
+    ///
+    /// It leaves them to the readers while the file is being read, because a drop could cross a reply with a new size.
+    pub(crate) fn are_behind_and_unread(&self, attr: &Attr) -> bool {
+        let mut known = locked(&self.known);
+        !std::mem::take(&mut known.was_read) && known.pages != Some(Stamp::of(attr))
+    }
+
+    /// The kernel may take this for the file's size.
+    pub(crate) fn size_shown(&self, size: u64) {
+        locked(&self.known).size.take_if(|known| *known != size);
+    }
+
+    /// The kernel raises its size to the end of a change.
+    pub(crate) fn changed_up_to(&self, end: u64) {
+        locked(&self.known).size.take_if(|known| *known < end);
     }
 
     /// A write has failed after the kernel copied its data into the pages.
@@ -107,6 +123,13 @@ mod tests {
         assert_eq!(stale, [false, false, true, true, false, true]);
         pages.dropped(&attr(6, 3));
         assert!(!pages.are_stale(&attr(6, 3)));
+    }
+
+    #[test]
+    fn the_periodic_check_skips_a_file_that_is_being_read() {
+        let (attr, pages) = (blank_attr(Ino(2)), KernelPages::default());
+        pages.are_stale(&attr);
+        assert_eq!([(); 2].map(|()| pages.are_behind_and_unread(&attr)), [false, true]);
     }
 
     #[test]

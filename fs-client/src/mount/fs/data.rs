@@ -35,6 +35,9 @@ impl Adapter {
         let answer = move |file: &File, reply: Reply, bytes: Bytes| {
             if !past_pages {
                 file.note_pages(offset, size.into(), &bytes);
+                if bytes.len() < size as usize {
+                    file.kernel_pages().size_shown(offset + bytes.len() as u64);
+                }
             }
             reply.data(&bytes);
         };
@@ -79,6 +82,7 @@ impl Adapter {
             if !how.of_pages && !how.past_pages {
                 file.note_pages(offset, data.len() as u64, data);
             }
+            file.kernel_pages().changed_up_to(offset + data.len() as u64);
             // One request is far below 4 GiB.
             reply.count(data.len() as u32);
         };
@@ -137,7 +141,9 @@ impl Adapter {
             return reply.error(Errno::OPNOTSUPP);
         };
         self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
-            answer_nothing(reply, client.fallocate(&file, mode, offset, len).await);
+            let done = client.fallocate(&file, mode, offset, len).await;
+            file.kernel_pages().changed_up_to(if keep_size { 0 } else { offset.saturating_add(len) });
+            answer_nothing(reply, done);
         });
     }
 
@@ -166,11 +172,10 @@ impl Adapter {
         let to = or_bad_handle!(reply, self.files.get(to.0));
         self.spawn_change((uid, Some(to.clone())), reply, move |client, reply| async move {
             let len = len.min(MOST_COPIED_BYTES);
-            match client.copy_range(&from, from_offset, &to, to_offset, len).await {
-                // Far below 4 GiB, so both of the kernel's shapes of the answer are the same bytes.
-                Ok(copied) => reply.count(copied as u32),
-                Err(error) => reply.error(errno(&error)),
-            }
+            let copied = or_reply!(reply, client.copy_range(&from, from_offset, &to, to_offset, len).await);
+            to.kernel_pages().changed_up_to(to_offset + copied);
+            // Far below 4 GiB, so both of the kernel's shapes of the answer are the same bytes.
+            reply.count(copied as u32);
         });
     }
 }

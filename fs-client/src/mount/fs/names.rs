@@ -160,6 +160,7 @@ impl Adapter {
             };
             match done {
                 Ok(attr) if sharing == Sharing::Shared && client.is_in_use(ino) => {
+                    client.kernel_pages(ino).inspect(|pages| pages.size_shown(attr.size));
                     reply.attr(Duration::ZERO, &pages::after_setattr(attr));
                 }
                 Ok(attr) => reply.attr(valid.of(attr.kind), &attr),
