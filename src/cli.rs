@@ -14,8 +14,8 @@ use crate::admin::control_directory::advise;
 use crate::admin::{bricks, check, masters, members, salvage, services, sessions, status, stuck};
 use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
-use crate::up;
 use crate::user::{clone, ha, quota, trash, watch};
+use crate::{machines, up};
 
 /// What `--version` says: programs of the same protocol work together, whatever else is new in one.
 static VERSION: LazyLock<String> =
@@ -25,7 +25,7 @@ static VERSION: LazyLock<String> =
 #[command(
     name = "brickyard",
     version = VERSION.as_str(),
-    about = "A replicated cluster filesystem, and a batch scheduler on it",
+    about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
     after_help = "The commands of the scheduler are subcommands too, and run by their own names where \
                   they are linked: qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, \
                   qconf, qrsh, qlogin. Each has its own --help.",
@@ -135,7 +135,7 @@ enum Command {
     ///
     /// Run it on two or three machines. One is active, and the others take over when it dies, hangs or is cut off.
     Master(master::Options),
-    /// Run the agent, which runs jobs and services on this machine
+    /// Run the agent, which runs jobs, services and virtual machines on this machine
     Agent(agent::Options),
     /// Keep programs running on a set of hosts, with failover
     #[command(subcommand)]
@@ -143,6 +143,18 @@ enum Command {
     /// Run a command on one of several machines at a time
     #[command(subcommand)]
     Ha(ha::Order),
+    /// Import, check and export the disk images of virtual machines
+    Image(machines::image::Options),
+    /// Run and control virtual machines
+    Vm(machines::vm::Options),
+    /// Run a group of virtual machines that know each other, from one file
+    Cluster(machines::cluster::Options),
+    /// Give each student of a course an isolated virtual machine
+    Lab(machines::lab::Options),
+    /// Take a host out of service
+    Host(machines::host::Options),
+    #[command(name = control::vm::host::supervisor::NAME, hide = true)]
+    VmSupervisor(agent::VmSupervisorOptions),
     #[command(name = control::services::supervisor::NAME, hide = true)]
     Supervisor(agent::SupervisorOptions),
 }
@@ -307,6 +319,15 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         Command::Ha(order) => {
             logging::start(&cli.log)?;
             ha::run(order)
+        }
+        Command::Image(options) => machines::image::run(options),
+        Command::Vm(options) => machines::vm::run(options),
+        Command::Cluster(options) => machines::cluster::run(options),
+        Command::Lab(options) => machines::lab::run(options),
+        Command::Host(options) => machines::host::run(options),
+        Command::VmSupervisor(options) => {
+            logging::start(&cli.log)?;
+            agent::supervise_vm(options)
         }
         Command::Supervisor(options) => {
             logging::start(&cli.log)?;

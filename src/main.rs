@@ -3,12 +3,14 @@
 //! - [`cli`]: every subcommand and flag
 //! - [`roles`]: the long-running processes of a cluster of several machines; [`up`]: all of them on one machine
 //! - [`admin`]: commands that need the administrator's credential; [`user`]: commands that work through a mount
+//! - [`machines`]: the commands for images and virtual machines
 //! - [`term`]: output, errors, logs and the parsing of sizes and durations
 
 #[macro_use]
 mod term;
 mod admin;
 mod cli;
+mod machines;
 mod roles;
 mod up;
 mod user;
@@ -37,6 +39,9 @@ fn main() -> ExitCode {
     }
     if args.get(1).is_some_and(|a| a == control::ha::stage::NAME) {
         return control::ha::stage::main(args.split_off(2));
+    }
+    if args.get(1).is_some_and(|a| a == control::vm::host::runner::NAME) {
+        return control::vm::host::runner::main(args.split_off(2));
     }
     match cli::run(args) {
         Ok(code) => code,

@@ -1,12 +1,16 @@
 //! Every setting and limit of this crate: meaning, unit, default, range.
 
+pub(crate) mod elastic;
 pub(crate) mod failover;
 pub(crate) mod file;
 pub(crate) mod hosts;
+pub(crate) mod machines;
+pub(crate) mod networks;
 pub(crate) mod policy;
 pub(crate) mod queues;
 pub(crate) mod resources;
 pub(crate) mod settings;
+pub(crate) mod size;
 pub(crate) mod users;
 
 use std::ffi::OsString;
@@ -28,6 +32,8 @@ pub const ENTRIES_MAX: usize = 64;
 pub const ENTRY_MAX: usize = 1_024;
 /// Most slots of one job, and of one queue on one host.
 pub const SLOTS_MAX: u32 = 100_000;
+/// Most VMs of a cluster.
+pub const VMS_MAX: usize = 5_000;
 /// Most commands in one file.
 pub const COMMANDS_MAX: usize = 256;
 /// How far beyond the used-up numbers a job number may be.
@@ -95,6 +101,8 @@ pub struct AgentConfig {
     pub hostname: String,
     /// Slots this host offers; `None` means one per core. The queue's own `slots` comes first.
     pub slots: Option<u32>,
+    /// Where other hosts reach this one for VXLANs and migrations; `None` means that the agent finds it.
+    pub address: Option<std::net::Ipv4Addr>,
     /// Local directory, not on the mount, for what must survive the agent: accepted runs and how they ended.
     pub spool: PathBuf,
     /// The command that becomes a run's supervisor; the run's directory is added as its last argument.
@@ -117,6 +125,7 @@ impl AgentConfig {
             root: root.to_path_buf(),
             hostname: hostname(),
             slots: None,
+            address: None,
             spool: spool.to_path_buf(),
             // The kernel's link works even after the program's file was replaced by a newer one.
             shepherd_command: vec!["/proc/self/exe".into(), "shepherd".into()],

@@ -77,6 +77,9 @@ pub enum Error {
     /// A setting is wrong; the text says which and what to write.
     #[error("{0}")]
     Config(String),
+    /// What a user has asked for cannot be done; the text says why.
+    #[error("{0}")]
+    Refused(String),
     /// A crash made by a test at a chosen step.
     #[error("simulated crash")]
     Crashed,
@@ -103,6 +106,10 @@ impl Error {
         let outage = [Errno::IO, Errno::ROFS, Errno::NOLCK].map(|errno| Some(errno.raw_os_error()));
         matches!(self, Error::Io { why, .. } if outage.contains(&why.raw_os_error()))
     }
+}
+
+pub(crate) fn refuse<T>(reason: String) -> Result<T> {
+    Err(Error::Refused(reason))
 }
 
 /// A path as people know it. Daemons reach the control directory through `/proc/self/fd/N`.

@@ -3,19 +3,21 @@
 //! ```text
 //! id                       which cluster this is: 32 hex digits, made once
 //! bin/ARCH/qrsh            where Open MPI looks for `qrsh`
-//! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml: see `config::settings`
+//! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml, machines.toml: see `config::settings`
 //! config/failover.toml     timeouts and the notification command
 //! master/lock              0600: the active master's guarded lock
 //! master/active            who that is; replaced by rename every few seconds
 //! master/processes/        HOST.PID: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
-//! master/settings.accepted the last valid version of the other four
+//! master/settings.accepted the last valid version of the other five
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
 //! hosts/HOST/assign/       RUN: run this; RUN.kill, .evict, .suspend; ping: send a heartbeat (from the master)
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! services/                see `services::files`
+//! images/, vms/, clusters/ 1777: see `image`, `vm::create` and `vm::cluster`
+//! machines/, hosts/HOST/vms/  see `vm::state` and `vm::files`
 //! streams/                 1777: see `stream`
 //! jobs/reports/            RUN@HOST.started, RUN@HOST.ended                             (to the master)
 //! jobs/ids/                1777: one empty file a claimed job number, owned by who claimed it
@@ -126,6 +128,33 @@ impl Layout {
     pub(crate) fn streams(&self) -> PathBuf {
         self.root.join("streams")
     }
+    pub(crate) fn images(&self) -> PathBuf {
+        self.root.join("images")
+    }
+    pub(crate) fn vms(&self) -> PathBuf {
+        self.root.join("vms")
+    }
+    pub(crate) fn clusters(&self) -> PathBuf {
+        self.root.join("clusters")
+    }
+    pub(crate) fn machines(&self) -> PathBuf {
+        self.root.join("machines")
+    }
+    pub(crate) fn vm_requests(&self) -> PathBuf {
+        self.machines().join("requests")
+    }
+    pub(crate) fn vm_reports(&self) -> PathBuf {
+        self.machines().join("reports")
+    }
+    pub(crate) fn vm_runs(&self) -> PathBuf {
+        self.machines().join("runs")
+    }
+    pub(crate) fn vm_deleted(&self) -> PathBuf {
+        self.machines().join("deleted")
+    }
+    pub(crate) fn vm_assignments(&self, host: &str) -> PathBuf {
+        self.host(host).join("vms")
+    }
     pub(crate) fn bin(&self, arch: &str) -> PathBuf {
         self.root.join("bin").join(arch)
     }
@@ -208,11 +237,17 @@ pub fn init(root: &Path) -> Result<()> {
         layout.rejected(),
         layout.journal(),
         layout.spool(),
+        layout.machines(),
+        layout.vm_reports(),
         root.join("bin"),
     ] {
         make(&disk, &dir, OURS, false)?;
     }
-    for dir in [layout.ids(), layout.incoming(), layout.streams()] {
+    for dir in [layout.vm_runs(), layout.vm_deleted()] {
+        make(&disk, &dir, 0o700, false)?;
+    }
+    let machines = [layout.images(), layout.vms(), layout.clusters(), layout.vm_requests()];
+    for dir in [layout.ids(), layout.incoming(), layout.streams()].into_iter().chain(machines) {
         make(&disk, &dir, DROP_BOX, true)?;
     }
     for dir in ARCHITECTURES.map(|arch| layout.bin(arch)) {

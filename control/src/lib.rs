@@ -1,10 +1,11 @@
-//! Control: the batch scheduler and the services of Brickyard. These programs keep their state in files under one
+//! Control: the batch scheduler, the services and the virtual machines of Brickyard. These programs keep their state in files under one
 //! directory, `.cluster` on the mount, and coordinate through locks, atomic renames and fsync.
 //!
 //! - [`cli`]: the commands users type, one a file. They work without a master.
 //! - [`master`]: accepts jobs, decides, journals and carries out. One is active at a time.
 //! - [`agent`]: runs on each compute node what the master assigns; [`shepherd`] is the process that stays with each job.
 //! - [`services`]: programs kept running on some of a set of hosts. They need no master.
+//! - [`image`]: the image repository. [`vm`]: virtual machines, their networks, clusters and labs.
 //! - [`ha`]: the guarded lock on which all failover is built.
 //! - `plan`: the queue's state machine and the planner, without files or clocks.
 //! - `stream`: byte streams between hosts, through files. `qrsh` uses them.
@@ -24,6 +25,7 @@ mod clock;
 pub mod config;
 mod error;
 pub mod ha;
+pub mod image;
 pub mod layout;
 pub mod master;
 mod pattern;
@@ -36,6 +38,7 @@ mod stream;
 pub mod synthetic;
 mod typography;
 mod users;
+pub mod vm;
 mod watch;
 
 pub use config::{AgentConfig, MasterConfig};

@@ -107,8 +107,14 @@ pub fn time_passes(root: &Path, jobs: u64, hosts: u32) -> Result<Vec<Duration>> 
     while missing > 0 {
         add_jobs(&mut queue, missing)?;
         let begun = Instant::now();
-        let world =
-            World { queue: &queue, settings: &settings, hosts: &hosts, groups: &groups, now_ms: now_ms() };
+        let world = World {
+            queue: &queue,
+            settings: &settings,
+            hosts: &hosts,
+            vms: &[],
+            groups: &groups,
+            now_ms: now_ms(),
+        };
         let records = planner::plan(world);
         times.push(begun.elapsed());
         missing = records.iter().filter(|record| matches!(record, Record::Dispatched { .. })).count() as u64;

@@ -59,15 +59,19 @@ pub(crate) fn groups_of(person: &Person) -> Result<Vec<String>> {
     groups.map(|group| group.map(|group| group.name).map_err(|error| failed(&error))).collect()
 }
 
-/// Takes a user's identity for good. Only for a process with one thread.
-pub(crate) fn become_user(name: &str, uid: u32, gid: u32) -> Result<(), String> {
+/// Takes a user's identity for good, and maybe one more group. Only for a process with one thread.
+pub(crate) fn become_user(name: &str, uid: u32, gid: u32, extra: Option<u32>) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         let me = rustix::process::geteuid().as_raw();
         return if me == uid { Ok(()) } else { Err(format!("uid {me} can't become {name}")) };
     }
     let c_name = CString::new(name).map_err(|_| "the user's name has a NUL in it".to_owned())?;
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-    nix::unistd::initgroups(&c_name, gid).map_err(|e| format!("can't take the groups of {name}: {e}"))?;
+    let groups =
+        nix::unistd::getgrouplist(&c_name, gid).map(|own| own.into_iter().chain(extra.map(Gid::from_raw)));
+    groups
+        .and_then(|groups| nix::unistd::setgroups(&groups.collect::<Vec<_>>()))
+        .map_err(|e| format!("can't take the groups of {name}: {e}"))?;
     nix::unistd::setresgid(gid, gid, gid).map_err(|e| format!("can't become group {gid}: {e}"))?;
     nix::unistd::setresuid(uid, uid, uid).map_err(|e| format!("can't become {name}: {e}"))?;
     // The one mistake that must never pass unnoticed.
@@ -75,6 +79,21 @@ pub(crate) fn become_user(name: &str, uid: u32, gid: u32) -> Result<(), String> 
         return Err(format!("becoming {name} left root's rights"));
     }
     Ok(())
+}
+
+/// The same for a uid. It does nothing if that is this process's own.
+pub(crate) fn become_uid(uid: u32) -> Result<()> {
+    if rustix::process::geteuid().as_raw() == uid {
+        return Ok(());
+    }
+    let person =
+        by_uid(uid)?.ok_or_else(|| Error::Config(format!("uid {uid} has no entry in the user database")))?;
+    become_user(&person.name, uid, person.gid, None).map_err(Error::Config)
+}
+
+/// A user's name, or else the number.
+pub(crate) fn label(uid: u32) -> String {
+    name_of(uid).unwrap_or_else(|| uid.to_string())
 }
 
 /// What the database calls the user with this uid; `None` if it does not say.

@@ -10,10 +10,10 @@ use serde::Serialize;
 #[derive(Debug, Clone, Args)]
 pub struct ControlOptions {
     /// Control directory, MNT/.cluster [default: the one that qsub would use]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", global = true)]
     root: Option<PathBuf>,
     /// JSON instead of text
-    #[arg(long)]
+    #[arg(long, global = true)]
     json: bool,
 }
 

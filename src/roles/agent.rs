@@ -1,4 +1,4 @@
-//! `brickyard agent`, and the supervisors that it starts for services.
+//! `brickyard agent`, and the supervisors that it starts for services and virtual machines.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -28,6 +28,10 @@ pub struct Options {
     /// This machine's name in the cluster [default: its host name]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
+    /// Where other hosts reach this one for the networks and migrations of VMs [default: the address of the card
+    /// with the default route]
+    #[arg(long, value_name = "IPV4")]
+    address: Option<std::net::Ipv4Addr>,
     #[command(flatten)]
     parent: ParentOptions,
 }
@@ -40,7 +44,15 @@ pub struct SupervisorOptions {
     agent: Options,
 }
 
-/// Runs the agent until SIGTERM or SIGINT. Its jobs go on, and its services stop.
+/// Options of the hidden subcommand that supervises one run of a VM.
+#[derive(Debug, Clone, Args)]
+pub struct VmSupervisorOptions {
+    run: u64,
+    #[command(flatten)]
+    agent: Options,
+}
+
+/// Runs the agent until SIGTERM or SIGINT. Its jobs and VMs go on, and its services stop.
 ///
 /// # Errors
 /// The directories cannot be used.
@@ -48,7 +60,7 @@ pub fn run(options: Options, log: &LogOptions) -> Result<ExitCode> {
     options.parent.tie(Signal::KILL)?;
     let stop = stop_on_signal()?;
     let mut config = control::AgentConfig::new(&options.root, &options.spool);
-    config.slots = options.slots;
+    (config.slots, config.address) = (options.slots, options.address);
     config.hostname = options.host.unwrap_or(config.hostname);
     let format = if log.log_format == LogFormat::Json { "json" } else { "text" };
     config.supervisor_options = ["--log", &log.log, "--log-format", format].map(Into::into).into();
@@ -69,6 +81,20 @@ pub fn supervise(SupervisorOptions { service, agent }: SupervisorOptions) -> Res
     supervisor::run(
         &supervisor::Config { root: agent.root, spool: agent.spool, host, name: service },
         &stop,
+    )?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Supervises a VM until its run ends. SIGTERM powers the guest off.
+///
+/// # Errors
+/// See [`control::vm::host::supervisor::run`].
+pub fn supervise_vm(VmSupervisorOptions { run, agent }: VmSupervisorOptions) -> Result<ExitCode> {
+    use control::vm::host::supervisor;
+    let host = agent.host.unwrap_or_else(control::config::hostname);
+    supervisor::run(
+        &supervisor::Config { root: agent.root, spool: agent.spool, host, run },
+        &stop_on_signal()?,
     )?;
     Ok(ExitCode::SUCCESS)
 }

@@ -25,7 +25,25 @@ macro_rules! print {
 
 /// Writes to standard output, or ends the program.
 pub fn say(what: Arguments<'_>) {
-    let error = match write(what) {
+    end_on_error(write(what));
+}
+
+/// Standard output for bytes that need not be text, under the same two rules.
+pub struct Raw;
+
+impl Write for Raw {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        end_on_error(io::stdout().write_all(bytes).and_then(|()| io::stdout().flush()));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn end_on_error(written: io::Result<()>) {
+    let error = match written {
         Ok(()) => return,
         Err(error) => error,
     };

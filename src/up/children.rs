@@ -134,13 +134,8 @@ impl Children {
         }
         let mut master: Vec<OsString> = vec!["master".into(), "--root".into(), root.clone().into()];
         master.extend(log_args.iter().cloned());
-        let mut agent: Vec<OsString> = vec![
-            "agent".into(),
-            "--root".into(),
-            root.into(),
-            "--spool".into(),
-            storage.home().join("agent").into(),
-        ];
+        let mut agent: Vec<OsString> =
+            vec!["agent".into(), "--root".into(), root.into(), "--spool".into(), spool(storage).into()];
         if let Some(slots) = options.slots {
             agent.extend(["--slots".into(), slots.to_string().into()]);
         }
@@ -229,6 +224,19 @@ impl Children {
             .enumerate()
             .map(|(at, role)| Box::pin(async move { (at, role.child.wait().await) }));
         select_first(waits.collect()).await
+    }
+}
+
+fn spool(storage: &Storage) -> std::path::PathBuf {
+    storage.home().join("agent")
+}
+
+/// Powers off the VMs while the mount is still there. They start again with the cluster.
+pub async fn shut_down_vms(storage: &Storage) {
+    let (spool, host) = (spool(storage), control::config::hostname());
+    let ended = tokio::task::spawn_blocking(move || control::vm::host::shut_down(&spool, &host)).await;
+    if let Err(error) = ended.map_err(anyhow::Error::from).and_then(|ended| Ok(ended?)) {
+        tracing::warn!(error = errors::one_line(&error), "the VMs end with the mount");
     }
 }
 

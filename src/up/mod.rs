@@ -132,6 +132,7 @@ async fn serve(options: UpOptions, log: &LogOptions, home: Home) -> Result<ExitC
     };
     let stop = async {
         children.stop().await;
+        children::shut_down_vms(&storage).await;
         storage.stop().await
     };
     let stopped = tokio::time::timeout(STOP_LIMIT, stop).await.unwrap_or_else(|_| {

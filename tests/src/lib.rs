@@ -22,6 +22,7 @@ pub mod cluster;
 pub mod disks;
 pub mod figure;
 pub mod fleet;
+pub mod guests;
 pub mod history;
 pub mod hosts;
 pub mod janitor;

@@ -77,7 +77,8 @@ impl Machine {
         Ok(machine)
     }
 
-    fn enter(&self) -> Vec<OsString> {
+    /// What to put before a command so that it runs on this machine.
+    pub fn enter(&self) -> Vec<OsString> {
         let pid = self.holder.id();
         vec![
             "nsenter".into(),

@@ -1,9 +1,11 @@
 //! What this machine is and how it is.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
 use crate::store::message::HostStatus;
+use crate::vm::network::DEVICE_PREFIX;
 
 /// The machine's architecture in Grid Engine's words.
 pub(crate) const ARCH: &str = if cfg!(target_arch = "x86_64") {
@@ -25,6 +27,21 @@ static TOPOLOGY: LazyLock<(u32, u32)> = LazyLock::new(|| {
     let sockets: BTreeSet<&String> = cores.iter().map(|(socket, _)| socket).collect();
     (sockets.len() as u32, cores.len() as u32)
 });
+
+/// The IPv4 address of the card with the default route, or else the first one. VMs' networks do not count.
+pub(super) fn address() -> Option<Ipv4Addr> {
+    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let default = routes
+        .lines()
+        .find_map(|line| line.split_once("\t00000000\t").filter(|(card, _)| !card.contains('\t')));
+    let cards =
+        nix::ifaddrs::getifaddrs().ok()?.filter(|card| !card.interface_name.starts_with(DEVICE_PREFIX));
+    let addresses =
+        cards.filter_map(|card| Some((card.address?.as_sockaddr_in()?.ip(), card.interface_name)));
+    let best = addresses
+        .min_by_key(|(address, card)| (address.is_loopback(), default.is_none_or(|(name, _)| name != card)));
+    best.map(|(address, _)| address)
+}
 
 /// The part of a status that the kernel knows. What can't be read is 0 (cores: 1).
 pub(crate) fn facts() -> HostStatus {

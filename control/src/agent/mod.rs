@@ -346,6 +346,8 @@ impl Agent {
             beat: self.beat,
             accepting,
             in_use: self.in_use,
+            has_qemu: crate::vm::qemu::is_installed(),
+            address: self.config.address.or_else(host::address),
             ..facts
         };
         self.disk.publish_unsynced(

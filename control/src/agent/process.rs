@@ -14,15 +14,15 @@ use crate::ha::attributes::Reach;
 use crate::ha::contender::Contender;
 use crate::ha::held::{Held, Loss, Terms};
 use crate::layout::Layout;
-use crate::services;
 use crate::stop::Stop;
 use crate::store::disk::{self, Disk};
 use crate::watch::{Changes, Interest, Watch};
+use crate::{services, vm};
 
 /// Pause before another try after a failure that may pass, such as a mount that is away.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs the agent until `stop` is set. Running jobs go on when it ends, and the next agent on the same spool finds
+/// Runs the agent until `stop` is set. Running jobs and VMs go on when it ends, and the next agent on the same spool finds
 /// them. Its services stop, so that other hosts take them over.
 ///
 /// # Errors
@@ -59,7 +59,9 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
 
 /// Makes the host's directories, and removes what an earlier agent of this host has left unfinished.
 pub(crate) fn make_directories(disk: &Disk, layout: &Layout, host: &str) -> Result<()> {
-    for dir in [layout.host(host), layout.assign(host), layout.status(), layout.reports(), layout.services()]
+    let own = [layout.host(host), layout.assign(host), layout.vm_assignments(host)];
+    for dir in
+        own.into_iter().chain([layout.status(), layout.reports(), layout.services(), layout.machines()])
     {
         disk.make_dir(&dir, 0o755)?;
     }
@@ -79,7 +81,7 @@ struct Process<'a> {
     spool: Spool,
     shepherds: Processes,
     /// Started once this agent has had its host's lock.
-    services: Option<services::Manager>,
+    services: Option<(services::Manager, vm::host::Manager)>,
     complaint: Complaint,
 }
 
@@ -100,7 +102,8 @@ impl Process<'_> {
         let held = held.ok_or_else(|| Error::Held { path: shown(&path), holder })?;
         make_directories(&disk, &layout, host)?;
         if self.services.is_none() {
-            self.services = Some(services::Manager::start(self.config)?);
+            self.services =
+                Some((services::Manager::start(self.config)?, vm::host::Manager::start(self.config)?));
         }
         self.work(&layout, &held)?;
         match held.tenure().loss() {

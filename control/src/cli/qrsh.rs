@@ -203,7 +203,7 @@ fn connect(
     let resizes = resized.thread_block().and_then(|()| SignalFd::with_flags(&resized, SfdFlags::SFD_CLOEXEC));
     let resizes = resizes.map_err(|error| Failure::new(format!("can't watch for signals: {error}")))?;
     let has_terminal = start.terminal.is_some();
-    let (stream, sender) = Stream::create(layout, name, start)?;
+    let (stream, sender) = Stream::create(&layout.streams(), name, start)?;
     let mut receiver = stream.receiver();
     let converse = || {
         while next(&mut receiver, signals)? != Some(Frame::Started) {

@@ -3,13 +3,16 @@
 //! A view includes the user's own submissions and commands that the master has not taken yet. So the effect of a
 //! command shows in the next one, with or without a master.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Failure, local_time, warn};
 use crate::clock::now_ms;
+use crate::config::resources::IMAGE;
 use crate::config::settings::{InForce, Member, Settings};
 use crate::config::{SUBMISSION_MAX, plain_name};
 use crate::error::Error;
+use crate::image::Image;
 use crate::layout::Layout;
 use crate::plan::admission::{self, Rejection};
 use crate::plan::planner::{self, Groups, Host, World};
@@ -18,6 +21,7 @@ use crate::store::message::{COMMAND_PREFIX, HOST, HostStatus, JOB_PREFIX};
 use crate::store::submission::{self, Spec};
 use crate::store::{disk, inbox, recover, sealed};
 use crate::users::{self, Person};
+use crate::vm::state::Machines;
 
 pub(super) type Hosts = BTreeMap<String, Host>;
 
@@ -48,6 +52,9 @@ pub(super) fn admit(
     new: &NewJob,
     owner: &Person,
 ) -> Result<Result<(), Rejection>, Failure> {
+    if let Some(Err(error)) = new.request.image().map(|name| Image::find(layout.root(), name)) {
+        return Ok(Err(Rejection { text: format!("job rejected: {error}"), subject: IMAGE.into() }));
+    }
     let groups = if settings.access_lists.is_empty() { Vec::new() } else { users::groups_of(owner)? };
     let hosts =
         if admission::names_hosts(&new.request) { host_names(layout, settings)? } else { BTreeSet::new() };
@@ -75,6 +82,8 @@ pub(super) struct View {
     pub queue: Queue,
     /// The jobs that no master has accepted yet.
     pub incoming: BTreeSet<JobId>,
+    /// What the VMs take. It is read with the hosts.
+    pub vms: OnceCell<Vec<planner::Tenant>>,
 }
 
 impl View {
@@ -95,8 +104,13 @@ impl View {
                 commands.extend(if_readable(inbox::read(&path))?);
             }
         }
-        let mut view =
-            View { queue: recover::view(&layout)?.queue, layout, settings, incoming: BTreeSet::new() };
+        let mut view = View {
+            queue: recover::view(&layout)?.queue,
+            layout,
+            settings,
+            incoming: BTreeSet::new(),
+            vms: OnceCell::new(),
+        };
         for new in jobs {
             if let Some(record) = view.queue.submit(new.clone()) {
                 view.incoming.insert(new.id);
@@ -112,8 +126,7 @@ impl View {
     }
 
     pub fn actor(&self, uid: u32) -> Result<Actor, Failure> {
-        let name = users::name_of(uid).unwrap_or_else(|| uid.to_string());
-        Ok(Actor::new(uid, name, &self.settings, self.layout.administrator()?))
+        Ok(Actor::new(uid, users::label(uid), &self.settings, self.layout.administrator()?))
     }
 
     /// Does to this view what the master will do.
@@ -141,6 +154,8 @@ impl View {
 
     /// The last status of each host. A host that has never had an agent has an empty one.
     pub fn statuses(&self) -> Result<BTreeMap<String, HostStatus>, Failure> {
+        let vms = Machines::read(&self.layout)?.tenants();
+        self.vms.get_or_init(|| vms);
         let read = |name: String| {
             let status = if_readable(sealed::read_json(HOST, &self.layout.status().join(&name)))?;
             Ok((name, status.flatten().unwrap_or_default()))
@@ -166,7 +181,8 @@ impl View {
     }
 
     pub fn world<'a>(&'a self, hosts: &'a Hosts, groups: &'a Groups) -> World<'a> {
-        World { queue: &self.queue, settings: &self.settings, hosts, groups, now_ms: now_ms() }
+        let vms = self.vms.get().map_or(&[][..], Vec::as_slice);
+        World { queue: &self.queue, settings: &self.settings, hosts, vms, groups, now_ms: now_ms() }
     }
 
     pub fn why_waiting(&self, job: &Job) -> Result<Vec<String>, Failure> {

@@ -30,14 +30,17 @@ fn line_of(bytes: &[u8], offset: usize) -> usize {
 /// # Errors
 /// [`Error::Config`] if it is something else; [`Error::Io`] if it cannot be read.
 pub(crate) fn read(path: &Path) -> Result<String> {
-    // Without room, `read_to_end` begins with many small reads.
-    let mut bytes = Vec::with_capacity(8 << 10);
     if path.is_dir() {
         return Err(refuse(path, None, "it is a directory"));
     }
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MESSAGE_MAX + 1).read_to_end(&mut bytes))
-        .at("read", path)?;
+    read_from(std::fs::File::open(path).at("read", path)?, path)
+}
+
+/// The same for a file that is open.
+pub(crate) fn read_from(file: std::fs::File, path: &Path) -> Result<String> {
+    // Without room, `read_to_end` begins with many small reads.
+    let mut bytes = Vec::with_capacity(8 << 10);
+    file.take(MESSAGE_MAX + 1).read_to_end(&mut bytes).at("read", path)?;
     if bytes.len() as u64 > MESSAGE_MAX {
         return Err(refuse(path, None, "it is larger than 1 MiB"));
     }
@@ -63,6 +66,11 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
         let source = line.and_then(|line| text.lines().nth(line - 1)).unwrap_or_default();
         refuse(path, line, &typography::explain(error.message().trim_end().to_owned(), source))
     })
+}
+
+pub(crate) fn to_toml(value: &impl serde::Serialize) -> Result<String> {
+    toml::to_string(value)
+        .map_err(|error| Error::Config(format!("a value cannot be written as TOML: {error}")))
 }
 
 /// For `deserialize_with`: a duration such as `"30s"` or `"10min"`, of at least `LEAST_MS` milliseconds.

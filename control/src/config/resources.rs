@@ -14,6 +14,9 @@ pub(crate) const RESERVE_MEMORY: [&str; 5] = ["h_vmem", "h_rss", "m_mem_free", "
 /// The requests that also limit the job's memory. The smallest counts.
 pub(crate) const LIMIT_MEMORY: [&str; 3] = ["h_vmem", "h_rss", "m_mem_free"];
 
+/// The request that runs a job in a VM.
+pub(crate) const IMAGE: &str = "image";
+
 /// The value of a resource.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(untagged, expecting = "write a whole number, true, false, or a text in quotes")]
@@ -187,7 +190,7 @@ const fn property(name: &'static str, aliases: &'static [&'static str], kind: Ki
     Builtin { name, aliases, kind, is_limit: false }
 }
 
-pub(crate) const BUILTINS: [Builtin; 26] = [
+pub(crate) const BUILTINS: [Builtin; 27] = [
     limit("h_rt", Kind::Time),
     limit("s_rt", Kind::Time),
     limit("h_cpu", Kind::Time),
@@ -215,6 +218,7 @@ pub(crate) const BUILTINS: [Builtin; 26] = [
     property("arch", &["a"], Kind::String),
     property("hostname", &["h"], Kind::String),
     property("qname", &["q"], Kind::String),
+    property(IMAGE, &[], Kind::String),
 ];
 
 /// The built-in resource of exactly this name.

@@ -1,4 +1,4 @@
-//! The scheduler's four configuration files as one checked whole.
+//! The scheduler's five configuration files as one checked whole.
 //!
 //! 1. Every name that one object gives for another exists. `mistakes_are_named_with_their_file`
 //! 2. While the files have a mistake, the last version that a master accepted stays in force, for masters and commands
@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::hosts::{self, ALL_HOSTS, HostConfig, HostSet, HostsFile};
+use super::machines::{self, MachinesConfig};
 use super::policy::{self, Policy};
 use super::queues::{self, Checkpoint, ParallelEnvironment, QueueConfig, QueuesFile};
 use super::resources::{self, Kind, Resource, Value};
@@ -16,15 +17,17 @@ use super::{MESSAGE_MAX, SLOTS_MAX, file, plain_name};
 use crate::error::{Error, Result};
 use crate::layout::Layout;
 use crate::pattern::WILDCARDS;
+use crate::plan::admission::selects;
 use crate::store::disk::{self, Disk};
 use crate::store::sealed;
 
 /// The files, each with its text in a new cluster.
-pub(crate) const STOCK: [(&str, &str); 4] = [
+pub(crate) const STOCK: [(&str, &str); 5] = [
     (queues::FILE, include_str!("stock/queues.toml")),
     (hosts::FILE, include_str!("stock/hosts.toml")),
     (users::FILE, include_str!("stock/users.toml")),
     (policy::FILE, include_str!("stock/scheduler.toml")),
+    (machines::FILE, include_str!("stock/machines.toml")),
 ];
 
 /// The name in `master/` of the last valid version.
@@ -58,6 +61,7 @@ pub(crate) struct Settings {
     pub access_lists: BTreeMap<String, Vec<String>>,
     pub projects: BTreeMap<String, Project>,
     pub policy: Policy,
+    pub machines: MachinesConfig,
     /// For each queue: its hosts.
     pub queue_hosts: Vec<HostSet>,
     /// For each queue: the queues that yield to it, directly or through others.
@@ -106,7 +110,42 @@ impl Settings {
         let groups = settings.add_hosts(hosts).map_err(within(hosts::FILE))?;
         let queues = file::parse(text(queues::FILE), &dir.join(queues::FILE))?;
         settings.add_queues(queues, &groups).map_err(within(queues::FILE))?;
+        let machines = file::parse(text(machines::FILE), &dir.join(machines::FILE))?;
+        settings.add_machines(machines).map_err(within(machines::FILE))?;
         Ok(settings)
+    }
+
+    fn add_machines(&mut self, mut file: MachinesConfig) -> Result<(), String> {
+        super::networks::complete(&mut file.networks)?;
+        for network in &file.networks {
+            self.check_lists(&network.user_lists, &[])
+                .map_err(|why| format!("network {}: {why}", network.name))?;
+        }
+        let is_queue =
+            |entry: &&String| self.queues.iter().any(|queue| selects(self, entry, &queue.name, None));
+        if let Some(entry) = file.queues.iter().find(|entry| !is_queue(entry)) {
+            return Err(format!("there is no queue {entry:?}"));
+        }
+        for elastic in by_name("elastic queue", file.elastic.clone(), |elastic| &elastic.name)?.values() {
+            let check = || match &elastic.network {
+                _ if !self.queues.iter().any(|queue| queue.name == elastic.queue) => {
+                    Err(format!("there is no queue {:?}", elastic.queue))
+                }
+                Some(name) if file.network(name).is_none() => Err(format!("there is no network {name:?}")),
+                _ => elastic.check(),
+            };
+            check().map_err(|why| format!("elastic queue {}: {why}", elastic.name))?;
+        }
+        self.machines = file;
+        Ok(())
+    }
+
+    /// Whether a queue runs on a host. A node of an elastic queue belongs to that queue alone.
+    pub fn is_queue_on(&self, queue: usize, host: &str) -> bool {
+        match self.machines.elastic_of(host) {
+            Some(elastic) => elastic.queue == self.queues[queue].name,
+            None => self.queue_hosts[queue].contains(host),
+        }
     }
 
     fn add_users(&mut self, file: UsersFile) -> Result<(), String> {

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
@@ -13,8 +12,8 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 
 use super::family::Family;
 use super::held::{Held, Tenure};
-use super::stage::{self, Setup};
-use crate::error::{At, Error, Result};
+use super::stage;
+use crate::error::{At, Result};
 use crate::stop::Stop;
 
 /// What to run, and as whom.
@@ -23,6 +22,8 @@ pub(crate) struct Launch {
     /// The program and its arguments.
     pub words: Vec<OsString>,
     pub user: Option<String>,
+    /// A group that the user gets beside the own ones.
+    pub group: Option<u32>,
     pub directory: Option<PathBuf>,
 }
 
@@ -64,16 +65,8 @@ impl Supervised {
         launch: &Launch,
         prepare: impl FnOnce(&mut Command),
     ) -> Result<Supervised> {
-        let setup = Setup {
-            supervisor: std::process::id(),
-            lock: held.path_for_children(),
-            cgroup: family.cgroup().map(Path::to_owned),
-            user: launch.user.clone(),
-            directory: launch.directory.clone(),
-        };
-        let setup = serde_json::to_string(&setup).map_err(|error| Error::Config(error.to_string()))?;
-        let mut command = Command::new("/proc/self/exe");
-        prepare(command.arg0("brickyard").args([stage::NAME, &setup]).args(&launch.words));
+        let mut command = stage::command(launch, held.path_for_children(), family.cgroup())?;
+        prepare(&mut command);
         let child = command.spawn().at("start", this())?;
         let pidfd =
             rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).at("watch", this())?;

@@ -91,6 +91,11 @@ impl Contender {
         Ok(self.is_held_by_a_live_holder()? || is_locked(&self.file, &self.path)?)
     }
 
+    /// Whether another process holds the lock, however long it has been silent.
+    pub fn is_locked(&self) -> Result<bool> {
+        is_locked(&self.file, &self.path)
+    }
+
     /// Takes the lock if it is free, or if its holder's heartbeat is stale.
     pub fn try_take(&mut self, terms: Terms) -> Result<Option<Held>> {
         if self.is_held_by_a_live_holder()? {

@@ -19,6 +19,11 @@ impl<T: PartialEq> Silence<T> {
         Silence { most_per_gap: period + Duration::from_millis(500), last: None, silent: Duration::ZERO }
     }
 
+    /// The result of the last observation.
+    pub fn so_far(&self) -> Duration {
+        self.silent
+    }
+
     /// Notes the current value and returns for how long it has not changed.
     pub fn observe(&mut self, value: T, now: Instant) -> Duration {
         self.silent = match &self.last {

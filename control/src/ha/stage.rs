@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use super::attributes::{self, Reach};
+use super::command::Launch;
 use crate::error::{At, Error, Result};
 use crate::shepherd::inherited;
 use crate::users;
@@ -24,12 +25,30 @@ const CANNOT_EXECUTE: u8 = 127;
 
 /// The first argument, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Setup {
-    pub supervisor: u32,
-    pub lock: Option<PathBuf>,
-    pub cgroup: Option<PathBuf>,
-    pub user: Option<String>,
-    pub directory: Option<PathBuf>,
+struct Setup {
+    supervisor: u32,
+    lock: Option<PathBuf>,
+    cgroup: Option<PathBuf>,
+    user: Option<String>,
+    group: Option<u32>,
+    directory: Option<PathBuf>,
+}
+
+/// The command that runs `launch` through a stage, under the guard of `lock` and in `cgroup`.
+pub(crate) fn command(launch: &Launch, lock: Option<PathBuf>, cgroup: Option<&Path>) -> Result<Command> {
+    let Launch { words, user, group, directory } = launch.clone();
+    let setup = Setup {
+        supervisor: std::process::id(),
+        lock,
+        cgroup: cgroup.map(Path::to_owned),
+        user,
+        group,
+        directory,
+    };
+    let setup = serde_json::to_string(&setup).map_err(|error| Error::Config(error.to_string()))?;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("brickyard").args([NAME, &setup]).args(words);
+    Ok(command)
 }
 
 /// Runs the stage. It returns only if the command cannot be executed.
@@ -56,7 +75,7 @@ fn execute(args: &[OsString]) -> Result<Infallible> {
     if let Some(user) = &setup.user {
         let person =
             users::by_name(user)?.ok_or_else(|| Error::Config(format!("there is no user {user:?}")))?;
-        users::become_user(&person.name, person.uid, person.gid).map_err(Error::Config)?;
+        users::become_user(&person.name, person.uid, person.gid, setup.group).map_err(Error::Config)?;
         command.env("HOME", &person.home).env("USER", &person.name).env("LOGNAME", &person.name);
     }
     if let Some(directory) = &setup.directory {

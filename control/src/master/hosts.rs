@@ -45,6 +45,13 @@ struct Known {
     silence: Silence<Option<u64>>,
 }
 
+impl Hosts {
+    /// For how long a host had been silent at the last look.
+    pub fn silence(&self, host: &str) -> Duration {
+        self.known.get(host).map_or(Duration::ZERO, |known| known.silence.so_far())
+    }
+}
+
 impl Known {
     fn new(status: Option<HostStatus>) -> Known {
         Known { status, heard: false, silence: Silence::new(POLL) }
@@ -119,10 +126,12 @@ impl Master {
 
     /// Decides whether a host gets new runs, and returns for how long it has been silent.
     fn set_availability(&mut self, name: &str, now: Instant) -> Duration {
+        let is_leaving = self.is_leaving(name);
         let Some(known) = self.hosts.known.get_mut(name) else { return Duration::ZERO };
         let silent = known.silent_for(now);
         if let Some(status) = &known.status {
-            let host = status.for_planner(known.heard && silent < self.failover.now.host_timeout / 2);
+            let is_alive = known.heard && silent < self.failover.now.host_timeout / 2;
+            let host = status.for_planner(is_alive && !is_leaving);
             let gist = |host: &Host| (host.slots, host.up, host.in_use);
             if self.hosts.planned.get(name).map(gist) != Some(gist(&host)) {
                 tracing::info!(host = name, slots = host.slots, up = host.up, in_use = host.in_use, "host");
@@ -154,7 +163,19 @@ impl Master {
         self.give_up_runs(&down)
     }
 
-    fn runs_on(&self, host: &str) -> usize {
+    /// Removes the traces of an elastic node that has been stopped.
+    pub(super) fn forget_host(&mut self, host: &str) -> Result<()> {
+        if self.queue.down.contains(host) {
+            self.decide(Record::HostState { host: host.to_owned(), down: false })?;
+            self.commit()?;
+        }
+        self.hosts.known.remove(host);
+        self.hosts.planned.remove(host);
+        self.disk.remove(&self.layout.status().join(host))?;
+        self.disk.remove_tree(&self.layout.host(host))
+    }
+
+    pub(super) fn runs_on(&self, host: &str) -> usize {
         self.queue.runs().filter(|(_, run)| run.is_on(host)).count()
     }
 
@@ -162,7 +183,7 @@ impl Master {
         let status = self.hosts.known.get(host).and_then(|known| known.status.as_ref());
         let (said_goodbye, runs) = (status.is_some_and(|status| !status.accepting), self.runs_on(host));
         self.decide(Record::HostState { host: host.to_owned(), down: true })?;
-        if !said_goodbye || runs > 0 {
+        if !(said_goodbye || self.is_leaving(host)) || runs > 0 {
             tracing::warn!(host, runs, "the host is down: it has sent no heartbeat");
             let message = format!("The host {host} is down. It had {runs} running jobs.");
             self.notify(Event { name: "host_down", host, from: "", service: "", message: &message });

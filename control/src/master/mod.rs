@@ -13,14 +13,17 @@
 
 pub mod admin;
 mod effects;
+mod elastic;
 mod hosts;
 mod intake;
 mod mail;
 mod owners;
 mod process;
+mod provider;
 pub mod repair;
 mod reports;
 mod tidy;
+mod vms;
 
 #[cfg(test)]
 mod simulation;
@@ -62,6 +65,9 @@ pub(crate) enum Dir {
     Reports,
     Status,
     Config,
+    Vms,
+    VmRequests,
+    VmReports,
 }
 
 /// A master in its term.
@@ -83,6 +89,8 @@ pub(crate) struct Master {
     journal: Journal,
     ledger: LedgerFile,
     hosts: hosts::Hosts,
+    vms: vms::Vms,
+    nodes: elastic::Nodes,
     owners: owners::Owners,
     tidy: tidy::Tidy,
     mail: mail::Outbox,
@@ -121,6 +129,8 @@ impl Master {
         let mut master = Master {
             owners: owners::Owners::new(&recovered.queue),
             tidy: tidy::Tidy::new(&layout)?,
+            vms: vms::Vms::read(&layout)?,
+            nodes: elastic::Nodes::read(&layout)?,
             mail: mail::Outbox::default(),
             administrator: layout.administrator()?,
             layout,
@@ -168,6 +178,7 @@ impl Master {
         let changes = if self.backlog { &everything } else { changes };
         self.backlog = self.take_in(changes)? | self.take_reports(changes)?;
         let mut more = self.backlog;
+        self.step_vms(changes)?;
         more |= self.dispatch()?;
         self.commit()?;
         more |= self.ping_hosts()?;
@@ -194,8 +205,9 @@ impl Master {
         self.tidy(now)?;
         // Start times and loads change without a record.
         self.needs_plan = true;
-        self.dispatch()?;
-        self.commit()
+        let more = self.dispatch()?;
+        self.commit()?;
+        if more { Ok(()) } else { self.scale_queues(now) }
     }
 
     /// Ends the term in good order: the next one has nothing to replay.
@@ -226,7 +238,14 @@ impl Master {
 
     fn world(&self) -> World<'_> {
         let (hosts, groups) = (&self.hosts.planned, &self.owners.groups);
-        World { queue: &self.queue, settings: &self.settings, hosts, groups, now_ms: now_ms() }
+        World {
+            queue: &self.queue,
+            settings: &self.settings,
+            hosts,
+            vms: &self.vms.tenants,
+            groups,
+            now_ms: now_ms(),
+        }
     }
 
     /// One planning pass. True if it has left jobs that could start.
@@ -235,7 +254,7 @@ impl Master {
             return Ok(false);
         }
         if !self.settings.access_lists.is_empty() {
-            self.owners.refresh_groups(&self.queue);
+            self.owners.refresh_groups(self.queue.counts().keys().copied());
         }
         let starts = planner::plan(self.world());
         let more = starts.len() >= DISPATCH_MAX;

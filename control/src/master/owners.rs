@@ -36,20 +36,20 @@ impl Owners {
         Owners { answers: BTreeMap::new(), nameless, groups: Groups::new(), groups_due: BTreeMap::new() }
     }
 
-    /// Looks up the groups of the users who have jobs. The last answer stays while the database gives none.
-    pub fn refresh_groups(&mut self, queue: &Queue) {
+    /// Looks up the groups of some users. The last answer stays while the database gives none.
+    pub fn refresh_groups(&mut self, uids: impl IntoIterator<Item = u32>) {
         let now = Instant::now();
-        for uid in queue.counts().keys() {
-            if self.groups_due.get(uid).is_some_and(|due| now < *due) {
+        for uid in uids {
+            if self.groups_due.get(&uid).is_some_and(|due| now < *due) {
                 continue;
             }
-            let groups = self.look_up(*uid).and_then(|person| {
+            let groups = self.look_up(uid).and_then(|person| {
                 users::groups_of(&person)
                     .inspect_err(|error| tracing::debug!(%error, "the user database failed"))
                     .ok()
             });
-            self.groups_due.insert(*uid, now + if groups.is_some() { GROUPS_KEPT } else { ANSWER_KEPT });
-            self.groups.extend(groups.map(|groups| (*uid, groups)));
+            self.groups_due.insert(uid, now + if groups.is_some() { GROUPS_KEPT } else { ANSWER_KEPT });
+            self.groups.extend(groups.map(|groups| (uid, groups)));
         }
     }
 

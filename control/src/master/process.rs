@@ -135,6 +135,9 @@ fn lead(config: &MasterConfig, layout: &Layout, held: &Held, follower: Follower,
     watch.add(&layout.reports(), Dir::Reports, Interest::Arrivals);
     watch.add(&layout.status(), Dir::Status, Interest::Arrivals);
     watch.add(&layout.config(), Dir::Config, Interest::Everything);
+    watch.add(&layout.vms(), Dir::Vms, Interest::Everything);
+    watch.add(&layout.vm_requests(), Dir::VmRequests, Interest::Arrivals);
+    watch.add(&layout.vm_reports(), Dir::VmReports, Interest::Arrivals);
     let mut master = Master::open(config.clone(), layout.clone(), Disk::default(), follower)?;
     let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
     let (mut changes, mut asked) = (Changes::everything(), Instant::now());

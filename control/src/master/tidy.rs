@@ -93,6 +93,8 @@ impl Master {
         }
         self.tidy_claims(now)?;
         self.tidy_streams(now)?;
+        let leftovers = self.vm_leftovers(now)?;
+        self.tidy.to_sweep.extend(leftovers);
         let dir = self.layout.incoming();
         for (name, age) in self.tidy.incoming.list(&dir, now)? {
             let is_litter = name.to_str().is_none_or(|name| name.starts_with(UNFINISHED));

@@ -161,9 +161,10 @@ fn check_places(settings: &Settings, request: &Request, hosts: &[String]) -> Res
     for entry in request.queues.iter().chain(&request.soft_queues).chain(&request.master_queues).chain(&qname)
     {
         let is_anywhere = entry.split_once('@').is_none_or(|(_, hosts)| hosts == "*");
-        let exists = settings.queues.iter().zip(&settings.queue_hosts).any(|(queue, own)| {
-            let is_on =
-                |host: &String| own.contains(host) && selects(settings, entry, &queue.name, Some(host));
+        let exists = settings.queues.iter().enumerate().any(|(index, queue)| {
+            let is_on = |host: &String| {
+                settings.is_queue_on(index, host) && selects(settings, entry, &queue.name, Some(host))
+            };
             if is_anywhere { selects(settings, entry, &queue.name, None) } else { hosts.iter().any(is_on) }
         });
         if !exists {

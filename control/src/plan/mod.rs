@@ -15,6 +15,7 @@ pub mod accounting;
 pub mod admission;
 pub mod allocation;
 pub mod command;
+pub mod elastic;
 pub mod ending;
 pub mod ids;
 pub mod planner;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::JobId;
 use crate::config::policy::is_mail_address;
-use crate::config::resources::Value;
+use crate::config::resources::{IMAGE, Value};
 use crate::config::{DEPENDENCIES_MAX, ENTRIES_MAX, ENTRY_MAX, SLOTS_MAX};
 
 /// For `skip_serializing_if`.
@@ -101,6 +101,14 @@ impl Request {
         self.hard.get(name).and_then(Value::amount)
     }
 
+    /// The image, if the job runs in a VM.
+    pub fn image(&self) -> Option<&str> {
+        match self.hard.get(IMAGE) {
+            Some(Value::Text(name)) => Some(name),
+            _ => None,
+        }
+    }
+
     pub fn is_exclusive(&self) -> bool {
         self.hard.get("excl") == Some(&Value::Flag(true))
     }
@@ -120,6 +128,11 @@ impl Request {
         }
         if self.parallel.is_some() && self.amount("slots").is_some_and(|slots| slots != u64::from(min)) {
             return Some("-l slots and -pe ask for different numbers of slots".into());
+        }
+        if self.soft.contains_key(IMAGE)
+            || (self.image().is_some() && (self.interactive || self.checkpoint.is_some()))
+        {
+            return Some("-l image is for batch jobs, and does not go with -soft or -ckpt".into());
         }
         let texts = self.hard.values().chain(self.soft.values()).filter_map(|value| match value {
             Value::Text(text) => Some(text),

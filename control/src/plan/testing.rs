@@ -23,6 +23,7 @@ pub(crate) struct Bench {
     pub queue: Queue,
     pub settings: Settings,
     pub hosts: BTreeMap<String, Host>,
+    pub vms: Vec<planner::Tenant>,
     pub groups: Groups,
     pub now_ms: i64,
     pub records: Vec<Record>,
@@ -36,14 +37,15 @@ impl Bench {
             settings: settings::tests::parse(files).unwrap(),
             hosts: hosts.iter().map(|(name, slots)| ((*name).to_owned(), host(*slots))).collect(),
             groups: (1000..1010).map(|uid| (uid, Vec::new())).collect(),
+            vms: Vec::new(),
             now_ms: 1_000_000,
             records: Vec::new(),
         }
     }
 
     pub fn world(&self) -> World<'_> {
-        let Bench { queue, settings, hosts, groups, now_ms, .. } = self;
-        World { queue, settings, hosts, groups, now_ms: *now_ms }
+        let Bench { queue, settings, hosts, vms, groups, now_ms, .. } = self;
+        World { queue, settings, hosts, vms, groups, now_ms: *now_ms }
     }
 
     pub fn apply(&mut self, record: Record) -> Vec<Effect> {

@@ -155,6 +155,7 @@ impl Spec {
             Words::List(words) => words.iter().map(Into::into).collect(),
         };
         Launch {
+            group: None,
             words,
             user: self.user.clone(),
             directory: Some(self.directory.clone().unwrap_or_else(|| "/".into())),

@@ -20,6 +20,7 @@ mod dialects;
 pub(crate) mod environment;
 pub(crate) mod family;
 mod guard;
+mod in_vm;
 pub(crate) mod inherited;
 mod memory;
 mod mount;

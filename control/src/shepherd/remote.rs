@@ -24,7 +24,7 @@ pub(super) fn accept(work: &Work, token: &str) -> Result<(Stream, Sender)> {
     let (layout, name, begun) =
         (Layout::new(Path::new(&work.root)), stream::name_for_job(work.key.job, token), Instant::now());
     loop {
-        match Stream::accept(&layout, &name) {
+        match Stream::accept(&layout.streams(), &name) {
             Err(error) if error.is_not_found() && begun.elapsed() < STREAM_WITHIN => {
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -83,8 +83,8 @@ pub(super) fn serve_tasks(work: &Work, places: &Places) -> ! {
                     let layout = &layout;
                     scope.spawn(move || {
                         // The client sees a failure as the end of its stream.
-                        if let Err(error) =
-                            Stream::accept(layout, &name).and_then(|ends| serve(work, places, ends))
+                        if let Err(error) = Stream::accept(&layout.streams(), &name)
+                            .and_then(|ends| serve(work, places, ends))
                         {
                             tracing::debug!(%error, name, "the task has failed");
                         }

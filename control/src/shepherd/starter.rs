@@ -14,7 +14,7 @@ use super::environment::{self, Places};
 use super::mount::Seen;
 use super::script::{self, Files};
 use super::stage::{LOCK_VARIABLE, Role};
-use super::{cgroup, remote, rlimits, scratch};
+use super::{cgroup, in_vm, remote, rlimits, scratch};
 use crate::agent::spool::{self, Work};
 use crate::ha::attributes::{self, Reach};
 use crate::plan::Exit;
@@ -73,7 +73,7 @@ impl Refusal {
     }
 }
 
-fn before(reason: String) -> Refusal {
+pub(super) fn before(reason: String) -> Refusal {
     Refusal::new(failed::BEFORE_JOB, reason)
 }
 
@@ -119,7 +119,9 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
         rustix::process::setpriority_process(None, work.grant.nice)
             .map_err(|e| before(format!("can't set nice: {e}")))?;
     }
-    users::become_user(&work.person.name, work.person.uid, work.person.gid).map_err(before)?;
+    let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
+    let group = machine.and_then(|_| crate::vm::qemu::kvm_group());
+    users::become_user(&work.person.name, work.person.uid, work.person.gid, group).map_err(before)?;
     // Should the supervisor be killed, nobody would count this job's slot any more: it ends too. (Becoming a user clears this, so
     // it comes after.)
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
@@ -130,6 +132,13 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
         || rlimits::set(&work.grant, has_cgroup).map_err(|e| before(format!("can't set its limits: {e}")));
     let begin = || {
         change_directory(&mut places, role)?;
+        if let Some(machine) = machine {
+            let files = open_files(&work, &mut places, role)?;
+            let booting =
+                limit().and_then(|()| in_vm::boot(&work, machine, places, script_file, files.stdin))?;
+            detach(supervisor)?;
+            std::process::exit(in_vm::finish(booting, &files.stdout, &files.stderr));
+        }
         let mut command = match (role, hook, &work.spec.stream) {
             (_, Some(line), _) => hook_command(&work, &places, role, line),
             (Role::Tasks, ..) | (_, _, Some(_)) => {
@@ -192,6 +201,15 @@ fn redirect(command: &mut Command, work: &Work, places: &mut Places, role: Role)
         command.stderr(Stdio::null());
         return Ok(());
     }
+    let files = open_files(work, places, role)?;
+    command.stdout(files.stdout).stderr(files.stderr);
+    if role == Role::Job {
+        command.stdin(files.stdin);
+    }
+    Ok(())
+}
+
+fn open_files(work: &Work, places: &mut Places, role: Role) -> Result<Files, Refusal> {
     // Grid Engine appends to output files. The other two replace them, and a rerun keeps what is there.
     let replaces = work
         .spec
@@ -199,11 +217,15 @@ fn redirect(command: &mut Command, work: &Work, places: &mut Places, role: Role)
         .as_ref()
         .is_some_and(|dialect| !matches!(dialect, Dialect::Slurm(slurm) if slurm.append));
     let is_first_stage = role == if work.grant.before.is_empty() { Role::Job } else { Role::Before(0) };
-    let files = Files::open(work, places, replaces && is_first_stage && work.key.run == 1)?;
-    command.stdout(files.stdout).stderr(files.stderr);
-    if role == Role::Job {
-        command.stdin(files.stdin);
-    }
+    Files::open(work, places, replaces && is_first_stage && work.key.run == 1)
+}
+
+/// Closes the pipe to the shepherd, which takes that for the start of the job.
+fn detach(supervisor: &mut Option<File>) -> Result<(), Refusal> {
+    let null = File::options().write(true).open("/dev/null");
+    null.and_then(|null| Ok(nix::unistd::dup2_stderr(null)?))
+        .map_err(|e| before(format!("can't open /dev/null: {e}")))?;
+    *supervisor = None;
     Ok(())
 }
 
@@ -227,11 +249,7 @@ fn serve(
     let token = work.spec.stream.as_ref().filter(|_| role == Role::Job);
     let ends =
         token.map(|token| remote::accept(work, token)).transpose().map_err(|e| before(e.to_string()))?;
-    // The shepherd takes the end of its pipe for the start of the job.
-    let null = File::options().write(true).open("/dev/null");
-    null.and_then(|null| Ok(nix::unistd::dup2_stderr(null)?))
-        .map_err(|e| before(format!("can't open /dev/null: {e}")))?;
-    *supervisor = None;
+    detach(supervisor)?;
     let Some(ends) = ends else { remote::serve_tasks(work, places) };
     // Without its client the session has ended as by a hangup.
     std::process::exit(

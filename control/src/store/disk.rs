@@ -243,6 +243,13 @@ pub(crate) fn names(dir: &Path) -> Result<Vec<String>> {
     Ok(out)
 }
 
+/// The paths of all entries of a directory.
+pub(crate) fn paths(dir: &Path) -> Result<Vec<std::path::PathBuf>> {
+    std::fs::read_dir(dir)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
+        .at("list", dir)
+}
+
 /// Removes what a crashed process left unfinished in a directory only this process writes to.
 pub(crate) fn sweep_unfinished(disk: &Disk, dir: &Path) -> Result<()> {
     sweep_unfinished_if(disk, dir, |_| true)

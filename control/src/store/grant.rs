@@ -8,9 +8,12 @@ use serde::{Deserialize, Serialize};
 use crate::config::queues::QueueConfig;
 use crate::config::resources::{BUILTINS, LIMIT_MEMORY, Value};
 use crate::config::settings::Settings;
+use crate::config::size::Size;
+use crate::plan::allocation::MEMORY;
 use crate::plan::request::{Overrides, is_default};
 use crate::plan::{Allocation, NewJob, Request};
 use crate::store::submission::Spec;
+use crate::vm::job::Machine;
 
 /// The limits that grow with the slots on a host.
 const PER_SLOT: [&str; 9] =
@@ -39,6 +42,9 @@ pub(crate) struct Grant {
     pub notify_s: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub checkpoint: Option<Saving>,
+    /// The VM in which the job runs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub machine: Option<Box<Machine>>,
     /// As they are after `qalter`.
     pub name: Option<String>,
     pub account: Option<String>,
@@ -71,10 +77,20 @@ impl Grant {
             let numbers: Vec<String> = numbers.iter().map(u32::to_string).collect();
             Some((settings.resources.get(resource)?.variable.clone()?, numbers.join(",")))
         };
+        let machine = new.request.image().zip(share).map(|(image, share)| Machine {
+            image: image.to_owned(),
+            cpus: share.slots,
+            memory: Size::of_bytes(share.consumed.get(MEMORY).copied().unwrap_or(0)),
+            hypervisor: settings.machines.hypervisor(),
+        });
+        let mut limits = limits(queue, &new.request, share.map_or(1, |share| share.slots));
+        // The guest has exactly the reserved memory, and QEMU itself needs more.
+        limits.retain(|name, _| machine.is_none() || name.ends_with("_rt") || name.ends_with("_cpu"));
         Grant {
+            machine: machine.map(Box::new),
             hosts: allocation.shares.iter().map(|share| (share.host.clone(), share.slots)).collect(),
             parallel: allocation.parallel.clone(),
-            limits: limits(queue, &new.request, share.map_or(1, |share| share.slots)),
+            limits,
             variables: share.into_iter().flat_map(|share| &share.devices).filter_map(variable).collect(),
             before: queue.prolog.iter().chain(pe.and_then(|pe| pe.start.as_ref())).cloned().collect(),
             after: pe.and_then(|pe| pe.stop.as_ref()).into_iter().chain(&queue.epilog).cloned().collect(),

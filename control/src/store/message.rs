@@ -148,6 +148,9 @@ pub(crate) struct HostStatus {
     pub swap_used_bytes: u64,
     /// Someone uses this workstation.
     pub in_use: bool,
+    pub has_qemu: bool,
+    /// Where other hosts reach it for VXLANs and migrations.
+    pub address: Option<std::net::Ipv4Addr>,
 }
 
 impl HostStatus {
@@ -162,6 +165,8 @@ impl HostStatus {
             memory_bytes: self.mem_total_bytes,
             available_bytes: self.mem_available_bytes,
             in_use: self.in_use,
+            has_qemu: self.has_qemu,
+            address: self.address,
         }
     }
 }

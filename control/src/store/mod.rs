@@ -10,6 +10,8 @@
 //! | `accounting` | [`ledger`] | master |
 //! | assignments, reports, host statuses | [`message`], [`grant`] | master, agent |
 //!
+//! [`staging`] publishes a directory by one rename, and [`user_dir`] reads one that a user controls.
+//!
 //! Everything but the accounting is sealed ([`sealed`]) or, in the journal, has a checksum a line.
 
 pub(crate) mod claims;
@@ -22,4 +24,6 @@ pub(crate) mod message;
 pub(crate) mod recover;
 pub(crate) mod sealed;
 pub(crate) mod snapshot;
+pub(crate) mod staging;
 pub(crate) mod submission;
+pub(crate) mod user_dir;

@@ -6,7 +6,8 @@
 //!   client.N, server.N   what each end sends: append-only segments of frames
 //! ```
 //!
-//! NAME begins with the number of a job, so the master can remove a stream that both ends have left behind.
+//! In the control directory, NAME begins with the number of a job, so the master can remove a stream that both ends
+//! have left behind. A VM has its streams in its own directory.
 //!
 //! 1. Frames arrive whole and in order. A sender closes its segment after each frame, which makes the frame visible on
 //!    other hosts. `frames_arrive_in_order_across_segments`
@@ -21,14 +22,14 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub(crate) use frame::{Frame, Start};
 
 use crate::error::{At, Error, Result, shown};
 use crate::ha::presence::{self, Presence};
-use crate::layout::{Layout, exists};
+use crate::layout::exists;
 use crate::plan::ids::plain_number;
 use crate::plan::{JobId, RunKey};
 use crate::stop::Stop;
@@ -84,25 +85,25 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// Makes a stream whose first frame is `start`, and returns its client end.
-    pub fn create(layout: &Layout, name: &str, start: Start) -> Result<(Stream, Sender)> {
-        let (disk, new) = (Disk::default(), layout.streams().join(format!("{}{name}", disk::UNFINISHED)));
+    /// Makes a stream in the directory `streams`, whose first frame is `start`, and returns its client end.
+    pub fn create(streams: &Path, name: &str, start: Start) -> Result<(Stream, Sender)> {
+        let (disk, new) = (Disk::default(), streams.join(format!("{}{name}", disk::UNFINISHED)));
         if !disk.make_dir(&new, 0o700)? {
             return Err(Error::Format { path: new, reason: "it exists already".into() });
         }
         let presence = Presence::enter(new.join("client"))?;
         let mut sender = Sender::new(Paths { dir: new.clone(), own: "client", peer: "server" });
         sender.send(&Frame::Start(start))?;
-        sender.paths.dir = layout.streams().join(name);
+        sender.paths.dir = streams.join(name);
         disk.rename(&new, &sender.paths.dir)?;
         Ok((Stream { paths: sender.paths.clone(), _presence: presence }, sender))
     }
 
     /// Becomes the server end of a stream of the calling user.
-    pub fn accept(layout: &Layout, name: &str) -> Result<(Stream, Sender)> {
-        let paths = Paths { dir: layout.streams().join(name), own: "server", peer: "client" };
+    pub fn accept(streams: &Path, name: &str) -> Result<(Stream, Sender)> {
+        let paths = Paths { dir: streams.join(name), own: "server", peer: "client" };
         let found = paths.dir.symlink_metadata().at("find", &paths.dir)?;
-        // The parent is sticky, so no other user can replace the directory after this check.
+        // The parent is sticky or the user's own, so no other user can replace the directory after this check.
         if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o077 != 0
         {
             return Err(Error::Format {
@@ -112,6 +113,11 @@ impl Stream {
         }
         let presence = Presence::enter(paths.dir.join(paths.own))?;
         Ok((Stream { paths: paths.clone(), _presence: presence }, Sender::new(paths)))
+    }
+
+    /// Whether a stream has had a server.
+    pub fn is_accepted(streams: &Path, name: &str) -> Result<bool> {
+        exists(&streams.join(name).join("server"))
     }
 
     pub fn receiver(&self) -> Receiver {
@@ -249,8 +255,8 @@ mod tests {
     #[test]
     fn frames_arrive_in_order_across_segments() {
         let (_dir, layout) = cluster();
-        let (client, mut sender) = Stream::create(&layout, "1.x", Start::default()).unwrap();
-        let (server, _) = Stream::accept(&layout, "1.x").unwrap();
+        let (client, mut sender) = Stream::create(&layout.streams(), "1.x", Start::default()).unwrap();
+        let (server, _) = Stream::accept(&layout.streams(), "1.x").unwrap();
         let chunk = |number: u8| Frame::Input(vec![number; CHUNK_BYTES - usize::from(number)]);
         let writer = std::thread::spawn(move || (0..100).try_for_each(|number| sender.send(&chunk(number))));
         let mut receiver = server.receiver();
@@ -265,8 +271,8 @@ mod tests {
     #[test]
     fn the_end_of_the_peer_ends_the_stream() {
         let (_dir, layout) = cluster();
-        let (client, _) = Stream::create(&layout, "1.x", Start::default()).unwrap();
-        let (server, mut sender) = Stream::accept(&layout, "1.x").unwrap();
+        let (client, _) = Stream::create(&layout.streams(), "1.x", Start::default()).unwrap();
+        let (server, mut sender) = Stream::accept(&layout.streams(), "1.x").unwrap();
         sender.send(&Frame::Exit(3)).unwrap();
         drop(server);
         let mut receiver = client.receiver();
@@ -279,10 +285,10 @@ mod tests {
     #[test]
     fn a_directory_that_others_can_write_to_is_no_stream() {
         let (_dir, layout) = cluster();
-        let (client, _) = Stream::create(&layout, "1.x", Start::default()).unwrap();
+        let (client, _) = Stream::create(&layout.streams(), "1.x", Start::default()).unwrap();
         std::os::unix::fs::symlink("1.x", layout.streams().join("1.link")).unwrap();
-        assert!(Stream::accept(&layout, "1.link").is_err());
+        assert!(Stream::accept(&layout.streams(), "1.link").is_err());
         std::fs::set_permissions(&client.paths.dir, PermissionsExt::from_mode(0o777)).unwrap();
-        assert!(Stream::accept(&layout, "1.x").is_err());
+        assert!(Stream::accept(&layout.streams(), "1.x").is_err());
     }
 }

@@ -235,6 +235,7 @@ mod tests {
         bench.end(keys[1], 99);
         bench.end(keys[2], 100);
         let view = View {
+            vms: Default::default(),
             layout: Layout::new("/".as_ref()),
             settings: bench.settings,
             queue: bench.queue,

@@ -143,7 +143,7 @@ impl<'a> Cluster<'a> {
         let fixed_slots = config.and_then(|config| config.slots);
         let slots = fixed_slots.unwrap_or(host.slots);
         let mut site = Site { name, host, config, slots, capacities, instances: Vec::new() };
-        for queue in (0..settings.queues.len()).filter(|queue| settings.queue_hosts[*queue].contains(name)) {
+        for queue in (0..settings.queues.len()).filter(|queue| settings.is_queue_on(*queue, name)) {
             let state = self.state(&settings.queues[queue], &site);
             let closed = state.causes().next_back().map(|(_, cause)| cause);
             let slots = self.slots(&settings.queues[queue], name).unwrap_or(slots);
@@ -250,7 +250,7 @@ pub(crate) struct InstanceView {
 pub(crate) fn instances(world: World<'_>) -> Vec<InstanceView> {
     let cluster = Cluster::new(world);
     let holdings: Vec<_> =
-        world.queue.runs().map(|(_, run)| Holding::new(&cluster, &run.allocation, 0)).collect();
+        world.allocations().map(|(allocation, _)| Holding::new(&cluster, allocation, 0)).collect();
     let load = Load::now(&cluster, &holdings);
     let view = |index: &usize| {
         let (instance, site) = (&cluster.instances[*index], cluster.site_of(*index));

@@ -23,7 +23,7 @@ pub(crate) enum Assume {
     Present,
 }
 
-fn some_of(mut names: Vec<String>) -> String {
+pub(super) fn some_of(mut names: Vec<String>) -> String {
     let more = names.len().saturating_sub(NAMES_MAX);
     names.truncate(NAMES_MAX);
     if more > 0 { format!("{} and {more} more", names.join(", ")) } else { names.join(", ") }

@@ -17,6 +17,7 @@ mod place;
 mod quota;
 mod reserve;
 mod suspend;
+mod vms;
 
 #[cfg(test)]
 mod properties;
@@ -29,6 +30,7 @@ pub(crate) use cluster::{InstanceView, instances};
 pub(crate) use explain::{Assume, explain, verify};
 pub(crate) use order::{Rank, ranks};
 pub(crate) use suspend::interventions;
+pub(crate) use vms::{Applicant, Tenant, place_vm};
 
 use super::{Allocation, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey, Share};
 use crate::config::DISPATCH_MAX;
@@ -54,6 +56,9 @@ pub(crate) struct Host {
     pub available_bytes: u64,
     /// Someone uses this workstation.
     pub in_use: bool,
+    pub has_qemu: bool,
+    /// Where other hosts reach it.
+    pub address: Option<std::net::Ipv4Addr>,
 }
 
 /// The Unix groups of each uid that the user database knows.
@@ -65,11 +70,18 @@ pub(crate) struct World<'a> {
     pub queue: &'a Queue,
     pub settings: &'a Settings,
     pub hosts: &'a BTreeMap<String, Host>,
+    pub vms: &'a [Tenant],
     pub groups: &'a Groups,
     pub now_ms: i64,
 }
 
 impl<'a> World<'a> {
+    /// What the runs of jobs and the VMs hold, and since when.
+    fn allocations(&self) -> impl Iterator<Item = (&'a Allocation, i64)> + use<'a> {
+        let runs = self.queue.runs().map(|(_, run)| (&run.allocation, run.since_ms));
+        runs.chain(self.vms.iter().map(|vm| (&vm.allocation, vm.since_ms)))
+    }
+
     fn member(&self, new: &'a NewJob) -> Member<'a> {
         Member {
             name: &new.owner,
@@ -132,15 +144,14 @@ impl<'a> Pass<'a> {
         let (mut holdings, mut quota, mut devices) =
             (Vec::new(), Quota::new(world.settings), BTreeSet::new());
         for job in world.queue.running() {
-            for run in job.runs.values() {
-                holdings.push(Holding::new(cluster, &run.allocation, run.since_ms));
-                quota.add(job.new.uid, &run.allocation);
-                for share in &run.allocation.shares {
-                    for (name, numbers) in &share.devices {
-                        devices.extend(
-                            numbers.iter().map(|number| (share.host.as_str(), name.as_str(), *number)),
-                        );
-                    }
+            job.runs.values().for_each(|run| quota.add(job.new.uid, &run.allocation));
+        }
+        for (allocation, since_ms) in world.allocations() {
+            holdings.push(Holding::new(cluster, allocation, since_ms));
+            for share in &allocation.shares {
+                for (name, numbers) in &share.devices {
+                    devices
+                        .extend(numbers.iter().map(|number| (share.host.as_str(), name.as_str(), *number)));
                 }
             }
         }

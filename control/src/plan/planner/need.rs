@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use super::cluster::{Cluster, Site};
 use crate::config::queues::{AllocationRule, ParallelEnvironment, QueueConfig};
-use crate::config::resources::{LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value};
+use crate::config::resources::{IMAGE, LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value};
 use crate::config::settings::Settings;
 use crate::pattern;
 use crate::plan::admission::{self, any_selects, is_listed, selects_host};
@@ -32,6 +32,7 @@ impl fmt::Display for Obstacle<'_> {
             Obstacle::NotRequested => f.write_str("the job has not requested it"),
             Obstacle::Plain(text) => f.write_str(text),
             Obstacle::Limit(name) => write!(f, "its limit {name} is below the request"),
+            Obstacle::Lacks(IMAGE) => f.write_str("QEMU is not installed there"),
             Obstacle::Lacks(name) => write!(f, "it does not offer the requested {name}"),
             Obstacle::Less(name) => write!(f, "it has less {name} than the job requests"),
             Obstacle::Forced(name) => write!(f, "it takes only jobs that request {name}"),
@@ -192,12 +193,17 @@ fn demands(cluster: &Cluster<'_>, request: &Request) -> Vec<Demand> {
         );
         Some(demand)
     });
-    let all = [Demand::of_memory(request, &RESERVE_MEMORY)].into_iter().chain(others);
+    let mut memory = Demand::of_memory(request, &RESERVE_MEMORY);
+    if request.image().is_some() && memory.amount(1, true) == 0 {
+        memory.per_host = crate::vm::spec::DEFAULT_MEMORY.bytes();
+    }
+    let all = [memory].into_iter().chain(others);
     all.filter(|demand| demand.amount(1, true) > 0).collect()
 }
 
 fn rule(request: &Request, environment: Option<&ParallelEnvironment>) -> AllocationRule {
     match (environment.map(|pe| pe.allocation_rule), request.parallel.as_ref().and_then(|pe| pe.per_host)) {
+        _ if request.image().is_some() => AllocationRule::OneHost,
         (None | Some(AllocationRule::OneHost), _) => AllocationRule::OneHost,
         (Some(rule), per_host) => per_host.map_or(rule, AllocationRule::PerHost),
     }
@@ -280,6 +286,7 @@ fn offers(settings: &Settings, queue: &QueueConfig, site: &Site<'_>, name: &str,
         ("hostname", Value::Text(wanted)) => selects_host(settings, wanted, site.name),
         ("qname", Value::Text(wanted)) => pattern::meets(wanted, &queue.name),
         ("arch", Value::Text(wanted)) => pattern::meets(wanted, &site.host.arch),
+        (IMAGE, _) => site.host.has_qemu,
         ("num_proc", _) => covers_amount(site.host.cores.into()),
         ("mem_total", _) => covers_amount(site.host.memory_bytes),
         _ if RESERVE_MEMORY.contains(&name) => {

@@ -67,6 +67,13 @@ fn yielding(cluster: &Cluster<'_>, site: usize, mut parts: Vec<Part<'_>>) -> Vec
     }
     let mut busy: BTreeMap<usize, u32> = BTreeMap::new();
     parts.iter().for_each(|part| *busy.entry(part.instance).or_default() += part.slots);
+    let vms = cluster.world.vms.iter().flat_map(|vm| &vm.allocation.shares);
+    for share in vms.filter(|share| share.host == cluster.sites[site].name) {
+        cluster
+            .locate(&share.host, &share.queue)
+            .1
+            .inspect(|instance| *busy.entry(*instance).or_default() += share.slots);
+    }
     let is_over_threshold = |part: &Part<'_>| {
         above(part).iter().any(|(upper, threshold)| busy.get(upper).is_some_and(|slots| slots >= threshold))
     };

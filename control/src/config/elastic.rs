@@ -1,0 +1,92 @@
+//! The `[[elastic]]` entries of `machines.toml`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::SLOTS_MAX;
+use super::file::duration;
+use super::size::Size;
+use crate::plan::ids::plain_number;
+
+/// The most nodes of one entry.
+const NODES_MAX: u32 = 500;
+
+/// A queue that gets more hosts while jobs wait. `docs/admin/elastic.md` describes each key.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Elastic {
+    pub queue: String,
+    /// The nodes are called `NAME-1`, `NAME-2` and so on.
+    pub name: String,
+    pub min: u32,
+    pub max: u32,
+    /// The slots and the memory of one node.
+    pub slots: u32,
+    pub memory: Size,
+    #[serde(deserialize_with = "duration::<1000, _>")]
+    pub idle_after: Duration,
+    #[serde(deserialize_with = "duration::<1000, _>")]
+    pub start_timeout: Duration,
+    /// The administrator's credential on the master's host, with which it makes join tokens.
+    pub credential: Option<PathBuf>,
+    /// The addresses of the namespace servers, as the nodes reach them.
+    pub join: Option<String>,
+    /// The outside provider's commands.
+    pub start: Option<String>,
+    pub stop: Option<String>,
+    /// The local provider's image and network.
+    pub image: Option<String>,
+    pub network: Option<String>,
+}
+
+impl Default for Elastic {
+    fn default() -> Self {
+        Elastic {
+            queue: String::new(),
+            name: String::new(),
+            min: 0,
+            max: 0,
+            slots: 1,
+            memory: Size::mib(2048),
+            idle_after: Duration::from_secs(300),
+            start_timeout: Duration::from_secs(600),
+            credential: None,
+            join: None,
+            start: None,
+            stop: None,
+            image: None,
+            network: None,
+        }
+    }
+}
+
+impl Elastic {
+    pub fn node(&self, number: u32) -> String {
+        format!("{}-{number}", self.name)
+    }
+
+    pub fn has_node(&self, host: &str) -> bool {
+        let number = || plain_number(host.strip_prefix(&self.name)?.strip_prefix('-')?);
+        number().is_some()
+    }
+
+    /// Checks the values that refer to nothing else.
+    pub(super) fn check(&self) -> Result<(), String> {
+        crate::vm::check_name("elastic queue", &self.name).map_err(|error| error.to_string())?;
+        if !(1..=NODES_MAX).contains(&self.max) || self.min > self.max {
+            return Err(format!("max must be from 1 to {NODES_MAX}, and at least min"));
+        }
+        if !(1..=SLOTS_MAX).contains(&self.slots) {
+            return Err(format!("slots must be from 1 to {SLOTS_MAX}"));
+        }
+        let can_join = self.network.is_some() && self.credential.is_some() && self.join.is_some();
+        match (&self.start, &self.stop, &self.image) {
+            (Some(_), Some(_), None) => Ok(()),
+            (None, None, Some(_)) if can_join => Ok(()),
+            (None, None, Some(_)) => Err("nodes from an image also need network, credential and join".into()),
+            _ => Err("give either the commands start and stop, or an image".into()),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! The two providers of elastic nodes: an administrator's commands, and VMs of this cluster.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::config::elastic::Elastic;
+use crate::ha::hook;
+use crate::stop::Stop;
+use crate::vm::{Blueprint, Client, Template, quote};
+
+/// Where a local node mounts the filesystem if the master's own mount point is unknown.
+const MOUNT_POINT: &str = "/mnt/brickyard";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Task {
+    Start,
+    /// It is repeated until it succeeds, also for a node that never started.
+    Stop,
+}
+
+/// Starts or stops one node, and waits for the provider.
+pub(super) fn call(root: &Path, elastic: &Elastic, node: &str, task: Task) -> Result<(), String> {
+    let mount = std::path::absolute(root).ok().and_then(|root| Some(root.parent()?.to_str()?.to_owned()));
+    let mut variables = vec![
+        ("BRICKYARD_NODE", node.to_owned()),
+        ("BRICKYARD_QUEUE", elastic.queue.clone()),
+        ("BRICKYARD_SLOTS", elastic.slots.to_string()),
+        ("BRICKYARD_MOUNT", mount.unwrap_or_else(|| MOUNT_POINT.into())),
+    ];
+    variables.extend(elastic.join.clone().map(|join| ("BRICKYARD_JOIN", join)));
+    if let (Task::Start, Some(credential)) = (task, &elastic.credential) {
+        variables.push(("BRICKYARD_TOKEN", token(elastic, credential)?));
+    }
+    let command = if task == Task::Start { &elastic.start } else { &elastic.stop };
+    let Some(command) = command else {
+        return local(root, elastic, node, task, &variables).map_err(|error| error.to_string());
+    };
+    let variables: Vec<_> = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+    hook::run(command, &variables, elastic.start_timeout, &Stop::new())
+}
+
+/// A token for one mount. This crate does not speak to the namespace, so it runs `brickyard token`.
+fn token(elastic: &Elastic, credential: &Path) -> Result<String, String> {
+    let mut command = Command::new("/proc/self/exe");
+    command.args(["token", "client", "--ttl", &format!("{}s", elastic.start_timeout.as_secs()), "--cred"]);
+    let output = command.arg(credential).stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+fn local(
+    root: &Path,
+    elastic: &Elastic,
+    node: &str,
+    task: Task,
+    variables: &[(&str, String)],
+) -> crate::Result<()> {
+    let client = Client::new(root)?;
+    let names = [node.to_owned()];
+    if task == Task::Stop {
+        // Another user may have taken the name, in which case the node never started.
+        return if client.owns(node)? { client.delete(&names) } else { Ok(()) };
+    }
+    let template = Template {
+        image: elastic.image.clone(),
+        cpus: Some(elastic.slots),
+        memory: Some(elastic.memory),
+        networks: Some(elastic.network.iter().cloned().collect()),
+        ..Template::default()
+    };
+    let settings: String =
+        variables.iter().map(|(name, value)| format!("{name}={}\n", quote(value))).collect();
+    let mut blueprint = Blueprint::new(&client, node, &template)?;
+    blueprint.user_data = format!("#!/bin/sh\n{settings}{}", include_str!("join.sh"));
+    client.launch(&[blueprint], false)
+}

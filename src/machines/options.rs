@@ -1,0 +1,88 @@
+//! The options that describe new VMs.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+use control::vm::{Placement, Size, Template};
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Policy {
+    /// The host with the fewest VMs
+    Spread,
+    /// The fullest host that fits
+    Pack,
+}
+
+/// Options of `vm run` and `lab create`.
+#[derive(Debug, Args)]
+pub struct MachineOptions {
+    /// Virtual processors; each takes one slot of the host [default: 1]
+    #[arg(long, value_name = "N")]
+    cpus: Option<u32>,
+    /// Memory, such as 512M or 4G [default: 512M]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<Size>,
+    /// Grow the disk to this size
+    #[arg(long, value_name = "SIZE")]
+    disk: Option<Size>,
+    /// Delete the VM and its disk after this many hours
+    #[arg(long, value_name = "H")]
+    hours: Option<f64>,
+    /// Add a card on this network; repeat it for several, or give "none"
+    #[arg(long, value_name = "NET")]
+    network: Option<Vec<String>>,
+    /// Start on this host, pattern or @group; migration and failover may leave it
+    #[arg(long, value_name = "H")]
+    host: Option<String>,
+    /// Requirements on every host of the VM, as in qsub -l
+    #[arg(short = 'l', long, value_name = "NAME=VALUE", value_delimiter = ',')]
+    requires: Option<Vec<String>>,
+    /// How to choose among the hosts that fit
+    #[arg(long, value_enum)]
+    placement: Option<Policy>,
+    /// Start the VM elsewhere when its host dies
+    #[arg(long)]
+    ha: bool,
+    /// Make this many VMs, numbered from 1
+    #[arg(long, value_name = "N")]
+    count: Option<u32>,
+    /// A #cloud-config document or a script for the guest's first boot
+    #[arg(long, value_name = "FILE")]
+    user_data: Option<PathBuf>,
+    /// Public keys that may log in as root [default: yours in ~/.ssh]
+    #[arg(long, value_name = "FILE")]
+    ssh_key: Option<Vec<PathBuf>>,
+    /// A TOML file with these options; the command line overrides it
+    #[arg(long, value_name = "FILE")]
+    template: Option<PathBuf>,
+    /// If no host fits, wait for one instead of failing
+    #[arg(long)]
+    pub wait: bool,
+}
+
+impl MachineOptions {
+    /// The options, completed by the template file.
+    pub fn template(self, image: Option<String>) -> Result<Template> {
+        let given = Template {
+            image,
+            count: self.count,
+            cpus: self.cpus,
+            memory: self.memory,
+            disk: self.disk,
+            hours: self.hours,
+            networks: self.network,
+            host: self.host,
+            requires: self.requires,
+            placement: self.placement.map(|policy| match policy {
+                Policy::Spread => Placement::Spread,
+                Policy::Pack => Placement::Pack,
+            }),
+            ha: self.ha.then_some(true),
+            user_data: self.user_data,
+            ssh_keys: self.ssh_key,
+            ..Template::default()
+        };
+        Ok(given.or(self.template.as_deref().map(Template::read).transpose()?.unwrap_or_default()))
+    }
+}
