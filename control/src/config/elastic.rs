@@ -31,7 +31,7 @@ pub(crate) struct Elastic {
     pub start_timeout: Duration,
     /// The administrator's credential on the master's host, with which it makes join tokens.
     pub credential: Option<PathBuf>,
-    /// The addresses of the namespace servers, as the nodes reach them.
+    /// The addresses of the namespace servers, as the master and the nodes reach them.
     pub join: Option<String>,
     /// The outside provider's commands.
     pub start: Option<String>,

@@ -42,7 +42,8 @@ pub(super) fn call(root: &Path, elastic: &Elastic, node: &str, task: Task) -> Re
 /// A token for one mount. This crate does not speak to the namespace, so it runs `brickyard token`.
 fn token(elastic: &Elastic, credential: &Path) -> Result<String, String> {
     let mut command = Command::new("/proc/self/exe");
-    command.args(["token", "client", "--ttl", &format!("{}s", elastic.start_timeout.as_secs()), "--cred"]);
+    command.args(["token", "client", "--ttl", &format!("{}s", elastic.start_timeout.as_secs())]);
+    command.args(elastic.join.iter().flat_map(|join| ["--join", join])).arg("--cred");
     let output = command.arg(credential).stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
