@@ -12,7 +12,9 @@ use crate::disk::{Disk, summary};
 use crate::mutex::lock;
 use crate::store::{ChunkStore, Header, StoreError};
 
-/// The chunks fetched at a time to list one file. A larger page would read more chunks of the following files.
+/// The chunks fetched at a time to list one file, at first and at most. The last page also reads chunks of the following
+/// files, and for a hole or a new file that is the first one.
+const FIRST_FILE_PAGE: usize = 16;
 const FILE_PAGE: usize = 256;
 
 /// Chunks in order of key.
@@ -72,9 +74,10 @@ pub(super) fn file_page(
         (None, Some(before)) => Some(ChunkKey { ino: Ino(before), index: u64::MAX }),
         (None, None) => None,
     };
-    let mut found = Vec::new();
+    let (mut found, mut size) = (Vec::new(), FIRST_FILE_PAGE);
     loop {
-        let (page, end) = store.list(None, after, FILE_PAGE)?;
+        let (page, end) = store.list(None, after, size)?;
+        size = FILE_PAGE.min(size * 2);
         for (key, header) in page {
             if key.ino != ino {
                 return Ok((found, true));

@@ -30,6 +30,7 @@ pub(super) fn boot(
     let has_script = file.is_some();
     let (program, args, name) = script::command_line(work, has_script.then_some(&path), file)?;
     let in_guest = |word: String| if has_script && word == name { SCRIPT.to_owned() } else { word };
+    let words = [program].into_iter().chain(args).map(in_guest).collect();
     places.script = in_guest(name.clone());
     let job = Job {
         root: Path::new(&work.root),
@@ -41,7 +42,7 @@ pub(super) fn boot(
         has_input: work.spec.cwd.is_some(),
         script,
         stdin,
-        words: [program].into_iter().chain(args).map(in_guest).collect(),
+        words,
         environment: environment::build(work, &places, work.spec.environment.clone()),
     };
     job.boot().map_err(|error| before(error.to_string()))

@@ -167,7 +167,10 @@ impl ChunkListing {
             }
             let mut calls = JoinSet::new();
             for (lane, from) in wanted {
-                let (rpc, ino, layout, page) = (self.rpc.clone(), self.ino, self.layout, self.page);
+                // A brick reads the chunks of all its chains to fill a page, so a short range gets a short page.
+                let share = (self.lanes.until - from).div_ceil(self.lanes.lanes.len() as u64);
+                let page = u32::try_from(share).map_or(self.page, |share| share.min(self.page));
+                let (rpc, ino, layout) = (self.rpc.clone(), self.ino, self.layout);
                 calls.spawn(part_of_operation(async move {
                     (lane, rpc.file_chunks(ino, &layout, lane, from, page).await)
                 }));
