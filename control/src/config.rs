@@ -16,7 +16,7 @@ pub(crate) mod users;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, refuse};
 
 /// Largest submission file: script, arguments and exported environment together.
 pub const SUBMISSION_MAX: u64 = 16 << 20;
@@ -73,6 +73,15 @@ pub(crate) fn check_host_name(name: &str) -> Result<()> {
     Err(Error::Config(format!(
         "host name {name:?} may only have up to 64 letters, digits, \".\", \"_\" and \"-\""
     )))
+}
+
+/// Refuses a name that cannot be one label of a host name.
+pub(crate) fn check_label(kind: &str, name: &str) -> Result<()> {
+    let is_label = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if is_label && (1..=63).contains(&name.len()) && !name.starts_with('-') && !name.ends_with('-') {
+        return Ok(());
+    }
+    refuse(format!("the {kind} cannot be called {name:?}: use up to 63 letters, digits and inner hyphens"))
 }
 
 /// What a master needs to know.

@@ -1,6 +1,7 @@
 //! Who a uid is: the machine's user database through its name service, so that LDAP or NIS users count too.
 
 use std::ffi::CString;
+use std::os::unix::process::CommandExt;
 
 use nix::unistd::{Gid, Group, Uid, User};
 
@@ -89,6 +90,15 @@ pub(crate) fn become_uid(uid: u32) -> Result<()> {
     let person =
         by_uid(uid)?.ok_or_else(|| Error::Config(format!("uid {uid} has no entry in the user database")))?;
     become_user(&person.name, uid, person.gid, None).map_err(Error::Config)
+}
+
+/// Makes a command run as `user` if this process is root.
+pub(crate) fn drop_root(command: &mut std::process::Command, user: &str) -> Result<()> {
+    if rustix::process::geteuid().is_root() {
+        let person = by_name(user)?.ok_or_else(|| Error::Refused(format!("there is no user {user}")))?;
+        command.uid(person.uid).gid(person.gid);
+    }
+    Ok(())
 }
 
 /// A user's name, or else the number.

@@ -142,7 +142,8 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
             summary(&image, &format!("exported to {}", file.display()))?;
         }
         Verb::Save { vm, name, public } => {
-            summary(&with_progress(|progress| image::save(&root, &vm, &name, !public, progress))?, "saved")?;
+            let client = super::client(&control)?;
+            summary(&with_progress(|progress| client.save(&vm, &name, !public, progress))?, "saved")?;
         }
         Verb::Delete { name } => {
             image::delete(&root, &name)?;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
+use crate::config::networks::DEVICE_PREFIX;
 use crate::store::message::HostStatus;
-use crate::vm::network::DEVICE_PREFIX;
 
 /// The machine's architecture in Grid Engine's words.
 pub(crate) const ARCH: &str = if cfg!(target_arch = "x86_64") {

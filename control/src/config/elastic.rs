@@ -74,7 +74,7 @@ impl Elastic {
 
     /// Checks the values that refer to nothing else.
     pub(super) fn check(&self) -> Result<(), String> {
-        crate::vm::check_name("elastic queue", &self.name).map_err(|error| error.to_string())?;
+        super::check_label("elastic queue", &self.name).map_err(|error| error.to_string())?;
         if !(1..=NODES_MAX).contains(&self.max) || self.min > self.max {
             return Err(format!("max must be from 1 to {NODES_MAX}, and at least min"));
         }

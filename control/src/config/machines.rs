@@ -11,6 +11,8 @@ use super::networks::Network;
 use super::size::Size;
 
 pub(crate) const FILE: &str = "machines.toml";
+/// The memory of a VM that asks for none.
+pub(crate) const DEFAULT_MEMORY: Size = Size::mib(512);
 
 /// How the master chooses among the hosts that fit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

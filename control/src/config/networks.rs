@@ -14,6 +14,8 @@ pub(crate) const DEFAULT: &str = "default";
 pub(crate) const LAB: &str = "lab";
 /// In place of a network's name: no card at all.
 pub(crate) const NONE: &str = "none";
+/// Begins the name of every device that the agents make.
+pub(crate) const DEVICE_PREFIX: &str = "by-";
 /// The bytes that VXLAN adds to a packet.
 const VXLAN_OVERHEAD: u16 = 50;
 

@@ -16,8 +16,7 @@ use super::users::{self, Project, UserConfig, UsersFile};
 use super::{MESSAGE_MAX, SLOTS_MAX, file, plain_name};
 use crate::error::{Error, Result};
 use crate::layout::Layout;
-use crate::pattern::WILDCARDS;
-use crate::plan::admission::selects;
+use crate::pattern::{self, WILDCARDS};
 use crate::store::disk::{self, Disk};
 use crate::store::sealed;
 
@@ -121,8 +120,10 @@ impl Settings {
             self.check_lists(&network.user_lists, &[])
                 .map_err(|why| format!("network {}: {why}", network.name))?;
         }
-        let is_queue =
-            |entry: &&String| self.queues.iter().any(|queue| selects(self, entry, &queue.name, None));
+        let is_queue = |entry: &&String| {
+            let queues = entry.split_once('@').map_or(entry.as_str(), |(queues, _)| queues);
+            queues.is_empty() || self.queues.iter().any(|queue| pattern::meets(queues, &queue.name))
+        };
         if let Some(entry) = file.queues.iter().find(|entry| !is_queue(entry)) {
             return Err(format!("there is no queue {entry:?}"));
         }

@@ -1,8 +1,7 @@
 //! A command that runs only while a lock is held.
 
-use std::ffi::OsString;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -12,20 +11,9 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 
 use super::family::Family;
 use super::held::{Held, Tenure};
-use super::stage;
+use super::stage::{self, Launch};
 use crate::error::{At, Result};
 use crate::stop::Stop;
-
-/// What to run, and as whom.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Launch {
-    /// The program and its arguments.
-    pub words: Vec<OsString>,
-    pub user: Option<String>,
-    /// A group that the user gets beside the own ones.
-    pub group: Option<u32>,
-    pub directory: Option<PathBuf>,
-}
 
 /// A running command. A watchdog thread kills it when the lock is in doubt, and so does dropping this.
 #[derive(Debug)]

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attributes;
-use super::command::{Launch, Supervised};
+use super::command::Supervised;
 use super::contender::Contender;
 use super::family::Family;
 use super::held::{Held, Terms};
+use super::stage::Launch;
 use crate::error::{At, Complaint, Error, Result};
 use crate::stop::Stop;
 

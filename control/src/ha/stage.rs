@@ -13,7 +13,6 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use super::attributes::{self, Reach};
-use super::command::Launch;
 use crate::error::{At, Error, Result};
 use crate::shepherd::inherited;
 use crate::users;
@@ -22,6 +21,17 @@ use crate::users;
 pub const NAME: &str = "ha-stage";
 /// The exit code if the command cannot be executed, as in a shell.
 const CANNOT_EXECUTE: u8 = 127;
+
+/// What to run, and as whom.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Launch {
+    /// The program and its arguments.
+    pub words: Vec<OsString>,
+    pub user: Option<String>,
+    /// A group that the user gets beside the own ones.
+    pub group: Option<u32>,
+    pub directory: Option<PathBuf>,
+}
 
 /// The first argument, as JSON.
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use serde::{Deserialize, Serialize};
 
 use crate::config::machines::UNPRIVILEGED;
-use crate::vm::qemu;
+use crate::users;
 
 const SECTOR_BYTES: u64 = 512;
 /// So much of a disk's start holds every header that is read here.
@@ -139,7 +139,7 @@ fn check_qcow2(disk: &File) -> Result<(), String> {
     /// Leaked clusters only waste space.
     const ONLY_LEAKS: i32 = 3;
     let mut command = std::process::Command::new("qemu-img");
-    qemu::drop_root(&mut command, UNPRIVILEGED).map_err(|error| error.to_string())?;
+    users::drop_root(&mut command, UNPRIVILEGED).map_err(|error| error.to_string())?;
     command.args(["check", "-U", "-f", "qcow2", "/proc/self/fd/0"]).stdout(Stdio::null());
     let output = disk.try_clone().and_then(|disk| command.stdin(disk).output());
     let output =

@@ -27,7 +27,8 @@ use serde::{Deserialize, Serialize};
 
 pub use copy::Progress;
 pub use format::Format;
-pub use publish::{Import, import, save};
+pub use publish::{Import, import};
+pub(crate) use publish::{Source, save};
 
 use crate::config::plain_name;
 use crate::error::{At, Error, Result, refuse};

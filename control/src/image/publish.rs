@@ -11,7 +11,8 @@ use crate::error::{At, Error, Result, refuse};
 use crate::layout::{Layout, exists};
 use crate::store::disk;
 use crate::store::staging::{self, Staging};
-use crate::{users, vm};
+use crate::store::user_dir::UserDir;
+use crate::users;
 
 /// The mode of an image's files. The directory's mode decides who reaches them.
 const READ_ONLY: u32 = 0o444;
@@ -101,14 +102,24 @@ pub fn import(root: &Path, import: &Import, progress: &mut Progress<'_>) -> Resu
     publish(root, staging, &import.name, &description, import.private)
 }
 
-/// Makes an image of a stopped VM's disk. The two share their blocks.
-///
-/// # Errors
-/// The VM is not stopped or is another user's, the name is taken, or `progress` interrupts.
-pub fn save(root: &Path, vm: &str, name: &str, private: bool, progress: &mut Progress<'_>) -> Result<Image> {
-    let client = vm::Client::new(root)?;
-    let (dir, before) = (client.directory(vm)?, client.runs_of_stopped(vm)?);
-    let (spec, staging) = (vm::spec::Spec::read(&dir)?, stage(client.layout(), name)?);
+/// A directory with the files of an image: that of a stopped VM.
+#[derive(Debug)]
+pub(crate) struct Source<'a> {
+    pub dir: &'a UserDir,
+    pub format: Format,
+    pub append: Option<String>,
+    pub origin: String,
+}
+
+/// Makes an image that shares its blocks with its source. `confirm` is called before the image gets its name.
+pub(crate) fn save(
+    root: &Path,
+    Source { dir, format, append, origin }: Source<'_>,
+    (name, private): (&str, bool),
+    progress: &mut Progress<'_>,
+    confirm: impl FnOnce() -> Result<()>,
+) -> Result<Image> {
+    let staging = stage(&Layout::new(root), name)?;
     let mut add = |name: &str| {
         let Some(mut from) = disk::optional(dir.file(name))? else { return Ok(None) };
         let (path, mut to) = (staging.path().join(name), staging.create(name, READ_ONLY)?);
@@ -117,13 +128,10 @@ pub fn save(root: &Path, vm: &str, name: &str, private: bool, progress: &mut Pro
     };
     let [kernel, initrd] =
         [add(KERNEL)?, add(INITRD)?].map(|added: Option<(File, Part)>| added.map(|(_, part)| part));
-    let Some((disk, part)) = add(DISK)? else { return refuse(format!("the VM {vm} has no disk")) };
-    if client.runs_of_stopped(vm)? != before {
-        return refuse(format!("the VM {vm} was started while its disk was being saved"));
-    }
+    let Some((disk, part)) = add(DISK)? else { return refuse("the VM has no disk".into()) };
+    confirm()?;
     let head = Head::read(&disk).at("read", staging.path())?;
-    let virtual_size = head.virtual_size(spec.format, part.size).map_err(Error::Refused)?;
-    let described =
-        describe(format!("VM {vm}, from the image {}", spec.image), spec.format, virtual_size, part);
-    publish(root, staging, name, &Description { append: spec.append, kernel, initrd, ..described }, private)
+    let virtual_size = head.virtual_size(format, part.size).map_err(Error::Refused)?;
+    let description = Description { append, kernel, initrd, ..describe(origin, format, virtual_size, part) };
+    publish(root, staging, name, &description, private)
 }

@@ -10,7 +10,7 @@ use super::address::Cidr;
 use crate::config::file::{self, duration};
 use crate::config::plain_name;
 use crate::error::{Error, Result, shown};
-use crate::ha::command::Launch;
+use crate::ha::stage::Launch;
 
 /// The most instances of one service. Every host of a service polls the lock of every instance.
 const INSTANCES_MAX: u32 = 64;

@@ -8,7 +8,8 @@ use super::environment::{self, Places};
 use super::script;
 use super::starter::{Refusal, before};
 use crate::agent::spool::Work;
-use crate::vm::job::{Booting, Job, Machine, SCRIPT};
+use crate::store::grant::Machine;
+use crate::vm::job::{Booting, Job, SCRIPT};
 
 /// The exit status of a job whose VM has failed.
 const VM_FAILED: i32 = 255;

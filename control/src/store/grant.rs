@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
+use crate::config::machines::Hypervisor;
 use crate::config::queues::QueueConfig;
 use crate::config::resources::{BUILTINS, LIMIT_MEMORY, Value};
 use crate::config::settings::Settings;
@@ -13,7 +14,6 @@ use crate::plan::allocation::MEMORY;
 use crate::plan::request::{Overrides, is_default};
 use crate::plan::{Allocation, NewJob, Request};
 use crate::store::submission::Spec;
-use crate::vm::job::Machine;
 
 /// The limits that grow with the slots on a host.
 const PER_SLOT: [&str; 9] =
@@ -50,6 +50,15 @@ pub(crate) struct Grant {
     pub account: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub overrides: Option<Box<Overrides>>,
+}
+
+/// The VM of a job with `-l image`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Machine {
+    pub image: String,
+    pub cpus: u32,
+    pub memory: Size,
+    pub hypervisor: Hypervisor,
 }
 
 /// How a run is told to save its state. See [`Checkpoint`](crate::config::queues::Checkpoint).

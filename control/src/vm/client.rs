@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::Status;
 use super::create::Blueprint;
 use super::files::{Action, REQUESTS, REQUESTS_MAX, Request};
-use super::spec::Template;
+use super::spec::{Spec, Template};
 use super::state::{Goal, Machines, Phase, Vm};
-use super::{Status, check_name};
+use crate::config::check_label;
 use crate::config::settings::InForce;
 use crate::error::{Error, Result, refuse};
+use crate::image::{self, Image, Progress, Source};
 use crate::layout::{Layout, exists};
 use crate::master::admin;
 use crate::plan::{Actor, Command, Switch};
@@ -71,7 +73,7 @@ impl Client {
 
     /// The directory of a VM of the caller. Root gets any.
     pub(crate) fn directory(&self, name: &str) -> Result<UserDir> {
-        check_name("VM", name)?;
+        check_label("VM", name)?;
         match disk::optional(UserDir::open(&self.layout.vms().join(name)))? {
             Some(dir) if dir.uid == me() || me() == 0 => Ok(dir),
             Some(dir) => refuse(format!("the VM {name} belongs to {}", users::label(dir.uid))),
@@ -84,13 +86,29 @@ impl Client {
     }
 
     /// A number that changes with each run of a VM, which has to be stopped.
-    pub(crate) fn runs_of_stopped(&self, name: &str) -> Result<u64> {
+    fn runs_of_stopped(&self, name: &str) -> Result<u64> {
         match self.machines()?.vms.get(name) {
             Some(vm) if vm.run.is_some() || vm.goal == Goal::Running => {
                 refuse(format!("the VM {name} is not stopped"))
             }
             vm => Ok(vm.map_or(0, |vm| vm.last_run)),
         }
+    }
+
+    /// Makes an image of a stopped VM's disk. The two share their blocks.
+    ///
+    /// # Errors
+    /// The VM is not stopped or is another user's, the name is taken, or `progress` interrupts.
+    pub fn save(&self, vm: &str, name: &str, private: bool, progress: &mut Progress<'_>) -> Result<Image> {
+        let (dir, before) = (self.directory(vm)?, self.runs_of_stopped(vm)?);
+        let Spec { format, append, image, .. } = Spec::read(&dir)?;
+        let source = Source { dir: &dir, format, append, origin: format!("VM {vm}, from the image {image}") };
+        image::save(self.layout.root(), source, (name, private), progress, || {
+            match self.runs_of_stopped(vm)? == before {
+                true => Ok(()),
+                false => refuse(format!("the VM {vm} was started while its disk was being saved")),
+            }
+        })
     }
 
     /// Repeats `look` until it has a result, for as long as a master is active.

@@ -16,10 +16,12 @@ use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
+use super::Client;
 use super::cluster::members::ON_CHANGE;
 use super::seed::{AUTHORIZED_KEYS, HOST_KEY, USER_DATA};
-use super::spec::{self, DEFAULT_MEMORY, Spec, Template};
-use super::{Client, check_name};
+use super::spec::{self, Spec, Template};
+use crate::config::check_label;
+use crate::config::machines::DEFAULT_MEMORY;
 use crate::config::{file, networks};
 use crate::error::{At, Error, Result, refuse};
 use crate::image::Image;
@@ -91,7 +93,7 @@ fn make_key(staging: &Staging, name: &str, comment: &str) -> Result<String> {
 impl Blueprint {
     /// Reads the files that a template names, and fills in the defaults.
     pub fn new(client: &Client, name: &str, template: &Template) -> Result<Blueprint> {
-        check_name("VM", name)?;
+        check_label("VM", name)?;
         let image =
             template.image.as_deref().ok_or_else(|| Error::Refused(format!("{name} needs an image")))?;
         let Image { name: image, description, .. } = Image::find(client.layout().root(), image)?;
@@ -140,7 +142,7 @@ impl Blueprint {
     }
 
     pub(super) fn check_name(&self, layout: &Layout) -> Result<()> {
-        check_name("VM", &self.name)?;
+        check_label("VM", &self.name)?;
         if exists(&layout.vms().join(&self.name))? { Err(staging::taken("VM", &self.name)) } else { Ok(()) }
     }
 

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
+use super::Client;
 use super::client::check_count;
 use super::create::{Blueprint, LOGIN_KEY};
 use super::spec::{Spec, Template};
-use super::{Client, check_name};
+use crate::config::check_label;
 use crate::config::networks;
 use crate::config::settings::InForce;
 use crate::error::{At, Result, refuse};
@@ -43,7 +44,7 @@ fn members(client: &Client, lab: &str) -> Result<Vec<String>> {
 /// # Errors
 /// A network is not isolated, or a VM cannot be made or started. None is left then.
 pub fn create(client: &Client, name: &str, template: Template, is_patient: bool) -> Result<Vec<Seat>> {
-    check_name("lab", name)?;
+    check_label("lab", name)?;
     let template =
         template.or(Template { networks: Some(vec![networks::LAB.into()]), ..Template::default() });
     let (mut first, count) =

@@ -41,16 +41,6 @@ pub use status::{Condition, Status};
 
 pub use crate::config::machines::Placement;
 pub use crate::config::size::Size;
-use crate::error::{Result, refuse};
-
-/// Refuses a name that cannot be one label of a host name.
-pub(crate) fn check_name(kind: &str, name: &str) -> Result<()> {
-    let is_label = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    if is_label && (1..=63).contains(&name.len()) && !name.starts_with('-') && !name.ends_with('-') {
-        return Ok(());
-    }
-    refuse(format!("the {kind} cannot be called {name:?}: use up to 63 letters, digits and inner hyphens"))
-}
 
 /// Makes one word for a POSIX shell.
 pub(crate) fn quote(word: &str) -> String {

@@ -8,9 +8,8 @@ use std::fs::File;
 use std::io::Write;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, OFlags};
@@ -20,11 +19,9 @@ use super::network::Card;
 use crate::config::machines::{Accelerator, Hypervisor};
 use crate::config::size::Size;
 use crate::error::{At, Error, Result, refuse};
-use crate::ha::command::Launch;
-use crate::ha::stage;
+use crate::ha::stage::{self, Launch};
 use crate::image::Format;
 use crate::image::format::Head;
-use crate::users;
 
 const PROGRAM: &str = "qemu-system-x86_64";
 const KVM: &str = "/dev/kvm";
@@ -55,16 +52,6 @@ pub(crate) fn is_installed() -> bool {
 /// The group that a process needs for KVM, unless that is root's.
 pub(crate) fn kvm_group() -> Option<u32> {
     std::fs::metadata(KVM).ok().map(|device| device.gid()).filter(|gid| *gid != 0)
-}
-
-/// Makes a command run as `user` if this process is root.
-pub(crate) fn drop_root(command: &mut Command, user: &str) -> Result<()> {
-    if rustix::process::geteuid().is_root() {
-        let person =
-            users::by_name(user)?.ok_or_else(|| Error::Refused(format!("there is no user {user}")))?;
-        command.uid(person.uid).gid(person.gid);
-    }
-    Ok(())
 }
 
 /// Lets the programs that this process starts inherit a descriptor, and returns its number.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::check_label;
 use crate::config::machines::Placement;
 use crate::config::resources::Value;
 use crate::config::settings::Settings;
@@ -18,7 +19,6 @@ use crate::store::user_dir::UserDir;
 pub(crate) const FILE: &str = "vm.toml";
 /// The format version of `vm.toml`.
 pub(super) const VERSION: u32 = 1;
-pub(crate) const DEFAULT_MEMORY: Size = Size::mib(512);
 const MEMORY_MIN: Size = Size::mib(64);
 const CPUS_MAX: u32 = 255;
 const CARDS_MAX: usize = 8;
@@ -143,7 +143,7 @@ impl Spec {
 
     /// Checks the values that do not depend on the settings.
     pub fn check(&self) -> Result<()> {
-        super::check_name("guest", &self.hostname)?;
+        check_label("guest", &self.hostname)?;
         let optional = [&self.append, &self.host, &self.lab, &self.cluster].into_iter().flatten();
         let mut texts = optional.chain([&self.image]).chain(&self.networks).chain(&self.requires);
         let faults = [

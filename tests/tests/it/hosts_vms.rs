@@ -124,3 +124,22 @@ fn only_vms_with_ha_come_back_after_a_crash() -> Result<()> {
     fleet.nodes[1].remount()?;
     fleet.finish()
 }
+
+#[test]
+fn a_host_that_comes_back_at_once_reports_its_vms_as_lost() -> Result<()> {
+    let mut fleet = Fleet::for_vms(2, "lost_after = '1h'\n", BLANK)?;
+    fleet.nodes[0].sh("brickyard vm run blank --memory 64M --host node1 --name plain")?;
+    fleet.nodes[1].mount.kill9()?;
+    fleet.nodes[1].remount()?;
+    fleet.nodes[0].until("brickyard vm list", "plain: lost on node1")?;
+    until_no_qemu(&fleet.nodes[1])?;
+
+    fleet.nodes[0].until("brickyard vm start plain", "running on node1")?;
+    fleet.nodes[1].crash()?;
+    fleet.nodes[1].remount()?;
+    fleet.nodes[1].agent.spawn()?;
+    fleet.nodes[0].until("brickyard vm list", "plain: lost on node1")?;
+    fleet.nodes[0].sh("brickyard vm delete plain")?;
+    fleet.nodes[0].until_nothing_is_left()?;
+    fleet.finish()
+}

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use crate::clock::now_ms;
+use crate::config::check_label;
 use crate::config::machines::Limits;
 use crate::config::settings::Member;
 use crate::config::{INTAKE_MAX, MESSAGE_MAX};
@@ -11,7 +12,6 @@ use crate::master::{Dir, Master};
 use crate::plan::Actor;
 use crate::store::user_dir::UserDir;
 use crate::store::{disk, sealed};
-use crate::vm::check_name;
 use crate::vm::files::{Action, REQUESTS, REQUESTS_MAX, Request};
 use crate::vm::rules::Definition;
 use crate::vm::spec::Spec;
@@ -61,7 +61,7 @@ impl Master {
     }
 
     fn carry_out_request(&mut self, actor: &Actor, name: &str, action: Action) -> Result<()> {
-        check_name("VM", name)?;
+        check_label("VM", name)?;
         let path = self.layout.vms().join(name);
         let Some(dir) = disk::optional(UserDir::open(&path))? else {
             return refuse("there is no such VM".into());

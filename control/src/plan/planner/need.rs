@@ -5,6 +5,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use super::cluster::{Cluster, Site};
+use crate::config::machines::DEFAULT_MEMORY;
 use crate::config::queues::{AllocationRule, ParallelEnvironment, QueueConfig};
 use crate::config::resources::{IMAGE, LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value};
 use crate::config::settings::Settings;
@@ -195,7 +196,7 @@ fn demands(cluster: &Cluster<'_>, request: &Request) -> Vec<Demand> {
     });
     let mut memory = Demand::of_memory(request, &RESERVE_MEMORY);
     if request.image().is_some() && memory.amount(1, true) == 0 {
-        memory.per_host = crate::vm::spec::DEFAULT_MEMORY.bytes();
+        memory.per_host = DEFAULT_MEMORY.bytes();
     }
     let all = [memory].into_iter().chain(others);
     all.filter(|demand| demand.amount(1, true) > 0).collect()

@@ -17,7 +17,8 @@ use super::create::Blueprint;
 use super::files::Action;
 use super::seed::MEMBERS;
 use super::spec::Template;
-use super::{Client, Condition, Status, check_name};
+use super::{Client, Condition, Status};
+use crate::config::check_label;
 use crate::config::file;
 use crate::error::{At, Error, Result, refuse};
 use crate::store::disk::{self, Disk};
@@ -100,7 +101,7 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
         (file::parse(&file::read(path)?, path)?, Instant::now() + patience);
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     let name = name.or(given.name.as_deref()).unwrap_or(&stem).to_owned();
-    check_name("cluster", &name)?;
+    check_label("cluster", &name)?;
     let (mut roles, mut stages) = (BTreeMap::new(), BTreeMap::<u32, Vec<Blueprint>>::new());
     for (role, template) in given.role {
         let within = |error: Error| file::refuse(path, None, &format!("role {role}: {error}"));
@@ -143,7 +144,7 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// The caller has no such cluster.
     pub fn open(client: &'a Client, name: &str) -> Result<Cluster<'a>> {
-        check_name("cluster", name)?;
+        check_label("cluster", name)?;
         let dir = disk::optional(UserDir::open(&client.layout().clusters().join(name)))?
             .filter(|dir| dir.uid == me());
         let Some(dir) = dir else { return refuse(format!("you have no cluster called {name}")) };

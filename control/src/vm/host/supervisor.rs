@@ -18,11 +18,12 @@ use super::runner::{self, Setup};
 use super::{PID, local_dir};
 use crate::config::plain_name;
 use crate::error::{At, Complaint, Error, Result, refuse};
-use crate::ha::command::{Launch, Supervised};
+use crate::ha::command::Supervised;
 use crate::ha::contender::Contender;
 use crate::ha::family::Family;
 use crate::ha::held::{Held, Terms};
 use crate::ha::hook;
+use crate::ha::stage::Launch;
 use crate::layout::Layout;
 use crate::stop::Stop;
 use crate::store::sealed;
@@ -82,6 +83,7 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     let end = match files.report()? {
         Some(Report { end: Some(_), .. }) => return Ok(()),
         Some(_) => End::Lost("its supervisor has vanished".into()),
+        None if matches!(assignment.order, Order::PowerOff | Order::Kill) => End::Stopped,
         None => {
             files.send(&Report { phase: Phase::Starting, ..Report::default() })?;
             let context = Context { config, files, held: &held, stop, local: &local };
@@ -187,11 +189,14 @@ impl<'a> Supervisor<'a> {
 
     fn attend(mut self) -> End {
         let Err(end) = self.start().and_then(|()| self.keep_running());
-        match end {
-            // A QMP command fails when QEMU does, and QEMU's own words say more.
-            End::Failed(_) => self.wait(POLL).and_then(|()| self.wait(POLL)).err().unwrap_or(end),
-            other => other,
+        // A QMP command fails when QEMU does, and QEMU's own words say more.
+        let begun = Instant::now();
+        while matches!(end, End::Failed(_)) && begun.elapsed() < 2 * POLL {
+            if let Err(cause) = self.wait(POLL) {
+                return cause;
+            }
         }
+        end
     }
 
     fn start(&mut self) -> Result<(), End> {

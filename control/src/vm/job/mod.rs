@@ -18,19 +18,16 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
 use super::guest::Guest;
 use super::qemu::{self, Qemu, ROOT_DISK};
 use super::quote;
 use super::seed::{self, Seed};
-use crate::config::machines::Hypervisor;
-use crate::config::size::Size;
 use crate::error::{At, Error, Result, refuse};
 use crate::ha::hook;
 use crate::image::{DISK, Format, INITRD, Image, KERNEL};
 use crate::layout::Layout;
 use crate::store::disk::{self, Disk, UNFINISHED};
+use crate::store::grant::Machine;
 use crate::stream::Frame;
 use archive::{Digests, Packer};
 
@@ -43,15 +40,6 @@ const BOOT_WITHIN: Duration = Duration::from_secs(600);
 const OUTPUT_MAX: u64 = 1 << 40;
 /// These variables describe the host, so the guest keeps its own.
 const OF_THE_HOST: [&str; 6] = ["PATH", "HOME", "SHELL", "PWD", "TMPDIR", "TMP"];
-
-/// The VM that the master has granted.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Machine {
-    pub image: String,
-    pub cpus: u32,
-    pub memory: Size,
-    pub hypervisor: Hypervisor,
-}
 
 #[derive(Debug)]
 pub(crate) struct Job<'a> {

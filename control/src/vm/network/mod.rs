@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 use serde::{Deserialize, Serialize};
 
 use super::state::Machines;
-use crate::config::networks::Network;
+use crate::config::networks::{DEVICE_PREFIX, Network};
 use crate::config::settings::Settings;
 use crate::error::{At, Result, refuse};
 use crate::layout::Layout;
@@ -30,8 +30,6 @@ pub(crate) const FILE: &str = "overlays";
 const KIND: Kind = Kind { name: "overlays", version: 1 };
 /// The first two bytes of every guest's MAC address. The other four are its IP address.
 const MAC_PREFIX: &str = "02:b7";
-/// Begins the name of every device that the agents make.
-pub(crate) const DEVICE_PREFIX: &str = "by-";
 
 /// A network card of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
