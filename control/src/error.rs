@@ -101,6 +101,11 @@ impl Error {
         matches!(self, Error::Io { why, .. } if why.kind() == io::ErrorKind::PermissionDenied)
     }
 
+    /// True when a quota or the filesystem is full.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, Error::Io { why, .. } if matches!(why.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::StorageFull))
+    }
+
     /// True when the mount lives but cannot reach its cluster, or has just lost its session.
     pub(crate) fn is_outage(&self) -> bool {
         let outage = [Errno::IO, Errno::ROFS, Errno::NOLCK].map(|errno| Some(errno.raw_os_error()));

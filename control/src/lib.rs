@@ -43,5 +43,5 @@ mod watch;
 
 pub use config::{AgentConfig, MasterConfig};
 pub use error::{Error, Result};
-pub use stop::Stop;
+pub use stop::{Interrupts, Stop};
 pub use users::{name_of as user_name, number_of as user_number};

@@ -5,10 +5,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 /// Longest time a wait goes without looking at the token when the kernel gave no event descriptor.
 const UNWATCHED_MAX: Duration = Duration::from_millis(200);
+
+/// SIGINT, SIGTERM and SIGHUP of a process that has one thread. A signal shows as soon as it was sent.
+#[derive(Debug)]
+pub struct Interrupts(pub(crate) SignalFd);
+
+impl Interrupts {
+    /// Keeps these signals from ending the process.
+    ///
+    /// # Errors
+    /// The process has too many open files.
+    pub fn catch() -> crate::Result<Interrupts> {
+        let set = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]);
+        let caught = set
+            .thread_block()
+            .and_then(|()| SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK));
+        caught.map(Interrupts).map_err(|e| crate::Error::Refused(format!("can't watch for signals: {e}")))
+    }
+
+    /// Whether one has arrived since the last call.
+    #[must_use]
+    pub fn take(&self) -> bool {
+        matches!(self.0.read_signal(), Ok(Some(_)))
+    }
+}
 
 /// A stop token: any clone may set it, all clones see it, and every wait of the master and the agent
 /// ends at once when it is set. It can't be taken back.

@@ -45,6 +45,12 @@ enum Verb {
         /// Only this cluster
         name: Option<String>,
     },
+    /// Boot a cluster's stopped members in their order, and wait until all have reported in
+    Start {
+        name: String,
+        #[command(flatten)]
+        patience: Patience,
+    },
     /// Change the number of a role's members, and update the lists of all members
     Scale {
         role: String,
@@ -76,6 +82,7 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
             }
             names.iter().map(|name| cluster::members(&client, name)).collect::<Result<Vec<_>, _>>()?.concat()
         }
+        Verb::Start { name, patience } => Cluster::open(&client, &name)?.start(patience.timeout)?,
         Verb::Scale { role, count, cluster, patience } => {
             let name = cluster.map_or_else(|| cluster::with_role(&client, &role), Ok)?;
             Cluster::open(&client, &name)?.scale(&role, count, patience.timeout)?

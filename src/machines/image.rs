@@ -11,7 +11,6 @@ use control::image::{self, Image, Import};
 
 use super::plain;
 use crate::admin::control_directory::ControlOptions;
-use crate::roles::signals::stop_on_signal;
 use crate::term::progress::Progress;
 use crate::term::show::{Table, bytes};
 
@@ -28,6 +27,7 @@ pub struct Options {
 enum Verb {
     /// Copy a raw or qcow2 disk into the repository
     Import {
+        /// The disk, or - for standard input
         file: PathBuf,
         /// Such as debian-ext4-12; without its version, a name means the newest
         #[arg(long)]
@@ -79,11 +79,11 @@ enum Verb {
 
 /// Shows the progress on standard error, and interrupts the work at SIGINT and SIGTERM.
 fn with_progress<T>(work: impl FnOnce(&mut image::Progress<'_>) -> control::Result<T>) -> Result<T> {
-    let (stop, is_terminal) = (stop_on_signal()?, std::io::stderr().is_terminal());
+    let (interrupts, is_terminal) = (control::Interrupts::catch()?, std::io::stderr().is_terminal());
     let every = Duration::from_millis(if is_terminal { 200 } else { 2000 });
     let (mut begun, mut shown, mut last) = (Instant::now(), Instant::now(), 0);
     let result = work(&mut |done, total| {
-        if done <= std::mem::replace(&mut last, done) {
+        if done < std::mem::replace(&mut last, done) {
             // The next file has begun.
             begun = Instant::now();
         }
@@ -96,7 +96,7 @@ fn with_progress<T>(work: impl FnOnce(&mut image::Progress<'_>) -> control::Resu
             };
             if is_terminal { eprint!("\r{line}\x1b[K") } else { eprintln!("{line}") }
         }
-        !stop.is_set()
+        !interrupts.take()
     });
     if is_terminal {
         eprint!("\r\x1b[K");
@@ -119,6 +119,7 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
     };
     match verb {
         Verb::Import { file, name, kernel, initrd, append, private } => {
+            let file = if file.as_os_str() == "-" { "/dev/stdin".into() } else { file };
             let import = Import { name, disk: file, kernel, initrd, append, private };
             summary(&with_progress(|progress| image::import(&root, &import, progress))?, "imported")?;
         }

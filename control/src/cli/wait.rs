@@ -5,8 +5,7 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::signalfd::SignalFd;
 
 use super::Failure;
 use crate::layout::{Layout, exists};
@@ -85,11 +84,7 @@ impl<'a> Start<'a> {
 
 /// Turns the signals that would end this process into events.
 pub(super) fn interrupts() -> Result<SignalFd, Failure> {
-    let set = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]);
-    let watched = set
-        .thread_block()
-        .and_then(|()| SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK));
-    watched.map_err(|e| Failure::new(format!("can't watch for signals: {e}")))
+    Ok(crate::stop::Interrupts::catch()?.0)
 }
 
 /// Tells of tasks that wait in error state for somebody to look into them, once each time one gets there.

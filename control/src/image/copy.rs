@@ -5,11 +5,13 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
 use super::Part;
 use crate::error::{At, Result, refuse};
 
 /// The bytes read at a time.
-const BUFFER_BYTES: u64 = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
 /// An aligned run of so many zeros becomes a hole.
 const BLOCK_BYTES: usize = 64 << 10;
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
@@ -25,19 +27,30 @@ pub(super) fn copy(
     progress: &mut Progress<'_>,
 ) -> Result<Part> {
     let total = from.metadata().at("stat", path)?.len();
-    let (mut hasher, mut buffer, mut size) =
-        (blake3::Hasher::new(), Vec::with_capacity(BUFFER_BYTES as usize), 0);
-    while from.take(BUFFER_BYTES).read_to_end(&mut buffer).at("read", path)? > 0 {
-        hasher.update(&buffer);
-        to.map_or(Ok(()), |to| write_sparse(to, &buffer, size)).at("write the copy of", path)?;
-        size += buffer.len() as u64;
-        buffer.clear();
-        if !progress(size, total) {
-            return refuse("interrupted".into());
+    let (mut hasher, mut buffer, mut size) = (blake3::Hasher::new(), vec![0; BUFFER_BYTES], 0);
+    let mut go_on = |size| if progress(size, total) { Ok(()) } else { refuse("interrupted".into()) };
+    let (mut filled, mut is_over) = (0, false);
+    while !is_over {
+        go_on(size + filled as u64)?;
+        let Some(length) = read_soon(from, &mut buffer[filled..]).at("read", path)? else { continue };
+        (filled, is_over) = (filled + length, length == 0);
+        if is_over || filled == BUFFER_BYTES {
+            let bytes = &buffer[..std::mem::take(&mut filled)];
+            hasher.update(bytes);
+            to.map_or(Ok(()), |to| write_sparse(to, bytes, size)).at("write the copy of", path)?;
+            size += bytes.len() as u64;
         }
     }
     to.map_or(Ok(()), |to| to.set_len(size).and_then(|()| to.sync_all())).at("write the copy of", path)?;
-    Ok(Part { size, blake3: hasher.finalize().to_string() })
+    // Ctrl-C also ends the writer of a pipe, which looks like the end of the file.
+    go_on(size).map(|()| Part { size, blake3: hasher.finalize().to_string() })
+}
+
+/// `None` if a pipe has had nothing to read for a moment.
+fn read_soon(from: &mut File, buffer: &mut [u8]) -> std::io::Result<Option<usize>> {
+    let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+    let ready = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&*from, PollFlags::IN)], Some(&moment)))?;
+    (ready > 0).then(|| from.read(buffer)).transpose()
 }
 
 /// Writes each run of blocks that are not all zeros.

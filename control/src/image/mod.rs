@@ -119,36 +119,41 @@ impl Image {
 
     /// The image of this name, or else the newest version of it.
     ///
-    /// Any user can publish a higher version, so only the caller's and the administrator's versions count.
+    /// Any user can take any free name, so the caller's and the administrator's images come first.
     ///
     /// # Errors
     /// There is none, or it is private or damaged.
     pub fn find(root: &Path, name: &str) -> Result<Image> {
         check_name(name)?;
         let layout = Layout::new(root);
-        if let Some(image) = Image::open(&layout, name)? {
-            return Ok(image);
-        }
         let (me, administrator) = (rustix::process::geteuid().as_raw(), layout.administrator()?);
-        let names = disk::optional(disk::names(&layout.images()))?.unwrap_or_default();
-        let mut versions: Vec<_> =
-            names.iter().filter_map(|full| Some((version_of(full, name)?, full))).collect();
+        let is_trusted = |full: &&str| {
+            let dir = UserDir::open(&layout.images().join(full));
+            dir.is_ok_and(|dir| dir.uid == me || (dir.uid == administrator && dir.mode & 0o001 != 0))
+        };
+        let names = if is_trusted(&name) { None } else { disk::optional(disk::names(&layout.images()))? };
+        let mut versions: Vec<_> = names
+            .iter()
+            .flatten()
+            .filter_map(|full| Some((version_of(full, name)?, full.as_str())))
+            .collect();
         versions.sort();
-        for (_, full) in versions.iter().rev() {
-            let is_trusted =
-                |dir: UserDir| dir.uid == me || (dir.uid == administrator && dir.mode & 0o001 != 0);
-            if UserDir::open(&layout.images().join(full)).is_ok_and(is_trusted)
-                && let Some(image) = Image::open(&layout, full)?
-            {
-                return Ok(image);
-            }
-        }
-        match versions.last() {
-            Some((_, full)) => {
+        let chosen = versions.iter().rev().map(|(_, full)| *full).find(is_trusted).unwrap_or(name);
+        match (Image::open(&layout, chosen)?, versions.last()) {
+            (Some(image), _) => Ok(image),
+            (None, Some((_, full))) => {
                 refuse(format!("{full} is another user's image: give its full name to use it"))
             }
-            None => refuse(format!("there is no image {name}; `brickyard image list` shows the images")),
+            (None, None) => {
+                refuse(format!("there is no image {name}; `brickyard image list` shows the images"))
+            }
         }
+    }
+
+    /// Tells it from a later image of the same name: its owner, and a checksum of its files' checksums.
+    pub(crate) fn identity(&self) -> String {
+        let checksums: String = self.parts().map(|(_, part)| part.blake3.as_str()).collect();
+        format!("{}:{:.16}", self.dir.uid, blake3::hash(checksums.as_bytes()).to_hex().as_str())
     }
 
     fn parts(&self) -> impl Iterator<Item = (&'static str, &Part)> {

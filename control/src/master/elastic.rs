@@ -146,9 +146,7 @@ impl Master {
         let up = self.nodes.of(elastic, Phase::Up);
         let mut spare = up.len().saturating_sub(elastic.min as usize);
         for node in up.iter().rev() {
-            let hosts_vm =
-                self.vms.tenants.iter().flat_map(|vm| &vm.allocation.shares).any(|s| s.host == *node);
-            if self.runs_on(node) > 0 || hosts_vm {
+            if self.runs_on(node) > 0 {
                 self.nodes.since.remove(node);
                 continue;
             }

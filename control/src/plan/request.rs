@@ -132,7 +132,9 @@ impl Request {
         if self.soft.contains_key(IMAGE)
             || (self.image().is_some() && (self.interactive || self.checkpoint.is_some()))
         {
-            return Some("-l image is for batch jobs, and does not go with -soft or -ckpt".into());
+            return Some(
+                "-l image is a hard request of qsub: it does not go with qrsh, -soft or -ckpt".into(),
+            );
         }
         let texts = self.hard.values().chain(self.soft.values()).filter_map(|value| match value {
             Value::Text(text) => Some(text),

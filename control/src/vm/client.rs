@@ -217,7 +217,9 @@ impl Client {
         for name in names {
             let aside = vms.join(format!("{UNFINISHED}{}", disk::unique()));
             disk::optional(disk.rename(&vms.join(name), &aside))?;
-            disk.remove_tree(&aside)?;
+            if let Err(error) = disk.remove_tree(&aside) {
+                tracing::debug!(%error, "the master removes the rest");
+            }
         }
         self.wait_for_each(names, |_, vm| Ok(vm.is_none()))
     }
@@ -227,6 +229,9 @@ impl Client {
     /// # Errors
     /// One is refused, finds no host, or fails.
     pub fn start(&self, names: &[String], is_patient: bool) -> Result<()> {
+        self.wait_for_each(names, |_, vm| {
+            Ok(vm.is_none_or(|vm| vm.goal == Goal::Running || vm.run.is_none()))
+        })?;
         self.ask(names, &Action::Start)?;
         let (begun, mut homeless) = (Instant::now(), Vec::new());
         let started = self.wait_for_each(names, |name, vm| match vm {
@@ -266,7 +271,14 @@ impl Client {
     /// # Errors
     /// One is another user's.
     pub fn delete(&self, names: &[String]) -> Result<()> {
-        self.ask(names, &Action::Delete)?;
+        match self.ask(names, &Action::Delete) {
+            // A request takes space, and deleting is how a user gets some.
+            Err(error) if error.is_full() => {
+                names.iter().try_for_each(|name| self.directory(name).map(drop))?;
+                return self.discard(names);
+            }
+            other => other?,
+        }
         self.wait_for_each(names, |_, vm| Ok(vm.is_none_or(|vm| vm.goal != Goal::Deleted)))
     }
 

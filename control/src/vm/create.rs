@@ -96,9 +96,11 @@ impl Blueprint {
         check_label("VM", name)?;
         let image =
             template.image.as_deref().ok_or_else(|| Error::Refused(format!("{name} needs an image")))?;
-        let Image { name: image, description, .. } = Image::find(client.layout().root(), image)?;
+        let found = Image::find(client.layout().root(), image)?;
+        let (image_identity, Image { name: image, description, .. }) = (found.identity(), found);
         let networks = match &template.networks {
-            Some(names) => names.iter().filter(|name| *name != networks::NONE).cloned().collect(),
+            Some(names) if *names == [networks::NONE] => Vec::new(),
+            Some(names) => names.clone(),
             None if client.has_networks()? => vec![networks::DEFAULT.into()],
             None => Vec::new(),
         };
@@ -111,6 +113,7 @@ impl Blueprint {
         let spec = Spec {
             version: spec::VERSION,
             image,
+            image_identity,
             format: description.format,
             append: description.append,
             hostname: name.to_owned(),
@@ -148,7 +151,7 @@ impl Blueprint {
 
     /// Makes the VM's directory.
     pub(super) fn build(&self, layout: &Layout) -> Result<()> {
-        let (image, staging) = (Image::find(layout.root(), &self.spec.image)?, Staging::new(&layout.vms())?);
+        let (image, staging) = (self.spec.find_image(layout.root())?, Staging::new(&layout.vms())?);
         for name in image.files() {
             let mut file = staging.create(name, 0o600)?;
             image.clone_file(name, &mut file)?;

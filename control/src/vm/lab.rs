@@ -14,7 +14,7 @@ use crate::config::check_label;
 use crate::config::networks;
 use crate::config::settings::InForce;
 use crate::error::{At, Result, refuse};
-use crate::image::{DISK, Image};
+use crate::image::DISK;
 use crate::store::disk::Disk;
 
 /// What one student needs to log in.
@@ -93,10 +93,7 @@ pub fn reset(client: &Client, lab: &str, only: &[String]) -> Result<Vec<String>>
     let (disk, fresh, vms) = (Disk::default(), format!("{DISK}.new"), client.layout().vms());
     for name in &names {
         let (spec, path) = (Spec::read(&client.directory(name)?)?, vms.join(name).join(&fresh));
-        let image = Image::find(client.layout().root(), &spec.image)?;
-        if (&image.name, image.description.format) != (&spec.image, spec.format) {
-            return refuse(format!("the image {} has been replaced by another", spec.image));
-        }
+        let image = spec.find_image(client.layout().root())?;
         disk.remove(&path)?;
         let mut file =
             File::options().write(true).create_new(true).mode(0o600).open(&path).at("create", &path)?;

@@ -23,6 +23,8 @@ pub(super) const STREAMS: &str = "streams";
 pub(super) const LOGS: [&str; 2] = ["console.log.1", "console.log"];
 /// The exit code if a command's own is unknown, as with ssh.
 pub(super) const LOST: u8 = 255;
+/// A VM's runner takes up a stream at once, also while the guest boots.
+const HOST_WITHIN: Duration = Duration::from_secs(20);
 /// Ctrl-], which ends a console session.
 const ESCAPE: u8 = 0x1d;
 
@@ -57,8 +59,8 @@ impl Client {
         })?;
         let is_same_run = |vm: &Vm| vm.run.as_ref().is_some_and(|now| now.number == run);
         users::become_uid(dir.uid)?;
-        let (stream, sender) =
-            Stream::create(&dir.path().join(STREAMS), &disk::unique(), Start { words, ..Start::default() })?;
+        let (streams, own, made) = (dir.path().join(STREAMS), disk::unique(), Instant::now());
+        let (stream, sender) = Stream::create(&streams, &own, Start { words, ..Start::default() })?;
         let (mut receiver, mut sender, mut checked) = (stream.receiver(), Some(sender), Instant::now());
         let (detached, mut raw) = (Stop::new(), None);
         let mut talk = || loop {
@@ -80,6 +82,13 @@ impl Client {
                     ));
                 }
                 Received::Nothing if checked.elapsed() < POLL => {}
+                Received::Nothing
+                    if sender.is_some()
+                        && made.elapsed() > HOST_WITHIN
+                        && !Stream::is_accepted(&streams, &own)? =>
+                {
+                    return refuse(format!("the host of the VM {name} does not answer"));
+                }
                 Received::Nothing if self.machines()?.vms.get(name).is_some_and(is_same_run) => {
                     checked = Instant::now()
                 }

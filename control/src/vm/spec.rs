@@ -12,7 +12,7 @@ use crate::config::settings::Settings;
 use crate::config::size::Size;
 use crate::config::{ENTRIES_MAX, ENTRY_MAX, file};
 use crate::error::{Error, Result, refuse};
-use crate::image::Format;
+use crate::image::{Format, Image};
 use crate::plan::Request;
 use crate::store::user_dir::UserDir;
 
@@ -78,9 +78,12 @@ impl Template {
         Ok(template.beside(path))
     }
 
-    /// Makes its paths relative to the file that it is from.
+    /// Makes its paths relative to the file that it is from, or with `~` to the home directory.
     pub(super) fn beside(self, file: &Path) -> Template {
-        let resolve = |path: PathBuf| file.with_file_name("").join(path);
+        let resolve = |path: PathBuf| match (path.strip_prefix("~"), std::env::var_os("HOME")) {
+            (Ok(rest), Some(home)) => Path::new(&home).join(rest),
+            _ => file.with_file_name("").join(path),
+        };
         let ssh_keys = self.ssh_keys.map(|paths| paths.into_iter().map(resolve).collect());
         Template { user_data: self.user_data.map(resolve), ssh_keys, ..self }
     }
@@ -114,6 +117,9 @@ impl Template {
 pub(crate) struct Spec {
     pub version: u32,
     pub image: String,
+    /// See [`Image::identity`].
+    #[serde(default)]
+    pub image_identity: String,
     pub format: Format,
     pub append: Option<String>,
     /// The guest's host name.
@@ -141,11 +147,20 @@ impl Spec {
         spec.check().map(|()| spec)
     }
 
+    /// The very image that the VM was first made from.
+    pub fn find_image(&self, root: &Path) -> Result<Image> {
+        match Image::find(root, &self.image)? {
+            image if image.identity() == self.image_identity => Ok(image),
+            _ => refuse(format!("the image {} has been replaced by another", self.image)),
+        }
+    }
+
     /// Checks the values that do not depend on the settings.
     pub fn check(&self) -> Result<()> {
         check_label("guest", &self.hostname)?;
         let optional = [&self.append, &self.host, &self.lab, &self.cluster].into_iter().flatten();
-        let mut texts = optional.chain([&self.image]).chain(&self.networks).chain(&self.requires);
+        let mut texts =
+            optional.chain([&self.image, &self.image_identity]).chain(&self.networks).chain(&self.requires);
         let faults = [
             (!(1..=CPUS_MAX).contains(&self.cpus), format!("a VM may have 1 to {CPUS_MAX} processors")),
             (self.memory < MEMORY_MIN, format!("a VM needs at least {MEMORY_MIN} of memory")),

@@ -11,6 +11,7 @@ use super::seed::PUBLIC_HOST_KEY;
 use super::state::{Goal, Phase, Vm};
 use super::{Client, Size};
 use crate::error::Result;
+use crate::master::admin;
 use crate::store::user_dir::UserDir;
 use crate::store::{disk, recover};
 use crate::users;
@@ -29,7 +30,7 @@ pub enum Condition {
     Paused,
     /// It runs, and is being copied to another host.
     Migrating,
-    /// Its host's agent is silent.
+    /// Its host's agent is silent, or no master is active.
     Unknown,
     /// It is powering off or being deleted.
     Stopping,
@@ -147,7 +148,10 @@ impl Client {
     /// # Errors
     /// The records cannot be read.
     pub fn list(&self) -> Result<Vec<Status>> {
-        let (machines, down) = (self.machines()?, recover::view(self.layout())?.queue.down);
+        let (machines, mut down) = (self.machines()?, recover::view(self.layout())?.queue.down);
+        if admin::status(self.layout().root())?.active.is_none() {
+            down.extend(machines.vms.values().flat_map(Vm::runs).map(|run| run.host.clone()));
+        }
         let mut all: Vec<_> = machines.vms.iter().map(|(name, vm)| Status::of(name, vm, &down)).collect();
         for name in disk::optional(disk::names(&self.layout().vms()))?.unwrap_or_default() {
             // Its maker was interrupted before it had asked the master.

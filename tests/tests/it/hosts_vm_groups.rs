@@ -29,6 +29,7 @@ fn a_head_and_two_workers_reach_each_other_by_name() -> Result<()> {
         let known = node.patiently(&format!("brickyard vm exec batch-{vm} '{check}'"))?;
         ensure!(known.lines().any(|line| line.starts_with("worker-2,") && line.contains(&key)), "{known}");
     }
+    node.patiently("brickyard vm stop --force batch-worker-1; brickyard cluster start batch")?;
     let spoofed =
         "ip address add 10.200.0.99/16 dev eth0; ping -c 2 -W 2 -I 10.200.0.99 head || echo dropped";
     ensure!(node.patiently(&format!("brickyard vm exec batch-worker-1 '{spoofed}'"))?.ends_with("dropped"));

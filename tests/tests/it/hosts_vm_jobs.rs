@@ -12,15 +12,20 @@ fn a_job_in_a_vm_gets_its_input_and_qdel_leaves_nothing() -> Result<()> {
     let fleet = Fleet::for_vms(1, "", SMALL)?;
     let node = &fleet.nodes[0];
     let script = "#!/bin/sh\nread line; echo \"$line, $1, $WORD, $(hostname)\"; echo complaint >&2\n\
-                  mkdir results; sort data/numbers >results/sorted; sha256sum <data/noise >results/sum; exit 7\n";
+                  mkdir results; sort data/numbers >results/sorted; sha256sum <data/noise >results/sum\n\
+                  chmod 555 results; rm in; mkdir in; echo x >in/x; dd if=/dev/zero of=/tmp/fill bs=1M 2>/dev/null; exit 7\n";
     node.write(&format!("{WORK}/job.sh"), script)?;
     let qsub = format!("brickyard qsub -cwd -l image={SMALL},h_vmem=128M");
     let input =
         "mkdir data; printf '2\\n1\\n' >data/numbers; head -c 3M /dev/urandom >data/noise; echo typed >in";
     let submit = format!("{input}; {qsub} -sync y -i in -v \"WORD=it's\" ../job.sh 'a b' >&2 || echo $?");
     ensure!(node.patiently(&as_user("nobody", &submit))? == "7");
-    let results = node.sh("cd nobody; sha256sum <data/noise | cmp - results/sum; cat job.sh.[oe]1 results/sorted; stat -c %U results")?;
-    ensure!(results == "complaint\ntyped, a b, it's, job-1-1\n1\n2\nnobody", "{results}");
+    let results = node.sh("cd nobody; sha256sum <data/noise | cmp - results/sum; cat job.sh.[oe]1 results/sorted; cat in/x; stat -c %U.%a results")?;
+    ensure!(
+        results.starts_with("complaint\nbrickyard: the guest's disk is full")
+            && results.ends_with("typed, a b, it's, job-1-1\n1\n2\nx\nnobody.555"),
+        "{results}"
+    );
 
     node.sh(&format!("mkdir empty; cd empty; {qsub} -o ../out -b y 'echo begun; sleep 1000'"))?;
     node.patiently("until grep -qs begun out; do sleep 0.2; done")?;

@@ -112,7 +112,16 @@ fn users_are_kept_apart() -> Result<()> {
             ("brickyard vm run debian --name x", "another user's image"),
         ],
     )?;
-    node.sh("brickyard vm delete his hers roots")?;
+    // Nor may a user's image take the place of the administrator's, or of one that a lab was made from.
+    node.sh("truncate -s 1M d; brickyard image import d --name course-1; brickyard lab create --image course --count 1 --memory 64M")?;
+    node.sh(&as_other("brickyard image import d --name course"))?;
+    ensure!(node.sh("brickyard image show course")?.starts_with("image:    course-1"));
+    node.sh(&format!(
+        "brickyard image delete course-1; {}",
+        as_other("brickyard image import d --name course-1")
+    ))?;
+    ensure_refused(node, &[("brickyard lab reset", "has been replaced")])?;
+    node.sh("brickyard vm delete his hers roots lab-01")?;
     node.until_nothing_is_left()?;
     single.finish()
 }
@@ -156,6 +165,14 @@ fn a_bad_or_interrupted_import_leaves_nothing() -> Result<()> {
             "no progress was shown"
         );
     }
+    // Ctrl-C ends the writer of a pipe too, so the import also sees the end of its input.
+    for after_signal in ["wait $!", "exec 3>&-; wait $!"] {
+        let script = format!(
+            "rm -f pipe; mkfifo pipe; brickyard image import - --name stalled <pipe & \
+             exec 3>pipe; head -c 8M /dev/zero >&3; kill $!; {after_signal}"
+        );
+        ensure_refused(node, &[(&script, "interrupted")])?;
+    }
     node.until_nothing_is_left()?;
     ensure!(node.sh(&format!("brickyard image delete whole >&2; ls -A {ROOT}/images"))?.is_empty());
     single.finish()
@@ -188,6 +205,22 @@ fn a_vm_that_cannot_run_leaves_nothing() -> Result<()> {
     node.sh("mount --bind /dev/null $(command -v qemu-system-x86_64)")?;
     node.until(&format!("cat {ROOT}/status/single"), "\"has_qemu\":false")?;
     ensure_refused(node, &[(&run(""), "QEMU is not installed")])?;
+    node.until_nothing_is_left()?;
+    single.finish()
+}
+
+#[test]
+fn a_user_over_quota_can_delete_a_vm() -> Result<()> {
+    let single = Single::start()?;
+    let node = &single.node;
+    node.import(BLANK)?;
+    node.sh(&as_user(
+        "nobody",
+        &format!("{RUN_BLANK} --name x; head -c 4M /dev/urandom >ballast; sync ballast"),
+    ))?;
+    node.sh("brickyard quota set /mnt/brickyard --user nobody --size 1M")?;
+    node.until(&as_user("nobody", "(echo >probe) 2>&1"), "quota exceeded")?;
+    node.sh(&as_user("nobody", "brickyard vm delete x"))?;
     node.until_nothing_is_left()?;
     single.finish()
 }

@@ -97,7 +97,7 @@ impl Master {
     fn migrate(&mut self, name: &str, to: Option<&str>) -> Result<(), String> {
         let running = self.vms.state.vms.get(name).filter(|vm| vm.goal == Goal::Running);
         let running = running.filter(|vm| vm.run.as_ref().is_some_and(|run| run.phase == Phase::Running));
-        let mut vm = running.ok_or("it is not running")?.clone();
+        let mut vm = running.ok_or("only a VM in the state running can migrate")?.clone();
         if vm.incoming.is_some() {
             return Err("it is migrating already".into());
         }

@@ -8,6 +8,7 @@ use super::need::{Need, Obstacle};
 use super::place::{self, Bounds, least_per_host, room};
 use super::quota::Quota;
 use super::{Pass, World};
+use crate::config::elastic::Elastic;
 use crate::config::queues::AllocationRule;
 use crate::plan::{Job, NewJob};
 
@@ -57,6 +58,9 @@ pub(crate) fn explain(world: World<'_>, job: &Job, show_time: fn(i64) -> String)
         ));
     }
     pass.reserve(job, &need);
+    let is_for_job = |elastic: &Elastic| {
+        need.choices.iter().any(|choice| world.settings.queues[choice.queue].name == elastic.queue)
+    };
     match pass.reservations.last().filter(|reservation| reservation.job == job.new.id).map(|own| own.start_ms)
     {
         Some(NEVER) => {
@@ -64,6 +68,12 @@ pub(crate) fn explain(world: World<'_>, job: &Job, show_time: fn(i64) -> String)
         }
         Some(start_ms) => reasons.push(format!("resources are reserved for it from {}", show_time(start_ms))),
         None if verify(world, &job.new, Assume::Idle).is_empty() => {}
+        None if world.settings.machines.elastic.iter().any(is_for_job) => {
+            reasons.push(
+                "it needs a new node of an elastic queue; the master's log shows the provider's errors"
+                    .into(),
+            );
+        }
         None => reasons.push("it would not fit into the cluster even if nothing else ran".into()),
     }
     reasons

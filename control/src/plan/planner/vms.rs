@@ -58,6 +58,8 @@ pub(crate) fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation
             let site = cluster.site_of(instance);
             let fits = if vm.leaving == Some(site.name) {
                 Err(Obstacle::Plain("the VM is there already"))
+            } else if world.settings.machines.elastic_of(site.name).is_some() {
+                Err(Obstacle::Plain("elastic nodes take no VMs"))
             } else if site.config.is_some_and(|host| host.workstation)
                 || !cluster.instances[instance].above.is_empty()
             {
@@ -127,6 +129,14 @@ mod tests {
                 "no host fits (all.q@c: QEMU is not installed there; all.q@a, all.q@b: all its slots are in use)"
             );
         }
+    }
+
+    #[test]
+    fn an_elastic_node_takes_no_vm() {
+        let config = "[[elastic]]\nqueue = 'all.q'\nname = 'c'\nmax = 1\nstart = 'true'\nstop = 'true'";
+        let mut bench = Bench::with_hosts(&[("machines.toml", config)], &[("c-1", 4)]);
+        bench.hosts.values_mut().for_each(|host| host.has_qemu = true);
+        assert!(add(&mut bench, Policy::Spread).unwrap_err().contains("elastic nodes take no VMs"));
     }
 
     #[test]

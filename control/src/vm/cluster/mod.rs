@@ -20,7 +20,9 @@ use super::spec::Template;
 use super::{Client, Condition, Status};
 use crate::config::check_label;
 use crate::config::file;
+use crate::config::settings::InForce;
 use crate::error::{At, Error, Result, refuse};
+use crate::layout::exists;
 use crate::store::disk::{self, Disk};
 use crate::store::staging::Staging;
 use crate::store::user_dir::UserDir;
@@ -42,7 +44,13 @@ struct ClusterFile {
 #[derive(Debug, Serialize, Deserialize)]
 struct Roles {
     version: u32,
-    roles: BTreeMap<String, Blueprint>,
+    roles: BTreeMap<String, Role>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Role {
+    order: u32,
+    member: Blueprint,
 }
 
 /// A cluster of the caller's, locked against other commands.
@@ -50,7 +58,7 @@ struct Roles {
 pub struct Cluster<'a> {
     client: &'a Client,
     name: String,
-    roles: BTreeMap<String, Blueprint>,
+    roles: BTreeMap<String, Role>,
     _lock: File,
 }
 
@@ -102,20 +110,30 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     let name = name.or(given.name.as_deref()).unwrap_or(&stem).to_owned();
     check_label("cluster", &name)?;
-    let (mut roles, mut stages) = (BTreeMap::new(), BTreeMap::<u32, Vec<Blueprint>>::new());
+    if exists(&client.layout().clusters().join(&name))? {
+        return refuse(format!(
+            "the cluster {name} exists already; `brickyard cluster start {name}` boots its stopped members"
+        ));
+    }
+    let (config, mut roles, mut all) =
+        (InForce::load(client.layout())?.settings.machines, BTreeMap::new(), Vec::new());
     for (role, template) in given.role {
         let within = |error: Error| file::refuse(path, None, &format!("role {role}: {error}"));
         let mut first = Blueprint::new(client, &role, &template.clone().beside(path)).map_err(within)?;
-        if first.spec.networks.is_empty() {
-            return Err(within(Error::Refused("a member needs a network".into())));
+        if first
+            .spec
+            .networks
+            .first()
+            .is_none_or(|name| config.network(name).is_some_and(|network| network.isolated))
+        {
+            return Err(within(Error::Refused(
+                "a member's first card needs a network that is not isolated".into(),
+            )));
         }
         first.spec.cluster = Some(name.clone());
         let numbers = 1..=check_count(template.count.unwrap_or(1)).map_err(within)?;
-        stages
-            .entry(template.order.unwrap_or(0))
-            .or_default()
-            .extend(numbers.map(|n| member(&name, &first, n)));
-        roles.insert(role, first);
+        all.extend(numbers.map(|number| member(&name, &first, number)));
+        roles.insert(role, Role { order: template.order.unwrap_or(0), member: first });
     }
     if roles.is_empty() {
         return Err(file::refuse(path, None, "it has no [role.NAME]"));
@@ -124,7 +142,7 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
     staging.write(ROLES, file::to_toml(&Roles { version: VERSION, roles })?.as_bytes(), 0o600)?;
     staging.publish("cluster", &name, 0o700)?;
     let cluster = Cluster::open(client, &name).or_else(|error| remove(client, &name).and(Err(error)))?;
-    match cluster.add(&stages.into_values().collect::<Vec<_>>(), deadline) {
+    match cluster.add(&all, deadline) {
         Ok(reported) => reported.and_then(|()| members(client, &name)),
         Err(error) => remove(client, &name).and(Err(error)),
     }
@@ -158,31 +176,56 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Makes VMs and boots them stage by stage. The outer error leaves none of them, and the inner one all.
-    fn add(&self, stages: &[Vec<Blueprint>], deadline: Instant) -> Result<Result<()>> {
+    /// Makes VMs and boots them. The outer error leaves none of them, and the inner one all.
+    fn add(&self, new: &[Blueprint], deadline: Instant) -> Result<Result<()>> {
         let mut reported = Ok(());
-        self.client.create(&stages.concat(), |all| {
-            self.client.ask(all, &Action::Define)?;
-            let script = members::script(&members(self.client, &self.name)?);
-            self.give(all, &script)?;
-            for stage in stages {
-                let names: Vec<_> = stage.iter().map(|vm| vm.name.clone()).collect();
-                self.client.start(&names, false)?;
-                reported = self.wait_for(&names, &script, deadline);
-                if reported.is_err() {
-                    break;
-                }
-            }
-            Ok(())
+        self.client.create(new, |names| {
+            self.client.ask(names, &Action::Define)?;
+            self.boot(names, deadline).map(|outcome| reported = outcome)
         })?;
         Ok(reported)
     }
 
+    /// Starts members in the order of their roles. The outer error is about a start, and the inner one about a report.
+    fn boot(&self, names: &[String], deadline: Instant) -> Result<Result<()>> {
+        let (all, mut stages) = (members(self.client, &self.name)?, BTreeMap::<_, Vec<String>>::new());
+        let script = members::script(&all);
+        self.give(names, &script)?;
+        for vm in all.into_iter().filter(|vm| names.contains(&vm.name)) {
+            stages
+                .entry(self.roles.get(role_of(&vm.hostname).0).map(|role| role.order))
+                .or_default()
+                .push(vm.name);
+        }
+        for stage in stages.values() {
+            self.client.start(stage, false)?;
+            if let silent @ Err(_) = self.wait_for(stage, &script, deadline) {
+                return Ok(silent);
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Boots the members that are stopped, and waits until all have reported in.
+    ///
+    /// # Errors
+    /// A member cannot be started or does not report in.
+    pub fn start(&self, patience: Duration) -> Result<Vec<Status>> {
+        let names: Vec<_> = members(self.client, &self.name)?.into_iter().map(|vm| vm.name).collect();
+        self.boot(&names, Instant::now() + patience)??;
+        members(self.client, &self.name)
+    }
+
+    /// Gives VMs a list of members. One in which this list has failed tries it again.
     fn give(&self, names: &[String], script: &str) -> Result<()> {
-        let give = |name: &String| {
-            Disk::default().publish(&self.client.directory(name)?.path(), MEMBERS, script.as_bytes(), 0o600)
-        };
-        names.iter().try_for_each(give)
+        for name in names {
+            let (disk, dir) = (Disk::default(), self.client.directory(name)?);
+            disk.publish(&dir.path(), MEMBERS, script.as_bytes(), 0o600)?;
+            if members::outcome(&dir, script)?.is_some_and(|outcome| outcome.failure.is_some()) {
+                disk.remove(&dir.path().join(members::OUTCOME))?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until the VMs have applied a list of members.
@@ -225,7 +268,7 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// There is no such role, a VM cannot be started, or a member does not report in.
     pub fn scale(&self, role: &str, count: u32, patience: Duration) -> Result<Vec<Status>> {
-        let Some(first) = self.roles.get(role) else {
+        let Some(Role { member: first, .. }) = self.roles.get(role) else {
             return refuse(format!("the cluster {} has no role {role}", self.name));
         };
         check_count(count.max(1))?;
@@ -236,7 +279,7 @@ impl<'a> Cluster<'a> {
             .filter(|vm| !present.contains(&vm.name))
             .collect();
         if !new.is_empty() {
-            self.add(&[new], deadline)??;
+            self.add(&new, deadline)??;
         }
         let is_surplus =
             |vm: &Status| matches!(role_of(&vm.hostname), (own, number) if own == role && number > count);

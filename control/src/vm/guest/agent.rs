@@ -138,7 +138,13 @@ impl Agent {
         while Instant::now() < deadline {
             std::thread::sleep(pause);
             pause = (pause * 2).min(Duration::from_millis(100));
-            let status = self.call("guest-exec-status", json!({ "pid": started["pid"] }), deadline)?;
+            // An agent that has been started again does not know the process.
+            let status = self.call("guest-exec-status", json!({ "pid": started["pid"] }), deadline).map_err(
+                |error| match error.kind() {
+                    ErrorKind::Other => io::Error::other("the guest or its agent has restarted"),
+                    _ => error,
+                },
+            )?;
             if status["exited"] == true {
                 let output = BASE64_STANDARD.decode(status["out-data"].as_str().unwrap_or_default());
                 return Ok((status["exitcode"] == 0, output.map_err(io::Error::other)?));

@@ -1,7 +1,8 @@
 //! Commands inside a guest.
 //!
 //! A command runs in the background and writes to files in the guest's `/tmp`, which the host polls. So output arrives
-//! while the command runs, and several commands can share the guest's agent.
+//! while the command runs, and several commands can share the guest's agent. The script and its exit status lie in the
+//! guest's memory, so a command also works while the guest's disk is full.
 
 mod agent;
 
@@ -22,6 +23,9 @@ use agent::Agent;
 const UPLOAD_BYTES: usize = 32 << 10;
 /// The bytes of each output in one answer.
 const DOWNLOAD_BYTES: usize = 256 << 10;
+/// Changes to a directory in the guest's memory.
+const ENTER_MEMORY: &str = "{ cd /dev/shm || cd /dev; } 2>/dev/null";
+const DISK_FULL: &str = "brickyard: the guest's disk is full, so output may be missing\n";
 /// The longest pause between two polls of a quiet command.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -33,6 +37,7 @@ pub(super) struct Guest(Mutex<Agent>);
 struct Progress {
     is_alive: bool,
     status: Option<i32>,
+    is_disk_full: bool,
     outputs: [Vec<u8>; 2],
 }
 
@@ -41,7 +46,8 @@ impl Progress {
         let parts: Vec<String> = answer.split(',').map(|part| part.split_whitespace().collect()).collect();
         let [alive, status, output, errors] = &parts[..] else { return None };
         let outputs = [BASE64_STANDARD.decode(output).ok()?, BASE64_STANDARD.decode(errors).ok()?];
-        Some(Progress { is_alive: alive == "0", status: status.parse().ok(), outputs })
+        let (is_disk_full, status) = (status.ends_with('!'), status.trim_end_matches('!').parse().ok());
+        Some(Progress { is_alive: alive == "0", status, is_disk_full, outputs })
     }
 }
 
@@ -79,41 +85,46 @@ impl Guest {
     ///
     /// `take` gets each piece of output, and `None` after each poll. If it fails, the script gets `SIGTERM`.
     pub fn run(&self, script: &str, mut take: impl FnMut(Option<Frame>) -> Result<()>) -> Result<i32> {
-        let dir = format!("/tmp/brickyard.{}", disk::unique());
-        let mut steps = vec![format!("mkdir -m 700 {dir} && cd {dir} && : >script && : >1 && : >2")];
+        let name = format!("brickyard.{}", disk::unique());
+        let mut steps = vec![format!("{ENTER_MEMORY} && mkdir -m 700 {name} && cd {name} && : >script")];
         for chunk in script.as_bytes().chunks(UPLOAD_BYTES) {
             if steps.len() > 1 {
-                self.shell(&std::mem::replace(&mut steps, vec![format!("cd {dir}")]).join(" && "))?;
+                let next = vec![format!("{ENTER_MEMORY} && cd {name}")];
+                self.shell(&std::mem::replace(&mut steps, next).join(" && "))?;
             }
             steps.push(format!("echo {} | base64 -d >>script", BASE64_STANDARD.encode(chunk)));
         }
-        let supervise = format!("cd /; sh {dir}/script >{dir}/1 2>{dir}/2; echo $? >{dir}/status");
+        // Other users of the guest can neither read the files nor put links in their place.
+        steps.push(format!(
+            "(umask 077; set -C; : >/tmp/{name}.1 && : >/tmp/{name}.2 && : >/tmp/{name}.probe)"
+        ));
+        let supervise = format!(
+            "own=$PWD; cd /; sh $own/script >/tmp/{name}.1 2>/tmp/{name}.2; status=$?; \
+             echo >/tmp/{name}.probe || status=$status!; echo $status >$own/status"
+        );
         steps.push(format!("{{ setsid sh -c '{supervise}' >/dev/null 2>&1 & echo $! >pid; }}"));
         self.shell(&steps.join(" && "))?;
-        let status = self.follow(&dir, &mut take);
-        let end = if status.is_ok() { String::new() } else { format!("kill -TERM -$(cat {dir}/pid); ") };
-        if let Err(error) = self.shell(&format!("{end}rm -rf {dir}")) {
+        let status = self.follow(&name, &mut take);
+        let end = if status.is_ok() { String::new() } else { format!("kill -TERM -$(cat {name}/pid); ") };
+        if let Err(error) = self.shell(&format!("{ENTER_MEMORY}; {end}rm -rf {name} /tmp/{name}.*")) {
             tracing::debug!(%error, "the command's files stay in the guest");
         }
         status
     }
 
-    fn follow(&self, dir: &str, take: &mut impl FnMut(Option<Frame>) -> Result<()>) -> Result<i32> {
+    fn follow(&self, name: &str, take: &mut impl FnMut(Option<Frame>) -> Result<()>) -> Result<i32> {
         let (mut offsets, mut pause) = ([0, 0], Duration::from_millis(20));
         loop {
-            let read = |fd: usize| {
-                format!(
-                    "[ ! -s {fd} ] || tail -c +{} {fd} | head -c {DOWNLOAD_BYTES} | base64",
-                    offsets[fd - 1] + 1
-                )
-            };
-            let state = "read pid <pid; kill -0 $pid; echo $?,; read status <status; echo $status,";
-            let answer = self.shell(&format!(
-                "cd {dir} && {{ {state}; {}; echo ,; {}; }} 2>/dev/null",
-                read(1),
-                read(2)
-            ))?;
-            let Some(Progress { is_alive, status, outputs }) = Progress::parse(&answer) else {
+            let [output, errors] = [1, 2].map(|fd| {
+                let (file, first) = (format!("/tmp/{name}.{fd}"), offsets[fd - 1] + 1);
+                format!("[ ! -s {file} ] || tail -c +{first} {file} | head -c {DOWNLOAD_BYTES} | base64")
+            });
+            let state = format!(
+                "read pid <{name}/pid && kill -0 $pid; echo $?,; read status <{name}/status; echo $status,"
+            );
+            let answer = self
+                .shell(&format!("{ENTER_MEMORY}; {{ {state}; {output}; echo ,; {errors}; }} 2>/dev/null"))?;
+            let Some(Progress { is_alive, status, is_disk_full, outputs }) = Progress::parse(&answer) else {
                 return refuse(
                     "the guest's answer makes no sense: it needs sh, base64, head, tail and setsid".into(),
                 );
@@ -129,6 +140,9 @@ impl Guest {
             }
             match status {
                 _ if has_more => {}
+                Some(status) if is_disk_full => {
+                    return take(Some(Frame::Errors(DISK_FULL.into()))).map(|()| status);
+                }
                 Some(status) => return Ok(status),
                 None if !is_alive => {
                     return refuse("the command has vanished: the guest has restarted or killed it".into());

@@ -1,15 +1,19 @@
 //! The tar archives that carry a job's directory into its VM and back. All of this runs with the user's rights.
 
 use std::collections::HashMap;
-use std::fs::File;
+use std::fs::{File, Metadata, Permissions};
 use std::io::{self, BufReader, BufWriter, Read, Seek};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use tar::{Archive, Builder, EntryType, Header};
 
 use crate::error::{At, Result};
 use crate::store::disk;
+
+/// The failures that are reported.
+const FAILURES_MAX: usize = 20;
 
 /// A checksum of the type, mode and content of each entry.
 pub(super) type Digests = HashMap<PathBuf, blake3::Hash>;
@@ -68,7 +72,7 @@ fn from_start(mut file: &File) -> io::Result<Archive<BufReader<&File>>> {
 }
 
 fn name_of(path: &Path) -> PathBuf {
-    path.components().filter(|part| *part != Component::CurDir).collect()
+    path.components().filter(|part| !matches!(part, Component::CurDir | Component::RootDir)).collect()
 }
 
 pub(super) fn digests(archive: &File) -> io::Result<Digests> {
@@ -84,24 +88,55 @@ pub(super) fn digests(archive: &File) -> io::Result<Digests> {
     Ok(digests)
 }
 
-/// Extracts the entries that differ from `before`. The guest is not trusted, so nothing lands outside `dir`.
-pub(super) fn extract_changes(archive: &File, before: &Digests, dir: &Path) -> io::Result<()> {
-    let after = digests(archive)?;
+/// Extracts the entries that differ from `before`, and returns why some could not be extracted.
+///
+/// The guest is not trusted, so nothing is changed outside `dir`.
+pub(super) fn extract_changes(archive: &File, before: &Digests, dir: &Path) -> io::Result<Vec<String>> {
+    let (after, dir) = (digests(archive)?, dir.canonicalize()?);
+    let (mut failures, mut directories) = (Vec::new(), Vec::new());
+    let mut note = |name: &Path, result: io::Result<()>| {
+        let Err(error) = result else { return };
+        // The archive's own message names only the file.
+        let cause =
+            std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source()).last();
+        let cause = cause.map(ToString::to_string).unwrap_or_default();
+        failures.extend((failures.len() < FAILURES_MAX).then(|| format!("{name:?}: {cause}")));
+    };
     for entry in from_start(archive)?.entries()? {
         let mut entry = entry?;
         let (name, kind) = (name_of(&entry.path()?), entry.header().entry_type());
-        let is_changed = before.get(&name) != after.get(&name);
-        match kind {
-            EntryType::Directory if dir.join(&name).is_dir() => {}
-            EntryType::Regular | EntryType::Symlink | EntryType::Link | EntryType::Directory
-                if is_changed =>
-            {
-                entry.unpack_in(dir)?;
-            }
-            _ => {}
+        let is_wanted =
+            matches!(kind, EntryType::Regular | EntryType::Symlink | EntryType::Link | EntryType::Directory);
+        let (path, is_dir) = (dir.join(&name), kind == EntryType::Directory);
+        let found = path.symlink_metadata().ok();
+        if !is_wanted
+            || before.get(&name) == after.get(&name)
+            || (is_dir && found.as_ref().is_some_and(Metadata::is_dir))
+        {
+            continue;
         }
+        let mut extract = || {
+            if !path
+                .parent()
+                .map_or(Ok(false), |parent| parent.canonicalize().map(|parent| parent.starts_with(&dir)))?
+            {
+                return Err(io::Error::other("it is outside the job's directory"));
+            }
+            found.as_ref().map_or(Ok(()), |_| std::fs::remove_file(&path))?;
+            if !is_dir {
+                return entry.unpack_in(&dir).map(drop);
+            }
+            // It gets its mode when it has been filled.
+            std::fs::create_dir(&path)?;
+            directories.push((name.clone(), entry.header().mode()? & 0o777));
+            Ok(())
+        };
+        note(&name, extract());
     }
-    Ok(())
+    for (name, mode) in directories.into_iter().rev() {
+        note(&name, std::fs::set_permissions(dir.join(&name), Permissions::from_mode(mode)));
+    }
+    Ok(failures)
 }
 
 #[cfg(test)]
@@ -134,7 +169,15 @@ mod tests {
 
         std::fs::remove_dir_all(host.path().join("sub")).unwrap();
         std::os::unix::fs::symlink(outside.path(), host.path().join("sub")).unwrap();
-        assert!(extract_changes(&pack(guest.path()), &before, host.path()).is_err());
-        assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 0);
+        let file = tempfile::tempfile().unwrap();
+        let (mut packer, mut header) = (Packer::new(&file), Header::new_gnu());
+        header.set_mode(0o644);
+        for name in ["sub/new", "last"] {
+            packer.add(Path::new(name), header.clone(), 1, &b"x"[..]).unwrap();
+        }
+        packer.finish().unwrap();
+        let failures = extract_changes(&file, &before, host.path()).unwrap();
+        assert_eq!(failures, ["\"sub/new\": it is outside the job's directory"]);
+        assert_eq!((std::fs::read_dir(outside.path()).unwrap().count(), read("last")), (0, "x".into()));
     }
 }

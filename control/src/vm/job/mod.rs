@@ -175,23 +175,33 @@ impl Job<'_> {
 impl Booting {
     /// Runs the job and returns its exit status.
     pub fn finish(mut self, stdout: &File, stderr: &File) -> Result<i32> {
-        let status = self.attend(stdout, stderr).map_err(|error| match hook::last_line(&self.messages, 0) {
+        let status = self.wait_for_boot().and_then(|()| self.attend(stdout, stderr));
+        self.qemu.kill().and_then(|()| self.qemu.wait()).at("end the QEMU of", &self.directory)?;
+        let (status, what) = (status?, "copy the job's files to");
+        match &archive::extract_changes(&self.output, &self.input, &self.directory)
+            .at(what, &self.directory)?[..]
+        {
+            [] => Ok(status),
+            failures => refuse(format!(
+                "the job has ended with {status}, but these files did not come back: {}",
+                failures.join("; ")
+            )),
+        }
+    }
+
+    fn wait_for_boot(&self) -> Result<()> {
+        let begun = Instant::now();
+        let booted = self.guest.wait(|| match begun.elapsed() < BOOT_WITHIN {
+            true => Ok(()),
+            false => refuse("the guest does not answer: the image needs qemu-guest-agent".into()),
+        });
+        booted.map_err(|error| match hook::last_line(&self.messages, 0) {
             Some(line) => Error::Refused(format!("{error}; the VM's last output: {line}")),
             None => error,
-        });
-        self.qemu.kill().and_then(|()| self.qemu.wait()).at("end the QEMU of", &self.directory)?;
-        let status = status?;
-        archive::extract_changes(&self.output, &self.input, &self.directory)
-            .at("copy the job's files to", &self.directory)?;
-        Ok(status)
+        })
     }
 
     fn attend(&self, mut stdout: &File, mut stderr: &File) -> Result<i32> {
-        let begun = Instant::now();
-        self.guest.wait(|| match begun.elapsed() < BOOT_WITHIN {
-            true => Ok(()),
-            false => refuse("the guest does not answer: the image needs qemu-guest-agent".into()),
-        })?;
         let mut run = |script: &str| {
             self.guest.run(script, |frame| {
                 match frame {
@@ -209,7 +219,9 @@ impl Booting {
             format!(" && tar -xf {} -C work", device("input"))
         };
         if run(&format!("mkdir -p {HOME}/work && cd {HOME} && tar -xmf {}{input}", device("job")))? != 0 {
-            return refuse("the guest could not unpack the job's directory".into());
+            return refuse(
+                "the guest could not unpack the job's directory: does it fit on the image's disk?".into(),
+            );
         }
         let status = run(&self.command)?;
         if run(&format!("tar -cf {} -C {HOME}/work . && sync", device("output")))? != 0 {
