@@ -36,9 +36,10 @@ fn the_manuals_batch_cluster_runs_jobs() -> Result<()> {
     node.write(&format!("{WORK}/batch.toml"), include_str!("../../../docs/examples/batch.toml"))?;
     node.patiently(
         r#"brickyard cluster run batch.toml
-        token=$(brickyard vm exec batch-head-1 brickyard token client --uses 2 --cred /srv/brickyard/admin.cred --join head:7000)
+        cred=$(brickyard vm exec batch-head-1 cat /srv/brickyard/admin.cred)
         for vm in batch-worker-1 batch-worker-2; do
-          brickyard vm exec $vm "mkdir -p /work; brickyard mount head:7000:/ /work -o token=$token
+          brickyard vm exec $vm "set -e; (umask 077; echo '$cred' >/root/cred)
+            mkdir -p /work; brickyard mount head:7000:/ /work -o cred=/root/cred
             setsid brickyard agent --root /work/.cluster >/run/agent.log 2>&1 &"
         done"#,
     )?;
