@@ -20,6 +20,7 @@
 //! 3. Nothing a user puts into the directories he may write to stops the master or passes for something else. (`tests/it`)
 
 pub mod agent;
+mod background;
 pub mod cli;
 mod clock;
 pub mod config;

@@ -6,6 +6,7 @@ use super::launch::Processes;
 use super::spool::Spool;
 use super::workstation::Workstation;
 use super::{Agent, Dir};
+use crate::background::Background;
 use crate::clock::SteadyClock;
 use crate::config::failover::FailoverFile;
 use crate::config::{AgentConfig, check_host_name};
@@ -36,7 +37,7 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
         stop,
         shepherds: Processes::new(config.shepherd_command.clone()),
         spool,
-        services: None,
+        managers: None,
         complaint: Complaint::default(),
     };
     while !stop.is_set() {
@@ -44,7 +45,7 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
             Ok(()) => break,
             // Only at the start do these mean a mistake. Later they mean that the mount is away, or that the
             // namespace has not ended the mount's last session yet.
-            Err(error @ (Error::Config(_) | Error::Held { .. })) if process.services.is_none() => {
+            Err(error @ (Error::Config(_) | Error::Held { .. })) if process.managers.is_none() => {
                 return Err(error);
             }
             Err(error @ (Error::Io { .. } | Error::Config(_) | Error::Held { .. })) => {
@@ -80,8 +81,8 @@ struct Process<'a> {
     stop: &'a Stop,
     spool: Spool,
     shepherds: Processes,
-    /// Started once this agent has had its host's lock.
-    services: Option<(services::Manager, vm::host::Manager)>,
+    /// The threads for services and VMs. They are started once this agent has had its host's lock.
+    managers: Option<[Background; 2]>,
     complaint: Complaint,
 }
 
@@ -101,9 +102,8 @@ impl Process<'_> {
         let holder = " (an agent of the same host name is running)".to_owned();
         let held = held.ok_or_else(|| Error::Held { path: shown(&path), holder })?;
         make_directories(&disk, &layout, host)?;
-        if self.services.is_none() {
-            self.services =
-                Some((services::Manager::start(self.config)?, vm::host::Manager::start(self.config)?));
+        if self.managers.is_none() {
+            self.managers = Some([services::manage(self.config)?, vm::host::manage(self.config)?]);
         }
         self.work(&layout, &held)?;
         match held.tenure().loss() {

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
 
 use super::files::{self, Files};
 use super::supervisor;
+use crate::background::Background;
 use crate::config::AgentConfig;
 use crate::error::{At, Complaint, Result};
 use crate::layout::Layout;
@@ -20,30 +20,10 @@ use crate::watch::{Changes, Interest, POLL, Watch};
 /// A supervisor is ended when its service has not been wanted for this long. Editors remove a file for a moment.
 const UNWANTED_FOR: Duration = Duration::from_secs(2);
 
-/// Dropping it stops the services of this host and waits for them.
-#[derive(Debug)]
-pub(crate) struct Manager {
-    done: Stop,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Manager {
-    pub fn start(config: &AgentConfig) -> Result<Manager> {
-        let (done, mut supervisors) = (Stop::new(), Supervisors::new(config));
-        let told = done.clone();
-        let thread =
-            std::thread::Builder::new().name("services".into()).spawn(move || supervisors.run(&told));
-        Ok(Manager { done, thread: Some(thread.at("start a thread for", &config.root)?) })
-    }
-}
-
-impl Drop for Manager {
-    fn drop(&mut self) {
-        self.done.set();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread of the services has panicked");
-        }
-    }
+/// Starts the thread. Dropping the result stops the services of this host and waits for them.
+pub(crate) fn manage(config: &AgentConfig) -> Result<Background> {
+    let mut supervisors = Supervisors::new(config);
+    Background::start("services", move |done| supervisors.run(done)).at("start a thread for", &config.root)
 }
 
 struct Process {

@@ -28,4 +28,4 @@ pub mod status;
 pub mod supervisor;
 
 pub use files::State;
-pub(crate) use manager::Manager;
+pub(crate) use manager::manage;

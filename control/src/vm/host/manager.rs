@@ -5,12 +5,12 @@ use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
 
 use super::{PID, local_dir, supervisor};
+use crate::background::Background;
 use crate::config::AgentConfig;
 use crate::error::{At, Complaint, Result};
 use crate::layout::Layout;
@@ -26,36 +26,14 @@ enum Dir {
     Machines,
 }
 
-/// Dropping it leaves the VMs running.
-#[derive(Debug)]
-pub(crate) struct Manager {
-    done: Stop,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Manager {
-    pub fn start(config: &AgentConfig) -> Result<Manager> {
-        let local = local_dir(&std::path::absolute(&config.spool).at("find", &config.spool)?);
-        Disk::default().make_dir(&local, 0o700)?;
-        let (assigned, over, children) = Default::default();
-        let layout = Layout::new(&std::path::absolute(&config.root).at("find", &config.root)?);
-        let mut supervisors = Supervisors { config: config.clone(), layout, local, assigned, over, children };
-        let done = Stop::new();
-        let thread = std::thread::Builder::new().name("vms".into()).spawn({
-            let done = done.clone();
-            move || supervisors.run(&done)
-        });
-        Ok(Manager { done, thread: Some(thread.at("start a thread for", &config.root)?) })
-    }
-}
-
-impl Drop for Manager {
-    fn drop(&mut self) {
-        self.done.set();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread of the VMs has panicked");
-        }
-    }
+/// Starts the thread. Dropping the result leaves the VMs running.
+pub(crate) fn manage(config: &AgentConfig) -> Result<Background> {
+    let local = local_dir(&std::path::absolute(&config.spool).at("find", &config.spool)?);
+    Disk::default().make_dir(&local, 0o700)?;
+    let (assigned, over, children) = Default::default();
+    let layout = Layout::new(&std::path::absolute(&config.root).at("find", &config.root)?);
+    let mut supervisors = Supervisors { config: config.clone(), layout, local, assigned, over, children };
+    Background::start("vms", move |done| supervisors.run(done)).at("start a thread for", &config.root)
 }
 
 struct Supervisors {

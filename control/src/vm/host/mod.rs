@@ -27,7 +27,7 @@ pub mod supervisor;
 
 use std::path::{Path, PathBuf};
 
-pub(crate) use manager::Manager;
+pub(crate) use manager::manage;
 pub use manager::shut_down;
 
 const PID: &str = "pid";
