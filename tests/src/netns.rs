@@ -170,6 +170,12 @@ impl Host {
         Run::new(&enter[0]).args(&enter[1..]).arg(program)
     }
 
+    /// The ids of the processes that run on this host.
+    pub fn pids(&self) -> Result<Vec<u32>> {
+        let listing = Run::new("ip").args(["netns", "pids", &self.name]).limit(LIMIT).ok()?.text();
+        listing.lines().map(|pid| Ok(pid.parse()?)).collect()
+    }
+
     /// Cuts it off: the cable is pulled at the switch, so the host itself sees nothing but silence.
     pub fn cut(&self) -> Result<()> {
         ip(&format!("-n {} link set v{} nomaster", self.world, self.number))

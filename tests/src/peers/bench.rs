@@ -1,0 +1,124 @@
+//! The services that all workloads use: cold caches, timing, and the recording of figures.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::counters::{Cost, MachineCounters};
+use super::report;
+use super::results::{Figure, Figures};
+use super::rows;
+use super::scale::Scale;
+use super::system::System;
+
+/// The duration and the cost of a timed step.
+#[derive(Debug, Clone, Copy)]
+pub struct Step {
+    pub elapsed: Duration,
+    pub cost: Cost,
+}
+
+/// One group of workloads on one system.
+pub struct Bench<'a> {
+    pub system: &'a mut dyn System,
+    pub scale: Scale,
+    mountpoints: Vec<PathBuf>,
+    figures: Figures,
+}
+
+impl<'a> Bench<'a> {
+    /// A bench without figures.
+    pub fn new(system: &'a mut dyn System, scale: Scale) -> Bench<'a> {
+        Bench { mountpoints: system.mountpoints(), system, scale, figures: Figures::new() }
+    }
+
+    /// The path of `name` on a client's mount. Client numbers wrap around, so `client + 1` is always another client.
+    pub fn path(&self, client: usize, name: &str) -> PathBuf {
+        self.mountpoints[client % self.mountpoints.len()].join(name)
+    }
+
+    /// Creates a directory through a client's mount.
+    pub fn create_dir(&self, client: usize, name: &str) -> Result<PathBuf> {
+        let dir = self.path(client, name);
+        fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        sync_dir(&self.path(client, ""))?;
+        Ok(dir)
+    }
+
+    /// Mounts the clients again, and drops the page cache of the whole machine.
+    pub fn drop_caches(&mut self) -> Result<()> {
+        self.system.unmount()?;
+        rustix::fs::sync();
+        fs::write("/proc/sys/vm/drop_caches", "3").context("cannot drop the page cache")?;
+        self.system.mount()?;
+        // A mount may be visible before it has connected to its servers. The first request waits for that.
+        for mountpoint in &self.mountpoints {
+            fs::metadata(mountpoint).with_context(|| format!("cannot stat {}", mountpoint.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Times `work` and counts its cost. The dirty pages of earlier steps are written first.
+    pub fn time<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<(T, Step)> {
+        let data_dir = self.mountpoints[0].parent().context("the mount point has no parent")?;
+        rustix::fs::syncfs(File::open(data_dir)?)?;
+        // Reading the RPC counters starts processes, so it stays outside the machine's counters.
+        let rpcs_before = self.system.rpc_counts()?;
+        let before = MachineCounters::read(data_dir)?;
+        let start = Instant::now();
+        let output = work()?;
+        let elapsed = start.elapsed();
+        let mut cost = MachineCounters::read(data_dir)?.since(before);
+        if let Some((now, then)) = self.system.rpc_counts()?.zip(rpcs_before) {
+            cost.namespace_rpcs = Some(now.namespace.saturating_sub(then.namespace) as f64);
+            cost.brick_rpcs = Some(now.brick.saturating_sub(then.brick) as f64);
+        }
+        Ok((output, Step { elapsed, cost }))
+    }
+
+    /// Prints and keeps the figure of a row. The cost is that of one operation, or of one GB.
+    pub fn record(&mut self, id: &str, value: f64, cost: Option<Cost>) -> Result<()> {
+        ensure!(value.is_finite() && value > 0.0, "row {id} measured {value}");
+        let figure = Figure { value, cost };
+        println!("{}", report::progress_line(rows::find(id)?, &figure));
+        self.figures.insert(id.to_owned(), figure);
+        Ok(())
+    }
+
+    /// Records the throughput of a step that moved `bytes`.
+    pub fn record_throughput(&mut self, id: &str, bytes: u64, step: Step) -> Result<()> {
+        let bytes = bytes as f64;
+        self.record(id, bytes / 1e6 / step.elapsed.as_secs_f64(), Some(step.cost.per(bytes / 1e9)))
+    }
+
+    /// The recorded figures.
+    pub fn into_figures(self) -> Figures {
+        self.figures
+    }
+}
+
+/// Makes the entries of a directory durable.
+pub fn sync_dir(dir: &Path) -> Result<()> {
+    File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("cannot sync {}", dir.display()))
+}
+
+/// Fails unless a directory has `expected` entries.
+pub fn check_entry_count(dir: &Path, expected: u64) -> Result<()> {
+    let count = fs::read_dir(dir)
+        .and_then(|mut entries| entries.try_fold(0, |count, entry| entry.map(|_| count + 1)))
+        .with_context(|| format!("cannot list {}", dir.display()))?;
+    ensure!(count == expected, "{} has {count} entries instead of {expected}", dir.display());
+    Ok(())
+}
+
+/// Runs a command and returns its output. [`brickyard_tests::Run`] polls for a command's end, which is too coarse for timing.
+pub fn output_of(command: &mut Command) -> Result<String> {
+    let output = command.env("LC_ALL", "C").stdin(Stdio::null()).output();
+    let output = output.with_context(|| format!("cannot start {command:?}"))?;
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "{command:?} ended with {}:\n{stdout}{stderr}", output.status);
+    Ok(stdout.into_owned())
+}

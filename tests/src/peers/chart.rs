@@ -1,0 +1,95 @@
+//! The SVG bar chart of Brickyard's ratios to the better peer.
+//!
+//! The axis is logarithmic. Each bar starts at ratio 1, so a win points right and a loss points left.
+
+use super::report::number;
+use super::results::Results;
+use super::rows::{ROWS, Row, Target};
+
+const WIDTH: usize = 760;
+const ROW_HEIGHT: usize = 18;
+/// The space above the first row, for the title and the axis.
+const TOP: usize = 64;
+/// The right edges of the two text columns.
+const LABEL_X: usize = 200;
+const RATIO_X: usize = 245;
+/// The position of ratio 1, and the distance from a ratio to its double.
+const PARITY_X: f64 = 435.0;
+const DOUBLING_WIDTH: f64 = 60.0;
+/// A bar for a ratio outside this range ends at the first or the last grid line.
+const GRID: [f64; 9] = [0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0];
+
+const MET_COLOR: &str = "#2b7bba";
+const MISSED_COLOR: &str = "#e08214";
+
+/// The chart of all rows that have a ratio and a target.
+pub fn svg(results: &Results) -> String {
+    let rows = ROWS.iter().filter_map(|row| Some((row, results.ratio(row)?, results.meets_target(row)?)));
+    let bars: Vec<String> = rows
+        .enumerate()
+        .map(|(index, (row, ratio, met))| {
+            bar(row, ratio, if met { MET_COLOR } else { MISSED_COLOR }, TOP + index * ROW_HEIGHT)
+        })
+        .collect();
+    let bottom = TOP + bars.len() * ROW_HEIGHT;
+    let grid = GRID.map(|ratio| grid_line(ratio, bottom)).concat();
+    let (bars, height) = (bars.concat(), bottom + 10);
+    format!(
+        r#"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" font-family="sans-serif" font-size="12">
+<rect width="{WIDTH}" height="{height}" fill="white"/>
+<text x="10" y="20" font-size="14" font-weight="bold">Brickyard's speed as a multiple of the better of MooseFS and GlusterFS</text>
+<text x="10" y="38" fill="{MET_COLOR}">target met</text>
+<text x="90" y="38" fill="{MISSED_COLOR}">target missed</text>
+<text x="190" y="38">A black mark is the target ratio.</text>
+{grid}{bars}</svg>
+"#
+    )
+}
+
+fn x_of(ratio: f64) -> f64 {
+    (PARITY_X + ratio.clamp(GRID[0], GRID[GRID.len() - 1]).log2() * DOUBLING_WIDTH).round()
+}
+
+fn grid_line(ratio: f64, bottom: usize) -> String {
+    let (x, label_y) = (x_of(ratio), TOP - 6);
+    let color = if ratio == 1.0 { "gray" } else { "gainsboro" };
+    format!(
+        r#"<path d="M{x} {TOP}V{bottom}" stroke="{color}"/><text x="{x}" y="{label_y}" text-anchor="middle">{ratio}</text>
+"#
+    )
+}
+
+fn bar(row: &Row, ratio: f64, color: &str, top: usize) -> String {
+    let (left, width) = (x_of(ratio).min(PARITY_X), (x_of(ratio) - PARITY_X).abs().max(1.0));
+    let (label, ratio, text_y, bar_y) = (row.label, number(ratio), top + 13, top + 3);
+    let mark = match row.target {
+        Some(Target::Ratio(target)) => {
+            format!(r#"<path d="M{} {}v16" stroke="black" stroke-width="2"/>"#, x_of(target), top + 1)
+        }
+        Some(Target::LinkShare(_)) | None => String::new(),
+    };
+    format!(
+        r#"<text x="{LABEL_X}" y="{text_y}" text-anchor="end">{label}</text>
+<text x="{RATIO_X}" y="{text_y}" text-anchor="end">{ratio}</text>
+<rect x="{left}" y="{bar_y}" width="{width}" height="12" fill="{color}"/>{mark}
+"#
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::system::Kind::{Brickyard, MooseFs};
+
+    /// A loss extends left from ratio 1 in the color of a missed target, and a win extends right.
+    #[test]
+    fn bars_start_at_parity() {
+        let chart = |ours| svg(&Results::example(&[(Brickyard, "mkdir-1", ours), (MooseFs, "mkdir-1", 4.0)]));
+        assert!(
+            chart(2.0).contains(&format!(r#"x="375" y="67" width="60" height="12" fill="{MISSED_COLOR}""#))
+        );
+        assert!(
+            chart(16.0).contains(&format!(r#"x="435" y="67" width="120" height="12" fill="{MET_COLOR}""#))
+        );
+    }
+}

@@ -1,0 +1,144 @@
+//! The same workloads on Brickyard, MooseFS and GlusterFS, one system after the other.
+//!
+//! | Part | Modules |
+//! |---|---|
+//! | Systems | [`system`] has the trait. [`brickyard`], [`moosefs`] and [`glusterfs`] implement it, the last two with [`peer_cluster`]. |
+//! | Workloads | [`tree`], [`listing`], [`names`], [`small_io`], [`streams`] and [`stall`] are the groups. [`scale`] has their sizes. |
+//! | Test data | [`content`], [`source_tree`] and [`load`] |
+//! | Measurement | [`mod@bench`] times a step, [`counters`] counts its cost, and [`rows`] defines the rows and their targets. |
+//! | Output | [`results`], [`report`] and [`chart`] |
+//!
+//! Invariants:
+//! 1. A group verifies its data and names. Its figures enter the results only if the whole group succeeds.
+//! 2. Workloads see only mount points and the [`System`] trait, so every system gets the same system calls.
+//! 3. Every process, mount and directory ends with the benchmark. After a signal, [`brickyard_tests::janitor`] removes them.
+
+mod bench;
+mod brickyard;
+mod chart;
+mod content;
+mod counters;
+mod glusterfs;
+mod listing;
+mod load;
+mod moosefs;
+mod names;
+mod options;
+mod peer_cluster;
+mod report;
+mod results;
+mod rows;
+mod scale;
+mod small_io;
+mod source_tree;
+mod stall;
+mod streams;
+mod system;
+mod tree;
+
+use std::path::Path;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use brickyard_tests::still;
+
+use bench::Bench;
+use options::Group;
+pub use options::Options;
+use results::Results;
+use system::{Kind, Links, System};
+
+/// The longest time that one group may take on one system.
+const GROUP_LIMIT: Duration = Duration::from_secs(30 * 60);
+
+/// Does what the command line asks for.
+pub fn run(options: &Options) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "network namespaces and mounts need root");
+    // The harness syncs a file ten times a second to detect a stalled machine. In memory, that adds no disk flush to the counts.
+    still::watch(Path::new("/dev/shm"))?;
+    if options.hold {
+        return hold(options);
+    }
+    let mut results = Results::open(options.results.as_deref(), options.scale())?;
+    if options.write {
+        report::check_markers(&options.docs)?;
+    }
+    if !options.report_only {
+        for kind in options.systems() {
+            measure(kind, options, &mut results).with_context(|| kind.name())?;
+        }
+    }
+    println!("\n{}", report::comparison(&results));
+    if options.write {
+        report::write(&results, &options.docs)?;
+    }
+    Ok(())
+}
+
+/// Starts one system, runs the selected groups on it, and stops it.
+fn measure(kind: Kind, options: &Options, results: &mut Results) -> Result<()> {
+    let mut system = kind.start()?;
+    let version = system.version()?;
+    println!("\n{} {version}", kind.name());
+    for group in options.groups() {
+        let mut bench = Bench::new(system.as_mut(), options.scale());
+        with_deadline(group, || run_group(group, &mut bench)).with_context(|| format!("group {group:?}"))?;
+        results.merge(kind, &version, bench.into_figures());
+        if let Some(path) = &options.results {
+            results.save(path)?;
+        }
+    }
+    system.stop()
+}
+
+fn run_group(group: Group, bench: &mut Bench) -> Result<()> {
+    match group {
+        Group::Tree => tree::run(bench),
+        Group::Names => names::run(bench),
+        Group::SmallIo => small_io::run(bench),
+        Group::Streams => streams::run(bench),
+        Group::Listing => listing::run(bench),
+        Group::Stall => stall::run(bench),
+    }
+}
+
+/// Ends the process if `work` takes longer than [`GROUP_LIMIT`]. A system call on a hung mount cannot be cancelled otherwise.
+fn with_deadline(group: Group, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (_running, ended) = channel::<()>();
+    std::thread::spawn(move || {
+        if ended.recv_timeout(GROUP_LIMIT) == Err(RecvTimeoutError::Timeout) {
+            eprintln!("group {group:?} did not finish within {} s", GROUP_LIMIT.as_secs());
+            std::process::exit(1);
+        }
+    });
+    work()
+}
+
+/// Keeps one system running until standard input ends.
+fn hold(options: &Options) -> Result<()> {
+    let system = match options.systems[..] {
+        [] => Kind::Brickyard.start()?,
+        [kind] => kind.start()?,
+        _ => bail!("--hold starts one system, but --systems names several"),
+    };
+    if options.unlimited {
+        system.set_links(Links::Unlimited)?;
+    }
+    describe(system.as_ref())?;
+    println!("ready: close standard input or send a signal to stop");
+    std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).context("cannot read standard input")?;
+    system.stop()
+}
+
+fn describe(system: &dyn System) -> Result<()> {
+    for mountpoint in system.mountpoints() {
+        println!("mountpoint {}", mountpoint.display());
+    }
+    for process in system.processes() {
+        let host = process.host();
+        let pids: Vec<String> = host.pids()?.iter().map(u32::to_string).collect();
+        println!("{} on {}: pid {}", process.name(), host.address(), pids.join(" "));
+    }
+    Ok(())
+}

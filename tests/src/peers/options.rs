@@ -1,0 +1,92 @@
+//! The command line.
+
+use std::path::PathBuf;
+
+use clap::{Parser, ValueEnum};
+
+use super::scale::Scale;
+use super::system::Kind;
+
+/// Runs the same workloads on Brickyard, MooseFS and GlusterFS, and compares the results.
+///
+/// BRICKYARD_BIN names the Brickyard binary. BRICKYARD_MOUNT_OPTIONS adds options to its mounts. The clusters keep their
+/// data in TMPDIR, or in /var/tmp.
+#[derive(Debug, Parser)]
+#[command(name = "brickyard-bench-peers")]
+pub struct Options {
+    /// The systems to measure [default: all]
+    #[arg(long, value_delimiter = ',', value_name = "SYSTEM")]
+    pub systems: Vec<Kind>,
+    /// The groups of workloads to run [default: all]
+    #[arg(long, value_delimiter = ',', value_name = "GROUP")]
+    only: Vec<Group>,
+    /// Use small sizes, for a smoke test
+    #[arg(long)]
+    quick: bool,
+    /// The number of files and of directories that each client creates in the group "names"
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    names: Option<u64>,
+    /// Merge the figures into this JSON file, and compare with the figures that it already has
+    #[arg(long, value_name = "FILE")]
+    pub results: Option<PathBuf>,
+    /// Measure nothing, and report the figures of --results
+    #[arg(long, requires = "results", conflicts_with_all = ["systems", "only"])]
+    pub report_only: bool,
+    /// Rewrite the marked part of performance.md, and pictures/peers.svg
+    #[arg(long)]
+    pub write: bool,
+    /// The directory that --write changes
+    #[arg(long, value_name = "DIR", default_value = "docs")]
+    pub docs: PathBuf,
+    /// Start one system, print its mount points and process ids, and wait until standard input ends
+    #[arg(long, conflicts_with_all = ["only", "results", "write"])]
+    pub hold: bool,
+    /// With --hold: do not limit the links
+    #[arg(long, requires = "hold")]
+    pub unlimited: bool,
+}
+
+/// A set of workloads that share their preparation. The groups run in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Group {
+    /// Unpack, stat, read and remove a source tree
+    Tree,
+    /// Create, stat, read, rename and remove small files and directories
+    Names,
+    /// Random reads and writes of 4 KiB
+    SmallIo,
+    /// Sequential writes and reads of large files
+    Streams,
+    /// `ls -l` and creates, idle and under load
+    Listing,
+    /// A writer's longest stall when a disk host is partitioned
+    // This group is last, because it leaves the system degraded.
+    Stall,
+}
+
+impl Options {
+    /// The selected systems, in the order of the report's columns.
+    pub fn systems(&self) -> Vec<Kind> {
+        selected(&self.systems)
+    }
+
+    /// The selected groups, in the order in which they run.
+    pub fn groups(&self) -> Vec<Group> {
+        selected(&self.only)
+    }
+
+    /// The sizes of the workloads.
+    pub fn scale(&self) -> Scale {
+        let scale = if self.quick { Scale::QUICK } else { Scale::FULL };
+        Scale { names: self.names.unwrap_or(scale.names), ..scale }
+    }
+}
+
+/// The named variants in their order of declaration, or all variants if none is named.
+fn selected<T: ValueEnum + PartialEq>(named: &[T]) -> Vec<T> {
+    T::value_variants()
+        .iter()
+        .filter(|variant| named.is_empty() || named.contains(variant))
+        .cloned()
+        .collect()
+}

@@ -1,0 +1,109 @@
+//! The interface between the workloads and a running filesystem.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use brickyard_tests::hosts::Process;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use super::brickyard::Brickyard;
+use super::glusterfs::GlusterFs;
+use super::moosefs::MooseFs;
+
+/// Hosts that store file data.
+pub const DISK_HOSTS: usize = 6;
+/// Copies of each byte.
+pub const REPLICAS: u32 = 2;
+/// Hosts with one mount each.
+pub const CLIENTS: usize = 4;
+
+const GIGABIT_MBIT: u32 = 1000;
+
+/// The systems that the benchmark compares.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
+#[value(rename_all = "lower")]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    Brickyard,
+    MooseFs,
+    GlusterFs,
+}
+
+impl Kind {
+    /// All systems, in the order of the report's columns.
+    pub const ALL: [Kind; 3] = [Kind::Brickyard, Kind::MooseFs, Kind::GlusterFs];
+
+    /// The name in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Brickyard => "Brickyard",
+            Kind::MooseFs => "MooseFS",
+            Kind::GlusterFs => "GlusterFS",
+        }
+    }
+
+    /// Starts an empty, mounted cluster with links of 1 Gbit/s.
+    pub fn start(self) -> Result<Box<dyn System>> {
+        let system: Box<dyn System> = match self {
+            Kind::Brickyard => Box::new(Brickyard::start()?),
+            Kind::MooseFs => Box::new(MooseFs::start()?),
+            Kind::GlusterFs => Box::new(GlusterFs::start()?),
+        };
+        system.set_links(Links::Gigabit)?;
+        Ok(system)
+    }
+}
+
+/// The speed of every host's link.
+#[derive(Debug, Clone, Copy)]
+pub enum Links {
+    Gigabit,
+    Unlimited,
+}
+
+/// The requests that all mounts have sent since they were mounted.
+#[derive(Debug, Clone, Copy)]
+pub struct RpcCounts {
+    pub namespace: u64,
+    pub brick: u64,
+}
+
+/// A running cluster. Dropping it kills its processes and removes its data.
+///
+/// The kernel kills a process when the thread that started it ends, so only the main thread may start or mount a system.
+pub trait System {
+    /// The version of the software, and any option that differs from its defaults.
+    fn version(&self) -> Result<String>;
+
+    /// One mount point for each of the [`CLIENTS`].
+    fn mountpoints(&self) -> Vec<PathBuf>;
+
+    /// One process for each host.
+    fn processes(&self) -> Vec<&Process>;
+
+    /// One process for each of the [`DISK_HOSTS`].
+    fn disk_servers(&self) -> &[Process];
+
+    /// Unmounts all clients and waits until their processes have ended.
+    fn unmount(&mut self) -> Result<()>;
+
+    /// Mounts all clients again.
+    fn mount(&mut self) -> Result<()>;
+
+    /// The RPC counters of the mounts, if the system has any.
+    fn rpc_counts(&self) -> Result<Option<RpcCounts>> {
+        Ok(None)
+    }
+
+    /// Ends the system and removes its data.
+    fn stop(self: Box<Self>) -> Result<()>;
+
+    /// Changes the speed of all links. [`Links::Unlimited`] fails if the links are unlimited already.
+    fn set_links(&self, links: Links) -> Result<()> {
+        self.processes().iter().try_for_each(|process| match links {
+            Links::Gigabit => process.host().limit(GIGABIT_MBIT),
+            Links::Unlimited => process.host().unlimit(),
+        })
+    }
+}
