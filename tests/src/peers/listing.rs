@@ -14,7 +14,7 @@ use super::load::Load;
 pub const FILES: u64 = 200;
 const IDLE_RUNS: usize = 21;
 /// A step under load continues past its duration until it has so many samples.
-const MIN_SAMPLES: usize = 5;
+const MIN_SAMPLES: usize = 3;
 /// The pause between samples under load. It keeps a fast system from adding more load than a slow one.
 const PAUSE: Duration = Duration::from_millis(100);
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use brickyard_tests::hosts::Process;
@@ -57,9 +57,11 @@ impl MooseFs {
 
     /// All chunkservers use the same disk, so the filesystem's size shows how many have registered.
     fn wait_for_chunkservers(&self) -> Result<()> {
-        let size = |path: &std::path::Path| -> Result<f64> {
+        let size = |path: &Path| -> Result<f64> {
             let status = rustix::fs::statvfs(path)?;
-            Ok(status.f_blocks as f64 * status.f_frsize as f64)
+            // A chunkserver does not count the blocks that are reserved for root.
+            let blocks = status.f_blocks - status.f_bfree + status.f_bavail;
+            Ok(blocks as f64 * status.f_frsize as f64)
         };
         let mountpoint = &self.mountpoints()[0];
         let disk = size(mountpoint.parent().context("the mount point has no parent")?)?;

@@ -11,7 +11,7 @@ const SEED: u64 = 1;
 const FILES_PER_DIR: u64 = 15;
 /// Ordinary sizes have a log-normal distribution with this median and this standard deviation of the logarithm.
 const MEDIAN_BYTES: f64 = 5000.0;
-const SIGMA: f64 = 1.37;
+const SIGMA: f64 = 1.335;
 /// One in so many files has 1 to 3 MB, like a generated table or a test fixture.
 const LARGE_FILE_PERIOD: u64 = 1000;
 
