@@ -69,6 +69,8 @@ metrics! {
     uncommitted_bytes_now,
     /// Pieces read ahead.
     readahead_pieces,
+    /// Files whose first bytes were read ahead because a program reads the files of their directory.
+    readahead_files,
     /// Large files opened to be read past the kernel's cache.
     streams,
     /// Answers about directories that the kernel could keep for a moment, under a lease.

@@ -24,4 +24,4 @@ pub(crate) use file::{ContentToken, KernelPages, PAGE_BYTES};
 pub use file::{File, Lock, OpenOptions, SyncMode};
 #[cfg(test)]
 pub(crate) use lease::blank_attr;
-pub(crate) use lease::{Borrower, SeenLosses, guards};
+pub(crate) use lease::{Borrower, Listed, OpenDir, SeenLosses, guards};

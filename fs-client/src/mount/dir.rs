@@ -6,10 +6,10 @@
 use wire::id::{DirCookie, Ino};
 use wire::meta::DirEntry;
 
-use crate::client::{Client, DirPage, SeenLosses};
+use crate::client::{Client, Listed, OpenDir, SeenLosses};
 use crate::error::Error;
 
-/// Entries asked for at once.
+/// The most entries with attributes that are asked for at once.
 const PAGE_ENTRIES: u32 = 512;
 /// Least bytes of an entry with its attributes, in an answer to the kernel.
 const LEAST_BYTES: u32 = 160;
@@ -22,6 +22,7 @@ pub(crate) struct DirHandle {
     pub(crate) ino: Ino,
     pub(crate) seen_losses: SeenLosses,
     page: tokio::sync::Mutex<Page>,
+    _open: OpenDir,
 }
 
 /// The part of the listing held at present.
@@ -52,6 +53,13 @@ impl<'a> Line<'a> {
 }
 
 impl Page {
+    /// Replaces the entries with those after a cookie. Returns the parent of the directory.
+    async fn fetch(&mut self, client: &Client, dir: Ino, after: DirCookie) -> Result<Ino, Error> {
+        let Listed { parent, entries, end } = client.list(dir, after).await?;
+        *self = Page { after: Some(after), entries, end };
+        Ok(parent)
+    }
+
     /// Where the entry after a cookie stands, if this part says so.
     fn index_after(&self, cookie: DirCookie) -> Option<usize> {
         if self.after? == cookie {
@@ -62,8 +70,9 @@ impl Page {
 }
 
 impl DirHandle {
-    pub(crate) fn new(ino: Ino, seen_losses: SeenLosses) -> Self {
-        Self { ino, seen_losses, page: tokio::sync::Mutex::default() }
+    pub(crate) fn new(client: &Client, ino: Ino) -> Self {
+        let (seen_losses, page) = (client.seen_losses(), tokio::sync::Mutex::default());
+        Self { ino, seen_losses, page, _open: client.open_dir(ino) }
     }
 
     /// Hands the lines after `position` to `take` until it is full (says true) or the listing
@@ -83,8 +92,11 @@ impl DirHandle {
             }
         }
         if position <= 1 {
-            // A directory that was removed while open has no parent any more.
-            let parent = client.lookup_parent(self.ino).await.map_or(self.ino, |attr| attr.ino);
+            let parent = match with_attrs {
+                // A directory that was removed while open has no parent any more.
+                Some(_) => client.lookup_parent(self.ino).await.map_or(self.ino, |attr| attr.ino),
+                None => page.fetch(client, self.ino, DirCookie(0)).await?,
+            };
             if take(Line { ino: parent, position: DOTS, name: b"..", entry: None }) {
                 return Ok(());
             }
@@ -106,9 +118,7 @@ impl DirHandle {
                     if any {
                         return Ok(());
                     }
-                    let DirPage { entries, end } =
-                        client.readdir(self.ino, after, PAGE_ENTRIES, false).await?;
-                    *page = Page { after: Some(after), entries, end };
+                    page.fetch(client, self.ino, after).await?;
                     0
                 }
             };

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use wire::id::Ino;
 use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, MAX_UNTOLD, Name, NewInode};
 
-use crate::cluster::{Cluster, read_write, until};
+use crate::cluster::{Cluster, pattern, read_write, until};
 use crate::fuse::{Mounted, config, mounted_with};
 use crate::holds::is_inline_flush;
 
@@ -49,6 +49,31 @@ async fn until_owned(m: &Mounted, dir: &'static str) -> u64 {
         made
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_file_is_written_and_closed_without_a_round_trip() {
+    let Some(m) = mounted(SessionClass::Standard).await else { return };
+    m.run(|root| fs::create_dir(root.join("dir")).unwrap()).await;
+    until_owned(&m, "dir").await;
+    // Without these the namespace does not know the file, and no brick gets its data.
+    m.cluster.namespace.no_steps.store(true, Ordering::SeqCst);
+    let mtime = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(77);
+    m.run(move |root| {
+        let mut file = File::create_new(root.join("dir/large")).unwrap();
+        file.write_all(&pattern(1, 3 << 20)).unwrap();
+        file.set_modified(mtime).unwrap();
+        std::os::unix::fs::fchown(&file, Some(7), Some(8)).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o600)).unwrap();
+    })
+    .await;
+    assert_eq!(m.client.metrics().flights, 0);
+    m.cluster.namespace.no_steps.store(false, Ordering::SeqCst);
+    let ino = m.client.resolve(b"dir/large", true).await.unwrap().ino;
+    m.client.sync_all().await.unwrap();
+    let attr = m.cluster.namespace.attr_of(ino);
+    assert_eq!((attr.size, attr.mtime, attr.uid, attr.mode), (3 << 20, mtime.into(), 7, 0o600));
+    m.end().await;
 }
 
 /// What was done while the mount was not heard, and can't be done any more since others were there, comes out of the next `fsync` of whatever

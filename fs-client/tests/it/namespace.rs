@@ -313,7 +313,7 @@ impl FakeNamespace {
                     *self.told.lock().unwrap() = open.clone();
                 }
                 let map = self.world.map.borrow().epoch;
-                Ok(ClusterReply::Renewed { map, tell_open: take_one(&self.tell_open) })
+                Ok(ClusterReply::Renewed { map, tell_open: take_one(&self.tell_open), has_room: true })
             }
             ClusterRequest::GetMap { after, wait_ms } => {
                 let mut changes = self.world.map.subscribe();

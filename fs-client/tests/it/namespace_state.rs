@@ -7,7 +7,7 @@ use wire::id::{CallSeq, DataVersion, DirCookie, Ino, LockGeneration, MapEpoch, S
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
     Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FileLease, FsReply, FsRequest, LockHeld, LockKind,
-    LockWish, Name, NewInode, Numbers, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, XattrMode,
+    LockWish, Name, NewInode, Numbers, Page, PageStart, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, XattrMode,
 };
 use wire::status::{FsError, Status};
 
@@ -181,8 +181,7 @@ impl Inner {
                     }
                 }
                 Deed::SetAttr { ino, changes } => {
-                    let attr = &mut self.node(*ino)?.attr;
-                    attr.mode = changes.mode.unwrap_or(attr.mode);
+                    self.set(*ino, changes, step.at)?;
                 }
                 Deed::Close { ino } => self.release(world, session, *ino),
                 Deed::Write { ino, content, mtime, .. } => {
@@ -460,6 +459,13 @@ impl Inner {
                     })
                     .collect();
                 Ok(FsReply::Entries { entries, end })
+            }
+            FsRequest::List(list) => {
+                let after = if let PageStart::After(cookie) = list.start { cookie } else { DirCookie(0) };
+                let request = FsRequest::ReadDir { ino: list.dir, after, max: list.max, with_attrs: false };
+                let FsReply::Entries { entries, end } = self.look(session, &request)? else { unreachable!() };
+                let dir = self.dir(list.dir)?;
+                Ok(FsReply::Page(Box::new(Page { dir: dir.attr.clone(), parent: dir.parent, after, entries, end })))
             }
             FsRequest::GetXattr { ino, name } => {
                 Ok(FsReply::Value(self.node(*ino)?.xattrs.get(name).cloned().ok_or(FsError::NoAttribute)?))

@@ -17,8 +17,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use wire::chunk::BLOCK_BYTES;
 use wire::id::{Ino, MapEpoch, SessionId};
-use wire::meta::{FileKind, FsReply, LateChanges, MAX_KEPT_BYTES, Timestamp, WriteReport};
-use wire::status::FsError;
+use wire::meta::{FileKind, FsReply, InlineData, LateChanges, MAX_INLINE_BATCH, MAX_KEPT_BYTES, Timestamp, WriteReport};
+use wire::status::{FsError, Status};
 
 use crate::machine::files;
 use crate::machine::txn::{Do, Txn, load};
@@ -88,6 +88,22 @@ pub fn keep(txn: &mut Txn<'_>, session: SessionId, ino: Ino, brought: &Brought<'
 pub fn get(state: &dyn Read, ino: Ino) -> Do<FsReply> {
     let inode: Inode = load(state, &keys::inode(ino))?.ok_or(FsError::Stale)?;
     told(state, ino, &inode, MapEpoch(0))
+}
+
+/// The inline data of those files that have some. `state` must not change meanwhile.
+pub fn get_many(state: &dyn Read, files: &[Ino]) -> Do<FsReply> {
+    if files.len() > MAX_INLINE_BATCH {
+        return Err(Status::Malformed.into());
+    }
+    let mut found = Vec::with_capacity(files.len());
+    for &ino in files {
+        if let Some(inode) = load::<Inode>(state, &keys::inode(ino))?.filter(Inode::is_kept)
+            && let Some(content) = load::<Content>(state, &keys::content(ino))?
+        {
+            found.push(InlineData { ino, ctime: inode.ctime, bytes: content.bytes });
+        }
+    }
+    Ok(FsReply::Inline(found))
 }
 
 fn told(state: &dyn Read, ino: Ino, inode: &Inode, map: MapEpoch) -> Do<FsReply> {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, QuotaOf,
+    DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, Page, PageStart, QuotaOf,
 };
 use wire::status::{FsError, Status};
 
@@ -35,6 +35,8 @@ pub fn look(state: &dyn Read, request: &FsRequest) -> Do<FsReply> {
         FsRequest::GetAttr { ino } => Ok(FsReply::Attr(inode(state, *ino)?.attr(*ino))),
         FsRequest::Readlink { ino } => readlink(state, *ino),
         FsRequest::ReadDir { ino, after, max, with_attrs } => readdir(state, *ino, *after, *max, *with_attrs),
+        FsRequest::List(list) => page(state, list),
+        FsRequest::GetInline(files) => content::get_many(state, files),
         FsRequest::GetXattr { ino, name } => get_xattr(state, *ino, name),
         FsRequest::ListXattr { ino } => list_xattr(state, *ino),
         FsRequest::ListLocks { ino } => locks::list(state, *ino),
@@ -81,12 +83,36 @@ fn readlink(state: &dyn Read, ino: Ino) -> Do<FsReply> {
 /// A part of a listing, of one moment: `state` must be one.
 fn readdir(state: &dyn Read, ino: Ino, after: DirCookie, max: u32, attrs: bool) -> Do<FsReply> {
     dir(state, ino)?;
+    let (mut entries, end) = entries_after(state, ino, after, max)?;
+    if attrs {
+        for entry in &mut entries {
+            entry.attr = load::<Inode>(state, &keys::inode(entry.ino))?.map(|i| i.attr(entry.ino));
+        }
+    }
+    Ok(FsReply::Entries { entries, end })
+}
+
+/// A page of a listing, without the attributes of its entries. `state` must not change meanwhile.
+fn page(state: &dyn Read, list: &List) -> Do<FsReply> {
+    let inode = dir(state, list.dir)?;
+    let after = match &list.start {
+        PageStart::After(cookie) => *cookie,
+        PageStart::Near(_) if inode.size <= u64::from(list.max.min(MAX_DIR_ENTRIES)) => DirCookie(0),
+        PageStart::Near(name) => match load::<Entry>(state, &keys::entry(list.dir, name))? {
+            Some(entry) => DirCookie(entry.cookie.0.saturating_sub(1)),
+            None => inode.next_cookie,
+        },
+    };
+    let (entries, end) = entries_after(state, list.dir, after, list.max)?;
+    Ok(FsReply::Page(Box::new(Page { dir: inode.attr(list.dir), parent: inode.parent, after, entries, end })))
+}
+
+/// Up to `max` entries of a directory, and whether they are the last ones.
+fn entries_after(state: &dyn Read, ino: Ino, after: DirCookie, max: u32) -> Do<(Vec<DirEntry>, bool)> {
     let max = max.clamp(1, MAX_DIR_ENTRIES) as usize;
     let mut entries: Vec<DirEntry> = Vec::new();
     let mut end = true;
-    let Some(next) = after.0.checked_add(1) else {
-        return Ok(FsReply::Entries { entries, end });
-    };
+    let Some(next) = after.0.checked_add(1) else { return Ok((entries, end)) };
     let from = keys::listed(ino, DirCookie(next));
     state.scan(&from, &keys::after(&keys::listing(ino)), &mut |key, value| {
         if entries.len() == max {
@@ -98,12 +124,7 @@ fn readdir(state: &dyn Read, ino: Ino, after: DirCookie, max: u32, attrs: bool) 
         entries.push(DirEntry { name: listed.name, ino: listed.ino, kind: listed.kind, cookie, attr: None });
         Ok(ControlFlow::Continue(()))
     })?;
-    if attrs {
-        for entry in &mut entries {
-            entry.attr = load::<Inode>(state, &keys::inode(entry.ino))?.map(|i| i.attr(entry.ino));
-        }
-    }
-    Ok(FsReply::Entries { entries, end })
+    Ok((entries, end))
 }
 
 /// The path of an inode below the root, by the newest of its names; `None` if it has none or none is known.

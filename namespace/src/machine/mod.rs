@@ -434,6 +434,8 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         | F::AwaitRecall { .. }
         | F::TakeEnd { .. }
         | F::GiveEnd { .. }
+        | F::List(_)
+        | F::GetInline(_)
         | F::Room { .. } => Err(Status::Malformed.into()),
     }
 }

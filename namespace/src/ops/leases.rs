@@ -80,8 +80,11 @@ impl Namespace {
             let renewed = if is_quiet && wait_ms == 0 { self.renew_leases(session).await } else { None };
             return (told, renewed.map(|leased| leased.to_payload()).unwrap_or_default());
         }
-        if matches!(request, FsRequest::Lease(LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. })) {
-            // These show the client nothing.
+        if matches!(
+            request,
+            FsRequest::Lease(LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. }) | FsRequest::GetInline(_)
+        ) {
+            // These show the client no change that it does not know.
             return (self.fs(who, request).await, Bytes::new());
         }
         let concerned = estates::concerned(&request);
@@ -153,6 +156,12 @@ impl Namespace {
         let mut inodes = match &request {
             FsRequest::Lookup { parent, .. } => vec![*parent],
             FsRequest::GetAttr { .. } => Vec::new(),
+            FsRequest::List(list) => {
+                return match self.list_under_lease((session, keeper.asked), list).await {
+                    Ok((page, leased)) => (Ok(FsReply::Page(page)), leased),
+                    Err(status) => (Err(status), None),
+                };
+            }
             FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
             _ => return (self.fs(who, request).await, None),
         };
@@ -169,7 +178,7 @@ impl Namespace {
 
     /// The versions of an inode, if it is a regular file. `None` if another session writes to it, so that it gets no
     /// read lease. A grant after this check changes the inode, which also prevents or recalls the lease.
-    fn versions_if_leasable(&self, session: SessionId, attr: &Attr) -> Option<Option<(Ino, FileVersions)>> {
+    pub(super) fn versions_if_leasable(&self, session: SessionId, attr: &Attr) -> Option<Option<(Ino, FileVersions)>> {
         if attr.kind != FileKind::File {
             return Some(None);
         }

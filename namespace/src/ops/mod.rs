@@ -11,6 +11,7 @@ pub mod fs;
 mod glimpse;
 pub mod join;
 mod leases;
+mod listing;
 mod locks;
 pub mod look_back;
 pub mod members;

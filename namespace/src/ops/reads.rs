@@ -49,6 +49,8 @@ impl Namespace {
             FsRequest::StatFs => self.told(self.statfs(Ino::ROOT).map_err(Fail::Store)),
             FsRequest::Room { ino } => self.told(self.statfs(*ino).map_err(Fail::Store)),
             FsRequest::ReadDir { .. }
+            | FsRequest::List(_)
+            | FsRequest::GetInline(_)
             | FsRequest::ListXattr { .. }
             | FsRequest::ListQuotas
             | FsRequest::ListTrashes { .. } => self.told(self.db.at_moment(|moment| look(moment, request))),

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BrickId, ChainId};
-use wire::map::ClusterMap;
+use wire::map::{Chain, ClusterMap};
 use wire::meta::BrickReport;
 
 /// Parts of a byte, so that many small rounding errors are not seen.
@@ -46,6 +46,20 @@ fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(Brick
     u64::try_from((parts + PARTS / 2) / PARTS).unwrap_or(u64::MAX)
 }
 
+/// A brick with so many free bytes does not fill up between two renewals of a session.
+const AMPLE_BYTES: u64 = 1 << 30;
+
+/// Whether every chain that takes new files has a head, and ample space on each live replica.
+pub fn is_ample(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> bool {
+    let roomy = reports.iter().filter(|(_, report)| report.free_bytes >= AMPLE_BYTES);
+    let roomy: BTreeSet<BrickId> = roomy.map(|(brick, _)| *brick).collect();
+    let has_room = |chain: &Chain| {
+        let mut bricks = chain.members.iter().map(|member| member.brick);
+        chain.head().is_some() && bricks.all(|brick| roomy.contains(&brick) || !map.is_alive(brick))
+    };
+    map.current_table().is_some_and(|table| table.iter().all(|id| map.chains.get(id).is_some_and(has_room)))
+}
+
 /// Room is short when less than this part of all is left,
 const SHORT_PART: u64 = 20;
 /// or, of small clusters, less than this and than a quarter.
@@ -76,7 +90,7 @@ pub fn short_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 
 mod tests {
     use super::*;
     use wire::id::{BootId, ChainEpoch, ClusterId, NodeId, StoreId};
-    use wire::map::{BrickInfo, Chain, Member, MemberState};
+    use wire::map::{BrickInfo, Member, MemberState};
     use wire::net::Endpoint;
 
     /// Bricks that all live, and chains of two of them.
@@ -122,6 +136,17 @@ mod tests {
         assert_eq!(free_bytes(&other, &reports(&[1000, 1000, 900])), 1400, "and where they will");
         assert_eq!(free_bytes(&map, &reports(&[1000, 0, 0])), 0, "room that nothing can go to");
         assert_eq!(free_bytes(&map, &reports(&[u64::MAX, u64::MAX, u64::MAX])), u64::MAX);
+    }
+
+    #[test]
+    fn one_brick_without_room_makes_room_not_ample() {
+        let mut map = map(3, &[(0, 1), (1, 2), (2, 0)]);
+        assert!(is_ample(&map, &reports(&[AMPLE_BYTES; 3])));
+        let nearly_full = reports(&[u64::MAX, u64::MAX, AMPLE_BYTES - 1]);
+        assert!(!is_ample(&map, &nearly_full));
+        assert!(!is_ample(&map, &reports(&[AMPLE_BYTES; 2])), "the third brick has not reported");
+        map.add_table(vec![ChainId(0)]);
+        assert!(is_ample(&map, &nearly_full), "new files avoid that brick");
     }
 
     #[test]

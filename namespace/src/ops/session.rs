@@ -10,6 +10,7 @@ use wire::status::Status;
 
 use crate::machine::command::{NewSession, Op, Outcome};
 use crate::namespace::{Namespace, lock};
+use crate::ops::room;
 
 /// Longest text of a session, in bytes.
 const MAX_TEXT_BYTES: usize = 4096;
@@ -70,7 +71,8 @@ impl Namespace {
             // Writers of executable files wait for this after an election.
             self.watchers.ended.send_modify(|n| *n += 1);
         }
-        Ok(ClusterReply::Renewed { map: self.map().epoch, tell_open })
+        let (map, reports) = (self.map(), lock(&self.watchers.bricks).reports());
+        Ok(ClusterReply::Renewed { map: map.epoch, tell_open, has_room: room::is_ample(&map, &reports) })
     }
 
     /// Ends those sessions that were not heard for their time to live, since somebody needs what they have; whether there were any. The

@@ -44,6 +44,11 @@ impl Estates {
         self.holders.get(&dir) == Some(&session)
     }
 
+    /// Whether any session has a directory for itself.
+    pub fn is_taken(&self, dir: Ino) -> bool {
+        self.holders.contains_key(&dir)
+    }
+
     /// Whether none of these belongs to another session.
     pub fn are_free(&self, session: SessionId, dirs: &[Ino]) -> bool {
         self.holders.is_empty()

@@ -218,6 +218,14 @@ impl Leases {
         self.holders.get(&session).is_none_or(|holder| holder.inodes.len() < MOST_MADE)
     }
 
+    /// Whether an inode that was read after `read` is quiet enough for a lease.
+    pub fn can_lease(&mut self, session: SessionId, ino: Ino, read: u64, now: Instant) -> bool {
+        let own = self.own_changes.get(&ino).and_then(|own| own.get(&session));
+        own.is_none_or(|own| own.requests == 0)
+            && !self.may_have_changed(ino, read)
+            && !self.was_just_recalled(ino, now)
+    }
+
     /// Gives a session leases on inodes that were read after `read`, for a question of this number, if there can be one on each:
     /// which [row](wire::meta::Leased::row) they are of.
     pub fn give(
@@ -227,14 +235,7 @@ impl Leases {
         read: u64,
         now: Instant,
     ) -> Option<(u64, u64)> {
-        let may = inodes.iter().all(|ino| {
-            let place = *self.place(*ino);
-            let is_still = !self.may_have_changed(*ino, read);
-            let own = self.own_changes.get(ino);
-            is_still
-                && place.busy_until.is_none_or(|until| until <= now)
-                && own.and_then(|own| own.get(&session)).is_none_or(|own| own.requests == 0)
-        });
+        let may = inodes.iter().all(|ino| self.can_lease(session, *ino, read, now));
         let must_wait =
             |holder: &Holder| !holder.is_over(now) && (holder.is_full || !holder.recalls.is_empty());
         if !may || self.holders.get(&session).is_some_and(must_wait) {

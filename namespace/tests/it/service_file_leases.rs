@@ -13,7 +13,7 @@ use wire::status::{FsError, Status};
 use crate::cluster::{Client, Cluster, LONG, until};
 use crate::estates::create;
 use crate::harness::{ROOT, acquire, empty_flush, file_state, flush, name, new, release, written};
-use crate::service_helpers::{CREATORS_GRANT, close, open, read};
+use crate::service_helpers::{CREATORS_GRANT, close, mkdir, open, read};
 use crate::several::Members;
 
 impl Client {
@@ -319,4 +319,30 @@ async fn a_write_lease_outlives_its_leader() {
     let file = file_state(waiting.await.unwrap());
     assert_eq!((file.attr.size, file.versions.data.0), (300, grant.0 + 1));
     members.agree(&BTreeSet::from(["f".to_owned()])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listing_leases_only_quiet_entries() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [writer, reader] = cluster.clients().await;
+    let quiet = writer.file("quiet", 5).await;
+    writer.create("written", Access::Write).await;
+    let dir = writer.attr(mkdir("delegated")).await.unwrap().ino;
+    writer.fs(FsRequest::TakeEstate { dir, uid: 10, numbers: 0 }).await.unwrap();
+    let list = async |start, max| {
+        match reader.leased(FsRequest::List(List { dir: ROOT, start, max, with_attrs: true })).await {
+            (FsReply::Page(page), Some(leased)) => (page, leased),
+            other => panic!("{other:?}"),
+        }
+    };
+    // The writer answers no glimpse and no recall.
+    let (page, leased) = list(PageStart::Near(name("written")), 10).await;
+    let sizes: Vec<_> = page.entries.iter().map(|entry| Some(entry.attr.as_ref()?.size)).collect();
+    assert_eq!((sizes, page.end), (vec![Some(5), None, None], true));
+    assert!(leased.inodes == [page.dir] && leased.versions_of(quiet).is_some());
+    let (page, _) = list(PageStart::Near(name("written")), 1).await;
+    assert_eq!((&page.entries[0].name, page.end), (&name("written"), false));
+    assert_eq!(list(PageStart::Near(name("absent")), 1).await.0.entries, []);
+    let _change = writer.spawn(FsRequest::SetAttr { ino: quiet, changes: AttrChanges::default() });
+    until("the lease is recalled", async || (reader.recalled_inodes().await == [quiet]).then_some(())).await;
 }

@@ -42,6 +42,7 @@ mod hosts_page_cache;
 mod hosts_resync;
 mod hosts_services;
 mod hosts_shared;
+mod hosts_small_files;
 mod hosts_space;
 mod hosts_status;
 mod hosts_streams;

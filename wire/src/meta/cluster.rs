@@ -651,6 +651,8 @@ pub enum ClusterReply {
         map: MapEpoch,
         /// The namespace does not know what this session has open (it has restarted): tell.
         tell_open: bool,
+        /// No brick that takes new files is close to full, so a `close` need not wait to report `ENOSPC`.
+        has_room: bool,
     },
     /// The map.
     Map(ClusterMap),

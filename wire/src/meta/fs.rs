@@ -10,8 +10,8 @@ use crate::id::{
 };
 use crate::layout::FileLayout;
 use crate::meta::{
-    Attr, Changes, FileKind, FileState, LeaseRequest, Limits, LockHeld, LockKind, LockPlace, LockRange,
-    LockWish, Name, Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule, TrashSetting,
+    Attr, Changes, FileKind, FileState, InlineData, LeaseRequest, Limits, List, LockHeld, LockKind, LockPlace, LockRange,
+    LockWish, Name, Page, Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule, TrashSetting,
 };
 use crate::status::FsError;
 
@@ -491,6 +491,10 @@ pub enum FsRequest {
     NoteHole { ino: Ino, bytes: Range<u64>, knew: Timestamp },
     /// Opens, write leases and attribute flushes.
     Lease(LeaseRequest),
+    /// A listing for a client that caches it. -> `Page`
+    List(List),
+    /// The data of those files that have inline data, for at most [`crate::meta::MAX_INLINE_BATCH`] files. -> `Inline`
+    GetInline(Vec<Ino>),
 }
 
 /// Numbers for inodes that are to be made, in this order.
@@ -611,6 +615,10 @@ pub enum FsReply {
     Superseded,
     /// The answer to a retired request.
     Noted(MapEpoch),
+    /// A page of a listing.
+    Page(Box<Page>),
+    /// The inline data of several files.
+    Inline(Vec<InlineData>),
 }
 
 impl FsReply {
@@ -657,6 +665,8 @@ impl FsRequest {
                 | ListQuotas
                 | GetContent { .. }
                 | ListTrashes { .. }
+                | List(_)
+                | GetInline(_)
         )
     }
 
@@ -685,6 +695,8 @@ impl FsRequest {
             | GetCuts { .. }
             | ListTrashes { .. }
             | AwaitRecall { .. }
+            | List(_)
+            | GetInline(_)
             | TakeEnd { .. }
             | GiveEnd { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
@@ -763,6 +775,7 @@ impl FsRequest {
             Lease(request) => request.inode(),
             Lock(wish) | TestLock(wish) | AwaitLock { wish, .. } => Some(wish.ino),
             Watch { dir, .. } => Some(*dir),
+            List(list) => Some(list.dir),
             GetQuota(QuotaOf::Dir(ino)) | SetQuota { of: QuotaOf::Dir(ino), .. } => Some(*ino),
             ListTrashes { of } => *of,
             _ => None,

@@ -56,6 +56,13 @@ pub struct Leased {
     pub versions: Vec<(Ino, FileVersions)>,
 }
 
+impl Leased {
+    /// The versions of a regular file that is leased.
+    pub fn versions_of(&self, ino: Ino) -> Option<FileVersions> {
+        self.versions.iter().find(|(leased, _)| *leased == ino).map(|(_, versions)| *versions)
+    }
+}
+
 /// What goes beside a request or an answer.
 pub trait Beside: Serialize + DeserializeOwned {
     /// As it travels.

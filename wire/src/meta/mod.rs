@@ -11,6 +11,7 @@ mod file_lease;
 mod flags;
 mod fs;
 mod lease;
+mod listing;
 mod lock;
 mod name;
 pub mod trash;
@@ -41,6 +42,7 @@ pub use fs::{
     WriteReport, XattrMode,
 };
 pub use lease::{Beside, Keeper, LEASE, LEASE_COUNTED, LEASE_RESUMABLE, Leased};
+pub use listing::{InlineData, List, MAX_INLINE_BATCH, Page, PageStart};
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockWaiter, LockWish, Recall};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};

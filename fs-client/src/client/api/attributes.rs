@@ -183,6 +183,9 @@ impl Client {
         let inode = self.files.table.enter(ino);
         if changes.size.is_none() {
             self.files.write_delegated(&inode);
+            if let Some(attr) = self.files.change_attributes_here(&inode, &changes).await {
+                return Ok(self.files.view(attr));
+            }
         }
         let (is_unflushed, follows_writes) = {
             let state = inode.state();
@@ -193,9 +196,6 @@ impl Client {
             self.files.change_attributes((&inode, &turn), through, &changes).await?;
             let state = inode.state();
             return Ok(state.view_of(&state.stored.attr));
-        }
-        if !is_unflushed && let Some(attr) = self.namespace().set_attr_here(ino, &changes) {
-            return Ok(self.files.view(attr));
         }
         let answer = self
             .namespace()

@@ -1,4 +1,5 @@
-//! Closing files. A close sends the data to the bricks and waits for no commit. The write lease outlives it.
+//! Closing files. A close sends the data to the bricks and waits for no commit. The write lease outlives it. A file that was
+//! created under a delegation is written back after its close.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,12 +44,18 @@ impl Client {
 
     fn has_nothing_to_flush(&self, file: &File) -> bool {
         self.files.write_delegated(&file.inode);
-        let (limit, state) = (self.rpc().inline_limit(), file.inode.state());
-        match self.sharing() {
-            Sharing::Shared => !state.writeback.is_unflushed(),
-            // An inline file is stored with its last handle, in one request.
-            Sharing::Sole => state.fits_inline(limit) || state.writeback.has_sent(&state.writeback.barrier()),
+        if self.sharing() == Sharing::Shared {
+            return !self.needs_write_back(file);
         }
+        let (limit, state) = (self.rpc().inline_limit(), file.inode.state());
+        // An inline file is stored with its last handle, in one request.
+        state.fits_inline(limit) || state.writeback.has_sent(&state.writeback.barrier())
+    }
+
+    /// Whether a close has to write the file back itself.
+    fn needs_write_back(&self, file: &File) -> bool {
+        let is_unflushed = file.inode.state().writeback.is_unflushed();
+        is_unflushed && !self.files.write_back_after_close(&file.inode)
     }
 
     /// A descriptor of a file is closed, perhaps the last one. Beside other mounts [`Client::flush`] tells all by itself.
@@ -100,7 +107,7 @@ impl Client {
     async fn flush_at_close(&self, file: &File) -> Result<(), Error> {
         let files = &self.files;
         files.write_delegated(&file.inode);
-        let is_due = file.inode.state().writeback.is_unflushed() && !self.rpc().is_leaderless();
+        let is_due = self.needs_write_back(file) && !self.rpc().is_leaderless();
         let _closing = is_due.then(|| files.closings.begin());
         files.closings.note_closed(file.ino());
         if is_due { files.write_back(&file.inode).await } else { Ok(()) }

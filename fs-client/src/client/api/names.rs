@@ -5,9 +5,10 @@
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{Attr, DirEntry, FileKind, FsReply, FsRequest, Name, NewInode, RenameMode};
+use wire::status::FsError;
 
 use super::Client;
-use crate::client::lease::Need;
+use crate::client::lease::{Listed, Need, OpenDir};
 use crate::error::Error;
 
 /// A part of a listing.
@@ -122,7 +123,8 @@ impl Client {
     /// As [`Client::lookup`].
     pub async fn unlink(&self, parent: Ino, name: Name) -> Result<(), Error> {
         let work = async {
-            self.files.flush_closings().await;
+            self.flush_before_removal(parent, &name).await?;
+            self.namespace().before_removal(parent);
             let _entry = self.namespace().enter_dirs([parent; 2]).await;
             match self.namespace().unlink_here(parent, &name) {
                 Some(removed) => removed,
@@ -138,6 +140,8 @@ impl Client {
     /// As [`Client::lookup`].
     pub async fn rmdir(&self, parent: Ino, name: Name) -> Result<(), Error> {
         let work = async {
+            self.namespace().before_removal(parent);
+            self.namespace().before_subdir_change(parent, &name).await;
             let _entry = self.namespace().enter_dirs([parent; 2]).await;
             match self.namespace().rmdir_here(parent, &name) {
                 Some(removed) => removed,
@@ -179,31 +183,16 @@ impl Client {
     }
 }
 
-/// The same under a directory delegation, without waiting. `None` says that the operation has to wait.
-impl Client {
-    pub(crate) fn try_mkdir(&self, parent: Ino, name: &Name, new: &NewInode) -> Option<Result<Attr, Error>> {
-        if self.namespace().works_here() { self.namespace().mkdir_here(parent, name, new) } else { None }
-    }
-
-    pub(crate) fn try_unlink(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
-        let is_free = self.namespace().works_here() && !self.files.closings.is_any();
-        if is_free { self.namespace().unlink_here(parent, name) } else { None }
-    }
-
-    pub(crate) fn try_rename(
-        &self,
-        from: (Ino, &Name),
-        to: (Ino, &Name),
-        mode: RenameMode,
-    ) -> Option<Result<(), Error>> {
-        let is_clean = self.namespace().works_here() && !self.files.table.is_any_active();
-        if is_clean { self.namespace().rename_here(from, to, mode) } else { None }
-    }
-}
-
 impl Client {
     pub(super) async fn look_up(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
         let namespace = self.namespace();
+        let is_known_here = namespace.look_up_here(parent, &name).is_some_and(|ino| ino.is_none_or(|ino| namespace.is_own(ino)));
+        if !is_known_here
+            && namespace.look_ahead(parent, &name).await?
+            && let Some(known) = self.known_name(parent, &name)
+        {
+            return known.ok_or(FsError::NotFound.into());
+        }
         if let Some(Some(ino)) = namespace.look_up_here(parent, &name) {
             // An inode that is older than the delegation gets a read lease of its own this way.
             match self.get_attr(ino).await {
@@ -230,23 +219,51 @@ impl Client {
         if is_clean { Ok(()) } else { self.files.sync(vec![inode]).await }
     }
 
+    /// The inode of an entry that an operation is about to change. The operation itself reports a missing entry.
+    async fn inode_of_entry(&self, parent: Ino, name: &Name) -> Result<Option<Attr>, Error> {
+        if let Some(known) = self.namespace().known_name(parent, name) {
+            return Ok(known);
+        }
+        match self.look_up(parent, name.clone()).await {
+            Err(error) if error.is_gone() => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     async fn sync_entry_before_publishing(&self, parent: Ino, name: &Name) -> Result<(), Error> {
         if !self.files.table.is_any_active() {
             return Ok(());
         }
-        let found = match self.namespace().known_name(parent, name) {
-            Some(None) => return Ok(()),
-            Some(Some(attr)) => Ok(attr),
-            None => self.look_up(parent, name.clone()).await,
-        };
-        match found {
+        match self.inode_of_entry(parent, name).await? {
             // Any file with unstable data may be below it.
-            Ok(attr) if attr.kind == FileKind::Directory => self.sync_data().await,
-            Ok(attr) => self.sync_before_publishing(attr.ino).await,
-            // The rename reports that itself.
-            Err(error) if error.is_gone() => Ok(()),
-            Err(error) => Err(error),
+            Some(attr) if attr.kind == FileKind::Directory => self.sync_data().await,
+            Some(attr) => self.sync_before_publishing(attr.ino).await,
+            None => Ok(()),
         }
+    }
+
+    /// Flushes the size of a closed file whose entry is about to be removed or replaced. The trash keeps no empty file.
+    async fn flush_before_removal(&self, parent: Ino, name: &Name) -> Result<(), Error> {
+        if self.files.closings.is_any() {
+            self.files.flush_closings().await;
+        }
+        if !self.files.backlog.is_empty()
+            && let Some(attr) = self.inode_of_entry(parent, name).await?
+            && let Some(inode) = self.files.backlog.get(attr.ino)
+        {
+            self.files.write_back(&inode).await?;
+        }
+        Ok(())
+    }
+
+    /// The entries after a cookie, without attributes. The client caches them under a read lease.
+    pub(crate) async fn list(&self, ino: Ino, after: DirCookie) -> Result<Listed, Error> {
+        self.run("readdir", ino, self.namespace().list(ino, after)).await
+    }
+
+    /// Records that a program has a directory open.
+    pub(crate) fn open_dir(&self, ino: Ino) -> OpenDir {
+        self.namespace().open_dir(ino)
     }
 
     async fn move_link(
@@ -259,11 +276,14 @@ impl Client {
     ) -> Result<(), Error> {
         self.rpc().may_change()?;
         if matches!(mode, RenameMode::Replace | RenameMode::Whiteout) {
-            self.files.flush_closings().await;
+            self.flush_before_removal(new_parent, &new_name).await?;
         }
         self.sync_entry_before_publishing(parent, &name).await?;
         if mode == RenameMode::Exchange {
             self.sync_entry_before_publishing(new_parent, &new_name).await?;
+        }
+        if parent == new_parent {
+            self.namespace().before_subdir_change(parent, &name).await;
         }
         let _entry = self.namespace().enter_dirs([parent, new_parent]).await;
         match self.namespace().rename_here((parent, &name), (new_parent, &new_name), mode) {

@@ -135,17 +135,6 @@ impl Client {
         Ok(self.files.handle((inode, opening), options, (!stored.others_write).then_some(token)))
     }
 
-    /// As [`Client::create`] of a new file, if that needs no waiting; `None` if it does.
-    pub(crate) fn try_create(
-        &self,
-        parent: Ino,
-        name: &Name,
-        new: &NewInode,
-        options: OpenOptions,
-    ) -> Option<Result<Created, Error>> {
-        if self.namespace().works_here() { self.create_delegated((parent, name), new, options) } else { None }
-    }
-
     fn create_delegated(
         &self,
         entry: (Ino, &Name),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{Access, Recall, Recalls};
+use wire::net::BoxFuture;
 
 use super::Files;
 use crate::client::lease::{Observer, blank_attr};
@@ -59,6 +60,10 @@ impl Observer for Files {
                 state.stored.attr.layout = layout;
             }
         });
+    }
+
+    fn releasing(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.backlog.until_written().await })
     }
 
     fn not_stored(self: Arc<Self>, ino: Ino) {

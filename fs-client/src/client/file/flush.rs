@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::MutexGuard;
 use wire::layout::FileLayout;
-use wire::meta::{AttrChanges, Flush, FsReply, FsRequest, LateChanges, LeaseRequest, Storage, Timestamp};
+use wire::meta::{Attr, AttrChanges, Flush, FsReply, FsRequest, LateChanges, LeaseRequest, SetTime, Storage, Timestamp};
 
 use super::Files;
 use super::handle::File;
@@ -102,6 +102,31 @@ impl Files {
                 return Ok(());
             }
         }
+    }
+
+    /// Changes attributes other than the size as a delegated operation, if the file was created under a delegation.
+    ///
+    /// Unflushed writes reach the namespace after that operation. Their flush therefore sets the new mtime again.
+    pub(crate) async fn change_attributes_here(self: &Arc<Self>, inode: &Arc<Inode>, changes: &AttrChanges) -> Option<Attr> {
+        if !inode.state().writeback.is_unflushed() {
+            return self.namespace.set_attr_here(inode.ino, changes, |_| {});
+        }
+        // A glimpse cannot show a time in the future.
+        let is_future = matches!(changes.mtime, Some(SetTime::To(time)) if time > Timestamp::now());
+        if is_future || !self.namespace.is_own(inode.ino) {
+            return None;
+        }
+        // A flush that is in flight would replace the mtime.
+        let _gate = inode.gate.lock().await;
+        self.namespace.set_attr_here(inode.ino, changes, |attr| {
+            self.update(inode, |state| {
+                if state.writeback.is_unflushed() {
+                    let mtime = changes.mtime.map(|_| SetTime::To(attr.mtime));
+                    // The flush will raise the ctime, and programs see that one from now on.
+                    state.writeback.defer(&AttrChanges { mtime, ..AttrChanges::default() }, attr.ctime.next());
+                }
+            });
+        })
     }
 
     /// Gives a clean file that has only zeros another layout, unless the lease is lost first.

@@ -8,11 +8,12 @@
 //! | `current` | makes sure that a read sees the writes of other clients |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
-//! | `closings` | files that are being closed |
+//! | `closings`, `backlog` | files that are being closed, and closed files that are not written back yet |
 //! | `kernel`, `pages` | the age of the kernel's pages, and the hashes of those that it may have mapped |
 //!
 //! Locks are taken in this order: an inode's `order`, its `gate`, the delegations, the table, an inode's state.
 
+mod backlog;
 mod closings;
 mod commit;
 mod current;
@@ -46,7 +47,7 @@ pub use locks::Lock;
 pub(crate) use pages::PAGE_BYTES;
 
 use super::lease::Namespace;
-use super::readahead::Streams;
+use super::readahead::{NextFiles, Streams};
 use super::rpc::Rpc;
 
 /// The smallest window for writes, in bytes.
@@ -59,6 +60,7 @@ pub(crate) struct Files {
     pub(crate) table: table::Table,
     pub(crate) locks: locks::Locks,
     pub(crate) closings: closings::Closings,
+    pub(crate) backlog: backlog::Backlog,
     guards: guards::Guards,
     /// The number of the last handle.
     handles: AtomicU64,
@@ -74,6 +76,7 @@ pub(crate) struct Files {
     committed: Notify,
     pub(crate) readahead_window: Arc<Semaphore>,
     pub(crate) streams: Streams,
+    pub(crate) next_files: Mutex<NextFiles>,
 }
 
 impl Files {
@@ -85,6 +88,7 @@ impl Files {
             table: table::Table::default(),
             locks: locks::Locks::default(),
             closings: closings::Closings::default(),
+            backlog: backlog::Backlog::default(),
             guards: guards::Guards::default(),
             handles: AtomicU64::new(0),
             creating: RwLock::default(),
@@ -95,6 +99,7 @@ impl Files {
             committed: Notify::new(),
             readahead_window: Arc::new(Semaphore::new(config.readahead_bytes)),
             streams: Streams::new(config.streams),
+            next_files: Mutex::default(),
             rpc,
         });
         let weak = Arc::downgrade(&files);
@@ -102,6 +107,7 @@ impl Files {
         files.rpc.start(weak);
         files.rpc.run_until_stopped(files.clone().keep_ticking());
         files.rpc.run_until_stopped(files.clone().keep_committing());
+        files.rpc.run_until_stopped(files.clone().keep_writing_backlog());
         files
     }
 }

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::Files;
 use super::inode::{Inode, State};
+use crate::locked;
 
 const TICK: Duration = Duration::from_millis(200);
 /// An operation is logged as hanging after so long.
@@ -23,6 +24,7 @@ impl Files {
         while self.rpc.sleep_unless_stopping(TICK).await {
             self.rpc.operations.log_hanging(HANGING);
             self.table.forget_reported();
+            locked(&self.next_files).expire();
             let now = Instant::now();
             for inode in self.table.active() {
                 self.update(&inode, |state| self.look_after(&inode, state, now));

@@ -22,9 +22,10 @@ use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp};
+use wire::net::BoxFuture;
 
-pub(crate) use delegation::SeenLosses;
-pub(crate) use read::Borrower;
+pub(crate) use delegation::{OpenDir, SeenLosses};
+pub(crate) use read::{Borrower, Listed};
 pub(crate) use write::{Grant, Need, Next, RecallStep, WriteLease};
 
 use super::rpc::{Answer, Rpc};
@@ -36,6 +37,8 @@ pub(crate) trait Observer: Send + Sync {
     fn placed(self: Arc<Self>, ino: Ino, layout: FileLayout);
     /// The namespace has refused to create a file, or to store its inline data.
     fn not_stored(self: Arc<Self>, ino: Ino);
+    /// A delegation is about to be released. The future ends when the files that are closed by now are written back.
+    fn releasing(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
 /// The namespace as the client sees it through its leases and delegations.
@@ -157,14 +160,18 @@ impl Namespace {
         deadline: Instant,
     ) -> Result<Answer, Error> {
         // The delegation knows more about the inodes in it than a read lease could.
-        let is_own = request.inode().is_some_and(|ino| self.is_own(ino));
+        let leases_entries = matches!(request, FsRequest::List(list) if list.with_attrs);
+        let is_own = !leases_entries && request.inode().is_some_and(|ino| self.is_own(ino));
         let asking = if is_own { None } else { self.leases.ask(request) };
         let beside = asking.as_ref().map(read::Asking::payload).unwrap_or_default();
         let may_send = |session| {
             guards::before_request(request, session)?;
             if only_in.is_some_and(|only| only != session) { Err(Error::SessionOver) } else { Ok(()) }
         };
-        let answer = self.rpc.call((request, beside), deadline, may_send).await;
+        let mut answer = self.rpc.call((request, beside), deadline, may_send).await;
+        if let Ok(Answer { reply: FsReply::Page(page), .. }) = &mut answer {
+            self.drop_delegated_attrs(&mut page.entries);
+        }
         match (&answer, asking) {
             (Ok(Answer { reply, beside, .. }), Some(asking)) => {
                 let leased = if self.is_told_all(request, reply) { beside.clone() } else { Bytes::new() };

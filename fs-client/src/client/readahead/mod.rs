@@ -3,6 +3,7 @@
 //! 1. A piece is used only in the version of the content that it was requested in (`reads_ahead_never_show_old_bytes`).
 //! 2. It is in proportion to what was read in order, in however small steps (`a_glance_reads_little_ahead`).
 
+mod files;
 mod stream;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
+pub(crate) use files::{FIRST_BYTES, MAX_WINDOW, NextFiles};
 pub(crate) use stream::{Stream, Streams};
 
 use super::rpc::PIECE_BYTES;

@@ -11,7 +11,7 @@ mod retry;
 mod session;
 mod throttle;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -71,6 +71,8 @@ pub(crate) struct Rpc {
     members: Members,
     /// How many namespace servers vote. One server can have several addresses.
     voters: AtomicUsize,
+    /// The last renewal said that no brick is close to full.
+    has_room: AtomicBool,
     leaderless: leaderless::Leaderless,
     loads: loads::Loads,
     writing: throttle::Throttle,
@@ -95,6 +97,7 @@ impl Rpc {
             net,
             members,
             voters: AtomicUsize::new(1),
+            has_room: AtomicBool::new(false),
             leaderless: leaderless::Leaderless::default(),
             loads: loads::Loads::default(),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
@@ -172,6 +175,11 @@ impl Rpc {
     /// The retries of an operation that begins now.
     pub(crate) fn retry(&self) -> Retry<'_> {
         Retry::until(&self.metrics, self.deadline())
+    }
+
+    /// Whether the bricks can be expected to accept what is written to a new file.
+    pub(crate) fn has_room(&self) -> bool {
+        self.has_room.load(Ordering::Relaxed)
     }
 
     /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than data has replicas.

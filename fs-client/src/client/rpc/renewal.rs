@@ -218,8 +218,9 @@ impl Rpc {
                 request: MetaRequest::Cluster(ClusterRequest::Renew { map, open }),
             };
             match self.meta_once(&call, deadline).await {
-                Ok(MetaReply::Cluster(ClusterReply::Renewed { map: now, tell_open })) => {
+                Ok(MetaReply::Cluster(ClusterReply::Renewed { map: now, tell_open, has_room })) => {
                     map = now;
+                    self.has_room.store(has_room, Ordering::Relaxed);
                     if warned {
                         tracing::info!("the namespace answers again");
                     }

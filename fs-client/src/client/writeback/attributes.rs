@@ -11,7 +11,7 @@ pub(crate) struct Barrier {
     mtime: Timestamp,
 }
 
-/// Attribute changes that go with the next flush. Only an exclusive mount defers any.
+/// Attribute changes that go with the next flush.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Deferred {
     late: LateChanges,
@@ -104,6 +104,14 @@ impl Unflushed {
             mtime,
             allocated_delta_bytes: self.allocated_delta_bytes,
         })
+    }
+
+    /// The mtime that was set after the unflushed writes.
+    pub(super) fn later_mtime(&self) -> Option<Timestamp> {
+        match self.deferred?.late.changes.mtime? {
+            SetTime::To(time) => Some(time),
+            SetTime::Now => None,
+        }
     }
 
     /// Adds everything that is unflushed to stored attributes.

@@ -178,7 +178,8 @@ impl Writeback {
         // Programs such as `tar --sparse` take a file without blocks for a hole.
         let buffered = self.window_bytes().next_multiple_of(u64::from(BLOCK_BYTES)).cast_signed();
         let written = self.unflushed.written()?;
-        Some(Written { allocated_delta_bytes: written.allocated_delta_bytes + buffered, ..written })
+        let mtime = self.unflushed.later_mtime().unwrap_or(written.mtime);
+        Some(Written { mtime, allocated_delta_bytes: written.allocated_delta_bytes + buffered, ..written })
     }
 
     /// Adds the unflushed writes and attribute changes to stored attributes.

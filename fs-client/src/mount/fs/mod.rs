@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Waker};
 
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -165,6 +166,8 @@ impl Adapter {
             drops_pages: self.sharing == Sharing::Shared,
             // Alone, the kernel knows all who lock.
             asks_for_locks: self.sharing == Sharing::Shared,
+            // Beside other mounts it keeps no names, so it would ask for each entry again.
+            lists_attributes: self.sharing == Sharing::Sole,
             threads: threads.max(1),
         }
     }
@@ -174,14 +177,20 @@ impl Adapter {
         if node == ROOT { self.root } else { Ino(node) }
     }
 
-    /// Runs a request as a task, that nobody who is killed waits for.
+    /// Runs a request that may have to wait. Nobody who is killed waits for it.
+    ///
+    /// It starts on this thread, and becomes a task only if it does wait. Waking a thread costs more than most requests.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         reply: Reply,
         work: impl FnOnce(Client, Reply) -> F,
     ) {
-        let reply = reply.later(&self.interrupts);
-        self.client.runtime().spawn(inherit(work(self.client.clone(), reply)));
+        let (reply, runtime) = (reply.later(&self.interrupts), self.client.runtime());
+        let _context = runtime.enter();
+        let mut request = Box::pin(inherit(work(self.client.clone(), reply)));
+        if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            runtime.spawn(request);
+        }
     }
 
     /// Whether a user who changes a file may have to take privileges from it that the kernel knows nothing of.
@@ -333,20 +342,11 @@ impl Adapter {
             O::MkDir { name: entry, mode, umask } => {
                 let entry = or_reply!(reply, name(entry));
                 let new = new_inode(request, mode, umask);
-                match self.client.try_mkdir(ino, &entry, &new) {
-                    Some(Ok(attr)) => self.valid.entry(self.root, reply, &attr),
-                    Some(Err(error)) => reply.error(errno(&error)),
-                    None => {
-                        self.spawn_entry(reply, |client| async move { client.mkdir(ino, entry, new).await })
-                    }
-                }
+                self.spawn_entry(reply, |client| async move { client.mkdir(ino, entry, new).await });
             }
             O::Unlink { name: entry } => {
                 let is_watch = changes::is_watch(entry);
                 let entry = or_reply!(reply, name(entry));
-                if let Some(done) = self.client.try_unlink(ino, &entry) {
-                    return answer_nothing(reply, done);
-                }
                 self.spawn_nothing(reply, |client| async move {
                     let done = client.unlink(ino, entry).await;
                     if is_watch { changes::refused(done) } else { done }
@@ -415,7 +415,7 @@ impl Adapter {
             O::ListXattr { size } => self.listxattr((ino, request.uid), size, reply),
             O::RemoveXattr { name } => self.removexattr(ino, name, reply),
             O::OpenDir => {
-                let handle = self.dirs.insert(Arc::new(DirHandle::new(ino, self.client.seen_losses())));
+                let handle = self.dirs.insert(Arc::new(DirHandle::new(&self.client, ino)));
                 if !reply.opened(handle, 0) {
                     self.dirs.remove(handle);
                 }

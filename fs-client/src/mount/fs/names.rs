@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use wire::id::Ino;
 use wire::meta::{Attr, AttrChanges, FileKind, RenameMode};
 
-use super::{Adapter, answer_nothing};
+use super::Adapter;
 use crate::client::Client;
 use crate::config::Sharing;
 use crate::error::Error;
@@ -188,9 +188,6 @@ impl Adapter {
         let is_watch = changes::is_watch(from.1);
         let entry = or_reply!(reply, name(from.1));
         let new_entry = or_reply!(reply, name(to.1));
-        if let Some(done) = self.client.try_rename((parent, &entry), (new_parent, &new_entry), mode) {
-            return answer_nothing(reply, done);
-        }
         self.spawn_nothing(reply, |client| async move {
             let done = client.rename(parent, entry, new_parent, new_entry, mode).await;
             if is_watch { changes::refused(done) } else { done }

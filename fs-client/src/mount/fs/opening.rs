@@ -124,10 +124,6 @@ impl Adapter {
             Err(Error::Fs(FsError::Exists)) if !exclusive => Err(FsError::Stale.into()),
             made => made,
         };
-        if !is_claimed && let Some(made) = self.client.try_create(parent, &entry, &new, options) {
-            let created = or_reply!(reply, looked_at(made));
-            return self.opener(flags).created(created, reply);
-        }
         self.spawn_created((flags, is_claimed), reply, |client| async move {
             looked_at(client.create(parent, entry, new, true, options).await)
         });

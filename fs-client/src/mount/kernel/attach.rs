@@ -60,6 +60,8 @@ pub(in crate::mount) struct Wanted {
     pub(in crate::mount) drops_pages: bool,
     /// The kernel forwards lock requests instead of handling them locally.
     pub(in crate::mount) asks_for_locks: bool,
+    /// The kernel may ask for listings with attributes.
+    pub(in crate::mount) lists_attributes: bool,
     /// Threads that read requests.
     pub(in crate::mount) threads: usize,
 }
@@ -73,14 +75,13 @@ impl Wanted {
             | InitFlags::FUSE_BIG_WRITES
             // The umask does not apply in a directory with a default ACL.
             | InitFlags::FUSE_DONT_MASK
-            | InitFlags::FUSE_DO_READDIRPLUS
-            | InitFlags::FUSE_READDIRPLUS_AUTO
             | InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_POSIX_ACL
             | InitFlags::FUSE_MAX_PAGES
             | InitFlags::FUSE_SETXATTR_EXT
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
+        flags.set(InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO, self.lists_attributes);
         flags.set(InitFlags::FUSE_AUTO_INVAL_DATA, self.drops_pages);
         flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, self.asks_for_locks);
         flags

@@ -5,6 +5,7 @@
 //!    (`what_restarted_bricks_have_lost_is_read`).
 //! 2. A read that overlaps a truncation never returns zeros in place of the removed bytes.
 
+mod next_files;
 mod plan;
 
 use std::sync::Arc;
@@ -70,7 +71,13 @@ impl Client {
         offset: u64,
         len: usize,
     ) -> Option<Bytes> {
-        if !file.options.read || !self.files.is_current(&file.inode) {
+        if !file.options.read {
+            return None;
+        }
+        if let Some(bytes) = self.take_first_bytes(file, offset, len as u64) {
+            return Some(self.counted(bytes));
+        }
+        if !self.files.is_current(&file.inode) {
             return None;
         }
         let plan = Plan::new(&file.inode.state(), offset, len as u64);
@@ -120,6 +127,9 @@ impl Client {
     ) -> Result<Bytes, Error> {
         if !file.options.read {
             return Err(Error::BadHandle("reading"));
+        }
+        if let Some(bytes) = self.await_first_bytes(file, offset, len).await {
+            return Ok(self.counted(bytes));
         }
         self.files.make_current(&file.inode).await?;
         loop {

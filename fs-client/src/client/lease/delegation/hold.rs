@@ -3,18 +3,20 @@
 //! Names of a directory that is being taken stand still: changes are done before, and others wait ([`Entry`]). So whoever has found that a directory is
 //! not ours asks the namespace before it is.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
-use wire::id::{DirCookie, Ino};
+use wire::id::Ino;
 use wire::map::LOST_EPOCHS;
-use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest, MAX_DIR_ENTRIES, Name};
+use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest};
 
 use super::super::guards;
-use super::trees::Child;
+use super::super::read::Listing;
+use super::grants::Purpose;
+use super::removals::Subdirs;
 use super::{Delegations, Namespace, State};
 use crate::client::rpc::reads_file;
 use crate::error::Error;
@@ -26,7 +28,7 @@ const IDLE: Duration = Duration::from_secs(5);
 /// How often that is looked at.
 const LOOK: Duration = Duration::from_secs(1);
 /// So many changes of names in one directory are taken for the first of many: two replace one file.
-const MANY: u32 = 3;
+pub(super) const MANY: u32 = 3;
 /// If each comes within this time after the one before.
 const SOON: Duration = Duration::from_secs(2);
 /// A directory that others need is theirs, too, for so long, and each time for longer.
@@ -41,10 +43,6 @@ const DOUBT: Duration = Duration::from_secs(120);
 const MOST: usize = 200_000;
 /// Directories of which it is remembered how often others needed them.
 const REMEMBERED: usize = 4096;
-/// Longest wait for a directory.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause before something is tried again.
-const AGAIN: Duration = Duration::from_millis(200);
 
 /// A directory that is taken.
 #[derive(Debug)]
@@ -53,6 +51,15 @@ pub(super) struct Root {
     pub(super) used: Instant,
     /// Others than this user ask for each thing they make.
     pub(super) only_for: Option<u32>,
+    /// Its entries at the grant.
+    pub(super) listing: Option<Box<Listing>>,
+    pub(super) subdirs: Subdirs,
+}
+
+impl Root {
+    pub(super) fn new(only_for: Option<u32>, listing: Option<Box<Listing>>) -> Self {
+        Self { used: Instant::now(), only_for, listing, subdirs: Subdirs::default() }
+    }
 }
 
 /// Changes of names in a directory from here.
@@ -71,8 +78,7 @@ pub(super) struct Changes {
 /// Something to be done about a directory.
 #[derive(Debug)]
 pub(super) enum Task {
-    /// For a user who is making things there.
-    Take(Ino, u32),
+    Take(Ino, Purpose),
     Give(Ino),
 }
 
@@ -140,7 +146,7 @@ fn shows_more_than_names(request: &FsRequest) -> bool {
 
 impl State {
     /// A directory is to be given up: it is not taken again for a while.
-    fn give(&mut self, dir: Ino, others_need_it: bool) {
+    pub(super) fn give(&mut self, dir: Ino, others_need_it: bool) {
         let (first, most) = if others_need_it { (SHARED, MOST_SHARED) } else { (ASKED, MOST_ASKED) };
         let changes = self.changes(dir);
         let wait = changes.not_before.map_or(first, |(_, last)| (last * 4).clamp(first, most.max(last)));
@@ -167,8 +173,27 @@ impl State {
     }
 
     /// Whether directories may be taken by now.
-    fn may_take(&self) -> bool {
+    pub(super) fn may_take(&self) -> bool {
         self.not_before.is_none_or(|until| until <= Instant::now())
+    }
+
+    /// Queues the request for a delegation, unless the client has it or has to leave the directory to others. Returns
+    /// whether it did.
+    pub(super) fn request(&mut self, dir: Ino, purpose: Purpose) -> bool {
+        let is_ours = self.trees.is_own(dir) || self.giving.contains_key(&dir);
+        let pause = self.changing.get(&dir).and_then(|changes| changes.not_before);
+        let is_free = pause.is_none_or(|(until, _)| until <= Instant::now());
+        let is_new =
+            !is_ours && is_free && self.may_take() && self.trees.count() < MOST && self.taking.insert(dir);
+        if is_new {
+            self.tasks.push(Task::Take(dir, purpose));
+        }
+        is_new
+    }
+
+    /// Whether no operation is changing the entries of a directory.
+    pub(super) fn is_quiet(&self, dir: Ino) -> bool {
+        self.changing.get(&dir).is_none_or(|changes| changes.under_way == 0)
     }
 
     /// An inode may have been changed otherwise than by steps.
@@ -210,17 +235,12 @@ impl Calling<'_> {
     /// Has directories taken in which names are changed again and again.
     fn note_changes(&self, state: &mut State) {
         let now = Instant::now();
-        let may_take = state.may_take() && state.trees.count() < MOST;
         for dir in &self.dirs {
             let changes = state.changes(*dir);
             let is_soon = now.saturating_duration_since(changes.last) < SOON;
             changes.last = now;
             changes.in_a_row = if is_soon { changes.in_a_row.saturating_add(1) } else { 1 };
-            let are_many = changes.in_a_row >= MANY;
-            let is_free = changes.not_before.is_none_or(|(until, _)| until <= now);
-            let is_ours = state.roots.contains_key(dir) || state.giving.contains_key(dir);
-            if may_take && are_many && is_free && !is_ours && state.taking.insert(*dir) {
-                state.tasks.push(Task::Take(*dir, self.uid));
+            if changes.in_a_row >= MANY && state.request(*dir, Purpose::Changes(self.uid)) {
                 self.delegations.task.notify_one();
             }
         }
@@ -398,7 +418,7 @@ impl Namespace {
                 let shared = self.clone();
                 self.rpc.runtime.spawn(async move {
                     match task {
-                        Task::Take(dir, uid) => shared.take_delegation(dir, uid).await,
+                        Task::Take(dir, purpose) => shared.take_delegation(dir, purpose).await,
                         Task::Give(dir) => shared.give_delegation(dir).await,
                     }
                 });
@@ -406,122 +426,19 @@ impl Namespace {
         }
     }
 
-    async fn take_delegation(&self, dir: Ino, uid: u32) {
-        let session = self.rpc.session.id();
-        let taken = timeout(PATIENCE, self.ask_for_delegation(dir, uid)).await;
-        let mut state = locked(&self.delegations.state);
-        state.taking.remove(&dir);
-        let is_spoiled = state.spoiled.remove(&dir);
-        let is_ours = !is_spoiled && state.session == session && !state.giving.contains_key(&dir);
-        match taken {
-            Ok(Some((attr, names, only_for))) if is_ours => {
-                state.trees.add_root(attr, names);
-                state.roots.insert(dir, Root { used: Instant::now(), only_for });
-                self.delegations.has_any.store(true, Ordering::Relaxed);
-                // From now on nobody asks for it.
-                self.leases.forget_these(&[dir]);
-            }
-            _ => {
-                // Whatever came of it.
-                state.give(dir, !is_spoiled);
-                self.delegations.task.notify_one();
-            }
-        }
-        drop(state);
-        self.delegations.settled.notify_waiters();
-    }
-
-    /// Asks for a directory in which nothing is being changed from here, and for its names.
-    async fn ask_for_delegation(
-        &self,
-        dir: Ino,
-        uid: u32,
-    ) -> Option<(Attr, HashMap<Name, Child>, Option<u32>)> {
-        loop {
-            let settled = self.delegations.settled.notified();
-            if locked(&self.delegations.state).changes(dir).under_way == 0 {
-                break;
-            }
-            settled.await;
-        }
-        let reign = self.rpc.map().reign;
-        let numbers = {
-            let mut state = locked(&self.delegations.state);
-            if !state.may_take() {
-                // What was waited for ended without an answer.
-                return None;
-            }
-            // What was changed before is in the answer.
-            state.spoiled.remove(&dir);
-            state.wanted_numbers(reign)
-        };
-        let until = || self.rpc.deadline();
-        let request = FsRequest::TakeEstate { dir, uid, numbers };
-        let Ok(FsReply::Estate { attr, at, numbers, only_for }) = self.ask_fs(request, until()).await else {
-            return None;
-        };
-        {
-            let mut state = locked(&self.delegations.state);
-            state.hear_clock(at);
-            state.add_numbers(numbers, reign, self.rpc.map().reign);
-        }
-        let (mut names, mut after) = (HashMap::new(), DirCookie(0));
-        while names.len() < attr.size as usize {
-            let request = FsRequest::ReadDir { ino: dir, after, max: MAX_DIR_ENTRIES, with_attrs: false };
-            let Ok(FsReply::Entries { entries, end }) = self.ask_fs(request, until()).await else {
-                return None;
-            };
-            after = entries.last().map_or(after, |entry| entry.cookie);
-            names.extend(entries.into_iter().map(|e| (e.name, Child { ino: e.ino, kind: e.kind })));
-            if end {
-                break;
-            }
-        }
-        // Otherwise somebody else has been there, which can't be.
-        (names.len() as u64 == attr.size).then_some((attr, names, only_for))
-    }
-
-    /// Tells all that was done in a directory, and gives it up.
-    async fn give_delegation(&self, dir: Ino) {
-        let session = self.rpc.session.id();
-        loop {
-            let settled = self.delegations.settled.notified();
-            if !locked(&self.delegations.state).taking.contains(&dir) {
-                break;
-            }
-            settled.await;
-        }
-        let taken = locked(&self.delegations.state).taken;
-        self.until_told(taken).await;
-        while self.rpc.session.id() == session && !self.rpc.is_stopping() {
-            let until = self.rpc.deadline();
-            match self.ask_fs(FsRequest::GiveEstate { dir }, until).await {
-                Ok(_) => break,
-                Err(error) => tracing::debug!(%dir, %error, "a directory is not given up yet"),
-            }
-            self.rpc.sleep_unless_stopping(AGAIN).await;
-        }
-        let mut state = locked(&self.delegations.state);
-        // What was heard of it until now was heard as by who has it.
-        self.leases.forget_these(&[dir]);
-        if let Some(tasks) = state.giving.get_mut(&dir) {
-            *tasks -= 1;
-            if *tasks == 0 {
-                state.giving.remove(&dir);
-            }
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
     use super::super::super::blank_attr;
     use super::*;
 
     fn with_delegations(attrs: impl IntoIterator<Item = Attr>) -> State {
         let mut state = State::default();
         for attr in attrs {
-            state.roots.insert(attr.ino, Root { used: Instant::now(), only_for: None });
+            state.roots.insert(attr.ino, Root::new(None, None));
             state.trees.add_root(attr, HashMap::new());
         }
         state

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
-use wire::id::{Ino, SessionId};
+use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
     Attr, AttrChanges, Deed, FileKind, MAX_SYMLINK_BYTES, MAX_UNTOLD, Name, NewInode, RenameMode, Timestamp,
 };
 use wire::status::FsError;
 
-use super::super::guards;
+use super::super::{Listed, guards};
 use super::{Namespace, State, When};
 use crate::error::Error;
 use crate::locked;
@@ -224,6 +224,8 @@ impl Namespace {
         self.change_in_delegation(parent, |state, when| match state.trees.rmdir(parent, name, when)? {
             Ok(ino) => {
                 state.step(when, Deed::Rmdir { parent, name: name.clone(), ino });
+                // The namespace ends the delegation of a directory that it removes.
+                state.roots.remove(&ino);
                 Some(Ok(()))
             }
             Err(error) => failed(error),
@@ -263,8 +265,9 @@ impl Namespace {
         })
     }
 
-    /// Changes attributes of what was made here, but for its size.
-    pub(crate) fn set_attr_here(&self, ino: Ino, changes: &AttrChanges) -> Option<Attr> {
+    /// Changes attributes of what was made here, but for its size. `then` gets the new attributes before any other
+    /// thread can see them.
+    pub(crate) fn set_attr_here(&self, ino: Ino, changes: &AttrChanges, then: impl FnOnce(&Attr)) -> Option<Attr> {
         self.change_in_delegation(ino, |state, when| {
             let are_users_limited = state.roots.get(&state.trees.root_of(ino)?)?.only_for.is_some();
             if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNTOLD {
@@ -272,6 +275,7 @@ impl Namespace {
             }
             let attr = state.trees.set_attr(ino, changes, when)?;
             state.step(when, Deed::SetAttr { ino, changes: *changes });
+            then(&attr);
             Some(attr)
         })
     }
@@ -337,6 +341,14 @@ impl Namespace {
     /// What a name stands for, or that it stands for nothing.
     pub(crate) fn look_up_here(&self, parent: Ino, name: &Name) -> Option<Option<Ino>> {
         self.in_delegation(parent, |state, _| Some(state.trees.look_up(parent, name)?.map(|child| child.ino)))
+    }
+
+    /// A page of a delegated directory that has not changed since the grant.
+    pub(crate) fn list_here(&self, dir: Ino, after: DirCookie) -> Option<Listed> {
+        self.in_delegation(dir, |state, _| {
+            let ctime = state.trees.attr(dir)?.ctime;
+            state.roots.get(&dir)?.listing.as_ref().filter(|listing| listing.ctime == ctime)?.page(after)
+        })
     }
 
     /// The attributes of an inode that was created here, without unflushed writes.

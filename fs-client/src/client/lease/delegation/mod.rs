@@ -18,9 +18,11 @@
 //! Locks: the one here is taken before those of the table and of inodes.
 
 mod flush;
+mod grants;
 mod hold;
 mod local;
 mod losses;
+mod removals;
 mod trees;
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -32,7 +34,7 @@ use std::time::SystemTime;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::id::{BootId, Ino, SessionId};
-use wire::meta::{Deed, FsReply, FsRequest, MAX_NUMBERS, Numbers, SessionClass, Step, Timestamp};
+use wire::meta::{Deed, DirEntry, FsReply, FsRequest, MAX_NUMBERS, Numbers, SessionClass, Step, Timestamp};
 
 use super::Namespace;
 use crate::error::Error;
@@ -40,6 +42,8 @@ use crate::locked;
 use hold::{Changes, Root, Task};
 use losses::Losses;
 pub(crate) use losses::SeenLosses;
+pub(crate) use removals::OpenDir;
+use removals::Removals;
 use trees::{Trees, When};
 
 #[derive(Debug, Default)]
@@ -77,6 +81,7 @@ struct State {
     /// Nothing is taken before.
     not_before: Option<Instant>,
     tasks: Vec<Task>,
+    removals: Removals,
 }
 
 /// See the module's head.
@@ -205,12 +210,30 @@ impl Namespace {
             locked(&self.delegations.state).session = self.rpc.session.id();
             self.rpc.run_until_stopped(self.clone().keep_delegations());
             self.rpc.run_until_stopped(self.clone().keep_telling_steps());
+            // The reply says whether the bricks have room.
+            self.rpc.session.hurry.notify_one();
         }
     }
 
     /// Whether an inode was made here, and no other machine can have found it yet.
     pub(crate) fn is_own(&self, ino: Ino) -> bool {
         self.delegations.has_any.load(Ordering::Relaxed) && locked(&self.delegations.state).trees.is_own(ino)
+    }
+
+    /// Whether an inode was created under a delegation that the client still holds.
+    pub(crate) fn is_new_here(&self, ino: Ino) -> bool {
+        self.delegations.has_any.load(Ordering::Relaxed)
+            && locked(&self.delegations.state).trees.root_of(ino).is_some_and(|root| root != ino)
+    }
+
+    /// Removes the attributes of listed entries that delegated operations change without a recall.
+    pub(super) fn drop_delegated_attrs(&self, entries: &mut [DirEntry]) {
+        let state = locked(&self.delegations.state);
+        for DirEntry { ino, attr, .. } in entries {
+            if state.trees.is_own(*ino) || state.last_of.contains_key(ino) || state.giving.contains_key(ino) {
+                *attr = None;
+            }
+        }
     }
 
     /// How many steps the namespace may not know of.

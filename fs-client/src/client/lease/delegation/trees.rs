@@ -249,15 +249,14 @@ impl Trees {
         Some(Ok(child.ino))
     }
 
-    /// Removes an empty directory that was made here; which one.
+    /// Removes an empty directory that was made here or is delegated itself; which one.
     pub(super) fn rmdir(&mut self, parent: Ino, name: &Name, when: When) -> Said<Ino> {
         let child = match self.look_up(parent, name)? {
             None => return Some(Err(FsError::NotFound)),
             Some(child) if child.kind != FileKind::Directory => return Some(Err(FsError::NotDirectory)),
             Some(child) => child.ino,
         };
-        // Others may be in one that was there before, even if it is a delegation itself.
-        let inside = self.dirs.get(&child).filter(|dir| dir.root != child)?;
+        let inside = self.dirs.get(&child)?;
         if !inside.names.is_empty() {
             return Some(Err(FsError::NotEmpty));
         }

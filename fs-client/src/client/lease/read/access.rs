@@ -61,14 +61,13 @@ impl Namespace {
 
     /// The inode of a directory entry, or the absence of the entry, if that is known.
     pub(crate) fn known_name(self: &Arc<Self>, parent: Ino, name: &Name) -> Option<Option<Attr>> {
-        match self.look_up_here(parent, name) {
-            Some(Some(ino)) => self.known_inode(ino).map(Some),
-            Some(None) => Some(None),
-            None => {
-                let known = self.used(self.leases.look_up(parent, name))?;
-                Some(known.map(|attr| self.attr_here(attr.ino).unwrap_or(attr)))
-            }
-        }
+        let known = match self.look_up_here(parent, name) {
+            Some(Some(ino)) => Some(self.known_inode(ino)?),
+            Some(None) => None,
+            None => self.used(self.leases.look_up(parent, name))?.map(|attr| self.attr_here(attr.ino).unwrap_or(attr)),
+        };
+        locked(&self.leases.scans).hit(parent);
+        Some(known)
     }
 
     /// The attributes of an inode, if a delegation or a read lease covers it.
@@ -108,7 +107,7 @@ impl Namespace {
     }
 
     /// Passes on the result of a lookup in the cache. A hit renews leases that are about to lapse.
-    fn used<T>(self: &Arc<Self>, found: Option<T>) -> Option<T> {
+    pub(super) fn used<T>(self: &Arc<Self>, found: Option<T>) -> Option<T> {
         if found.is_some() && self.leases.is_to_be_renewed() {
             let namespace = self.clone();
             self.rpc.runtime.spawn(async move {

@@ -12,7 +12,9 @@
 //! The cache has no unflushed writes. The file layer adds them.
 
 mod access;
+mod listing;
 mod names;
+mod scans;
 #[cfg(test)]
 mod tests;
 
@@ -32,7 +34,10 @@ use wire::meta::{
 
 use crate::client::rpc::slept;
 use crate::locked;
+pub(crate) use listing::{Listed, Listing};
+use listing::Position;
 use names::{Names, follow};
+use scans::Scans;
 
 /// Longer than a call can be under way.
 const DOUBT: Duration = Duration::from_secs(120);
@@ -71,6 +76,17 @@ struct Known {
     versions: Option<FileVersions>,
     /// `None` stands for an attribute that is absent.
     xattrs: HashMap<Bytes, Option<Bytes>>,
+    /// The first entries of a directory.
+    listing: Option<Box<Listing>>,
+    /// Where a listing has shown a regular file.
+    position: Option<Position>,
+}
+
+impl Known {
+    /// Its share of [`State::count`].
+    fn weight(&self) -> usize {
+        1 + self.xattrs.len()
+    }
 }
 
 /// The state of a cached inode when one of its extended attributes was requested.
@@ -120,7 +136,7 @@ impl State {
             self.place(*ino).forgotten = self.forgets;
             self.before.remove(ino);
             self.take_names(*ino);
-            self.count -= self.inodes.remove(ino).map_or(0, |known| 1 + known.xattrs.len());
+            self.count -= self.inodes.remove(ino).map_or(0, |known| known.weight());
             self.borrowers.iter().filter_map(Weak::upgrade).for_each(|borrower| borrower.forget(*ino));
         }
     }
@@ -131,20 +147,24 @@ impl State {
         place.changing == own_changes && place.forgotten <= asked
     }
 
-    fn keep(&mut self, attr: &Attr, leased: &Leased) {
+    fn keep(&mut self, attr: &Attr, versions: Option<FileVersions>) -> &mut Known {
         if attr.kind == FileKind::Directory && attr.size == 0 && !self.names.contains_key(&attr.ino) {
             self.names.insert(attr.ino, Names::of_empty());
         }
-        let versions =
-            leased.versions.iter().find(|(ino, _)| *ino == attr.ino).map(|(_, versions)| *versions);
         let before = self.inodes.remove(&attr.ino);
-        self.count -= before.as_ref().map_or(0, |known| 1 + known.xattrs.len());
-        let xattrs = before
+        self.count -= before.as_ref().map_or(0, Known::weight);
+        let (xattrs, listing, position) = before
             .filter(|known| known.attr.ctime == attr.ctime)
-            .map(|known| known.xattrs)
+            .map(|known| (known.xattrs, known.listing, known.position))
             .unwrap_or_default();
-        self.count += 1 + xattrs.len();
-        self.inodes.insert(attr.ino, Known { attr: attr.clone(), versions, xattrs });
+        let known = Known { attr: attr.clone(), versions, xattrs, listing, position };
+        self.count += known.weight();
+        self.inodes.entry(attr.ino).insert_entry(known).into_mut()
+    }
+
+    fn keep_name(&mut self, dir: Ino, name: &Name, ino: Ino) {
+        let is_new = self.names.entry(dir).or_default().known.insert(name.clone(), ino).is_none();
+        self.count += usize::from(is_new);
     }
 
     fn take_names(&mut self, dir: Ino) -> Option<Names> {
@@ -192,6 +212,7 @@ pub(crate) struct Leases {
     /// Something may be recalled from now on.
     given: Notify,
     is_renewing: AtomicBool,
+    scans: Mutex<Scans>,
 }
 
 impl Default for Leases {
@@ -215,6 +236,7 @@ impl Default for Leases {
             state: Mutex::new(state),
             given: Notify::new(),
             is_renewing: AtomicBool::new(false),
+            scans: Mutex::default(),
         }
     }
 }
@@ -242,7 +264,7 @@ impl Leases {
         let child = |parent: &Ino, name: &Name| state.names.get(parent)?.known.get(name).copied();
         let known = |ino: &Ino| state.inodes.contains_key(ino).then_some(*ino);
         let mut changes: Vec<Ino> = match request {
-            F::Lookup { .. } | F::GetAttr { .. } => Vec::new(),
+            F::Lookup { .. } | F::GetAttr { .. } | F::List(_) => Vec::new(),
             F::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
             F::Mkdir { parent, .. } | F::Mknod { parent, .. } | F::Symlink { parent, .. } => vec![*parent],
             F::Create { parent, name, .. } | F::Unlink { parent, name } | F::Rmdir { parent, name } => {
@@ -379,7 +401,7 @@ impl Asking<'_> {
             if (is_changed || made == Some(attr.ino))
                 && state.may_keep(attr.ino, self.asked, is_changed.into())
             {
-                state.keep(attr, leased);
+                state.keep(attr, leased.versions_of(attr.ino));
             }
         }
         let mut before: HashMap<Ino, Names> = HashMap::new();
@@ -395,18 +417,18 @@ impl Asking<'_> {
     }
 
     fn keep_answer(&self, state: &mut State, request: &FsRequest, reply: Option<&FsReply>, leased: &Leased) {
+        if let Some(FsReply::Page(page)) = reply {
+            return state.keep_page(page, leased, self.asked);
+        }
         let Some(attr) = reply.and_then(FsReply::attr) else { return };
         if !state.may_keep(attr.ino, self.asked, 0) {
             return;
         }
-        state.keep(attr, leased);
+        state.keep(attr, leased.versions_of(attr.ino));
         if let FsRequest::Lookup { parent, name } = request
             && state.may_keep(*parent, self.asked, 0)
         {
-            let known = &mut state.names.entry(*parent).or_default().known;
-            if known.insert(name.clone(), attr.ino).is_none() {
-                state.count += 1;
-            }
+            state.keep_name(*parent, name, attr.ino);
         }
     }
 

@@ -1,0 +1,158 @@
+//! Cached listings. One page brings the names of a directory, and read leases on their inodes.
+//!
+//! 1. A listing is cached with the attributes of its directory, so every change of the directory drops it
+//!    (`a_cached_listing_shows_changes_of_other_mounts`).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use wire::id::{DirCookie, Ino};
+use wire::meta::{
+    Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, Leased, List, Name, Page, PageStart, Timestamp,
+};
+
+use super::super::Namespace;
+use super::State;
+use crate::error::Error;
+use crate::locked;
+
+/// The entries of the first page of a listing, which come with their attributes.
+const FIRST_PAGE: u32 = 256;
+/// The entries of a later page. They get attributes only if a program looks them up.
+const LATER_PAGE: u32 = 1024;
+
+/// Consecutive entries of a directory, without attributes.
+#[derive(Debug, Clone)]
+pub(crate) struct Listed {
+    pub(crate) parent: Ino,
+    pub(crate) entries: Vec<DirEntry>,
+    /// No entry follows.
+    pub(crate) end: bool,
+}
+
+impl Listed {
+    fn of(page: &Page) -> Self {
+        let bare = |entry: &DirEntry| DirEntry { name: entry.name.clone(), attr: None, ..*entry };
+        Self { parent: page.parent, entries: page.entries.iter().map(bare).collect(), end: page.end }
+    }
+}
+
+/// The first entries of a directory, as they are while it has this `ctime`.
+#[derive(Debug, Clone)]
+pub(crate) struct Listing {
+    pub(crate) ctime: Timestamp,
+    pub(crate) listed: Listed,
+}
+
+impl Listing {
+    /// Adds a page to a listing, if it begins or continues one.
+    pub(crate) fn extend(listing: &mut Option<Box<Self>>, page: &Page) {
+        match listing.as_deref_mut().filter(|listing| listing.ctime == page.dir.ctime) {
+            Some(Self { listed, .. }) => {
+                if listed.entries.last().is_some_and(|last| last.cookie == page.after) {
+                    listed.entries.append(&mut Listed::of(page).entries);
+                    listed.end = page.end;
+                }
+            }
+            None => {
+                let is_first = page.after == DirCookie(0);
+                *listing = is_first.then(|| Box::new(Self { ctime: page.dir.ctime, listed: Listed::of(page) }));
+            }
+        }
+    }
+
+    /// The page after a cookie, if the listing reaches that far.
+    pub(crate) fn page(&self, after: DirCookie) -> Option<Listed> {
+        let Listed { parent, entries, end } = &self.listed;
+        let rest = &entries[entries.partition_point(|entry| entry.cookie <= after)..];
+        let page = &rest[..rest.len().min(LATER_PAGE as usize)];
+        let end = *end && page.len() == rest.len();
+        (end || !page.is_empty()).then(|| Listed { parent: *parent, entries: page.to_vec(), end })
+    }
+}
+
+/// The place of a regular file in a page.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Position {
+    dir: Ino,
+    /// The next regular file of the page.
+    next: Option<Ino>,
+}
+
+impl State {
+    /// Caches what a page grants leases on. `asked` is [`State::forgets`] at the request.
+    pub(super) fn keep_page(&mut self, page: &Page, leased: &Leased, asked: u64) {
+        let (dir, mut next) = (page.dir.ino, None);
+        let mut versions = leased.versions.iter().rev();
+        for attr in page.entries.iter().rev().filter_map(|entry| entry.attr.as_ref()) {
+            let is_file = attr.kind == FileKind::File;
+            // The versions are in the order of the entries.
+            let of_file = if is_file { versions.find(|(ino, _)| *ino == attr.ino) } else { None };
+            if self.may_keep(attr.ino, asked, 0) {
+                let known = self.keep(attr, of_file.map(|(_, versions)| *versions));
+                known.position = is_file.then(|| Position { dir, next: next.replace(attr.ino) });
+            }
+        }
+        if !leased.inodes.contains(&page.dir) || !self.may_keep(dir, asked, 0) {
+            return;
+        }
+        let listing = &mut self.keep(&page.dir, None).listing;
+        Listing::extend(listing, page);
+        let is_complete = listing.as_ref().is_some_and(|listing| listing.listed.end);
+        page.entries.iter().for_each(|entry| self.keep_name(dir, &entry.name, entry.ino));
+        self.names.entry(dir).or_default().whole |= is_complete;
+    }
+}
+
+impl Namespace {
+    /// The entries of a directory after a cookie, from the cache or from the namespace.
+    pub(crate) async fn list(self: &Arc<Self>, dir: Ino, after: DirCookie) -> Result<Listed, Error> {
+        let cached = || locked(&self.leases.state).known(dir)?.listing.as_ref()?.page(after);
+        if let Some(listed) = self.list_here(dir, after).or_else(|| self.used(cached())) {
+            return Ok(listed);
+        }
+        let with_attrs = after == DirCookie(0) && self.caches_entries_of(dir);
+        let max = if with_attrs { FIRST_PAGE } else { LATER_PAGE };
+        let page = self.fetch_page(List { dir, start: PageStart::After(after), max, with_attrs }).await?;
+        Ok(Listed::of(&page))
+    }
+
+    /// Fetches the neighbours of a name that is not cached, if programs are going through its directory. Returns whether
+    /// it did.
+    pub(crate) async fn look_ahead(&self, dir: Ino, name: &Name) -> Result<bool, Error> {
+        let wanted = self.caches_entries_of(dir).then(|| locked(&self.leases.scans).missed(dir));
+        let Some(max) = wanted.flatten() else { return Ok(false) };
+        let page = self.fetch_page(List { dir, start: PageStart::Near(name.clone()), max, with_attrs: true }).await?;
+        locked(&self.leases.scans).fetched(dir, page.entries.len() as u32);
+        Ok(true)
+    }
+
+    /// Whether read leases on the entries of a directory are of any use.
+    fn caches_entries_of(&self, dir: Ino) -> bool {
+        self.leases.wanted.load(Ordering::Relaxed) && !self.is_new_here(dir)
+    }
+
+    pub(crate) async fn fetch_page(&self, list: List) -> Result<Box<Page>, Error> {
+        match self.fs(FsRequest::List(list)).await? {
+            FsReply::Page(page) => Ok(page),
+            _ => Err(Error::unexpected("the namespace", "a page of a listing")),
+        }
+    }
+
+    /// The cached listing of a directory. Its lease may have lapsed.
+    pub(in crate::client::lease) fn last_listing(&self, dir: Ino) -> Option<Box<Listing>> {
+        locked(&self.leases.state).inodes.get(&dir)?.listing.clone()
+    }
+
+    /// The directory in which a file was listed.
+    pub(crate) fn directory_of(&self, file: Ino) -> Option<Ino> {
+        Some(locked(&self.leases.state).known(file)?.position?.dir)
+    }
+
+    /// Up to `most` cached regular files that follow one in its listing.
+    pub(crate) fn files_after(&self, file: Ino, most: usize) -> Vec<(Attr, FileVersions)> {
+        let state = locked(&self.leases.state);
+        let files = std::iter::successors(state.known(file), |known| state.inodes.get(&known.position?.next?));
+        files.skip(1).take(most).filter_map(|known| Some((known.attr.clone(), known.versions?))).collect()
+    }
+}

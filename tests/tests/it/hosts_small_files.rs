@@ -1,0 +1,250 @@
+//! Trees of small files on a shared mount: few RPCs, and the same results as with one RPC per operation.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, ensure};
+use brickyard_tests::cluster::binary;
+use brickyard_tests::{HostCluster, Run, Shape, disks, metrics, seed, tree, uncached};
+
+const DIRS: u64 = 20;
+const FILES_PER_DIR: u64 = 20;
+const FILES: u64 = DIRS * FILES_PER_DIR;
+
+/// A cluster that stores small files inline. The first mount serves its counters.
+struct Mounts {
+    cluster: HostCluster,
+    here: PathBuf,
+    there: PathBuf,
+}
+
+impl Mounts {
+    fn start() -> Result<Self> {
+        Self::of(HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 1 })?)
+    }
+
+    fn of(mut cluster: HostCluster) -> Result<Self> {
+        cluster.start_mount_with(metrics::MOUNT_OPTION)?;
+        Ok(Self { here: cluster.mountpoint().to_owned(), there: cluster.add_mount()?, cluster })
+    }
+
+    /// By how much some work raises a counter of the first mount.
+    fn count(&self, counter: &str, work: impl FnOnce() -> Result<()>) -> Result<u64> {
+        let before = metrics::of_mount(self.cluster.client(), counter)?;
+        work()?;
+        Ok(metrics::of_mount(self.cluster.client(), counter)? - before)
+    }
+
+    /// Makes the second mount release its leases and delegations.
+    fn remount_there(&mut self) -> Result<()> {
+        self.cluster.mounts[0].stop()?;
+        self.cluster.mounts[0].start().map(drop)
+    }
+
+    fn finish(self) -> Result<()> {
+        self.cluster.check(true)?;
+        self.cluster.finish()
+    }
+}
+
+/// Every other file is too large to be stored inline.
+fn content(number: u64) -> Vec<u8> {
+    seed::bytes(number, 0, [700, 30_000, 4096, 300_000][number as usize % 4])
+}
+
+fn file_in(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("file{number}"))
+}
+
+fn fill(dir: &Path, files: u64) -> Result<()> {
+    fs::create_dir_all(dir)?;
+    (0..files).try_for_each(|number| Ok(fs::write(file_in(dir, number), content(number))?))
+}
+
+/// A tree with two levels of directories.
+fn make_tree(top: &Path) -> Result<()> {
+    (0..DIRS).try_for_each(|number| fill(&top.join(format!("dir{}/sub{number}", number / 5)), FILES_PER_DIR))
+}
+
+#[test]
+fn an_unpacked_tree_is_the_same_on_another_mount() -> Result<()> {
+    let m = Mounts::start()?;
+    let source = m.cluster.workshop().dir("source")?;
+    make_tree(&source.join("tree"))?;
+    Run::sh("chown -R 7:8 tree && chmod -R o-r tree && find tree -exec touch -d @1000000000 {} + && tar cf tar tree")
+        .cwd(&source)
+        .ok()?;
+    let unpack = || Run::new("tar").arg("xf").arg(source.join("tar")).cwd(&m.here).ok().map(drop);
+    let delegated = m.count("delegated_operations", unpack)?;
+    ensure!(delegated > 3 * FILES, "only {delegated} creates and attribute changes were delegated");
+    tree::same(&source.join("tree"), &m.there.join("tree"))?;
+    tree::same(&source.join("tree"), &m.here.join("tree"))?;
+    m.finish()
+}
+
+/// The flush of the data comes after the attribute changes, and must change nothing that a program has seen.
+#[test]
+fn attributes_that_follow_writes_survive_their_flush() -> Result<()> {
+    let m = Mounts::start()?;
+    let old = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
+    let future = SystemTime::now() + Duration::from_secs(1_000_000);
+    let seen = |path: &Path| {
+        fs::metadata(path).map(|found| (found.len(), found.mode(), found.uid(), found.modified().ok()))
+    };
+    let ctime = |path: &Path| fs::metadata(path).map(|found| (found.ctime(), found.ctime_nsec()));
+    for (round, (mtime, writes_again)) in [(Some(old), false), (Some(old), true), (Some(future), false), (None, false)].into_iter().enumerate() {
+        let dir = format!("dir{round}");
+        fill(&m.here.join(&dir), 8)?;
+        let [here, there] = [&m.here, &m.there].map(|mount| mount.join(&dir).join("new"));
+        let mut file = File::create_new(&here)?;
+        file.write_all(&content(1))?;
+        mtime.map_or(Ok(()), |time| file.set_modified(time))?;
+        fchown(&file, Some(7), None)?;
+        file.set_permissions(PermissionsExt::from_mode(0o600))?;
+        if writes_again {
+            file.write_all(b"more")?;
+        }
+        let (before, changed) = (seen(&here)?, ctime(&here)?);
+        ensure!((before.3 == mtime) == (mtime.is_some() && !writes_again), "round {round}: {before:?}");
+        ensure!(seen(&there)? == before, "round {round}: {:?} while it is open", seen(&there)?);
+        file.sync_all()?;
+        drop(file);
+        for path in [here, there] {
+            ensure!((seen(&path)?, ctime(&path)?) == (before, changed), "round {round}: {}", path.display());
+        }
+    }
+    m.finish()
+}
+
+#[test]
+fn a_file_that_was_just_closed_goes_to_the_trash() -> Result<()> {
+    let m = Mounts::start()?;
+    fs::create_dir(m.here.join("top"))?;
+    Run::new(binary()?).args(["trash", "keep", "--for", "30d", "--min-age", "0s"]).arg(m.here.join("top")).ok()?;
+    for (round, remover) in [&m.here, &m.there].into_iter().cycle().take(6).enumerate() {
+        let dir = format!("top/dir{round}");
+        fill(&m.here.join(&dir), 8)?;
+        fs::remove_file(file_in(&remover.join(&dir), 7))?;
+        let kept = Run::sh(&format!("cat top/.trash/*/dir{round}/file7")).cwd(&m.there).ok()?;
+        ensure!(kept.stdout == content(7), "round {round}: the trash has {} bytes", kept.stdout.len());
+    }
+    m.finish()
+}
+
+#[test]
+fn close_waits_when_a_brick_is_nearly_full() -> Result<()> {
+    let mut cluster = HostCluster::prepare(Shape { bricks: 1, replicas: 1 })?;
+    disks::give(&cluster, 0, 300)?;
+    cluster.add_brick(0)?;
+    cluster.allow_log("");
+    let m = Mounts::of(cluster)?;
+    fs::create_dir(m.here.join("dir"))?;
+    let script = "n=0; while head -c 900000 /dev/urandom >../local && cp ../local dir/$n; do n=$((n + 1)); done; echo $n";
+    let copied: u64 = Run::sh(script).cwd(&m.here).limit(Duration::from_secs(300)).ok()?.text().parse()?;
+    ensure!(copied > 50, "only {copied} files fit");
+    for number in 0..copied {
+        let len = fs::read(m.there.join(format!("dir/{number}")))?.len();
+        ensure!(len == 900_000, "cp reported no error for file {number} of {copied}, which has {len} bytes");
+    }
+    m.cluster.finish()
+}
+
+#[test]
+fn programs_that_go_through_a_directory_need_few_requests() -> Result<()> {
+    let mut m = Mounts::start()?;
+    ["listed", "by-name"].iter().try_for_each(|dir| fill(&m.there.join(dir), FILES))?;
+    m.remount_there()?;
+    let listing = m.count("meta_calls", || Run::new("ls").args(["-l", "listed"]).cwd(&m.here).ok().map(drop))?;
+    ensure!(listing < FILES / 8, "ls -l of {FILES} files needs {listing} RPCs");
+    let read_all = || {
+        (0..FILES).try_for_each(|number| {
+            ensure!(fs::read(file_in(&m.here.join("by-name"), number))? == content(number), "file {number}");
+            Ok(())
+        })
+    };
+    let ahead = m.count("readahead_files", read_all)?;
+    ensure!(ahead > FILES / 2, "only {ahead} of {FILES} files were read ahead");
+    m.finish()
+}
+
+#[test]
+fn a_cached_listing_shows_changes_of_other_mounts() -> Result<()> {
+    let m = Mounts::start()?;
+    let (here, there) = (m.here.join("dir"), m.there.join("dir"));
+    fill(&there, 10)?;
+    let list = |dir: &Path| Run::new("ls").args(["-lai", "--full-time", "."]).cwd(dir).ok().map(|done| done.text());
+    for change in ["touch new", "rm file0", "mv file1 other", "chmod 600 file2", "echo more >>file3", "mkdir sub"] {
+        // A directory that has just changed gets no lease.
+        let is_cached = || Ok(m.count("meta_calls", || list(&here).map(drop))? <= 1);
+        brickyard_tests::wait::until_true("the listing is cached", Duration::from_secs(60), is_cached)?;
+        Run::sh(change).cwd(&there).ok()?;
+        let (ours, theirs) = (list(&here)?, list(&there)?);
+        ensure!(ours == theirs, "after `{change}`:\n{ours}\ninstead of\n{theirs}");
+    }
+    m.finish()
+}
+
+#[test]
+fn files_read_ahead_never_show_old_bytes() -> Result<()> {
+    let mut m = Mounts::start()?;
+    let dirs = ["changed-here", "changed-there"];
+    dirs.iter().try_for_each(|dir| fill(&m.there.join(dir), 40))?;
+    m.remount_there()?;
+    for (dir, writer) in dirs.into_iter().zip([&m.here, &m.there]) {
+        fs::read_dir(m.here.join(dir))?.count();
+        for number in 0..40 {
+            let mut expected = content(number);
+            if number >= 10 && number % 3 == 0 {
+                // Neither the size nor the mtime shows this write.
+                let file = File::options().write(true).open(file_in(&writer.join(dir), number))?;
+                let mtime = file.metadata()?.modified()?;
+                file.write_all_at(b"new", 0)?;
+                file.set_modified(mtime)?;
+                expected[..3].copy_from_slice(b"new");
+            }
+            ensure!(uncached::read(file_in(&m.here.join(dir), number))? == expected, "{dir}: file {number}");
+        }
+    }
+    ensure!(metrics::of_mount(m.cluster.client(), "readahead_files")? > 0, "nothing was read ahead");
+    m.finish()
+}
+
+#[test]
+fn an_existing_tree_is_removed_under_delegations() -> Result<()> {
+    let mut m = Mounts::start()?;
+    make_tree(&m.there.join("tree"))?;
+    (0..100).try_for_each(|number| fs::create_dir_all(m.there.join(format!("empty/{number}"))))?;
+    m.remount_there()?;
+    let removed = m.count("delegated_operations", || Run::new("rm").args(["-r", "tree"]).cwd(&m.here).ok().map(drop))?;
+    ensure!(removed > FILES * 3 / 4, "only {removed} removals were delegated");
+    let rename_and_remove = |number: u64| {
+        let [old, new] = ["", "new"].map(|prefix| m.here.join(format!("empty/{prefix}{number}")));
+        fs::rename(old, &new)?;
+        Ok(fs::remove_dir(new)?)
+    };
+    let changed = m.count("delegated_operations", || (0..100).try_for_each(rename_and_remove))?;
+    ensure!(changed > 150, "only {changed} of 200 operations on directories were delegated");
+    ensure!(!m.there.join("tree").exists() && fs::read_dir(m.there.join("empty"))?.count() == 0);
+    m.finish()
+}
+
+/// The first mount holds the delegations of directories that it has not reached yet.
+#[test]
+fn a_directory_that_another_mount_fills_is_not_removed() -> Result<()> {
+    let mut m = Mounts::start()?;
+    (0..30).try_for_each(|number| fs::create_dir_all(m.there.join(format!("top/{number}"))))?;
+    m.remount_there()?;
+    let [filled, removed] = [11, 9].map(|number| File::open(m.there.join(format!("top/{number}"))));
+    let (filled, removed) = (filled?, removed?);
+    (0..10).try_for_each(|number| fs::remove_dir(m.here.join(format!("top/{number}"))))?;
+    let mkdir_in = |dir: &File| rustix::fs::mkdirat(dir, "inside", 0o755.into());
+    mkdir_in(&filled)?;
+    ensure!(mkdir_in(&removed).is_err(), "a removed directory took an entry");
+    let refused = fs::remove_dir(m.here.join("top/11")).map_err(|error| error.kind());
+    ensure!(refused == Err(std::io::ErrorKind::DirectoryNotEmpty), "{refused:?}");
+    drop((filled, removed));
+    m.finish()
+}
