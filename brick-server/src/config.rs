@@ -26,7 +26,7 @@ pub struct Config {
     pub listen: Endpoint,
     /// The namespace servers.
     pub namespaces: Vec<Endpoint>,
-    /// Threads that wait for the disk. 1 to 64, default 4.
+    /// Threads that wait for the disk, beside one that takes only small jobs. 1 to 64, default 4.
     pub threads: usize,
     /// How often the brick tells the namespace that it is alive. Default: [`BrickTiming`]'s,
     /// 0.5 s.

@@ -37,7 +37,7 @@ pub struct ClientConfig {
     /// Bytes acknowledged and kept until they are durable, of all files. Beyond it the bricks
     /// are told to commit, beyond twice as much writers wait. Default 64 MiB.
     pub uncommitted_bytes: usize,
-    /// Writes under way to bricks at the same time. Default 64.
+    /// Writes of at least 64 KiB under way to bricks at the same time. As many smaller ones may be. Default 64.
     pub flights: usize,
     /// Gathered data is sent when it is this old. Default 1 s.
     pub flush_age: Duration,

@@ -37,6 +37,8 @@ metrics! {
     meta_calls,
     /// Calls to bricks.
     brick_calls,
+    /// Operations that ran under a directory delegation.
+    delegated_operations,
     /// Calls repeated after a failure.
     retries,
     /// Operations given up at their deadline.

@@ -632,4 +632,13 @@ impl Protocol for BrickProtocol {
     const SERVICE: Service = Service::Brick;
     type Request = BrickCall;
     type Reply = BrickReply;
+
+    fn reply_bytes(call: &BrickCall) -> usize {
+        match call.request {
+            BrickRequest::Read { len, .. }
+            | BrickRequest::ReadCopy { len, .. }
+            | BrickRequest::ReadLeft { len, .. } => len as usize,
+            _ => 0,
+        }
+    }
 }

@@ -73,11 +73,16 @@ impl Maps {
         by(&view.map, &view.states)
     }
 
-    /// Runs `job` while no newer map can be installed. It blocks, so only disk threads call it.
+    /// Runs `job` while no newer map can be installed. It blocks while [`Maps::is_switching`].
     pub(crate) fn while_current<T>(&self, job: impl FnOnce(&ClusterMap) -> T) -> T {
         let _switch = self.switch.read().unwrap_or_else(PoisonError::into_inner);
         let map = self.map();
         job(&map)
+    }
+
+    /// Whether a newer map waits for running jobs, which may hang.
+    pub(crate) fn is_switching(&self) -> bool {
+        self.switch.try_read().is_err()
     }
 
     /// Subscribes to the map's epoch.

@@ -31,7 +31,8 @@ use wire::net::{CallError, Net, NetError};
 use wire::status::{FsError, Status};
 
 use crate::config::{Config, PEER_DEADLINE, PEER_PATIENCE, SUSPECT_AGAIN, SYNCING_DEADLINE};
-use crate::disk::Disk;
+use crate::disk::{Cost, Disk};
+use crate::error::status_of;
 use crate::metrics::Metrics;
 use crate::mutex::lock;
 use crate::store::{ChunkStore, Pressure, StoreError};
@@ -219,28 +220,37 @@ impl Cluster {
         })
     }
 
-    /// Runs a disk job if the chain is at its epoch and `session` has not ended. Neither can change while the job runs.
-    /// No write of a session therefore becomes visible after this brick knows of its end.
+    /// Runs a disk job if the chain is at its epoch. The epoch cannot change while the job runs.
     pub async fn run_in_epoch<T: Send + 'static>(
         &self,
         chain: ChainRef,
-        session: Option<SessionId>,
+        job: impl FnOnce(&dyn ChunkStore) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, Status> {
+        self.run_in_session((chain, None), Cost::Small, job).await
+    }
+
+    /// The same if a session has not ended either. No write of a session therefore becomes visible after this brick knows
+    /// of its end.
+    pub async fn run_in_session<T: Send + 'static>(
+        &self,
+        (chain, session): (ChainRef, Option<SessionId>),
+        cost: Cost,
         job: impl FnOnce(&dyn ChunkStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Status> {
         let maps = self.maps.clone();
-        self.disk
-            .run(move |store| {
-                maps.while_current(|map| {
-                    if let Err(status) = rules::find(map, chain) {
-                        return Ok(Err(status));
-                    }
-                    if session.is_some_and(|session| map.blocked.contains_key(&session)) {
-                        return Ok(Err(Status::SessionGone));
-                    }
-                    job(store).map(Ok)
-                })
+        let cost = if maps.is_switching() { Cost::Small } else { cost };
+        let job = move |store: &dyn ChunkStore| {
+            maps.while_current(|map| {
+                if let Err(status) = rules::find(map, chain) {
+                    return Ok(Err(status));
+                }
+                if session.is_some_and(|session| map.blocked.contains_key(&session)) {
+                    return Ok(Err(Status::SessionGone));
+                }
+                job(store).map(Ok)
             })
-            .await?
+        };
+        self.disk.try_run_as(cost, job).await?.map_err(|e| status_of(&e))?
     }
 
     /// Waits for a commit if too much is unstable.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use tokio::time::timeout;
-use wire::brick::ChunkSummary;
+use wire::brick::{Change, ChunkSummary};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, ChainId, ChunkVersion, Ino};
 use wire::map::ClusterMap;
@@ -25,6 +25,7 @@ use crate::store::lives::Lives;
 use crate::store::{ChunkStore, Header, StoreError};
 use commit::Committer;
 use locks::{ChunkGuard, ChunkLocks};
+pub use pool::Cost;
 use pool::{Pool, PoolError};
 
 /// An open brick directory.
@@ -49,16 +50,17 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Runs a job on a disk thread, for a caller that handles some errors of the store.
+    /// Runs a job of some cost, for a caller that handles some errors of the store.
     ///
     /// # Errors
     /// [`Status::Busy`] if too many jobs wait; [`Status::DiskFailed`] if the job panics.
-    pub async fn try_run<T: Send + 'static>(
+    pub async fn try_run_as<T: Send + 'static>(
         &self,
+        cost: Cost,
         job: impl FnOnce(&dyn ChunkStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<Result<T, StoreError>, Status> {
         let store = self.store.clone();
-        match self.pool.run(move || job(&*store)).await {
+        match self.pool.run_as(cost, move || job(&*store)).await {
             Ok(done) => Ok(done),
             Err(PoolError::Full) => Err(Status::Busy),
             Err(PoolError::Panicked) => {
@@ -66,6 +68,35 @@ impl Disk {
                 Err(Status::DiskFailed)
             }
         }
+    }
+
+    /// [`Disk::try_run_as`] on a disk thread.
+    pub async fn try_run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&dyn ChunkStore) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<Result<T, StoreError>, Status> {
+        self.try_run_as(Cost::Small, job).await
+    }
+
+    /// The cost of the next step of a change with a payload of `len` bytes, unless that step transfers the payload.
+    pub fn cost_of(&self, key: ChunkKey, change: Change, len: usize) -> Cost {
+        match change {
+            Change::Write { offset } if self.store.is_in_memory(key, offset..offset + len as u32) => {
+                Cost::Memory
+            }
+            _ => Cost::Small,
+        }
+    }
+
+    /// The header of a chunk that is about to get such a change.
+    pub async fn chunk_before(
+        &self,
+        key: ChunkKey,
+        change: Change,
+        len: usize,
+    ) -> Result<Option<Header>, Status> {
+        let cost = self.cost_of(key, change, len);
+        self.try_run_as(cost, move |store| store.chunk(key)).await?.map_err(|e| status_of(&e))
     }
 
     /// [`Disk::try_run`], with every error of the store converted to a status.

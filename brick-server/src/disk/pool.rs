@@ -2,6 +2,8 @@
 //!
 //! Tokio's blocking pool is shared by the whole process, so one slow disk would delay all others. Waking it also costs
 //! more than a typical job (12 to 70 µs).
+//!
+//! 1. Bulk jobs never occupy all threads (`a_small_job_passes_bulk_jobs`).
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,10 +16,31 @@ use tokio::sync::oneshot;
 type Delay = Box<dyn Fn() -> std::time::Duration + Send + Sync>;
 type Job = Box<dyn FnOnce() + Send>;
 
+/// How long a job may keep a thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cost {
+    /// It does not block, so the caller's own thread runs it.
+    Memory,
+    /// It may wait for the disk.
+    Small,
+    /// It transfers at least [`wire::net::BULK_BYTES`].
+    Bulk,
+}
+
 #[derive(Default)]
 struct Queue {
-    jobs: VecDeque<Job>,
+    jobs: VecDeque<(Cost, Job)>,
+    /// How many more threads may run bulk jobs.
+    bulk_threads: usize,
     closed: bool,
+}
+
+impl Queue {
+    /// Takes the oldest job that may start.
+    fn next(&mut self) -> Option<(Cost, Job)> {
+        let at = self.jobs.iter().position(|(cost, _)| *cost != Cost::Bulk || self.bulk_threads > 0)?;
+        self.jobs.remove(at).inspect(|(cost, _)| self.bulk_threads -= usize::from(*cost == Cost::Bulk))
+    }
 }
 
 #[derive(Default)]
@@ -52,11 +75,13 @@ pub enum PoolError {
 }
 
 impl Pool {
-    /// Starts the threads. At most `most` jobs wait for one.
+    /// Starts the threads, and one more for small jobs. At most `most` jobs wait.
     pub fn start(name: &str, threads: usize, most: usize) -> std::io::Result<Pool> {
         let shared = Arc::new(Shared::default());
         let mut handles = Vec::new();
-        for number in 0..threads.clamp(1, 64) {
+        let threads = threads.clamp(1, 64);
+        shared.lock().bulk_threads = threads;
+        for number in 0..=threads {
             let shared = shared.clone();
             let builder = std::thread::Builder::new().name(format!("{name}-{number}")).stack_size(1 << 20);
             handles.push(builder.spawn(move || work(&shared))?);
@@ -82,11 +107,23 @@ impl Pool {
         }
     }
 
-    /// Runs `job` on one of the threads, in the order of calls. It runs even if the future is dropped.
+    /// Runs a small job on one of the threads, in the order of calls. It runs even if the future is dropped.
     pub async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
+        self.run_as(Cost::Small, job).await
+    }
+
+    /// The same for a job of any cost.
+    pub async fn run_as<T: Send + 'static>(
+        &self,
+        cost: Cost,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, PoolError> {
+        if cost == Cost::Memory && !self.shared.lock().closed {
+            return catch_unwind(AssertUnwindSafe(job)).map_err(|_| PoolError::Panicked);
+        }
         let (give, take) = oneshot::channel();
         #[cfg(test)]
         if let Some(delay) = &self.delay {
@@ -107,10 +144,11 @@ impl Pool {
             if queue.closed || queue.jobs.len() >= self.most {
                 return Err(PoolError::Full);
             }
-            queue.jobs.push_back(Box::new(move || {
+            let job = move || {
                 // The caller may be gone.
                 let _ = give.send(job());
-            }));
+            };
+            queue.jobs.push_back((cost, Box::new(job)));
         }
         self.shared.wake.notify_one();
         take.await.map_err(|_| PoolError::Panicked)
@@ -129,20 +167,22 @@ impl Pool {
 }
 
 fn work(shared: &Shared) {
+    let mut queue = shared.lock();
     loop {
-        let job = {
-            let mut queue = shared.lock();
-            loop {
-                match queue.jobs.pop_front() {
-                    Some(job) => break job,
-                    None if queue.closed => return,
-                    None => queue = shared.wake.wait(queue).unwrap_or_else(PoisonError::into_inner),
-                }
+        let Some((cost, job)) = queue.next() else {
+            // The threads that run bulk jobs take those that are left.
+            if queue.closed {
+                return;
             }
+            queue = shared.wake.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            continue;
         };
+        drop(queue);
         if catch_unwind(AssertUnwindSafe(job)).is_err() {
             tracing::error!("a job of a brick panicked");
         }
+        queue = shared.lock();
+        queue.bulk_threads += usize::from(cost == Cost::Bulk);
     }
 }
 
@@ -157,8 +197,30 @@ mod tests {
         let pool = Pool::start("test", 1, 4).unwrap();
         assert_eq!(pool.run(|| 7).await, Ok(7));
         assert_eq!(pool.run(|| panic!("on purpose")).await, Err::<(), _>(PoolError::Panicked));
+        assert_eq!(
+            pool.run_as(Cost::Memory, || panic!("on purpose")).await,
+            Err::<(), _>(PoolError::Panicked)
+        );
         assert_eq!(pool.run(|| 8).await, Ok(8));
         pool.close();
-        assert_eq!(pool.run(|| 9).await, Err(PoolError::Full));
+        for cost in [Cost::Memory, Cost::Small] {
+            assert_eq!(pool.run_as(cost, || 9).await, Err(PoolError::Full));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_small_job_passes_bulk_jobs() {
+        let (pool, disk) = (Pool::start("test", 2, 16).unwrap(), Arc::new(tokio::sync::RwLock::new(())));
+        let busy = disk.write().await;
+        let bulk = futures_util::future::join_all([(); 8].map(|()| {
+            let disk = disk.clone();
+            pool.run_as(Cost::Bulk, move || drop(disk.blocking_read()))
+        }));
+        let small = async {
+            assert_eq!(pool.run(|| 7).await, Ok(7));
+            drop(busy);
+        };
+        let (bulk, ()) = tokio::join!(biased; bulk, small);
+        assert_eq!(bulk, [Ok(()); 8]);
     }
 }

@@ -135,7 +135,7 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
         // Only the version differs. Setting it needs no space, so it also works on a full brick.
         let version = part.to.version;
         let number = move |store: &dyn ChunkStore| store.set_version(key, chain.id, version);
-        resync.cluster.run_in_epoch(chain, None, number).await?;
+        resync.cluster.run_in_epoch(chain, number).await?;
         (resync.forget_replies)(key);
         return Ok(());
     }
@@ -175,7 +175,7 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
     }
     let (to, staged) = copy.assembly.done();
     let switch = move |store: &dyn ChunkStore| store.switch(key, chain.id, to.version, to.len, staged);
-    resync.cluster.run_in_epoch(chain, None, switch).await?;
+    resync.cluster.run_in_epoch(chain, switch).await?;
     Ok(())
 }
 

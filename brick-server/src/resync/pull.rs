@@ -38,7 +38,7 @@ pub async fn pull(
         let digests = digests.filter(|_| !has_met_corruption);
         let Some(summary) = summary else {
             let remove = move |store: &dyn ChunkStore| store.remove(key, ChunkVersion(u64::MAX));
-            resync.cluster.run_in_epoch(view.chain, None, remove).await?;
+            resync.cluster.run_in_epoch(view.chain, remove).await?;
             resync.metrics.dropped_chunks.add(1);
             return Ok(None);
         };
@@ -136,6 +136,6 @@ async fn pull_version(
     let (to, staged) = assembly.done();
     let chain = view.chain.id;
     let switch = move |store: &dyn ChunkStore| store.switch(key, chain, to.version, to.len, staged);
-    resync.cluster.run_in_epoch(view.chain, None, switch).await?;
+    resync.cluster.run_in_epoch(view.chain, switch).await?;
     resync.disk.chunk(key).await
 }

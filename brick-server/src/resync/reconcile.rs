@@ -102,7 +102,7 @@ async fn raise(
     let chain = view.chain.id;
     let next = ChunkVersion(above.max(version).0 + 1);
     let raise = move |store: &dyn ChunkStore| store.set_version(key, chain, next);
-    resync.cluster.run_in_epoch(view.chain, None, raise).await?;
+    resync.cluster.run_in_epoch(view.chain, raise).await?;
     // The replicas that were equal now have a lower version.
     if view.others(resync.cluster.id)?.len() > 1 {
         resync.reads.divergent.add_uneven(key, chain);

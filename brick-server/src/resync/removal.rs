@@ -168,7 +168,7 @@ async fn drop_here(
         (resync.forget_replies)(key);
     }
     let remove = move |store: &dyn ChunkStore| Ok(u64::from(store.remove(key, version)?.is_some()));
-    resync.metrics.dropped_chunks.add(resync.cluster.run_in_epoch(chain, None, remove).await?);
+    resync.metrics.dropped_chunks.add(resync.cluster.run_in_epoch(chain, remove).await?);
     Ok(())
 }
 

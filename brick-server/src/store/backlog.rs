@@ -221,6 +221,17 @@ impl<I: Index> Backlog<I> {
         }
     }
 
+    /// See [`Index::is_cached`].
+    pub fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool {
+        let Ok(changes) = self.changes.try_read() else { return false };
+        let is_here = match group {
+            Some(number) => changes.has(key, Part::Group(number)) || changes.has(key, Part::Wipe),
+            None => changes.has(key, Part::Header),
+        };
+        drop(changes);
+        is_here || self.index.is_cached(key, group)
+    }
+
     /// See [`Index::groups`].
     pub fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {
         let (mut known, mut is_wiped) = (BTreeMap::new(), false);

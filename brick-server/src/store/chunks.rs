@@ -96,6 +96,10 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.prepare_locked(key, base, change, data)
     }
 
+    fn is_in_memory(&self, key: ChunkKey, bytes: std::ops::Range<u32>) -> bool {
+        self.is_resident(key, bytes)
+    }
+
     fn publish(
         &self,
         prepared: Prepared,

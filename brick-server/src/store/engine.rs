@@ -191,6 +191,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.lock_stripe(Self::stripe_of(key))
     }
 
+    pub(super) fn try_write_lock(&self, key: ChunkKey) -> Option<RwLockWriteGuard<'_, ()>> {
+        self.stripes[Self::stripe_of(key)].try_write().ok()
+    }
+
     pub(super) fn lock_stripe(&self, number: usize) -> RwLockWriteGuard<'_, ()> {
         self.stripes[number].write().unwrap_or_else(PoisonError::into_inner)
     }

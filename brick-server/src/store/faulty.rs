@@ -347,6 +347,10 @@ fn readable<T>(parsed: Result<T, super::record::RecordError>) -> Result<T, Index
 }
 
 impl Index for MemIndex {
+    fn is_cached(&self, _: ChunkKey, _: Option<u32>) -> bool {
+        true
+    }
+
     fn header(&self, key: ChunkKey) -> Result<Option<Header>, IndexError> {
         self.memory().now.headers.get(&key).map(|b| readable(Header::decode(b))).transpose()
     }

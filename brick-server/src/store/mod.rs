@@ -72,9 +72,10 @@ mod overlay;
 mod owners;
 mod pieces;
 pub mod record;
+pub mod resident;
 pub mod rocks;
 pub mod salvage;
-pub mod seen;
+mod seen;
 mod silence;
 mod space;
 mod staging;
@@ -281,6 +282,12 @@ pub trait ChunkStore: Send + Sync + 'static {
         change: Change,
         data: &Bytes,
     ) -> Result<Prepared, StoreError>;
+
+    /// Whether [`ChunkStore::chunk`], and each step of a write to these bytes, would return without waiting for the disk.
+    /// This method does not block. Another thread can change the answer at any moment.
+    fn is_in_memory(&self, _key: ChunkKey, _bytes: std::ops::Range<u32>) -> bool {
+        false
+    }
 
     /// Makes a prepared change visible as version `to`, which is above the one it builds on.
     ///

@@ -19,7 +19,7 @@ use std::sync::{OnceLock, PoisonError, RwLock};
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, LogLevel,
-    Options, ReadOptions, WriteBatch, WriteOptions,
+    Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 use wire::chunk::ChunkKey;
 use wire::id::{ChainId, Ino};
@@ -324,6 +324,16 @@ impl Index for RocksIndex {
 
     fn group(&self, key: ChunkKey, group: u32) -> Result<Option<Group>, IndexError> {
         self.get(&group_key(key, group))?.map(|bytes| Group::decode(&bytes).map_err(unreadable)).transpose()
+    }
+
+    fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool {
+        let Ok(open) = self.open.try_read() else { return false };
+        let key = group.map_or_else(|| header_key(key).to_vec(), |number| group_key(key, number).to_vec());
+        let mut read = ReadOptions::default();
+        read.set_read_tier(ReadTier::BlockCache);
+        let found = open.as_ref().map(|open| open.db.get_opt(key, &read));
+        // RocksDB reports a miss as an error, or as an empty value. No record is empty.
+        matches!(found, Some(Ok(value)) if value.as_ref().is_none_or(|value| !value.is_empty()))
     }
 
     fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {

@@ -111,6 +111,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
     }
 
+    /// Whether the next writes find free blocks without growing the data files.
+    pub(super) fn is_far_from_growing(&self) -> bool {
+        let least = SHRINK_BLOCKS + self.spare_blocks() + self.spare_blocks() / 4;
+        self.blocks.try_lock().is_ok_and(|blocks| blocks.free.free_blocks() > least)
+    }
+
     pub(super) fn has_free(&self, bytes: u64) -> bool {
         lock(&self.blocks).free.free_blocks() * BLOCK as u64 > bytes + self.limits.grow_bytes / 2
     }

@@ -6,10 +6,12 @@ use bytes::Bytes;
 use wire::brick::{ChainRef, Change, WriterId};
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::ChunkVersion;
+use wire::net::BULK_BYTES;
 use wire::status::Status;
 
 use super::Writes;
 use crate::cluster::ChainView;
+use crate::disk::Cost;
 use crate::error::status_of;
 use crate::repair::blocks::{Unanswered, repair_blocks};
 use crate::store::{ChunkStore, Header, Prepared, StoreError, is_clone_range};
@@ -47,8 +49,9 @@ pub async fn prepare_with_repair(
     payload: &Bytes,
 ) -> Result<Prepared, Status> {
     let attempt = || {
-        let payload = payload.clone();
-        writes.disk.try_run(move |store| store.prepare(key, base, change, &payload))
+        let (payload, len) = (payload.clone(), payload.len());
+        let cost = if len < BULK_BYTES { writes.disk.cost_of(key, change, len) } else { Cost::Bulk };
+        writes.disk.try_run_as(cost, move |store| store.prepare(key, base, change, &payload))
     };
     match attempt().await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {
@@ -82,6 +85,8 @@ pub struct Publication {
     pub before: Option<Header>,
     /// The version that it makes.
     pub to: ChunkVersion,
+    /// The change.
+    pub change: Change,
     /// The bytes that it changes.
     pub bytes: Range<u32>,
 }
@@ -92,9 +97,10 @@ pub async fn publish(
     prepared: Prepared,
     publication: Publication,
 ) -> Result<Header, Status> {
-    let Publication { chain, key, writer, before, to, bytes } = publication;
+    let Publication { chain, key, writer, before, to, change, bytes } = publication;
+    let cost = writes.disk.cost_of(key, change, bytes.len());
     let publish = move |store: &dyn ChunkStore| store.publish(prepared, chain.id, Some(writer), to);
-    let after = writes.cluster.run_in_epoch(chain, Some(writer.session), publish).await?;
+    let after = writes.cluster.run_in_session((chain, Some(writer.session)), cost, publish).await?;
     writes.resync.log_dirty_range(chain.id, key, [before, Some(after)], bytes);
     Ok(after)
 }

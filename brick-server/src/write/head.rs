@@ -126,7 +126,7 @@ async fn carry_out(
         let Reply { version, allocated_delta_bytes, .. } = answer;
         return Ok(finish(writes, &request, Done { version, allocated_delta_bytes, members, bytes: 0 }));
     }
-    let header = writes.disk.chunk(key).await?;
+    let header = writes.disk.chunk_before(key, change, payload.len()).await?;
     let base = version_of(header.as_ref());
     if let Some(header) = header.filter(|h| h.writer == Some(writer)) {
         // The write was applied before, but perhaps not by all replicas.
@@ -204,7 +204,7 @@ async fn carry_out_at(
         Err(status) => return take_over(writes, view, &request, to, &acks, status).await,
     };
     let publication =
-        Publication { chain, key, writer, before: header, to, bytes: range_of(&change, &payload) };
+        Publication { chain, key, writer, before: header, to, change, bytes: range_of(&change, &payload) };
     let header = match publish(writes, prepared, publication).await {
         Ok(header) => header,
         Err(status) => {

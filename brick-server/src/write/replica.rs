@@ -67,7 +67,7 @@ pub async fn apply(
     let _locks = clone::lock_chunks(&writes.disk, key, change).await?;
     let view = writes.cluster.admit_now(chain, Access::Apply)?;
     view.check_session(writer.session)?;
-    let header = writes.disk.chunk(key).await?;
+    let header = writes.disk.chunk_before(key, change, payload.len()).await?;
     let version = version_of(header.as_ref());
     let done = |version, delta_blocks: i32| BrickReply::Changed {
         version,
@@ -101,7 +101,8 @@ pub async fn apply(
     }
     let bytes = range_of(&change, &payload);
     let header =
-        publish(writes, prepared, Publication { chain, key, writer, before: header, to, bytes }).await?;
+        publish(writes, prepared, Publication { chain, key, writer, before: header, to, change, bytes })
+            .await?;
     writes.metrics.forwards.add(1);
     let answer = Reply {
         epoch: chain.epoch,

@@ -188,8 +188,9 @@ async fn a_write_that_is_refused_early_leaves_the_connection_usable() {
     let cluster = chain_of(2).await;
     let (net, map) = (cluster.net(Role::Client), cluster.namespace.map().epoch);
     let forbidden = cluster.trim_of(1, 0);
-    assert_eq!(status(cluster.raw(&net, 0, map, forbidden, data()).await), Status::Forbidden);
-    cluster.raw(&net, 0, map, BrickRequest::Ping, Bytes::new()).await.unwrap();
+    for request in [forbidden.clone(), forbidden] {
+        assert_eq!(status(cluster.raw(&net, 0, map, request, data()).await), Status::Forbidden);
+    }
     assert_eq!(net.counters().connections_made.get(), 1);
 }
 

@@ -671,3 +671,26 @@ async fn direct_and_synchronous_writes() {
     client.release(sync).await.unwrap();
     client.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_small_write_passes_a_full_window() {
+    let cluster = Cluster::start().await;
+    let config = ClientConfig { window_bytes: 4 << 20, flights: 1, kept_bytes: 0, ..cluster.config() };
+    let client = cluster.client_with(config).await;
+    let (large, small) = (create(&client, "large").await, create(&client, "small").await);
+    let stuck = large.ino();
+    cluster.world.fault(move |_, request| {
+        matches!(request, BrickRequest::Change { key, .. } if key.ino == stuck)
+            .then_some(Fault::Slow(Duration::from_secs(3600)))
+    });
+    let data = pattern(1, 8 << 20);
+    let small_write = async {
+        until("the window is full", || client.metrics().write_bytes >= 3 << 20).await;
+        client.write_at(&small, 0, b"small").await.unwrap();
+        client.fsync(&small).await.unwrap();
+    };
+    tokio::select! {
+        done = client.write_at(&large, 0, &data) => panic!("the large write ended: {done:?}"),
+        () = small_write => {}
+    }
+}

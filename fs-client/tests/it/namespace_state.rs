@@ -7,7 +7,8 @@ use wire::id::{CallSeq, DataVersion, DirCookie, Ino, LockGeneration, MapEpoch, S
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
     Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FileLease, FsReply, FsRequest, LockHeld, LockKind,
-    LockWish, Name, NewInode, Numbers, Page, PageStart, Recall, RenameMode, SetTime, StatFs, Step, Timestamp, XattrMode,
+    LockWish, Name, NewInode, Numbers, Page, PageStart, Recall, RenameMode, SetTime, StatFs, Step, Timestamp,
+    XattrMode,
 };
 use wire::status::{FsError, Status};
 
@@ -465,7 +466,13 @@ impl Inner {
                 let request = FsRequest::ReadDir { ino: list.dir, after, max: list.max, with_attrs: false };
                 let FsReply::Entries { entries, end } = self.look(session, &request)? else { unreachable!() };
                 let dir = self.dir(list.dir)?;
-                Ok(FsReply::Page(Box::new(Page { dir: dir.attr.clone(), parent: dir.parent, after, entries, end })))
+                Ok(FsReply::Page(Box::new(Page {
+                    dir: dir.attr.clone(),
+                    parent: dir.parent,
+                    after,
+                    entries,
+                    end,
+                })))
             }
             FsRequest::GetXattr { ino, name } => {
                 Ok(FsReply::Value(self.node(*ino)?.xattrs.get(name).cloned().ok_or(FsError::NoAttribute)?))

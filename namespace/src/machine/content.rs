@@ -17,7 +17,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use wire::chunk::BLOCK_BYTES;
 use wire::id::{Ino, MapEpoch, SessionId};
-use wire::meta::{FileKind, FsReply, InlineData, LateChanges, MAX_INLINE_BATCH, MAX_KEPT_BYTES, Timestamp, WriteReport};
+use wire::meta::{
+    FileKind, FsReply, InlineData, LateChanges, MAX_INLINE_BATCH, MAX_KEPT_BYTES, Timestamp, WriteReport,
+};
 use wire::status::{FsError, Status};
 
 use crate::machine::files;

@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, Page, PageStart, QuotaOf,
+    DirEntry, FLAGS_XATTR, FileKind, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_QUOTAS, Name, Page,
+    PageStart, QuotaOf,
 };
 use wire::status::{FsError, Status};
 

@@ -82,7 +82,8 @@ impl Namespace {
         }
         if matches!(
             request,
-            FsRequest::Lease(LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. }) | FsRequest::GetInline(_)
+            FsRequest::Lease(LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. })
+                | FsRequest::GetInline(_)
         ) {
             // These show the client no change that it does not know.
             return (self.fs(who, request).await, Bytes::new());
@@ -178,7 +179,11 @@ impl Namespace {
 
     /// The versions of an inode, if it is a regular file. `None` if another session writes to it, so that it gets no
     /// read lease. A grant after this check changes the inode, which also prevents or recalls the lease.
-    pub(super) fn versions_if_leasable(&self, session: SessionId, attr: &Attr) -> Option<Option<(Ino, FileVersions)>> {
+    pub(super) fn versions_if_leasable(
+        &self,
+        session: SessionId,
+        attr: &Attr,
+    ) -> Option<Option<(Ino, FileVersions)>> {
         if attr.kind != FileKind::File {
             return Some(None);
         }

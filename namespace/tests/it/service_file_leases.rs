@@ -329,11 +329,12 @@ async fn a_listing_leases_only_quiet_entries() {
     writer.create("written", Access::Write).await;
     let dir = writer.attr(mkdir("delegated")).await.unwrap().ino;
     writer.fs(FsRequest::TakeEstate { dir, uid: 10, numbers: 0 }).await.unwrap();
-    let list = async |start, max| {
-        match reader.leased(FsRequest::List(List { dir: ROOT, start, max, with_attrs: true })).await {
-            (FsReply::Page(page), Some(leased)) => (page, leased),
-            other => panic!("{other:?}"),
-        }
+    let list = async |start, max| match reader
+        .leased(FsRequest::List(List { dir: ROOT, start, max, with_attrs: true }))
+        .await
+    {
+        (FsReply::Page(page), Some(leased)) => (page, leased),
+        other => panic!("{other:?}"),
     };
     // The writer answers no glimpse and no recall.
     let (page, leased) = list(PageStart::Near(name("written")), 10).await;

@@ -95,7 +95,9 @@ fn attributes_that_follow_writes_survive_their_flush() -> Result<()> {
         fs::metadata(path).map(|found| (found.len(), found.mode(), found.uid(), found.modified().ok()))
     };
     let ctime = |path: &Path| fs::metadata(path).map(|found| (found.ctime(), found.ctime_nsec()));
-    for (round, (mtime, writes_again)) in [(Some(old), false), (Some(old), true), (Some(future), false), (None, false)].into_iter().enumerate() {
+    for (round, (mtime, writes_again)) in
+        [(Some(old), false), (Some(old), true), (Some(future), false), (None, false)].into_iter().enumerate()
+    {
         let dir = format!("dir{round}");
         fill(&m.here.join(&dir), 8)?;
         let [here, there] = [&m.here, &m.there].map(|mount| mount.join(&dir).join("new"));
@@ -123,7 +125,10 @@ fn attributes_that_follow_writes_survive_their_flush() -> Result<()> {
 fn a_file_that_was_just_closed_goes_to_the_trash() -> Result<()> {
     let m = Mounts::start()?;
     fs::create_dir(m.here.join("top"))?;
-    Run::new(binary()?).args(["trash", "keep", "--for", "30d", "--min-age", "0s"]).arg(m.here.join("top")).ok()?;
+    Run::new(binary()?)
+        .args(["trash", "keep", "--for", "30d", "--min-age", "0s"])
+        .arg(m.here.join("top"))
+        .ok()?;
     for (round, remover) in [&m.here, &m.there].into_iter().cycle().take(6).enumerate() {
         let dir = format!("top/dir{round}");
         fill(&m.here.join(&dir), 8)?;
@@ -157,7 +162,8 @@ fn programs_that_go_through_a_directory_need_few_requests() -> Result<()> {
     let mut m = Mounts::start()?;
     ["listed", "by-name"].iter().try_for_each(|dir| fill(&m.there.join(dir), FILES))?;
     m.remount_there()?;
-    let listing = m.count("meta_calls", || Run::new("ls").args(["-l", "listed"]).cwd(&m.here).ok().map(drop))?;
+    let listing =
+        m.count("meta_calls", || Run::new("ls").args(["-l", "listed"]).cwd(&m.here).ok().map(drop))?;
     ensure!(listing < FILES / 8, "ls -l of {FILES} files needs {listing} RPCs");
     let read_all = || {
         (0..FILES).try_for_each(|number| {
@@ -175,8 +181,11 @@ fn a_cached_listing_shows_changes_of_other_mounts() -> Result<()> {
     let m = Mounts::start()?;
     let (here, there) = (m.here.join("dir"), m.there.join("dir"));
     fill(&there, 10)?;
-    let list = |dir: &Path| Run::new("ls").args(["-lai", "--full-time", "."]).cwd(dir).ok().map(|done| done.text());
-    for change in ["touch new", "rm file0", "mv file1 other", "chmod 600 file2", "echo more >>file3", "mkdir sub"] {
+    let list =
+        |dir: &Path| Run::new("ls").args(["-lai", "--full-time", "."]).cwd(dir).ok().map(|done| done.text());
+    for change in
+        ["touch new", "rm file0", "mv file1 other", "chmod 600 file2", "echo more >>file3", "mkdir sub"]
+    {
         // A directory that has just changed gets no lease.
         let is_cached = || Ok(m.count("meta_calls", || list(&here).map(drop))? <= 1);
         brickyard_tests::wait::until_true("the listing is cached", Duration::from_secs(60), is_cached)?;
@@ -218,7 +227,8 @@ fn an_existing_tree_is_removed_under_delegations() -> Result<()> {
     make_tree(&m.there.join("tree"))?;
     (0..100).try_for_each(|number| fs::create_dir_all(m.there.join(format!("empty/{number}"))))?;
     m.remount_there()?;
-    let removed = m.count("delegated_operations", || Run::new("rm").args(["-r", "tree"]).cwd(&m.here).ok().map(drop))?;
+    let removed =
+        m.count("delegated_operations", || Run::new("rm").args(["-r", "tree"]).cwd(&m.here).ok().map(drop))?;
     ensure!(removed > FILES * 3 / 4, "only {removed} removals were delegated");
     let rename_and_remove = |number: u64| {
         let [old, new] = ["", "new"].map(|prefix| m.here.join(format!("empty/{prefix}{number}")));

@@ -10,8 +10,9 @@ use crate::id::{
 };
 use crate::layout::FileLayout;
 use crate::meta::{
-    Attr, Changes, FileKind, FileState, InlineData, LeaseRequest, Limits, List, LockHeld, LockKind, LockPlace, LockRange,
-    LockWish, Name, Page, Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule, TrashSetting,
+    Attr, Changes, FileKind, FileState, InlineData, LeaseRequest, Limits, List, LockHeld, LockKind,
+    LockPlace, LockRange, LockWish, Name, Page, Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule,
+    TrashSetting,
 };
 use crate::status::FsError;
 

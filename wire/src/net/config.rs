@@ -21,7 +21,7 @@ pub struct NetConfig {
     pub backoff_first: Duration,
     /// Longest such wait. Default 500 ms.
     pub backoff_most: Duration,
-    /// Connections per peer and service over TLS: one carries at most what one core can
+    /// Connections per peer and service over TLS, for bulk transfers and again for small calls: one carries at most what one core can
     /// encrypt. The second is opened when the first is in use. 1 to 16, default 2.
     pub tls_connections: usize,
     /// Calls in progress that a service takes from one connection; it reads no further

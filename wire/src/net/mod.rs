@@ -63,8 +63,11 @@ pub use serving::{Drained, Serving, check_listen};
 pub use typed::{CallError, Protocol, TypedHandler};
 
 use crypto::Crypto;
-use pool::Pool;
+use pool::{Lane, Pool};
 use quic::QuicDialer;
+
+/// A call with a payload of at least so many bytes is a bulk transfer. Smaller calls do not queue behind those.
+pub const BULK_BYTES: usize = 64 << 10;
 
 /// A future that owns what it needs.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -175,10 +178,20 @@ impl Net {
         request: Frame,
         deadline: Instant,
     ) -> Result<Frame, NetError> {
+        self.call_in(to, (service, Lane::of(request.payload.len())), request, deadline).await
+    }
+
+    async fn call_in(
+        &self,
+        to: &Endpoint,
+        route: (Service, Lane),
+        request: Frame,
+        deadline: Instant,
+    ) -> Result<Frame, NetError> {
         let counters = &self.inner.context.counters;
         counters.calls_made.add(1);
         let sent = request.len() as u64;
-        let reply = self.inner.pool.call(to, service, request, deadline).await;
+        let reply = self.inner.pool.call(to, route, request, deadline).await;
         match &reply {
             Ok(reply) => {
                 counters.bytes_sent.add(sent);

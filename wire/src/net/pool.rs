@@ -18,12 +18,12 @@ use tracing::debug;
 
 use crate::frame::Frame;
 use crate::handshake::{Answer, HandshakeError, Hello, Identity, Service};
-use crate::net::Context;
 use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::memory::MemoryLink;
 use crate::net::quic::QuicLink;
 use crate::net::tls::TlsLink;
+use crate::net::{BULK_BYTES, Context};
 
 /// Peers whose connections are remembered before those long unused are forgotten.
 const MAX_REMEMBERED: usize = 1024;
@@ -94,7 +94,23 @@ struct Slots {
     last_use: Instant,
 }
 
-type Key = (Endpoint, Service);
+/// Calls in different lanes share no TCP connection, so a small call never waits behind the bytes of a large one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Lane {
+    Small,
+    Bulk,
+}
+
+impl Lane {
+    const ALL: [Lane; 2] = [Lane::Small, Lane::Bulk];
+
+    /// The lane of a call whose request or reply has a payload of so many bytes.
+    pub(crate) fn of(payload_bytes: usize) -> Lane {
+        if payload_bytes < BULK_BYTES { Lane::Small } else { Lane::Bulk }
+    }
+}
+
+type Key = (Endpoint, Service, Lane);
 
 pub(crate) struct Pool {
     context: Arc<Context>,
@@ -122,20 +138,24 @@ impl Pool {
 
     /// Forgets failures to connect to a peer.
     pub(crate) fn try_again(&self, to: &Endpoint, service: Service) {
-        if let Some(entry) = self.peers().get_mut(&(*to, service)) {
-            entry.slots.retain(|slot| !matches!(slot, Slot::Failed { .. }));
+        for lane in Lane::ALL {
+            if let Some(entry) = self.peers().get_mut(&(*to, service, lane)) {
+                entry.slots.retain(|slot| !matches!(slot, Slot::Failed { .. }));
+            }
         }
     }
 
     pub(crate) async fn call(
         &self,
         to: &Endpoint,
-        service: Service,
+        (service, lane): (Service, Lane),
         request: Frame,
         deadline: Instant,
     ) -> Result<Frame, NetError> {
         request.check().map_err(NetError::TooLarge)?;
-        let link = match self.find(to, service)? {
+        // The other transports do not queue one call behind another.
+        let lane = if matches!(to, Endpoint::Tls(_)) { lane } else { Lane::Small };
+        let link = match self.find((*to, service, lane))? {
             Found::Open(link) => link,
             Found::Dialling(mut result) => {
                 let late = |_| NetError::Deadline { to: *to, delivery: Delivery::NotSent };
@@ -157,10 +177,10 @@ impl Pool {
 
     /// The least busy connection to a peer, or the attempt to make one. Takes and releases
     /// the lock, never waits.
-    fn find(&self, to: &Endpoint, service: Service) -> Result<Found, NetError> {
-        let now = Instant::now();
+    fn find(&self, key: Key) -> Result<Found, NetError> {
+        let ((to, service, _), now) = (&key, Instant::now());
         let mut peers = self.peers();
-        if peers.len() >= MAX_REMEMBERED && !peers.contains_key(&(*to, service)) {
+        if peers.len() >= MAX_REMEMBERED && !peers.contains_key(&key) {
             let unused = 12 * self.context.config.idle_timeout;
             peers.retain(|_, slots| now.duration_since(slots.last_use) < unused);
         }
@@ -168,7 +188,7 @@ impl Pool {
             Endpoint::Tls(_) => self.context.config.tls_connections.clamp(1, 16),
             Endpoint::Quic(_) | Endpoint::Memory(_) => 1,
         };
-        let entry = peers.entry((*to, service)).or_insert_with(|| Slots { slots: Vec::new(), last_use: now });
+        let entry = peers.entry(key).or_insert_with(|| Slots { slots: Vec::new(), last_use: now });
         entry.last_use = now;
         entry.slots.resize_with(wanted, Slot::default);
 
@@ -208,7 +228,7 @@ impl Pool {
             // More connections only help a peer that is reachable; while the first attempt
             // is under way or has failed, nobody makes a second one.
             (Some((_, link)), Some((index, backoff)), None, None) => {
-                self.dial(&mut entry.slots[index], to, service, backoff);
+                self.dial(&mut entry.slots[index], key, backoff);
                 Ok(Found::Open(link))
             }
             (Some((_, link)), ..) => Ok(Found::Open(link)),
@@ -216,10 +236,10 @@ impl Pool {
             (None, _, None, Some(error)) => Err(error),
             (None, Some((index, backoff)), None, None) if matches!(to, Endpoint::Memory(_)) => {
                 // Nothing to wait for; and those who call at once stay in their order.
-                self.connect_in_memory(&mut entry.slots[index], to, service, backoff).map(Found::Open)
+                self.connect_in_memory(&mut entry.slots[index], to, *service, backoff).map(Found::Open)
             }
             (None, Some((index, backoff)), None, None) => {
-                Ok(Found::Dialling(self.dial(&mut entry.slots[index], to, service, backoff)))
+                Ok(Found::Dialling(self.dial(&mut entry.slots[index], key, backoff)))
             }
             // Every slot is one of the above, and there is at least one.
             (None, None, None, None) => {
@@ -257,16 +277,10 @@ impl Pool {
     }
 
     /// Starts to connect, for the calls that wait and those to come.
-    fn dial(
-        &self,
-        slot: &mut Slot,
-        to: &Endpoint,
-        service: Service,
-        backoff: Duration,
-    ) -> watch::Receiver<Dialled> {
+    fn dial(&self, slot: &mut Slot, key: Key, backoff: Duration) -> watch::Receiver<Dialled> {
         let (tell, result) = watch::channel(None);
         *slot = Slot::Dialling { result: result.clone(), backoff };
-        let (context, to, begun) = (self.context.clone(), *to, Instant::now());
+        let (context, (to, service, _), begun) = (self.context.clone(), key, Instant::now());
         let peers = Arc::downgrade(&self.peers);
         let ours = result.clone();
         tokio::spawn(async move {
@@ -290,7 +304,7 @@ impl Pool {
             if let Some(peers) = peers.upgrade() {
                 let mut peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
                 // The net may have been told to disconnect in between.
-                let slot = peers.get_mut(&(to, service)).and_then(|entry| {
+                let slot = peers.get_mut(&key).and_then(|entry| {
                     entry.slots.iter_mut().find(
                         |slot| matches!(slot, Slot::Dialling { result, .. } if result.same_channel(&ours)),
                     )

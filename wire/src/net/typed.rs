@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::frame::Frame;
+use crate::net::pool::Lane;
 use crate::net::{Arriving, BoxFuture, CutShort, Delivery, Endpoint, Handler, Net, NetError, Peer, Service};
 use crate::status::{Advice, Status};
 
@@ -23,6 +24,11 @@ pub trait Protocol: 'static {
     type Request: Serialize + DeserializeOwned + Send + 'static;
     /// What is answered when it was done.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The bytes of payload that a request asks for.
+    fn reply_bytes(_request: &Self::Request) -> usize {
+        0
+    }
 }
 
 /// A typed call failed.
@@ -99,8 +105,9 @@ impl Net {
         deadline: Instant,
     ) -> Result<(P::Reply, Bytes), CallError> {
         let header = postcard::to_stdvec(request).map_err(|e| malformed("request", &e))?;
+        let lane = Lane::of(payload.len().max(P::reply_bytes(request)));
         let frame = Frame { header: header.into(), payload };
-        let reply = self.call(to, P::SERVICE, frame, deadline).await?;
+        let reply = self.call_in(to, (P::SERVICE, lane), frame, deadline).await?;
         let decoded: Result<P::Reply, Status> =
             from_whole(&reply.header).map_err(|e| malformed("reply", &e))?;
         Ok((decoded?, reply.payload))

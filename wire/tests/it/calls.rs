@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::frame::{Frame, FrameError, MAX_PAYLOAD_BYTES};
-use wire::net::{Delivery, NetConfig, NetError, Role, Service};
+use wire::net::{BULK_BYTES, Delivery, NetConfig, NetError, Role, Service};
 
 use crate::support::*;
 
@@ -61,7 +61,7 @@ async fn calls_at_once_get_each_its_own_reply() {
         .await;
         let connections: BTreeSet<u64> =
             pair.watched.peers.lock().unwrap().iter().map(|peer| peer.connection).collect();
-        assert!(connections.len() <= 2, "{listen}: {} connections", connections.len());
+        assert!(connections.len() <= 4, "{listen}: {} connections", connections.len());
     }
 }
 
@@ -77,6 +77,16 @@ async fn concurrent_first_calls_connect_once() {
         assert_eq!(pair.client.counters().connections_made.get(), 1, "{listen}");
         assert_eq!(pair.brick.counters().connections_taken.get(), 1, "{listen}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_calls_share_no_connection_with_bulk_transfers() {
+    let pair = pair_with(any_tls(), NetConfig { tls_connections: 1, ..NetConfig::default() }).await;
+    for bytes in [BULK_BYTES, 0, 1 << 20, BULK_BYTES - 1] {
+        pair.call(Frame::new("echo").with_payload(pattern(bytes))).await.unwrap();
+    }
+    let used: Vec<u64> = pair.watched.peers.lock().unwrap().iter().map(|peer| peer.connection).collect();
+    assert!(used[0] != used[1] && used[..2] == used[2..], "{used:?}");
 }
 
 /// What is called apart takes no connection that others use, and keeps its own.

@@ -230,3 +230,23 @@ fn readers_see_whole_versions() {
     store.commit().unwrap();
     nothing_leaks(&store);
 }
+
+#[test]
+fn a_write_is_in_memory_only_if_it_needs_no_disk() {
+    let store = open(&machine());
+    assert!(!store.is_in_memory(key(0), 0..4096), "the data file has to grow");
+    write(&store, key(0), 0, &[1; 100_000]).unwrap();
+    write(&store, key(1), 0, &[1; 100]).unwrap();
+    for (chunk, bytes, expected) in [
+        (0, 4096..8192, true),
+        (0, 4096..8000, false),
+        (0, 4097..8192, false),
+        (0, 200_000..200_001, true),
+        (0, 0..64 << 10, false),
+        (1, 50..150, true),
+    ] {
+        assert_eq!(store.is_in_memory(key(chunk), bytes.clone()), expected, "chunk {chunk}, {bytes:?}");
+    }
+    let _reader = store.read_lock(key(0));
+    assert!(!store.is_in_memory(key(0), 4096..8192));
+}

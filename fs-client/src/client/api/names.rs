@@ -186,7 +186,9 @@ impl Client {
 impl Client {
     pub(super) async fn look_up(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
         let namespace = self.namespace();
-        let is_known_here = namespace.look_up_here(parent, &name).is_some_and(|ino| ino.is_none_or(|ino| namespace.is_own(ino)));
+        let is_known_here = namespace
+            .look_up_here(parent, &name)
+            .is_some_and(|ino| ino.is_none_or(|ino| namespace.is_own(ino)));
         if !is_known_here
             && namespace.look_ahead(parent, &name).await?
             && let Some(known) = self.known_name(parent, &name)

@@ -1,6 +1,5 @@
 //! Writing. A write returns when its data is in the write-back cache, under the file's write lease.
 
-use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 use wire::chunk::MAX_FILE_BYTES;
 use wire::meta::WriteMode;
@@ -8,7 +7,7 @@ use wire::status::FsError;
 
 use super::Client;
 use super::quotas::may_be_refused;
-use crate::client::file::{File, State, SyncMode};
+use crate::client::file::{File, Room, State, SyncMode};
 use crate::client::lease::{Need, Next};
 use crate::client::rpc::PIECE_BYTES;
 use crate::error::Error;
@@ -161,7 +160,7 @@ impl Client {
         file: &File,
         to: Position,
         data: &[u8],
-        room: &mut Option<SemaphorePermit<'_>>,
+        room: &mut Option<Room<'_>>,
     ) -> Result<Option<Cached>, Error> {
         let (len, now, mtime) =
             (data.len() as u64, Instant::now(), self.namespace().time_of_write(file.ino()));

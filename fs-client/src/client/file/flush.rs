@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use tokio::sync::MutexGuard;
 use wire::layout::FileLayout;
-use wire::meta::{Attr, AttrChanges, Flush, FsReply, FsRequest, LateChanges, LeaseRequest, SetTime, Storage, Timestamp};
+use wire::meta::{
+    Attr, AttrChanges, Flush, FsReply, FsRequest, LateChanges, LeaseRequest, SetTime, Storage, Timestamp,
+};
 
 use super::Files;
 use super::handle::File;
@@ -107,7 +109,11 @@ impl Files {
     /// Changes attributes other than the size as a delegated operation, if the file was created under a delegation.
     ///
     /// Unflushed writes reach the namespace after that operation. Their flush therefore sets the new mtime again.
-    pub(crate) async fn change_attributes_here(self: &Arc<Self>, inode: &Arc<Inode>, changes: &AttrChanges) -> Option<Attr> {
+    pub(crate) async fn change_attributes_here(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        changes: &AttrChanges,
+    ) -> Option<Attr> {
         if !inode.state().writeback.is_unflushed() {
             return self.namespace.set_attr_here(inode.ino, changes, |_| {});
         }
@@ -123,7 +129,9 @@ impl Files {
                 if state.writeback.is_unflushed() {
                     let mtime = changes.mtime.map(|_| SetTime::To(attr.mtime));
                     // The flush will raise the ctime, and programs see that one from now on.
-                    state.writeback.defer(&AttrChanges { mtime, ..AttrChanges::default() }, attr.ctime.next());
+                    state
+                        .writeback
+                        .defer(&AttrChanges { mtime, ..AttrChanges::default() }, attr.ctime.next());
                 }
             });
         })

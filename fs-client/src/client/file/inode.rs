@@ -11,6 +11,7 @@ use wire::meta::{Attr, FileState, Timestamp, WriteMode};
 
 use super::kernel::KernelPages;
 use super::pages::PageHashes;
+use super::window::Share;
 use crate::client::lease::blank_attr;
 use crate::client::lease::guards::Guard;
 use crate::client::writeback::Writeback;
@@ -52,7 +53,7 @@ pub(super) struct Upkeep {
     pub(super) unflushed_since: Option<Instant>,
     pub(super) unstable_since: Option<Instant>,
     /// Its share of the client's window, and of the unstable bytes.
-    pub(super) window_bytes: u64,
+    pub(super) window: Share,
     pub(super) unstable_bytes: u64,
 }
 

@@ -5,6 +5,7 @@
 //! | `inode`, `table`, `handle` | the state of an inode, the set of inodes, and open files |
 //! | `leasing` | acquires and releases write leases, and answers recalls |
 //! | `send`, `commit`, `flush`, `inline` | take writes to the bricks and the namespace |
+//! | `window` | limits the bytes that are dirty or in flight |
 //! | `current` | makes sure that a read sees the writes of other clients |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
@@ -30,6 +31,7 @@ mod pages;
 mod send;
 mod table;
 mod ticker;
+mod window;
 
 use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
@@ -45,13 +47,11 @@ pub(crate) use kernel::KernelPages;
 pub(crate) use leasing::Turn;
 pub use locks::Lock;
 pub(crate) use pages::PAGE_BYTES;
+pub(crate) use window::Room;
 
 use super::lease::Namespace;
 use super::readahead::{NextFiles, Streams};
 use super::rpc::Rpc;
-
-/// The smallest window for writes, in bytes.
-const MIN_WINDOW_BYTES: usize = 2 << 20;
 
 /// All files of a client.
 pub(crate) struct Files {
@@ -69,8 +69,10 @@ pub(crate) struct Files {
     /// The recalls that are being answered.
     recalls: Mutex<HashSet<(Ino, DataVersion)>>,
     /// The bytes that may still be written before writers wait.
-    window: Semaphore,
+    window: window::Window,
+    /// Limit the bulk writes in flight, and separately the small ones.
     pub(crate) flight_slots: Semaphore,
+    small_flight_slots: Semaphore,
     commit_wanted: Notify,
     /// Unstable data was dropped from memory.
     committed: Notify,
@@ -93,8 +95,9 @@ impl Files {
             handles: AtomicU64::new(0),
             creating: RwLock::default(),
             recalls: Mutex::default(),
-            window: Semaphore::new(config.window_bytes.max(MIN_WINDOW_BYTES)),
+            window: window::Window::new(config.window_bytes),
             flight_slots: Semaphore::new(config.flights.max(1)),
+            small_flight_slots: Semaphore::new(config.flights.max(1)),
             commit_wanted: Notify::new(),
             committed: Notify::new(),
             readahead_window: Arc::new(Semaphore::new(config.readahead_bytes)),

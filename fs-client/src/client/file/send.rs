@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::brick::Change;
 use wire::id::SessionId;
 use wire::layout::FileLayout;
+use wire::net::BULK_BYTES;
 
-use super::Files;
 use super::inode::{Inode, State};
+use super::{Files, Room};
 use crate::client::lease::Need;
 use crate::client::rpc::{Changed, Retry};
 use crate::client::writeback::{Barrier, Content, Outcome, Piece};
@@ -81,9 +81,8 @@ impl Files {
     }
 
     fn account(&self, state: &mut State) {
-        let (window, unstable) = (state.writeback.window_bytes(), state.writeback.unstable_bytes());
-        let freed = std::mem::replace(&mut state.upkeep.window_bytes, window).saturating_sub(window);
-        self.window.add_permits(freed as usize);
+        self.window.settle(&mut state.upkeep.window, state.writeback.window_bytes());
+        let unstable = state.writeback.unstable_bytes();
         let (before, total) = (
             std::mem::replace(&mut state.upkeep.unstable_bytes, unstable),
             &self.rpc.metrics.uncommitted_bytes_now,
@@ -170,7 +169,8 @@ impl Files {
             Content::Zeros(_) => (Change::Punch { offset: piece.offset, len: piece.len }, Bytes::new()),
         };
         // Without a slot by the deadline, the request fails at once.
-        let _slot = timeout_at(deadline, self.flight_slots.acquire()).await;
+        let slots = if change.1.len() < BULK_BYTES { &self.small_flight_slots } else { &self.flight_slots };
+        let _slot = timeout_at(deadline, slots.acquire()).await;
         add(&metrics.flights_now, 1);
         let result =
             self.rpc.change((session, is_wanted), (&layout, piece.key(inode.ino)), change, deadline).await;
@@ -243,22 +243,22 @@ impl Files {
     }
 
     fn has_room_in_file(&self, state: &State, len: usize) -> bool {
-        let taken = state.upkeep.window_bytes;
+        let taken = state.upkeep.window.bytes;
         taken == 0 || taken + len as u64 <= self.rpc.config.file_window_bytes as u64
     }
 
     /// Takes room for a write, if there is some.
-    pub(crate) fn try_reserve(&self, inode: &Inode, len: usize) -> Option<SemaphorePermit<'_>> {
-        let has_room = !self.has_unstable_beyond(2) && self.has_room_in_file(&inode.state(), len);
-        has_room.then(|| self.window.try_acquire_many(len as u32).ok())?
+    pub(crate) fn try_reserve(&self, inode: &Inode, len: usize) -> Option<Room<'_>> {
+        let state = inode.state();
+        let is_small = state.upkeep.window.bytes + len as u64 <= BULK_BYTES as u64;
+        // Streams keep the unstable data at its limit.
+        let reserved = (is_small && !self.has_unstable_beyond(3)).then(|| self.window.try_take_reserved(len));
+        let has_room = !self.has_unstable_beyond(2) && self.has_room_in_file(&state, len);
+        reserved.flatten().or_else(|| has_room.then(|| self.window.try_take(len))?)
     }
 
     /// Waits for room for a write of at most one piece.
-    pub(crate) async fn reserve(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        len: usize,
-    ) -> Result<SemaphorePermit<'_>, Error> {
+    pub(crate) async fn reserve(self: &Arc<Self>, inode: &Arc<Inode>, len: usize) -> Result<Room<'_>, Error> {
         if let Some(room) = self.try_reserve(inode, len) {
             return Ok(room);
         }
@@ -280,20 +280,20 @@ impl Files {
             self.commit_wanted.notify_one();
             timeout_at(retry.deadline(), committed).await.map_err(|_| late("the bricks to commit"))?;
         }
-        if self.window.available_permits() < len {
+        if self.window.available() < len {
             self.hurry_all();
         }
-        let room = timeout_at(retry.deadline(), self.window.acquire_many(len as u32)).await;
-        room.map_err(|_| late("room in the mount's window"))?.map_err(|_| Error::Stopping)
+        timeout_at(retry.deadline(), self.window.take(len))
+            .await
+            .map_err(|_| late("room in the mount's window"))?
     }
 
     /// Gives reserved room to a file that has just buffered a write. [`Files::update`] returns what is not needed.
-    pub(crate) fn spend(&self, state: &mut State, room: SemaphorePermit<'_>) {
-        state.upkeep.window_bytes += room.num_permits() as u64;
-        room.forget();
-        if self.window.available_permits() < self.rpc.config.window_bytes / 4 {
+    pub(crate) fn spend(&self, state: &mut State, room: Room<'_>) {
+        if !room.is_reserved() && self.window.is_low() {
             state.writeback.hurry();
         }
+        state.upkeep.window.add(room);
     }
 }
 

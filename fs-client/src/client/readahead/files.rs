@@ -61,13 +61,15 @@ impl NextFiles {
         if last.is_some_and(|last| last.file == file) {
             return 0;
         }
-        let is_hit = self.slots.get_mut(&file).is_some_and(|slot| !std::mem::replace(&mut slot.is_used, true));
+        let is_hit =
+            self.slots.get_mut(&file).is_some_and(|slot| !std::mem::replace(&mut slot.is_used, true));
         self.credit = match last {
             Some(_) => (self.credit + usize::from(is_hit)).min(MAX_WINDOW - MIN_WINDOW),
             None => 0,
         };
         let is_scan = self.credit > 0 || last.is_some_and(|last| last.dir == dir);
-        let (window, unused) = (MIN_WINDOW + self.credit, self.slots.values().filter(|slot| !slot.is_used).count());
+        let (window, unused) =
+            (MIN_WINDOW + self.credit, self.slots.values().filter(|slot| !slot.is_used).count());
         // Half a window at a time, so that one request brings several inline files.
         if !is_scan || (is_hit && unused > window / 2) {
             return 0;

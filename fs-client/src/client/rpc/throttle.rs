@@ -24,7 +24,7 @@ use crate::locked;
 use crate::stuck::waiting_for;
 
 /// Shorter transfers neither wait nor count.
-const BULK_BYTES: u64 = 64 << 10;
+const BULK_BYTES: u64 = wire::net::BULK_BYTES as u64;
 /// Beyond what has arrived: another transfer may begin while so much is on the way of one brick,
 const BRICK_SPARE_BYTES: u64 = 512 << 10;
 /// and so much of all.

@@ -39,7 +39,8 @@ impl Client {
         if end >= bytes.len() as u64 {
             locked(&self.files.next_files).remove(file.ino());
         }
-        let part = (end <= bytes.len() as u64).then(|| bytes.slice(offset.min(end) as usize..end as usize))?;
+        let part =
+            (end <= bytes.len() as u64).then(|| bytes.slice(offset.min(end) as usize..end as usize))?;
         add(&self.rpc().metrics.read_memory_bytes, part.len() as u64);
         Some(part)
     }

@@ -45,7 +45,10 @@ impl Namespace {
         match taken {
             Ok(Some(Granted { attr, listing, only_for })) if is_ours => {
                 let entries = listing.listed.entries.iter();
-                state.trees.add_root(attr, entries.map(|e| (e.name.clone(), Child { ino: e.ino, kind: e.kind })).collect());
+                state.trees.add_root(
+                    attr,
+                    entries.map(|e| (e.name.clone(), Child { ino: e.ino, kind: e.kind })).collect(),
+                );
                 state.roots.insert(dir, Root::new(only_for, Some(listing)));
                 self.delegations.has_any.store(true, Ordering::Relaxed);
                 // From now on nobody asks for it.
@@ -87,7 +90,9 @@ impl Namespace {
             Purpose::Changes(uid) => FsRequest::TakeEstate { dir, uid, numbers },
             Purpose::Removal => FsRequest::TakeEstate { dir, uid: 0, numbers: 0 },
         };
-        let Ok(FsReply::Estate { attr, at, numbers, only_for }) = self.ask_fs(request, self.rpc.deadline()).await else {
+        let Ok(FsReply::Estate { attr, at, numbers, only_for }) =
+            self.ask_fs(request, self.rpc.deadline()).await
+        else {
             return None;
         };
         {
@@ -100,15 +105,23 @@ impl Namespace {
     }
 
     /// All entries of a directory that has just been delegated.
-    async fn complete_listing(&self, dir: &Attr, cached: Option<Box<Listing>>, purpose: Purpose) -> Option<Box<Listing>> {
+    async fn complete_listing(
+        &self,
+        dir: &Attr,
+        cached: Option<Box<Listing>>,
+        purpose: Purpose,
+    ) -> Option<Box<Listing>> {
         let mut listing = cached.filter(|listing| listing.ctime == dir.ctime);
         while !listing.as_ref().is_some_and(|listing| listing.listed.end) {
             let last = listing.as_ref().and_then(|listing| listing.listed.entries.last());
             let after = last.map_or(DirCookie(0), |entry| entry.cookie);
             let with_attrs = purpose == Purpose::Removal && last.is_none();
-            let list = List { dir: dir.ino, start: PageStart::After(after), max: MAX_DIR_ENTRIES, with_attrs };
+            let list =
+                List { dir: dir.ino, start: PageStart::After(after), max: MAX_DIR_ENTRIES, with_attrs };
             match self.ask_fs(FsRequest::List(list), self.rpc.deadline()).await {
-                Ok(FsReply::Page(page)) if page.dir.ctime == dir.ctime => Listing::extend(&mut listing, &page),
+                Ok(FsReply::Page(page)) if page.dir.ctime == dir.ctime => {
+                    Listing::extend(&mut listing, &page)
+                }
                 _ => return None,
             }
         }

@@ -425,7 +425,6 @@ impl Namespace {
             }
         }
     }
-
 }
 
 #[cfg(test)]

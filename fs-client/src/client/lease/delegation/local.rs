@@ -15,6 +15,7 @@ use super::super::{Listed, guards};
 use super::{Namespace, State, When};
 use crate::error::Error;
 use crate::locked;
+use crate::metrics::add;
 use crate::stuck::waiting_for;
 
 /// Names are changed without asking if the namespace has heard this mount within so long. Who is cut off may lose the directory, and others make the
@@ -49,6 +50,7 @@ impl Namespace {
         let has_stepped = state.taken != before;
         drop(state);
         if has_stepped {
+            add(&self.rpc.metrics.delegated_operations, 1);
             self.note_change();
             self.delegations.untold.notify_one();
         }
@@ -267,7 +269,12 @@ impl Namespace {
 
     /// Changes attributes of what was made here, but for its size. `then` gets the new attributes before any other
     /// thread can see them.
-    pub(crate) fn set_attr_here(&self, ino: Ino, changes: &AttrChanges, then: impl FnOnce(&Attr)) -> Option<Attr> {
+    pub(crate) fn set_attr_here(
+        &self,
+        ino: Ino,
+        changes: &AttrChanges,
+        then: impl FnOnce(&Attr),
+    ) -> Option<Attr> {
         self.change_in_delegation(ino, |state, when| {
             let are_users_limited = state.roots.get(&state.trees.root_of(ino)?)?.only_for.is_some();
             if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNTOLD {

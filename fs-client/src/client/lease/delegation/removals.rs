@@ -87,7 +87,8 @@ impl State {
             subdirs.passed += 1;
             if entry.kind == FileKind::Directory {
                 subdirs.requested += 1;
-                if self.trees.look_up(dir, &entry.name).flatten().is_some_and(|child| child.ino == entry.ino) {
+                if self.trees.look_up(dir, &entry.name).flatten().is_some_and(|child| child.ino == entry.ino)
+                {
                     return Some(entry.ino);
                 }
             }

@@ -64,7 +64,9 @@ impl Namespace {
         let known = match self.look_up_here(parent, name) {
             Some(Some(ino)) => Some(self.known_inode(ino)?),
             Some(None) => None,
-            None => self.used(self.leases.look_up(parent, name))?.map(|attr| self.attr_here(attr.ino).unwrap_or(attr)),
+            None => self
+                .used(self.leases.look_up(parent, name))?
+                .map(|attr| self.attr_here(attr.ino).unwrap_or(attr)),
         };
         locked(&self.leases.scans).hit(parent);
         Some(known)

@@ -8,7 +8,8 @@ use std::sync::atomic::Ordering;
 
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, Leased, List, Name, Page, PageStart, Timestamp,
+    Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, Leased, List, Name, Page, PageStart,
+    Timestamp,
 };
 
 use super::super::Namespace;
@@ -56,7 +57,8 @@ impl Listing {
             }
             None => {
                 let is_first = page.after == DirCookie(0);
-                *listing = is_first.then(|| Box::new(Self { ctime: page.dir.ctime, listed: Listed::of(page) }));
+                *listing =
+                    is_first.then(|| Box::new(Self { ctime: page.dir.ctime, listed: Listed::of(page) }));
             }
         }
     }
@@ -122,7 +124,9 @@ impl Namespace {
     pub(crate) async fn look_ahead(&self, dir: Ino, name: &Name) -> Result<bool, Error> {
         let wanted = self.caches_entries_of(dir).then(|| locked(&self.leases.scans).missed(dir));
         let Some(max) = wanted.flatten() else { return Ok(false) };
-        let page = self.fetch_page(List { dir, start: PageStart::Near(name.clone()), max, with_attrs: true }).await?;
+        let page = self
+            .fetch_page(List { dir, start: PageStart::Near(name.clone()), max, with_attrs: true })
+            .await?;
         locked(&self.leases.scans).fetched(dir, page.entries.len() as u32);
         Ok(true)
     }
@@ -152,7 +156,8 @@ impl Namespace {
     /// Up to `most` cached regular files that follow one in its listing.
     pub(crate) fn files_after(&self, file: Ino, most: usize) -> Vec<(Attr, FileVersions)> {
         let state = locked(&self.leases.state);
-        let files = std::iter::successors(state.known(file), |known| state.inodes.get(&known.position?.next?));
+        let files =
+            std::iter::successors(state.known(file), |known| state.inodes.get(&known.position?.next?));
         files.skip(1).take(most).filter_map(|known| Some((known.attr.clone(), known.versions?))).collect()
     }
 }

@@ -34,8 +34,8 @@ use wire::meta::{
 
 use crate::client::rpc::slept;
 use crate::locked;
-pub(crate) use listing::{Listed, Listing};
 use listing::Position;
+pub(crate) use listing::{Listed, Listing};
 use names::{Names, follow};
 use scans::Scans;
 

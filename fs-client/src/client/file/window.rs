@@ -1,0 +1,94 @@
+//! The limit on dirty and in-flight bytes. A part of it is reserved for files with little data, so that streams never
+//! make their writers wait (`a_small_write_passes_a_full_window`).
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::error::Error;
+
+/// The smallest window, in bytes.
+const MIN_BYTES: usize = 2 << 20;
+/// The reserve is this fraction of the window.
+const RESERVE_DIVISOR: usize = 16;
+
+/// Room for one write. It is returned unless it is spent.
+#[derive(Debug)]
+pub(crate) struct Room<'a> {
+    permit: SemaphorePermit<'a>,
+    is_reserved: bool,
+}
+
+impl Room<'_> {
+    pub(super) fn is_reserved(&self) -> bool {
+        self.is_reserved
+    }
+
+    /// Splits off room for `len` bytes, if this has so much.
+    pub(crate) fn split(&mut self, len: usize) -> Option<Self> {
+        Some(Self { permit: self.permit.split(len)?, is_reserved: self.is_reserved })
+    }
+}
+
+/// What one file has of the window.
+#[derive(Debug, Default)]
+pub(super) struct Share {
+    pub(super) bytes: u64,
+    /// The part of it that comes from the reserve.
+    reserved: u64,
+}
+
+impl Share {
+    pub(super) fn add(&mut self, Room { permit, is_reserved }: Room<'_>) {
+        self.bytes += permit.num_permits() as u64;
+        self.reserved += if is_reserved { permit.num_permits() as u64 } else { 0 };
+        permit.forget();
+    }
+}
+
+/// The window of a client.
+#[derive(Debug)]
+pub(super) struct Window {
+    common: Semaphore,
+    reserve: Semaphore,
+    bytes: usize,
+}
+
+impl Window {
+    pub(super) fn new(bytes: usize) -> Self {
+        let bytes = bytes.max(MIN_BYTES);
+        let reserve = bytes / RESERVE_DIVISOR;
+        Self { common: Semaphore::new(bytes - reserve), reserve: Semaphore::new(reserve), bytes }
+    }
+
+    /// The free bytes outside the reserve.
+    pub(super) fn available(&self) -> usize {
+        self.common.available_permits()
+    }
+
+    /// Whether buffered data should be sent early to make room.
+    pub(super) fn is_low(&self) -> bool {
+        self.available() < self.bytes / 4
+    }
+
+    pub(super) fn try_take_reserved(&self, len: usize) -> Option<Room<'_>> {
+        Some(Room { permit: self.reserve.try_acquire_many(len as u32).ok()?, is_reserved: true })
+    }
+
+    pub(super) fn try_take(&self, len: usize) -> Option<Room<'_>> {
+        Some(Room { permit: self.common.try_acquire_many(len as u32).ok()?, is_reserved: false })
+    }
+
+    /// Waits for room, in the order of the calls.
+    pub(super) async fn take(&self, len: usize) -> Result<Room<'_>, Error> {
+        let permit = self.common.acquire_many(len as u32).await.map_err(|_| Error::Stopping)?;
+        Ok(Room { permit, is_reserved: false })
+    }
+
+    /// Takes back what a file has beyond the `needed` bytes. The reserve gets its part first.
+    pub(super) fn settle(&self, share: &mut Share, needed: u64) {
+        let freed = std::mem::replace(&mut share.bytes, needed).saturating_sub(needed);
+        let reserved = freed.min(share.reserved);
+        share.reserved -= reserved;
+        self.reserve.add_permits(reserved as usize);
+        self.common.add_permits((freed - reserved) as usize);
+    }
+}
