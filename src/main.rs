@@ -20,6 +20,10 @@ use std::process::ExitCode;
 
 use term::errors;
 
+/// glibc's allocator takes about a sixth of the processor time of metadata work.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();
     if let Some(tool) = args.first().and_then(control::cli::called) {

@@ -105,8 +105,11 @@ async fn truncate_file(
     let inside = (size % u64::from(chunk_bytes)) as u32;
     let mut after = key_before(first);
     let (mut freed_bytes, mut cut_chunks) = (0, 0);
+    // Most files have one chunk, and the rest of a page would be those of other files.
+    let mut max = 2;
     loop {
-        let (page, end) = truncations.disk.run(move |store| store.list(None, after, TRIM_PAGE)).await?;
+        let (page, end) = truncations.disk.run(move |store| store.list(None, after, max)).await?;
+        max = (max * 8).min(TRIM_PAGE);
         for (key, _) in &page {
             if key.ino != ino {
                 break;

@@ -1,7 +1,7 @@
 //! Attributes of directories that the kernel keeps for a moment, beside other mounts.
 //!
 //! The kernel asks for each name in a path, and then for the attributes of what it stands for, to see who may pass. Where those are known here
-//! under a lease they are lent to it with the name, and the second question is not asked. Names themselves are not lent. Why, and what this
+//! under a lease or a delegation they are lent to it with the name, and the second question is not asked. Names themselves are not lent. Why, and what this
 //! assumes of time: `docs/internals/caching.md`.
 //!
 //! 1. What is forgotten here is taken from the kernel first (`tests`: `an_open_directory_is_never_old`). That waits for nothing that waits

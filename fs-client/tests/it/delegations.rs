@@ -256,7 +256,9 @@ async fn who_is_far_ahead_with_attributes_waits() {
     let done = AtomicU64::new(0);
     let program = async {
         for mode in 0..6000 {
-            let changes = AttrChanges { mode: Some(mode % 512), ..AttrChanges::default() };
+            // A change to the present time is not merged with its neighbours.
+            let atime = Some(wire::meta::SetTime::Now);
+            let changes = AttrChanges { mode: Some(mode % 512), atime, ..AttrChanges::default() };
             m.client.setattr(ino, changes).await.unwrap();
             done.fetch_add(1, Ordering::SeqCst);
         }

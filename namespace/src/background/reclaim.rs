@@ -27,14 +27,17 @@ use crate::store::{Read, keys};
 /// Files that are removed one after the other are freed together, each when it had no name for so long. Not for longer: until then they count for
 /// their owners.
 const TOGETHER: Duration = Duration::from_millis(20);
+/// The pause after a pass that had to leave many orphans. Each pass looks at all of them again.
+const BUSY_PAUSE: Duration = Duration::from_millis(250);
+const MANY_LEFT: usize = 64;
 
 /// Runs until told to stop.
 pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
-    let mut pace = Pace::default();
+    let (mut pace, mut pause) = (Pace::default(), TOGETHER);
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
-            () = namespace.watchers.orphans.notified() => sleep(TOGETHER).await,
+            () = namespace.watchers.orphans.notified() => sleep(pause).await,
             () = sleep(namespace.config.sweep) => {}
         }
         if namespace.is_behind() {
@@ -48,8 +51,9 @@ pub async fn run(namespace: Arc<Namespace>, mut stop: Stop) {
                 continue;
             }
         }
-        if let Err(error) = pass(&namespace, &mut pace, &mut stop).await {
-            namespace.failed(&error);
+        match pass(&namespace, &mut pace, &mut stop).await {
+            Ok(deferred) => pause = if deferred < MANY_LEFT { TOGETHER } else { BUSY_PAUSE },
+            Err(error) => drop(namespace.failed(&error)),
         }
     }
 }
@@ -67,16 +71,17 @@ fn waits_for_sessions(namespace: &Namespace) -> Result<bool, Error> {
 }
 
 /// Looks at all orphans once. Not at files that are made meanwhile: older ones would wait as long as those come and go
-/// (`an_old_file_is_freed_among_steady_removals`).
-async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result<(), Error> {
+/// (`an_old_file_is_freed_among_steady_removals`). Returns how many were too young or had a writer.
+async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result<usize, Error> {
+    let mut deferred = 0;
     let (mut from, end) = (Ino(0), Ino(namespace.counters()?.next_ino));
     loop {
         let orphans = page(namespace, from)?;
-        let Some(last) = orphans.last() else { return Ok(()) };
+        let Some(last) = orphans.last() else { return Ok(deferred) };
         from = Ino(last.0.saturating_add(1));
         let is_last = orphans.len() < RECLAIM_INODES || from >= end;
         tokio::select! {
-            () = stopped(stop) => return Ok(()),
+            () = stopped(stop) => return Ok(deferred),
             waited = pace.before_freeing(namespace, orphans.len()) => waited?,
         }
         let mut unwritten = Vec::with_capacity(orphans.len());
@@ -85,6 +90,7 @@ async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result
             if holders.is_empty() && !is_young(namespace, ino)? {
                 unwritten.push(ino);
             } else if !lock(&namespace.watchers.opens).is_open(ino) {
+                deferred += 1;
                 holders
                     .into_iter()
                     .for_each(|grant| namespace.ask_to_release(ino, grant, RecalledFor::Reader));
@@ -100,7 +106,7 @@ async fn pass(namespace: &Namespace, pace: &mut Pace, stop: &mut Stop) -> Result
             }
         }
         if is_last {
-            return Ok(());
+            return Ok(deferred);
         }
     }
 }

@@ -137,7 +137,7 @@ fn give_up(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
 
 fn written_by(txn: &Txn<'_>, session: SessionId) -> Result<Vec<Ino>, Error> {
     let mut inos = Vec::new();
-    txn.scan(b"W", &keys::after(b"W"), &mut |key, _| {
+    txn.scan(keys::WRITERS, &keys::after(keys::WRITERS), &mut |key, _| {
         if keys::second(key) == Some(session.0)
             && let Some(ino) = keys::first(key)
         {

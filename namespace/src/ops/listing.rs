@@ -60,7 +60,7 @@ impl Namespace {
         let (mut leases, now) = (lock(&self.watchers.leases), Instant::now());
         let mut is_quiet = |ino| !estates.is_taken(ino) && leases.can_lease(asker.0, ino, read, now);
         let dir = is_quiet(page.dir.ino).then(|| page.dir.clone());
-        states.iter_mut().for_each(|state| drop(state.take_if(|(attr, _)| !is_quiet(attr.ino))));
+        states.iter_mut().for_each(|state| _ = state.take_if(|(attr, _)| !is_quiet(attr.ino)));
         let attrs = dir.iter().chain(states.iter().flatten().map(|(attr, _)| attr));
         let inodes: Vec<Ino> = attrs.map(|attr| attr.ino).collect();
         let row = leases.give(asker, &inodes, read, now)?;

@@ -24,7 +24,8 @@ use wire::meta::{LEASE_COUNTED, LEASE_RESUMABLE};
 
 /// Inodes share places by their number: those that do seem to change together.
 const PLACES: usize = 1 << 16;
-/// An inode that was recalled is leased to nobody for this long: others are at work there.
+/// A recalled inode is leased to nobody for a time between these two. It grows with each recall that closely follows another.
+const SETTLING: Duration = Duration::from_millis(25);
 const BUSY: Duration = Duration::from_secs(1);
 /// Who did not say that it had forgotten something gets no leases for this long: everybody would wait for it again.
 const SILENT: Duration = Duration::from_secs(10);
@@ -40,7 +41,31 @@ struct Place {
     changed: u64,
     /// Changes that are being written.
     writing: u32,
-    busy_until: Option<Instant>,
+    recalled: Option<Instant>,
+    /// How long there is no lease after that.
+    pause: Duration,
+}
+
+impl Place {
+    fn was_recalled_within(&self, time: Duration, now: Instant) -> bool {
+        self.recalled.is_some_and(|at| now < at + time)
+    }
+
+    fn note_recall(&mut self, now: Instant) {
+        // One change recalls the leases of several sessions at the same instant.
+        if self.recalled != Some(now) {
+            self.pause = if self.was_recalled_within(self.pause + BUSY, now) {
+                (self.pause * 4).min(BUSY)
+            } else {
+                SETTLING
+            };
+            self.recalled = Some(now);
+        }
+    }
+
+    fn is_paused(&self, now: Instant) -> bool {
+        self.was_recalled_within(self.pause, now)
+    }
 }
 
 #[derive(Debug)]
@@ -165,7 +190,7 @@ impl Leases {
                 holder.recalled.notify_one();
                 self.owed_until = self.owed_until.max(Some(holder.until));
                 if now < holder.until + BUSY {
-                    self.place(ino).busy_until = Some(now + BUSY);
+                    self.place(ino).note_recall(now);
                 }
             }
         }
@@ -184,7 +209,7 @@ impl Leases {
 
     /// Whether a lease on the inode was recalled, or had just lapsed, at a change within the last second.
     pub fn was_just_recalled(&mut self, ino: Ino, now: Instant) -> bool {
-        self.place(ino).busy_until.is_some_and(|until| now < until)
+        self.place(ino).was_recalled_within(BUSY, now)
     }
 
     /// Whether an inode may have changed since [`Leases::now`] returned `read`.
@@ -223,7 +248,7 @@ impl Leases {
         let own = self.own_changes.get(&ino).and_then(|own| own.get(&session));
         own.is_none_or(|own| own.requests == 0)
             && !self.may_have_changed(ino, read)
-            && !self.was_just_recalled(ino, now)
+            && !self.place(ino).is_paused(now)
     }
 
     /// Gives a session leases on inodes that were read after `read`, for a question of this number, if there can be one on each:
@@ -442,6 +467,20 @@ mod tests {
         let read = leases.now();
         assert_eq!(leases.give((A, 1), &[DIR], read, now), None, "others are at work there");
         assert!(leases.give((A, 1), &[DIR], read, now + BUSY).is_some());
+    }
+
+    #[test]
+    fn a_contended_inode_is_not_leased_for_longer() {
+        let mut now = Instant::now();
+        let mut leases = leased(&[A], now);
+        for pause in [SETTLING, SETTLING * 4, SETTLING * 16, BUSY, BUSY] {
+            let read = change(&mut leases, DIR, now);
+            let (reign, number, ..) = leases.recalled(A, now);
+            leases.forgotten(A, reign, number);
+            now += pause;
+            assert_eq!(leases.give((A, 1), &[DIR], read, now - Duration::from_millis(1)), None);
+            assert!(leases.give((A, 1), &[DIR], read, now).is_some());
+        }
     }
 
     /// Invariant 2.

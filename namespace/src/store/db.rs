@@ -23,6 +23,7 @@ use crate::error::Error;
 use crate::namespace::lock;
 use crate::store::hold::Hold;
 use crate::store::recent::Recent;
+use crate::store::resident::{PAGE_RECORDS, Resident};
 use crate::store::{Changes, Read, Visit, Witness, Write, identity, keys};
 
 /// File that names the directory of the database, where it is not [`identity::DB`].
@@ -123,6 +124,12 @@ fn open(dir: &Path, path: &Path, cache: &Cache, create: bool, durability: Durabi
     })
 }
 
+/// What is kept in memory of a database that was just opened.
+fn recent_of(db: &DB, durability: Durability) -> Result<Recent, Error> {
+    let load = || Resident::load(|from, to, visit| walk(db, ReadOptions::default(), from, to, visit));
+    Ok(Recent::new((durability == Durability::Log).then(load).transpose()?))
+}
+
 /// The note of how far the database has come, which ends with the change of this number: its log may have lost its end
 /// ([`wire::reached`]), which that itself takes for a crash.
 fn reached(dir: &Path, last: u64) -> Result<Reached, Error> {
@@ -158,8 +165,8 @@ impl Db {
             Durability::Flush => Some(reached(dir, db.latest_sequence_number())?),
             Durability::Log => None,
         };
+        let (recent, witness) = (Mutex::new(recent_of(&db, durability)?), OnceLock::new());
         let db = RwLock::new(Arc::new(db));
-        let (recent, witness) = Default::default();
         let this = Self { dir: dir.to_owned(), durability, cache, db, recent, reached, witness, _hold: hold };
         this.remove_others(&path);
         Ok(this)
@@ -252,6 +259,7 @@ impl Db {
         let sync_dir = || File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io(&self.dir));
         sync_dir()?;
         let db = open(&self.dir, &path, &self.cache, false, self.durability)?;
+        let loaded = recent_of(&db, self.durability)?;
         let draft = self.dir.join("CURRENT-DB.new");
         let mut out = File::create(&draft).map_err(io(&draft))?;
         out.write_all(name.as_bytes()).and_then(|()| out.sync_all()).map_err(io(&draft))?;
@@ -259,7 +267,7 @@ impl Db {
         sync_dir()?;
         {
             let mut recent = lock(&self.recent);
-            *recent = Recent::default();
+            *recent = loaded;
             *self.db.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(db);
         }
         self.remove_others(&path);
@@ -314,13 +322,26 @@ impl Read for Db {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
-        {
+        let mut from = from.to_vec();
+        loop {
             let mut recent = lock(&self.recent);
-            if recent.has_any(from, to) {
-                self.pass_on(&mut recent)?;
+            let Some(page) = recent.resident.as_ref().and_then(|resident| resident.page(&from, to)) else {
+                if recent.has_any(&from, to) {
+                    self.pass_on(&mut recent)?;
+                }
+                drop(recent);
+                return walk(&self.now(), ReadOptions::default(), &from, to, visit);
+            };
+            // The visitor may read the database.
+            drop(recent);
+            for (key, value) in &page {
+                if visit(key, value)?.is_break() {
+                    return Ok(());
+                }
             }
+            let Some((last, _)) = page.get(PAGE_RECORDS - 1) else { return Ok(()) };
+            from = [last.as_slice(), &[0]].concat();
         }
-        walk(&self.now(), ReadOptions::default(), from, to, visit)
     }
 }
 

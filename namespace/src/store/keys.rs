@@ -52,6 +52,8 @@ pub const ESTATES_LOST: &[u8] = b"Cestateslost";
 
 /// Before every batch of numbers of inodes that a mount was given ahead.
 pub const AHEAD: &[u8] = b"n";
+/// Before every session that has a file open for writing.
+pub const WRITERS: &[u8] = b"W";
 /// Before every directory that belongs to one session.
 pub const ESTATES: &[u8] = b"d";
 /// Before every mark of a map.

@@ -56,6 +56,7 @@ pub mod keys;
 pub mod maps;
 mod recent;
 pub mod records;
+mod resident;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

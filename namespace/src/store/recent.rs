@@ -9,6 +9,7 @@
 use std::ops::Bound::{Included, Unbounded};
 
 use crate::store::Changes;
+use crate::store::resident::Resident;
 
 /// So many records are passed on together: about a millisecond's work, for which readers wait.
 const MOST_RECORDS: usize = 512;
@@ -20,11 +21,20 @@ const MOST_BYTES: usize = 1 << 20;
 pub(super) struct Recent {
     changes: Changes,
     written_bytes: usize,
+    /// It changes together with `changes`, so readers see a batch in both or in neither.
+    pub(super) resident: Option<Resident>,
 }
 
 impl Recent {
+    pub(super) fn new(resident: Option<Resident>) -> Self {
+        Self { resident, ..Self::default() }
+    }
+
     /// Adds a batch. Gives whether it is time to pass all on.
     pub(super) fn add(&mut self, batch: &Changes) -> bool {
+        if let Some(resident) = &mut self.resident {
+            resident.apply(batch);
+        }
         for (key, value) in batch {
             self.written_bytes += value.as_ref().map_or(0, Vec::len);
             match self.changes.get_mut(key) {
@@ -50,7 +60,7 @@ impl Recent {
     pub(super) fn pass_on<E>(&mut self, write: impl FnOnce(&Changes) -> Result<(), E>) -> Result<(), E> {
         if !self.changes.is_empty() {
             write(&self.changes)?;
-            *self = Self::default();
+            *self = Self::new(self.resident.take());
         }
         Ok(())
     }

@@ -275,7 +275,10 @@ pub struct Counters {
 /// # Errors
 /// Never for the records of this module; the encoder's signature allows it.
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>, Error> {
-    postcard::to_extend(record, vec![FORMAT]).map_err(|error| Error::Encode { detail: error.to_string() })
+    // Room for an inode, the most frequent record.
+    let mut bytes = Vec::with_capacity(128);
+    bytes.push(FORMAT);
+    postcard::to_extend(record, bytes).map_err(|error| Error::Encode { detail: error.to_string() })
 }
 
 /// The record of bytes found under `key`.

@@ -22,16 +22,21 @@ enum Step {
 }
 
 /// Enough of them for more than is kept.
-fn key() -> impl Strategy<Value = Vec<u8>> {
-    (0..4u8, any::<u8>()).prop_map(|(group, number)| vec![b'k', group, number])
+fn key(tag: u8) -> impl Strategy<Value = Vec<u8>> {
+    (0..4u8, any::<u8>()).prop_map(move |(group, number)| vec![tag, group, number])
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let batch = |most| btree_map(key(), proptest::option::of(vec(any::<u8>(), 0..4)), 1..most);
+/// With the tag of a range that is kept in memory, or of another one.
+fn steps() -> impl Strategy<Value = (u8, Vec<Step>)> {
+    prop_oneof![Just(b'W'), Just(b'k')].prop_flat_map(|tag| (Just(tag), vec(step(tag), 1..80)))
+}
+
+fn step(tag: u8) -> impl Strategy<Value = Step> {
+    let batch = |most| btree_map(key(tag), proptest::option::of(vec(any::<u8>(), 0..4)), 1..most);
     prop_oneof![
         8 => batch(4).prop_map(Step::Write),
         8 => batch(400).prop_map(Step::Write),
-        16 => key().prop_map(Step::Get),
+        16 => key(tag).prop_map(Step::Get),
         4 => (0..5u8).prop_map(Step::Scan),
         1 => batch(700).prop_map(Step::Moment),
         1 => batch(4).prop_map(Step::GoBack),
@@ -43,20 +48,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn what_is_read_is_what_was_written(steps in vec(step(), 1..80)) {
+    fn what_is_read_is_what_was_written((tag, steps) in steps()) {
         let dir = tempfile::tempdir()?;
         let open = || Db::open_with(dir.path(), Durability::Log, Hold::default());
         let (mut db, model) = (open()?, MemStore::default());
         // Each batch, with the state before it.
         let mut log = Vec::new();
         for step in steps {
-            let before = model.all(b"k")?;
+            let before = model.all(&[tag])?;
             match &step {
                 Step::Write(batch) => db.write(batch)?,
                 Step::Get(key) => prop_assert_eq!(db.get(key)?, model.get(key)?),
-                Step::Scan(group) => prop_assert_eq!(db.all(&[b'k', *group])?, model.all(&[b'k', *group])?),
+                Step::Scan(group) => prop_assert_eq!(db.all(&[tag, *group])?, model.all(&[tag, *group])?),
                 Step::Moment(batch) => {
-                    let seen = db.at_moment(|moment| db.write(batch).and_then(|()| moment.all(b"k")))?;
+                    let seen = db.at_moment(|moment| db.write(batch).and_then(|()| moment.all(&[tag])))?;
                     prop_assert_eq!(&seen, &before);
                 }
                 Step::GoBack(batch) => {
@@ -69,7 +74,7 @@ proptest! {
                 Step::Crash => {
                     drop(db);
                     db = open()?;
-                    let left = db.all(b"k")?;
+                    let left = db.all(&[tag])?;
                     let lost = log.iter().position(|(state, _)| *state == left).unwrap_or(log.len());
                     prop_assert!(lost < log.len() || left == before, "a state that there never was");
                     log[lost..].iter().try_for_each(|(_, batch)| db.write(batch))?;
@@ -80,7 +85,7 @@ proptest! {
                 log.push((before, batch));
             }
         }
-        prop_assert_eq!(db.all(b"k")?, model.all(b"k")?);
+        prop_assert_eq!(db.all(&[tag])?, model.all(&[tag])?);
     }
 }
 

@@ -4,9 +4,10 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::{HostCluster, Run, Shape, disks, metrics, seed, tree, uncached};
 
@@ -95,14 +96,13 @@ fn attributes_that_follow_writes_survive_their_flush() -> Result<()> {
         fs::metadata(path).map(|found| (found.len(), found.mode(), found.uid(), found.modified().ok()))
     };
     let ctime = |path: &Path| fs::metadata(path).map(|found| (found.ctime(), found.ctime_nsec()));
-    for (round, (mtime, writes_again)) in
-        [(Some(old), false), (Some(old), true), (Some(future), false), (None, false)].into_iter().enumerate()
-    {
+    let cases = [(Some(old), false), (Some(old), true), (Some(future), false), (None, false)];
+    for (round, (mtime, writes_again)) in cases.into_iter().cycle().take(2 * cases.len()).enumerate() {
         let dir = format!("dir{round}");
         fill(&m.here.join(&dir), 8)?;
         let [here, there] = [&m.here, &m.there].map(|mount| mount.join(&dir).join("new"));
         let mut file = File::create_new(&here)?;
-        file.write_all(&content(1))?;
+        file.write_all(&content((round / cases.len()) as u64))?;
         mtime.map_or(Ok(()), |time| file.set_modified(time))?;
         fchown(&file, Some(7), None)?;
         file.set_permissions(PermissionsExt::from_mode(0o600))?;
@@ -256,5 +256,51 @@ fn a_directory_that_another_mount_fills_is_not_removed() -> Result<()> {
     let refused = fs::remove_dir(m.here.join("top/11")).map_err(|error| error.kind());
     ensure!(refused == Err(std::io::ErrorKind::DirectoryNotEmpty), "{refused:?}");
     drop((filled, removed));
+    m.finish()
+}
+
+/// The kernel keeps the attributes of a delegated directory for a few milliseconds.
+#[test]
+fn a_delegated_directory_shows_changes_of_other_mounts() -> Result<()> {
+    let m = Mounts::start()?;
+    for round in 0..20 {
+        let top = format!("top{round}");
+        fill(&m.here.join(&top), 8)?;
+        fs::create_dir(m.here.join(&top).join("sub"))?;
+        let sub = File::open(m.here.join(&top).join("sub"))?;
+        let is_changed = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let changer = scope.spawn(|| {
+                let changed =
+                    fs::set_permissions(m.there.join(&top).join("sub"), PermissionsExt::from_mode(0o701));
+                is_changed.store(true, Ordering::SeqCst);
+                changed
+            });
+            while !is_changed.load(Ordering::SeqCst) {
+                sub.metadata()?;
+            }
+            let mode = sub.metadata()?.mode() & 0o777;
+            changer.join().map_err(|_| anyhow!("the thread panicked"))??;
+            ensure!(mode == 0o701, "round {round}: the mode is still {mode:o}");
+            Ok(())
+        })?;
+    }
+    m.finish()
+}
+
+/// The creator's handle bypasses the page cache, and the reader's does not.
+#[test]
+fn a_reader_sees_each_write_to_a_new_file() -> Result<()> {
+    let m = Mounts::start()?;
+    let writer = File::create(m.here.join("new"))?;
+    let reader = File::open(m.here.join("new"))?;
+    let mut found = vec![0; 30_000];
+    for round in 0..50 {
+        let written = seed::bytes(round, 0, found.len());
+        writer.write_all_at(&written, 100)?;
+        reader.read_exact_at(&mut found, 100)?;
+        ensure!(found == written, "round {round}");
+    }
+    drop((writer, reader));
     m.finish()
 }

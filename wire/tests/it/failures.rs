@@ -208,7 +208,10 @@ async fn a_cancelled_call_leaves_the_connection_usable() {
             let _ = pair.client.call(&pair.to, Service::Brick, request, soon).await;
         }
         pair.echo("last").await;
-        assert_eq!(pair.client.counters().connections_made.get(), 1, "{listen}");
+        pair.call(Frame::new("echo").with_payload(vec![1; 300_000])).await.unwrap();
+        // TLS has one connection for small calls, and one for bulk transfers.
+        let lanes = if matches!(listen, wire::net::Endpoint::Tls(_)) { 2 } else { 1 };
+        assert_eq!(pair.client.counters().connections_made.get(), lanes, "{listen}");
         pair.watched.open();
         until("the abandoned call ran to its end", || pair.watched.ended() == pair.watched.begun()).await;
     }

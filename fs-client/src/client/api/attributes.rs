@@ -45,7 +45,7 @@ impl Client {
     }
 
     /// Offers cached attributes to a borrower, with the end of their lease. Returns whether it took them.
-    pub(crate) fn lend(&self, attr: &Attr, takes: impl FnOnce(Instant) -> bool) -> bool {
+    pub(crate) fn lend(&self, attr: &Attr, takes: impl FnMut(Instant) -> bool) -> bool {
         self.namespace().lend(attr, takes)
     }
 

@@ -68,9 +68,10 @@ impl Adapter {
         };
         let drops = how.drops_privileges && self.client.is_privileged(&file);
         // Past the kernel's pages nobody else does.
-        let drops_capabilities = file.options().direct && self.client.may_have_capabilities(&file);
+        let is_direct = how.past_pages || file.options().direct;
+        let drops_capabilities = is_direct && self.client.may_have_capabilities(&file);
         // Past the kernel's pages nothing else says so.
-        let syncs = how.syncs && file.options().direct && file.options().sync == SyncMode::None;
+        let syncs = how.syncs && is_direct && file.options().sync == SyncMode::None;
         let answer = move |client: &Client,
                            file: Arc<File>,
                            reply: Reply,

@@ -58,7 +58,11 @@ impl Opener {
     }
 
     fn created(&self, Created { file, attr, .. }: Created, reply: Reply) {
+        let is_write_only = file.options().write && !self.is_mappable_for_writing;
+        // The next `open` on a shared mount drops the written pages anyway, and clearing them is costly.
+        let direct = is_write_only && !file.options().append && may_stream(self.caching);
         let (handle, flags) = self.register(file);
+        let flags = if direct { flags | OPEN_DIRECT } else { flags };
         if !reply.created(&attr, (self.valid.names, self.valid.of(FileKind::File)), handle, flags) {
             self.abandon(self.files.remove(handle));
         }

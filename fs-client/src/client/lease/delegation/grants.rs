@@ -30,7 +30,8 @@ pub(super) enum Purpose {
 /// A delegation that the namespace has granted.
 struct Granted {
     attr: Attr,
-    listing: Box<Listing>,
+    /// An empty directory needs none.
+    listing: Option<Box<Listing>>,
     only_for: Option<u32>,
 }
 
@@ -44,12 +45,12 @@ impl Namespace {
         let is_ours = !is_spoiled && state.session == session && !state.giving.contains_key(&dir);
         match taken {
             Ok(Some(Granted { attr, listing, only_for })) if is_ours => {
-                let entries = listing.listed.entries.iter();
+                let entries = listing.iter().flat_map(|listing| &listing.listed.entries);
                 state.trees.add_root(
                     attr,
                     entries.map(|e| (e.name.clone(), Child { ino: e.ino, kind: e.kind })).collect(),
                 );
-                state.roots.insert(dir, Root::new(only_for, Some(listing)));
+                state.roots.insert(dir, Root::new(only_for, listing));
                 self.delegations.has_any.store(true, Ordering::Relaxed);
                 // From now on nobody asks for it.
                 self.leases.forget_these(&[dir]);
@@ -100,7 +101,8 @@ impl Namespace {
             state.hear_clock(at);
             state.add_numbers(numbers, reign, self.rpc.map().reign);
         }
-        let listing = self.complete_listing(&attr, cached, purpose).await?;
+        let listing =
+            if attr.size == 0 { None } else { Some(self.complete_listing(&attr, cached, purpose).await?) };
         Some(Granted { attr, listing, only_for })
     }
 

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
-    Attr, AttrChanges, Deed, FileKind, MAX_SYMLINK_BYTES, MAX_UNTOLD, Name, NewInode, RenameMode, Timestamp,
+    Attr, AttrChanges, Deed, FileKind, LEASE, MAX_SYMLINK_BYTES, MAX_UNTOLD, Name, NewInode, RenameMode,
+    SetTime, Timestamp,
 };
 use wire::status::FsError;
 
@@ -41,13 +42,16 @@ impl Namespace {
         }
         let root = state.trees.root_of(ino)?;
         state.roots.get_mut(&root)?.used = Instant::now();
-        let (before, at) = (state.taken, state.now()?);
+        let (before, when) = (state.operations, (state.now()?, state.taken + 1));
         // After the time was read: steps of delegations that others have got are known by being older than that.
         if self.rpc.session.is_in_jeopardy() {
             return None;
         }
-        let done = work(&mut state, (at, before + 1));
-        let has_stepped = state.taken != before;
+        let done = work(&mut state, when);
+        let has_stepped = state.operations != before;
+        if let Some(step) = state.steps.back().filter(|_| has_stepped) {
+            self.leases.take_back(step.deed.inodes());
+        }
         drop(state);
         if has_stepped {
             add(&self.rpc.metrics.delegated_operations, 1);
@@ -280,8 +284,16 @@ impl Namespace {
             if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNTOLD {
                 return None;
             }
-            let attr = state.trees.set_attr(ino, changes, when)?;
-            state.step(when, Deed::SetAttr { ino, changes: *changes });
+            let merged = state.merge_with_last(ino, changes);
+            let number = if merged.is_some() { state.taken } else { when.1 };
+            let attr = state.trees.set_attr(ino, changes, (when.0, number))?;
+            if let Some(changes) = merged {
+                state.steps.pop_back();
+                // With this time the namespace arrives at the same ctime in one step.
+                state.step((attr.ctime, number), Deed::SetAttr { ino, changes });
+            } else {
+                state.step(when, Deed::SetAttr { ino, changes: *changes });
+            }
             then(&attr);
             Some(attr)
         })
@@ -363,6 +375,14 @@ impl Namespace {
         self.in_delegation(ino, |state, _| state.trees.attr(ino).cloned())
     }
 
+    /// Offers the attributes of a delegated inode to a borrower. `None`: the inode is not delegated.
+    pub(crate) fn lend_here(&self, attr: &Attr, takes: impl FnOnce(Instant) -> bool) -> Option<bool> {
+        // A session that is not in jeopardy outlasts a read lease.
+        self.in_delegation(attr.ino, |state, _| {
+            Some(state.trees.attr(attr.ino)? == attr && takes(Instant::now() + LEASE))
+        })
+    }
+
     /// Whether what is done in delegations is done at once.
     pub(crate) fn works_here(&self) -> bool {
         self.delegations.has_any.load(Ordering::Relaxed) && self.is_heard() && self.has_few_steps()
@@ -370,6 +390,22 @@ impl Namespace {
 }
 
 impl State {
+    /// The changes of the last queued step together with `newer` ones, if one step can make both.
+    fn merge_with_last(&self, ino: Ino, newer: &AttrChanges) -> Option<AttrChanges> {
+        let last = self.steps.back().filter(|step| step.session == self.session)?;
+        let Deed::SetAttr { ino: same, changes: older } = last.deed else { return None };
+        let needs_its_time =
+            [older.atime, older.mtime, newer.atime, newer.mtime].contains(&Some(SetTime::Now));
+        (same == ino && !needs_its_time).then(|| AttrChanges {
+            mode: newer.mode.or(older.mode),
+            uid: newer.uid.or(older.uid),
+            gid: newer.gid.or(older.gid),
+            size: None,
+            atime: newer.atime.or(older.atime),
+            mtime: newer.mtime.or(older.mtime),
+        })
+    }
+
     /// The number for what a user makes in a directory, if nobody has to look at limits for that.
     fn next_number_for(&self, parent: Ino, uid: u32) -> Option<Ino> {
         let root = self.roots.get(&self.trees.root_of(parent)?)?;

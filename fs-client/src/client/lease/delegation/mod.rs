@@ -58,6 +58,8 @@ struct State {
     telling: usize,
     /// How many steps there were in all.
     taken: u64,
+    /// How many operations there were. One step can stand for several.
+    operations: u64,
     /// The last step that was about an inode, as long as it is not told.
     last_of: HashMap<Ino, u64>,
     /// Somebody waits for them.
@@ -151,6 +153,7 @@ impl State {
     /// Notes what was done.
     fn step(&mut self, (at, number): When, deed: Deed) {
         self.taken = number;
+        self.operations += 1;
         for ino in deed.inodes() {
             self.last_of.insert(ino, number);
         }

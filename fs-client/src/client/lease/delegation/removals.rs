@@ -53,6 +53,8 @@ pub(super) struct Subdirs {
     passed: usize,
     /// The subdirectories among them.
     requested: usize,
+    /// How many are to be requested.
+    wanted: usize,
     /// The subdirectories that programs have removed or renamed.
     used: usize,
 }
@@ -82,7 +84,11 @@ impl State {
         let (entries, subdirs) = (&root.listing.as_ref()?.listed.entries, &mut root.subdirs);
         let least = if self.removals.is_emptying(dir) { MIN_AHEAD } else { 0 };
         let ahead = (2 * subdirs.used.saturating_sub(1)).clamp(least, MAX_AHEAD);
-        while ahead > 0 && subdirs.requested < subdirs.used + ahead {
+        // Requests that go out together share a flush of the namespace's log.
+        if ahead > 0 && subdirs.requested <= subdirs.used + ahead / 2 {
+            subdirs.wanted = subdirs.used + ahead;
+        }
+        while subdirs.requested < subdirs.wanted {
             let entry = entries.get(subdirs.passed)?;
             subdirs.passed += 1;
             if entry.kind == FileKind::Directory {

@@ -48,13 +48,11 @@ impl Namespace {
     }
 
     /// Offers cached attributes to a [`Borrower`], with the end of their lease. Returns whether it took them.
-    pub(crate) fn lend(&self, attr: &Attr, takes: impl FnOnce(Instant) -> bool) -> bool {
-        // A delegated operation changes an inode without a recall.
-        if self.attr_here(attr.ino).is_some() {
-            return false;
-        }
-        let state = locked(&self.leases.state);
-        let is_lent = state.known(attr.ino).is_some_and(|known| known.attr == *attr) && takes(state.until);
+    pub(crate) fn lend(&self, attr: &Attr, mut takes: impl FnMut(Instant) -> bool) -> bool {
+        let is_lent = self.lend_here(attr, &mut takes).unwrap_or_else(|| {
+            let state = locked(&self.leases.state);
+            state.known(attr.ino).is_some_and(|known| known.attr == *attr) && takes(state.until)
+        });
         add(&self.rpc.metrics.attributes_lent, is_lent.into());
         is_lent
     }

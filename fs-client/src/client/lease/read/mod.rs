@@ -137,8 +137,12 @@ impl State {
             self.before.remove(ino);
             self.take_names(*ino);
             self.count -= self.inodes.remove(ino).map_or(0, |known| known.weight());
-            self.borrowers.iter().filter_map(Weak::upgrade).for_each(|borrower| borrower.forget(*ino));
+            self.take_back(*ino);
         }
+    }
+
+    fn take_back(&self, ino: Ino) {
+        self.borrowers.iter().filter_map(Weak::upgrade).for_each(|borrower| borrower.forget(ino));
     }
 
     /// Whether what was asked then may be kept.
@@ -346,6 +350,12 @@ impl Leases {
     /// These have changed otherwise than by asking: somebody else has, or it was done under a delegation.
     pub(super) fn forget_these(&self, inodes: &[Ino]) {
         locked(&self.state).forget(inodes);
+    }
+
+    /// Ends what borrowers keep of these inodes.
+    pub(super) fn take_back(&self, inodes: impl Iterator<Item = Ino>) {
+        let state = locked(&self.state);
+        inodes.for_each(|ino| state.take_back(ino));
     }
 
     /// Who gave the leases is not there any more, or the session is over.
