@@ -185,12 +185,14 @@ impl Place {
         &self.device
     }
 
+    /// Whether the mount is still at its path.
+    pub(crate) fn is_attached(&self) -> bool {
+        mounted_at(&self.path).is_some_and(|listed| listed.device == self.device)
+    }
+
     /// Unmounts, unless somebody else's mount is there by now.
     pub(crate) fn unmount(&self, flags: UnmountFlags) -> io::Result<()> {
-        match mounted_at(&self.path) {
-            Some(listed) if listed.device == self.device => unmount(&self.path, flags),
-            _ => Ok(()),
-        }
+        if self.is_attached() { unmount(&self.path, flags) } else { Ok(()) }
     }
 
     /// Makes the kernel drop the connection, whoever uses the mount. Its control files are

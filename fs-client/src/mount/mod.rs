@@ -93,6 +93,8 @@ impl Mount {
         let (stop_timeout, readahead) = (config.stop_timeout, config.kernel_readahead_kib);
         let place = blocking(mountpoint, move || begin(adapter, &path, &config, done)).await??;
         place.set_readahead(readahead);
+        let watched = place.clone();
+        client.follow_mount(move || !watched.is_attached());
         tracing::info!(mountpoint = %place.path.display(), device = place.device(), "mounted");
         Ok(Mount { client, place, stop_timeout, ending, ended, _watcher: watcher })
     }

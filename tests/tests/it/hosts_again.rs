@@ -120,6 +120,8 @@ fn is_synced(path: &Path) -> Result<bool> {
 fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
     let (mut cluster, here, there) = with_two_mounts(3)?;
     let mut written = Vec::new();
+    // The `close` of a file that exists waits until the bricks have its data.
+    (0..FILES).try_for_each(|number| File::create(there.join(number.to_string())).map(drop))?;
     for number in 0..FILES {
         let old = seed::bytes(number, 0, LENGTH);
         std::fs::write(here.join(number.to_string()), &old)?;

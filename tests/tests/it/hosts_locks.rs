@@ -57,6 +57,31 @@ fn locks_exclude_between_mounts() -> Result<()> {
     cluster.finish()
 }
 
+/// A mount that was unmounted lazily lives on while a program uses it.
+#[test]
+fn a_detached_mount_leaves_its_successor_alone() -> Result<()> {
+    let (mut cluster, here, there) = two_mounts()?;
+    cluster.allow_log("the session is gone");
+    let old_dir = File::open(&here)?;
+    Run::new("umount").arg("-l").arg(&here).ok()?;
+    let binary = brickyard_tests::cluster::binary()?;
+    let next = brickyard_tests::hosts::Process::new("successor", cluster.client(), &binary, Vec::new());
+    let mut old = std::mem::replace(&mut cluster.mount, next);
+    cluster.start_mount()?;
+    let file = File::create(here.join("lock"))?;
+    flock(&file, FlockOperation::LockExclusive)?;
+    wait::until_true("the old mount works again", LIMIT, || {
+        Ok(rustix::fs::mkdirat(&old_dir, "old", 0o755.into()).is_ok())
+    })?;
+    let taken = flock(File::open(there.join("lock"))?, FlockOperation::NonBlockingLockExclusive);
+    ensure!(taken == Err(rustix::io::Errno::WOULDBLOCK), "{taken:?}");
+    writeln!(&file, "still locked")?;
+    file.sync_all()?;
+    drop((file, old_dir));
+    old.wait_end()?;
+    cluster.finish()
+}
+
 /// Two machines append line by line to one file, each line under a lock, as a script with `exec 9>>journal && flock 9` does: none is lost or torn,
 /// whether the file is opened for each line or once, and whether or not it is synced.
 #[test]

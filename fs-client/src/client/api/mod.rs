@@ -113,6 +113,11 @@ impl Client {
         self.namespace().lend_to(borrower);
     }
 
+    /// Tells the client how to find out that its mount has left its mount point. The first mount counts.
+    pub(crate) fn follow_mount(&self, is_detached: impl Fn() -> bool + Send + Sync + 'static) {
+        self.rpc().is_detached.get_or_init(|| Box::new(is_detached));
+    }
+
     /// The current session.
     pub(crate) fn session(&self) -> SessionId {
         self.rpc().session.id()

@@ -78,6 +78,8 @@ pub(crate) struct Rpc {
     writing: throttle::Throttle,
     reading: throttle::Throttle,
     listener: OnceLock<Weak<dyn Listener>>,
+    /// Whether the client's mount has left its mount point. It lives on while programs have files open.
+    pub(crate) is_detached: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     stopping: watch::Sender<bool>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -103,6 +105,7 @@ impl Rpc {
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
             reading: throttle::Throttle::new(throttle::READ_HORIZON),
             listener: OnceLock::new(),
+            is_detached: OnceLock::new(),
             stopping: watch::Sender::new(false),
             tasks: Mutex::default(),
         };

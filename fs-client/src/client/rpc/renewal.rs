@@ -156,8 +156,13 @@ impl Rpc {
             return Err(Error::Stopping);
         }
         tracing::warn!(session = %gone, "the session is gone; opening a new one");
+        let mut config = self.config.clone();
+        if self.is_detached.get().is_some_and(|is_detached| is_detached()) {
+            // A new mount at the same place has the same id, and would lose its session and its locks.
+            config.client = config.client.for_purpose(&format!("detached after session {gone}"));
+        }
         let (grant, asked) =
-            session::open((&self.config, &self.metrics), (&self.members, &self.net), deadline).await?;
+            session::open((&config, &self.metrics), (&self.members, &self.net), deadline).await?;
         self.session.absorb_map(grant.map.clone());
         let listener = self.listener().ok_or(Error::Stopping)?;
         listener.clone().session_ended(grant.session);
