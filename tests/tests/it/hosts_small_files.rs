@@ -133,8 +133,17 @@ fn a_file_that_was_just_closed_goes_to_the_trash() -> Result<()> {
         let dir = format!("top/dir{round}");
         fill(&m.here.join(&dir), 8)?;
         fs::remove_file(file_in(&remover.join(&dir), 7))?;
-        let kept = Run::sh(&format!("cat top/.trash/*/dir{round}/file7")).cwd(&m.there).ok()?;
-        ensure!(kept.stdout == content(7), "round {round}: the trash has {} bytes", kept.stdout.len());
+        // The mount that removed the file shows it at once. After that, every mount does.
+        for mount in [remover, &m.here, &m.there] {
+            let days = fs::read_dir(mount.join("top/.trash"))?.collect::<Result<Vec<_>, _>>()?;
+            let kept =
+                days.iter().find_map(|day| fs::read(day.path().join(format!("dir{round}/file7"))).ok());
+            ensure!(
+                kept == Some(content(7)),
+                "round {round}: the trash on {} lacks the file",
+                mount.display()
+            );
+        }
     }
     m.finish()
 }

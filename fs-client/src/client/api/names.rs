@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
-use wire::meta::{Attr, DirEntry, FileKind, FsReply, FsRequest, Name, NewInode, RenameMode};
+use wire::meta::{Attr, DirEntry, FileKind, FsReply, FsRequest, Name, NewInode, RenameMode, TRASH_NAME};
 use wire::status::FsError;
 
 use super::Client;
@@ -186,6 +186,10 @@ impl Client {
 impl Client {
     pub(super) async fn look_up(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
         let namespace = self.namespace();
+        if name.as_bytes() == TRASH_NAME {
+            // A removal under a delegation adds an entry to the trash when the namespace applies it.
+            namespace.until_all_known().await?;
+        }
         let is_known_here = namespace
             .look_up_here(parent, &name)
             .is_some_and(|ino| ino.is_none_or(|ino| namespace.is_own(ino)));

@@ -47,6 +47,12 @@ impl Namespace {
         })
     }
 
+    /// Returns when the namespace has applied every delegated operation so far.
+    pub(crate) async fn until_all_known(&self) -> Result<(), Error> {
+        let taken = locked(&self.delegations.state).taken;
+        self.until_told_in_time(taken).await
+    }
+
     /// Returns when all names that were changed here are durable. For the arguments see [`Losses::tell`](super::Losses::tell).
     ///
     /// # Errors
@@ -56,8 +62,7 @@ impl Namespace {
         told: u64,
         through: Option<(Ino, &SeenLosses)>,
     ) -> Result<(), Error> {
-        let taken = locked(&self.delegations.state).taken;
-        self.until_told_in_time(taken).await?;
+        self.until_all_known().await?;
         if self.delegations.losses.tell(told, through) { Err(Error::SessionOver) } else { Ok(()) }
     }
 
