@@ -19,14 +19,14 @@ impl Counter {
 }
 
 macro_rules! counters {
-    ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
+    ($($(#[doc = $doc:literal])* $name:ident),* $(,)?) => {
         /// Counters of one brick, since it came up.
         #[derive(Debug, Default)]
-        pub struct Metrics { $($(#[$doc])* pub $name: Counter),* }
+        pub struct Metrics { $($(#[doc = $doc])* pub $name: Counter),* }
 
         /// All counters at one moment.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-        pub struct Snapshot { $($(#[$doc])* pub $name: u64),* }
+        pub struct Snapshot { $($(#[doc = $doc])* pub $name: u64),* }
 
         impl Metrics {
             /// All of them.
@@ -36,6 +36,9 @@ macro_rules! counters {
         }
 
         impl Snapshot {
+            /// One sentence about each number, in the order of [`Snapshot::each`].
+            pub const HELP: &[&str] = &[$(concat!($($doc),*)),*];
+
             /// Names and values, for exporters.
             pub fn each(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name)),*]
@@ -47,19 +50,19 @@ macro_rules! counters {
 counters! {
     /// Reads answered.
     reads,
-    /// Bytes of them.
+    /// Bytes read for clients.
     read_bytes,
     /// Reads whose pending version was still unconfirmed after a version query.
     unsettled_reads,
     /// Writes acknowledged as head.
     changes,
-    /// Payload bytes of them.
+    /// Bytes of the writes acknowledged as head.
     change_bytes,
     /// Forwarded writes that this replica applied.
     forwards,
     /// Bytes of pipelined payloads received.
     fed_bytes,
-    /// Segments in which they came.
+    /// Segments of pipelined payloads received.
     fed_segments,
     /// Forwarded writes that found their pipelined payload.
     fed_forwards,

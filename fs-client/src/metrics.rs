@@ -3,17 +3,17 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! metrics {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
+    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
         /// Counters since the client was made. All only grow but those that end in `_now`.
         #[derive(Debug, Default)]
         pub struct Metrics {
-            $($(#[$doc])* pub $name: AtomicU64,)*
+            $($(#[doc = $doc])* pub $name: AtomicU64,)*
         }
 
         /// The counters at one moment.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub struct Snapshot {
-            $($(#[$doc])* pub $name: u64,)*
+            $($(#[doc = $doc])* pub $name: u64,)*
         }
 
         impl Metrics {
@@ -24,6 +24,9 @@ macro_rules! metrics {
         }
 
         impl Snapshot {
+            /// One sentence about each number, in the order of [`Snapshot::each`].
+            pub const HELP: &[&str] = &[$(concat!($($doc),*)),*];
+
             /// Names and values, for exporters.
             pub fn each(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name),)*]
@@ -45,41 +48,41 @@ metrics! {
     deadlines,
     /// Reads answered.
     reads,
-    /// Bytes of them.
+    /// Bytes that programs have read.
     read_bytes,
-    /// Bytes of them that had been read ahead or were not yet written out.
+    /// Bytes read from read-ahead or from unsent writes.
     read_memory_bytes,
     /// Writes taken.
     writes,
-    /// Bytes of them.
+    /// Bytes that programs have written.
     write_bytes,
-    /// Pieces sent to bricks.
+    /// Writes sent to bricks.
     flights,
-    /// Bytes of them.
+    /// Bytes sent to bricks.
     flight_bytes,
-    /// Pieces on their way at this moment.
+    /// Writes in flight.
     flights_now,
-    /// Pieces sent again since a brick that held them restarted before they were durable.
+    /// Writes replayed after a brick restarted.
     resends,
-    /// Pieces that could not be written; their data is lost and programs were told.
+    /// Writes that could not be stored.
     lost_pieces,
-    /// Their bytes.
+    /// Bytes that could not be stored.
     lost_bytes,
     /// fsync calls.
     fsyncs,
     /// Bytes acknowledged and not yet durable at this moment.
     uncommitted_bytes_now,
-    /// Pieces read ahead.
+    /// Read-ahead requests.
     readahead_pieces,
     /// Files whose first bytes were read ahead because a program reads the files of their directory.
     readahead_files,
     /// Large files opened to be read past the kernel's cache.
     streams,
-    /// Answers about directories that the kernel could keep for a moment, under a lease.
+    /// Directory attributes that the kernel could cache.
     attributes_lent,
     /// Sessions opened.
     sessions,
-    /// Copies found damaged or unreadable while reading; another one was asked.
+    /// Reads that found a corrupt replica and used another one.
     bad_copies,
 }
 

@@ -71,7 +71,7 @@ impl Operations {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         locked(&self.running).insert(id, operation.clone());
         let _entry = Entry(self, id);
-        CURRENT.scope(operation, work).await
+        wire::trace::request("mount", what, CURRENT.scope(operation, work)).await
     }
 
     /// Operations that have run longer than `least`, oldest first.

@@ -340,6 +340,7 @@ impl Namespace {
     /// # Errors
     /// What the command answers.
     pub async fn propose_anyway(&self, op: Op) -> Answer {
+        let _wait = wire::trace::wait("Raft log");
         self.log.propose(Command { at: Timestamp::now(), who: None, op }).await?.answer
     }
 
@@ -351,6 +352,7 @@ impl Namespace {
         if self.is_behind() {
             return Err(Status::NamespaceBehind);
         }
+        let _wait = wire::trace::wait("Raft log");
         self.log.propose(Command { at: Timestamp::now(), who: Some(who), op }).await?.answer
     }
 

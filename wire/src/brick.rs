@@ -219,7 +219,8 @@ pub enum LookBack {
 }
 
 /// What can be asked.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum BrickRequest {
     /// `len` bytes from `offset`, at most [`crate::chunk::MAX_IO_BYTES`]. The payload of the
     /// answer ends where data ends: the rest up to `len` is zeros. -> `Read`
@@ -632,6 +633,10 @@ impl Protocol for BrickProtocol {
     const SERVICE: Service = Service::Brick;
     type Request = BrickCall;
     type Reply = BrickReply;
+
+    fn operation(call: &BrickCall) -> &'static str {
+        (&call.request).into()
+    }
 
     fn reply_bytes(call: &BrickCall) -> usize {
         match call.request {

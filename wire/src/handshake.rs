@@ -44,6 +44,14 @@ pub enum Service {
 }
 
 impl Service {
+    /// Its name in messages and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Service::Namespace => "namespace",
+            Service::Brick => "brick",
+        }
+    }
+
     /// Whether a holder of this role may answer for this service.
     pub fn may_be_served_by(self, role: Role) -> bool {
         match self {
@@ -63,10 +71,7 @@ impl Service {
 
 impl fmt::Display for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Service::Namespace => "namespace",
-            Service::Brick => "brick",
-        })
+        f.write_str(self.name())
     }
 }
 

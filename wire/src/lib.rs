@@ -35,3 +35,4 @@ pub mod reached;
 pub mod schema;
 pub mod status;
 pub mod timing;
+pub mod trace;

@@ -124,16 +124,19 @@ impl Disk {
 
     /// Makes every acknowledged write durable.
     pub async fn commit(&self) -> Result<(), Status> {
+        let _wait = wire::trace::wait("disk flush");
         self.committer.commit().await.map_err(|e| status_of(&e))
     }
 
     /// Locks a chunk to modify it. Returns [`Status::Busy`] after [`LOCK_DEADLINE`].
     pub async fn lock(&self, key: ChunkKey) -> Result<ChunkGuard, Status> {
+        let _wait = wire::trace::wait("chunk lock");
         timeout(LOCK_DEADLINE, self.locks.exclusive(key)).await.map_err(|_| Status::Busy)
     }
 
     /// Locks a chunk to read it. Returns [`Status::Busy`] after [`LOCK_DEADLINE`].
     pub async fn lock_shared(&self, key: ChunkKey) -> Result<ChunkGuard, Status> {
+        let _wait = wire::trace::wait("chunk lock");
         timeout(LOCK_DEADLINE, self.locks.shared(key)).await.map_err(|_| Status::Busy)
     }
 

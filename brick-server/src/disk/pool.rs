@@ -124,6 +124,7 @@ impl Pool {
         if cost == Cost::Memory && !self.shared.lock().closed {
             return catch_unwind(AssertUnwindSafe(job)).map_err(|_| PoolError::Panicked);
         }
+        let _wait = wire::trace::wait("disk");
         let (give, take) = oneshot::channel();
         #[cfg(test)]
         if let Some(delay) = &self.delay {

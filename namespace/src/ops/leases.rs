@@ -249,6 +249,7 @@ impl Namespace {
             }
             made
         };
+        let _wait = wire::trace::wait("lease recall");
         let mut forgotten = self.watchers.forgotten.subscribe();
         loop {
             forgotten.borrow_and_update();

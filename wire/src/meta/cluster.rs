@@ -355,7 +355,8 @@ impl Attempt {
 }
 
 /// Calls about the cluster itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ClusterRequest {
     /// Starts a session. `client` names the mount for good; its earlier session, if any, is
     /// ended by this. -> `Session`

@@ -184,7 +184,8 @@ pub struct Flush {
 }
 
 /// Requests about the data of regular files.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum LeaseRequest {
     /// Opens a file, which then outlives its last link. Only the leader's memory records it. -> `File`
     ///

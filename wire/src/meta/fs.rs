@@ -144,7 +144,8 @@ pub struct StatFs {
 
 /// Calls on names and inodes. Owners and modes are taken as given: whether the caller may do
 /// it is decided by the kernel that asks (`default_permissions`).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum FsRequest {
     /// The inode of a name. -> `Attr`
     Lookup {

@@ -122,4 +122,14 @@ impl Protocol for MetaProtocol {
     const SERVICE: Service = Service::Namespace;
     type Request = MetaCall;
     type Reply = MetaReply;
+
+    fn operation(call: &MetaCall) -> &'static str {
+        match &call.request {
+            MetaRequest::Fs(FsRequest::Lease(request)) => request.into(),
+            MetaRequest::Fs(request) | MetaRequest::LookBack(request) => request.into(),
+            MetaRequest::Cluster(request) => request.into(),
+            MetaRequest::Check(_) => "check",
+            MetaRequest::Peer => "peer",
+        }
+    }
 }

@@ -191,6 +191,7 @@ impl Net {
         let counters = &self.inner.context.counters;
         counters.calls_made.add(1);
         let sent = request.len() as u64;
+        let _wait = crate::trace::wait(route.0.name());
         let reply = self.inner.pool.call(to, route, request, deadline).await;
         match &reply {
             Ok(reply) => {

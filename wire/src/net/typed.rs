@@ -15,6 +15,7 @@ use crate::frame::Frame;
 use crate::net::pool::Lane;
 use crate::net::{Arriving, BoxFuture, CutShort, Delivery, Endpoint, Handler, Net, NetError, Peer, Service};
 use crate::status::{Advice, Status};
+use crate::trace;
 
 /// The calls one service understands.
 pub trait Protocol: 'static {
@@ -24,6 +25,11 @@ pub trait Protocol: 'static {
     type Request: Serialize + DeserializeOwned + Send + 'static;
     /// What is answered when it was done.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The name of a request in metrics and logs.
+    fn operation(_request: &Self::Request) -> &'static str {
+        "call"
+    }
 
     /// The bytes of payload that a request asks for.
     fn reply_bytes(_request: &Self::Request) -> usize {
@@ -187,11 +193,12 @@ impl<P: Protocol, H: TypedHandler<P>> Handler for Typed<P, H> {
             Ok(decoded) => decoded,
             Err(refused) => return Box::pin(std::future::ready(refused)),
         };
+        let operation = P::operation(&decoded);
         let answer = self.handler.clone().handle(peer, decoded, request.payload);
-        Box::pin(async move {
+        Box::pin(trace::request(P::SERVICE.name(), operation, async move {
             let (reply, payload) = answer.await;
             reply_frame(&reply, payload)
-        })
+        }))
     }
 
     fn handle_arriving(
@@ -205,7 +212,9 @@ impl<P: Protocol, H: TypedHandler<P>> Handler for Typed<P, H> {
                 Ok(decoded) => decoded,
                 Err(refused) => return Ok(refused),
             };
-            let (reply, payload) = self.handler.clone().handle_arriving(peer, decoded, payload).await?;
+            let operation = P::operation(&decoded);
+            let answer = self.handler.clone().handle_arriving(peer, decoded, payload);
+            let (reply, payload) = trace::request(P::SERVICE.name(), operation, answer).await?;
             Ok(reply_frame(&reply, payload))
         })
     }

@@ -79,6 +79,7 @@ impl Files {
     }
 
     async fn commit(self: &Arc<Self>, targets: &[Target]) -> Result<(), Error> {
+        let _wait = wire::trace::wait("commit");
         let mut retry = self.rpc.retry();
         // The last round may end at the deadline, before a brick says again that it is full.
         let mut is_full = false;

@@ -192,6 +192,7 @@ impl Files {
         inode: &Arc<Inode>,
         barrier: &Barrier,
     ) -> Result<(), Error> {
+        let _wait = wire::trace::wait("write-back");
         let (retry, limit) = (self.rpc.retry(), self.rpc.inline_limit());
         loop {
             let changed = inode.changed.notified();
@@ -262,6 +263,7 @@ impl Files {
         if let Some(room) = self.try_reserve(inode, len) {
             return Ok(room);
         }
+        let _wait = wire::trace::wait("write window");
         let retry = Retry::until(&self.rpc.metrics, Instant::now() + self.rpc.config.deadline * 2);
         let late = |what: &str| retry.give_up(what, "earlier writes are not acknowledged");
         loop {

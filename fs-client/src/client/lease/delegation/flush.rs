@@ -31,6 +31,7 @@ impl Namespace {
         if *told.borrow_and_update() >= upto {
             return;
         }
+        let _wait = wire::trace::wait("delegated operations");
         locked(&self.delegations.state).is_urgent = true;
         self.delegations.hurry.notify_one();
         // The sender lives as long as this.
