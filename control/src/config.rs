@@ -2,7 +2,7 @@
 
 pub(crate) mod elastic;
 pub(crate) mod failover;
-pub(crate) mod file;
+pub mod file;
 pub(crate) mod hosts;
 pub(crate) mod machines;
 pub(crate) mod networks;

@@ -15,6 +15,7 @@
 //! hosts/HOST/assign/       RUN: run this; RUN.kill, .evict, .suspend; ping: send a heartbeat (from the master)
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
+//! metrics/                 see `monitor`
 //! services/                see `services::files`
 //! images/, vms/, clusters/ 1777: see `image`, `vm::create` and `vm::cluster`
 //! machines/, hosts/HOST/vms/  see `vm::state` and `vm::files`
@@ -50,9 +51,9 @@ use crate::store::disk::{self, Disk};
 use crate::store::message::LOCK_SUFFIX;
 
 /// Mode of directories every user may put files into and nobody may take others' out of.
-const DROP_BOX: u32 = 0o1777;
+pub(crate) const DROP_BOX: u32 = 0o1777;
 /// Mode of the directories only master and agents write.
-const OURS: u32 = 0o755;
+pub(crate) const OURS: u32 = 0o755;
 
 /// The architectures that get a `bin/ARCH/qrsh`.
 const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
@@ -121,6 +122,9 @@ impl Layout {
     }
     pub(crate) fn status(&self) -> PathBuf {
         self.root.join("status")
+    }
+    pub(crate) fn metrics(&self) -> PathBuf {
+        self.root.join("metrics")
     }
     pub(crate) fn services(&self) -> PathBuf {
         self.root.join("services")
@@ -282,7 +286,7 @@ fn create_once(disk: &Disk, dir: &Path, name: &str, content: &str, mode: u32) ->
     }
 }
 
-fn make(disk: &Disk, dir: &Path, mode: u32, mend: bool) -> Result<()> {
+pub(crate) fn make(disk: &Disk, dir: &Path, mode: u32, mend: bool) -> Result<()> {
     if disk.make_dir(dir, mode)? || mend {
         // The umask may have taken bits away; a directory of another owner that is right already needs no change.
         let now = std::fs::symlink_metadata(dir).at("stat", dir)?;

@@ -6,6 +6,7 @@
 //! - [`agent`]: runs on each compute node what the master assigns; [`shepherd`] is the process that stays with each job.
 //! - [`services`]: programs kept running on some of a set of hosts. They need no master.
 //! - [`image`]: the image repository. [`vm`]: virtual machines, their networks, clusters and labs.
+//! - [`monitor`]: metrics, their history, and an overview of the scheduler. [`mail`]: sending one message.
 //! - [`ha`]: the guarded lock on which all failover is built.
 //! - `plan`: the queue's state machine and the planner, without files or clocks.
 //! - `stream`: byte streams between hosts, through files. `qrsh` uses them.
@@ -28,7 +29,9 @@ mod error;
 pub mod ha;
 pub mod image;
 pub mod layout;
+pub mod mail;
 pub mod master;
+pub mod monitor;
 mod pattern;
 mod plan;
 pub mod services;
@@ -44,5 +47,6 @@ mod watch;
 
 pub use config::{AgentConfig, MasterConfig};
 pub use error::{Error, Result};
+pub use pattern::matches as pattern_matches;
 pub use stop::{Interrupts, Stop};
 pub use users::{name_of as user_name, number_of as user_number};

@@ -5,7 +5,7 @@ pub(crate) const WILDCARDS: [char; 3] = ['*', '?', '['];
 const OPERATORS: [char; 5] = ['&', '|', '!', '(', ')'];
 
 /// Does `pattern` (`*`, `?`, `[a-z]`) match all of `text`?
-pub(crate) fn matches(pattern: &str, text: &str) -> bool {
+pub fn matches(pattern: &str, text: &str) -> bool {
     if pattern == "*" || !pattern.contains(WILDCARDS) {
         return pattern == "*" || pattern == text;
     }

@@ -9,11 +9,14 @@ use crate::config::resources::Value;
 use crate::config::settings::InForce;
 use crate::error::{Error, Result};
 use crate::layout::Layout;
+use crate::monitor::Sample;
+use crate::monitor::catalog::HOST_METRICS;
 use crate::plan::planner::{self, Groups, Host, World};
 use crate::plan::request::Parallel;
 use crate::plan::{JobId, NewJob, Queue, Record, Request};
 use crate::store::disk::Disk;
-use crate::store::{recover, snapshot};
+use crate::store::message::{HOST, HostStatus};
+use crate::store::{recover, sealed, snapshot};
 
 const USERS: u64 = 20;
 const HOST_SLOTS: u32 = 16;
@@ -92,6 +95,56 @@ pub fn fill(root: &Path, jobs: u64) -> Result<()> {
     }
     add_jobs(&mut found.queue, jobs)?;
     snapshot::publish(&Disk::default(), &layout, 0, 0, &found.queue)
+}
+
+/// Gives a control directory the heartbeats of idle hosts with 16 slots.
+///
+/// # Errors
+/// The directory cannot be written.
+pub fn add_hosts(root: &Path, hosts: u32) -> Result<()> {
+    let (layout, disk) = (Layout::new(root), Disk::default());
+    let metrics: Sample = HOST_METRICS.iter().map(|metric| (metric.name.to_owned(), 1.0.into())).collect();
+    for host in (0..hosts).map(|number| format!("node{number:03}")) {
+        let facts = crate::agent::host::facts();
+        let status = HostStatus {
+            host,
+            slots: HOST_SLOTS,
+            accepting: true,
+            mem_total_bytes: 64 << 30,
+            metrics: metrics.clone(),
+            ..facts
+        };
+        disk.publish_unsynced(&layout.status(), &status.host, &sealed::seal_json(HOST, &status)?, 0o644)?;
+    }
+    Ok(())
+}
+
+/// Like [`fill`], and then starts the jobs for which the hosts of [`add_hosts`] have room.
+///
+/// # Errors
+/// See [`fill`].
+pub fn fill_and_start(root: &Path, jobs: u64) -> Result<()> {
+    fill(root, jobs)?;
+    let (layout, groups) = (Layout::new(root), Groups::new());
+    let (settings, mut queue) = (InForce::load(&layout)?.settings, recover::view(&layout)?.queue);
+    let hosts = crate::store::disk::names(&layout.status())?
+        .into_iter()
+        .map(|name| (name, host(HOST_SLOTS)))
+        .collect();
+    loop {
+        let records = planner::plan(World {
+            queue: &queue,
+            settings: &settings,
+            hosts: &hosts,
+            vms: &[],
+            groups: &groups,
+            now_ms: now_ms(),
+        });
+        records.iter().try_for_each(|record| apply(&mut queue, record))?;
+        if !records.iter().any(|record| matches!(record, Record::Dispatched { .. })) {
+            return snapshot::publish(&Disk::default(), &layout, 0, 0, &queue);
+        }
+    }
 }
 
 /// Times planning passes under the settings of a control directory, each with `jobs` waiting jobs. The first pass finds

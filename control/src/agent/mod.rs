@@ -93,6 +93,8 @@ pub(crate) struct Agent {
     beat: u64,
     /// Someone uses this workstation.
     in_use: bool,
+    /// The host's latest sample.
+    metrics: crate::monitor::Sample,
 }
 
 impl Agent {
@@ -107,7 +109,19 @@ impl Agent {
         // Only changes of the number count, and the time makes it differ from that of the last agent.
         let beat =
             u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
-        Ok(Agent { layout, config, disk, spool, runs, assigned, orders, deferred, beat, in_use: false })
+        Ok(Agent {
+            layout,
+            config,
+            disk,
+            spool,
+            runs,
+            assigned,
+            orders,
+            deferred,
+            beat,
+            in_use: false,
+            metrics: Default::default(),
+        })
     }
 
     /// One round: ends of runs, new assignments, orders and withdrawals. Returns when the next round is due.
@@ -346,6 +360,7 @@ impl Agent {
             beat: self.beat,
             accepting,
             in_use: self.in_use,
+            metrics: self.metrics.clone(),
             has_qemu: crate::vm::qemu::is_installed(),
             address: self.config.address.or_else(host::address),
             ..facts

@@ -15,6 +15,8 @@ use crate::ha::attributes::Reach;
 use crate::ha::contender::Contender;
 use crate::ha::held::{Held, Loss, Terms};
 use crate::layout::Layout;
+use crate::monitor::sampler::Sampler;
+use crate::monitor::{custom, export};
 use crate::stop::Stop;
 use crate::store::disk::{self, Disk};
 use crate::watch::{Changes, Interest, Watch};
@@ -66,6 +68,7 @@ pub(crate) fn make_directories(disk: &Disk, layout: &Layout, host: &str) -> Resu
     {
         disk.make_dir(&dir, 0o755)?;
     }
+    custom::make_directories(disk, layout, host)?;
     disk.sync_dir(&layout.hosts())?;
     // Release 0.1.0 had these two for each host. The agent sends its reports again.
     disk.remove_tree(&layout.host(host).join("report"))?;
@@ -123,7 +126,7 @@ impl Process<'_> {
             Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::new());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
-        let mut workstation = Workstation::default();
+        let (mut workstation, sampler) = (Workstation::default(), Sampler::start(self.config)?);
         let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
         while !self.stop.is_set() {
             if held.tenure().loss().is_some() {
@@ -134,12 +137,14 @@ impl Process<'_> {
             }
             if Instant::now() >= next_beat {
                 agent.in_use = workstation.is_in_use(self.stop);
+                agent.metrics = sampler.latest();
                 failover.reload(layout)?;
                 next_beat = Instant::now() + failover.now.host_heartbeat();
                 agent.beat(true)?;
                 clock.report_jump();
             }
-            let next_step = agent.step(&mut self.shepherds, &changes)?;
+            let next_step = export::AGENT_ROUNDS
+                .observe_closure_duration(|| agent.step(&mut self.shepherds, &changes))?;
             self.shepherds.reap();
             self.complaint.clear();
             changes = watch.wait(next_step.min(next_beat.saturating_duration_since(Instant::now())), &lost);

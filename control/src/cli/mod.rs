@@ -26,12 +26,12 @@ mod qhost;
 mod qmod;
 mod qresub;
 mod qrsh;
-mod qstat;
+pub(crate) mod qstat;
 mod qsub;
 mod request;
 mod select;
 mod submit;
-mod view;
+pub(crate) mod view;
 mod wait;
 mod xml;
 

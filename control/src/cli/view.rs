@@ -23,7 +23,7 @@ use crate::store::{disk, inbox, recover, sealed};
 use crate::users::{self, Person};
 use crate::vm::state::Machines;
 
-pub(super) type Hosts = BTreeMap<String, Host>;
+pub(crate) type Hosts = BTreeMap<String, Host>;
 
 /// The settings in force, with a warning if the files have a mistake.
 pub(super) fn settings(layout: &Layout) -> Result<Settings, Failure> {
@@ -76,7 +76,7 @@ fn if_readable<T>(read: crate::Result<T>) -> crate::Result<Option<T>> {
 }
 
 #[derive(Debug)]
-pub(super) struct View {
+pub(crate) struct View {
     pub layout: Layout,
     pub settings: Settings,
     pub queue: Queue,

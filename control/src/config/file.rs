@@ -15,7 +15,7 @@ use crate::typography;
 const DURATION_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// An error about a file, or about one of its lines.
-pub(crate) fn refuse(path: &Path, line: Option<usize>, reason: &str) -> Error {
+pub fn refuse(path: &Path, line: Option<usize>, reason: &str) -> Error {
     let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
     Error::Config(format!("{}{line}: {}", shown(path).display(), reason.trim_end().replace('\n', "; ")))
 }
@@ -29,7 +29,7 @@ fn line_of(bytes: &[u8], offset: usize) -> usize {
 ///
 /// # Errors
 /// [`Error::Config`] if it is something else; [`Error::Io`] if it cannot be read.
-pub(crate) fn read(path: &Path) -> Result<String> {
+pub fn read(path: &Path) -> Result<String> {
     if path.is_dir() {
         return Err(refuse(path, None, "it is a directory"));
     }
@@ -58,7 +58,7 @@ pub(crate) fn read_from(file: std::fs::File, path: &Path) -> Result<String> {
 ///
 /// # Errors
 /// [`Error::Config`] with the file, the line and the cause, in one line.
-pub(crate) fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
+pub fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
     toml::from_str(text).map_err(|error| {
         // A missing key has an empty span at the start of the file.
         let span = error.span().filter(|span| span.end > 0);
@@ -74,9 +74,10 @@ pub(crate) fn to_toml(value: &impl serde::Serialize) -> Result<String> {
 }
 
 /// For `deserialize_with`: a duration such as `"30s"` or `"10min"`, of at least `LEAST_MS` milliseconds.
-pub(crate) fn duration<'de, const LEAST_MS: u64, D: Deserializer<'de>>(
-    from: D,
-) -> Result<Duration, D::Error> {
+///
+/// # Errors
+/// The value is something else.
+pub fn duration<'de, const LEAST_MS: u64, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let least = Duration::from_millis(LEAST_MS);
     let value = toml::Value::deserialize(from)?;
     let parsed = value.as_str().and_then(|text| humantime::parse_duration(text).ok());

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::file::duration;
+use crate::mail::MailConfig;
 
 pub(crate) const FILE: &str = "scheduler.toml";
 
@@ -68,38 +69,6 @@ impl Policy {
         if self.window == 0 {
             return Err("window must be at least 1".into());
         }
-        let MailConfig { from, domain, .. } = &self.mail;
-        match from.iter().chain(domain).find(|text| !is_mail_address(text)) {
-            Some(text) => Err(format!("mail: {text:?} is not an address or a domain")),
-            None => Ok(()),
-        }
+        self.mail.check()
     }
-}
-
-/// How the master sends mail.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct MailConfig {
-    pub sendmail: String,
-    /// `HOST` or `HOST:PORT` of a relay. It replaces `sendmail`.
-    pub smtp: Option<String>,
-    /// The default is `root` at the domain.
-    pub from: Option<String>,
-    /// Added to addresses without one. The default is the master's host name.
-    pub domain: Option<String>,
-}
-
-impl Default for MailConfig {
-    fn default() -> Self {
-        MailConfig { sendmail: "/usr/sbin/sendmail".into(), smtp: None, from: None, domain: None }
-    }
-}
-
-/// True for `user` or `user@domain` without any character that a mailer reads as an option, a file or a command.
-pub(crate) fn is_mail_address(text: &str) -> bool {
-    let is_part = |part: &str| {
-        part.starts_with(|char: char| char.is_ascii_alphanumeric() || char == '_')
-            && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._+-='".contains(&byte))
-    };
-    text.len() <= 254 && text.splitn(2, '@').all(is_part)
 }

@@ -46,6 +46,11 @@ struct Known {
 }
 
 impl Hosts {
+    /// The sample in a host's last heartbeat.
+    pub fn metrics(&self, host: &str) -> Option<&crate::monitor::Sample> {
+        Some(&self.known.get(host)?.status.as_ref()?.metrics)
+    }
+
     /// For how long a host had been silent at the last look.
     pub fn silence(&self, host: &str) -> Duration {
         self.known.get(host).map_or(Duration::ZERO, |known| known.silence.so_far())

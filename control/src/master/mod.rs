@@ -17,6 +17,7 @@ mod elastic;
 mod hosts;
 mod intake;
 mod mail;
+mod metrics;
 mod owners;
 mod process;
 mod provider;

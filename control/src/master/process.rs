@@ -9,6 +9,7 @@
 use std::time::{Duration, Instant};
 
 use super::admin::is_asked_to_step_down;
+use super::metrics::Metrics;
 use super::{ACTIVE, Dir, Master};
 use crate::config::failover::FailoverFile;
 use crate::config::{MasterConfig, check_host_name};
@@ -18,6 +19,7 @@ use crate::ha::contender::Contender;
 use crate::ha::held::{Held, Loss, Terms};
 use crate::ha::presence::{self, Presence};
 use crate::layout::Layout;
+use crate::monitor::export;
 use crate::stop::Stop;
 use crate::store::disk::Disk;
 use crate::store::recover::Follower;
@@ -40,6 +42,7 @@ const ROUND_MAX: Duration = Duration::from_secs(30);
 pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
     check_host_name(&config.hostname)?;
     Layout::new(&config.root).cluster_id()?;
+    export::master(&[]);
     let mut complaint = Complaint::default();
     while !stop.is_set() {
         let begun = Instant::now();
@@ -139,6 +142,7 @@ fn lead(config: &MasterConfig, layout: &Layout, held: &Held, follower: Follower,
     watch.add(&layout.vm_requests(), Dir::VmRequests, Interest::Arrivals);
     watch.add(&layout.vm_reports(), Dir::VmReports, Interest::Arrivals);
     let mut master = Master::open(config.clone(), layout.clone(), Disk::default(), follower)?;
+    let mut metrics = Metrics::start(&master)?;
     let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
     let (mut changes, mut asked) = (Changes::everything(), Instant::now());
     while !stop.is_set() {
@@ -146,7 +150,8 @@ fn lead(config: &MasterConfig, layout: &Layout, held: &Held, follower: Follower,
             return Ok(());
         }
         held.note_progress();
-        let more = master.step(&changes)?;
+        let more = export::MASTER_ROUNDS.observe_closure_duration(|| master.step(&changes))?;
+        metrics.sample(&master);
         if asked.elapsed() >= POLL {
             asked = Instant::now();
             if is_asked_to_step_down(layout, master.term())? {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::ids::JobId;
-use crate::config::policy::is_mail_address;
 use crate::config::resources::{IMAGE, Value};
 use crate::config::{DEPENDENCIES_MAX, ENTRIES_MAX, ENTRY_MAX, SLOTS_MAX};
+use crate::mail::is_mail_address;
 
 /// For `skip_serializing_if`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -151,6 +151,8 @@ pub(crate) struct HostStatus {
     pub has_qemu: bool,
     /// Where other hosts reach it for VXLANs and migrations.
     pub address: Option<std::net::Ipv4Addr>,
+    /// The agent's latest sample.
+    pub metrics: crate::monitor::Sample,
 }
 
 impl HostStatus {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Asked;
-use crate::config::policy::is_mail_address;
 use crate::config::resources::whole;
 use crate::config::{ARRAY_TASKS_MAX, ENTRY_MAX, SLOTS_MAX};
+use crate::mail::is_mail_address;
 use crate::plan::TaskRange;
 
 pub(super) fn filled(option: &str, value: String) -> Result<String, String> {

@@ -10,7 +10,8 @@ use std::process::ExitCode;
 
 pub(super) use details::describe_submission;
 pub(super) use queues::{queue_type, resources_left};
-pub(super) use rows::{Row, running_rows, task_list};
+pub(crate) use rows::{Kind, Row, all_rows};
+pub(super) use rows::{running_rows, task_list};
 
 use super::options::values::list;
 use super::select::{self, Target};

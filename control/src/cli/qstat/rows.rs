@@ -16,7 +16,7 @@ const TRANSFER_SHOWN_AFTER_MS: i64 = 5_000;
 
 /// What kind of state a row shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::cli) enum Kind {
+pub(crate) enum Kind {
     Running,
     Pending,
     Finished,
@@ -24,7 +24,7 @@ pub(in crate::cli) enum Kind {
 
 /// One line of `qstat`.
 #[derive(Debug, Clone)]
-pub(in crate::cli) struct Row<'a> {
+pub(crate) struct Row<'a> {
     pub kind: Kind,
     pub new: &'a NewJob,
     pub run: Option<&'a Run>,
@@ -58,14 +58,21 @@ impl<'a> Row<'a> {
         run.allocation.shares.iter().map(on).collect()
     }
 
+    fn task_ranges(&self) -> impl Iterator<Item = TaskRange> {
+        self.tasks.split(',').filter_map(|range| crate::cli::options::values::tasks(range, 0).ok())
+    }
+
+    pub fn task_count(&self) -> u64 {
+        self.task_ranges().map(|range| range.count()).sum::<u64>().max(1)
+    }
+
     /// A row for each of its tasks.
     fn each_task(self) -> Vec<Row<'a>> {
         if self.tasks.is_empty() {
             return vec![self];
         }
-        let ranges =
-            self.tasks.split(',').filter_map(|range| crate::cli::options::values::tasks(range, 0).ok());
-        let tasks = ranges.flat_map(|range| (0..range.count()).map(move |index| range.task(index)));
+        let tasks =
+            self.task_ranges().flat_map(|range| (0..range.count()).map(move |index| range.task(index)));
         tasks.map(|task| Row { tasks: task.to_string(), ..self.clone() }).collect()
     }
 }
@@ -159,6 +166,11 @@ fn of_jobs<'a>(view: &'a View, jobs: impl Iterator<Item = &'a Job>) -> Vec<Row<'
         (row.kind, Reverse(turn), Reverse(row.new.priority), row.new.id)
     });
     rows
+}
+
+/// The rows of all jobs that are not over.
+pub(crate) fn all_rows(view: &View) -> Vec<Row<'_>> {
+    of_jobs(view, view.queue.jobs.values())
 }
 
 /// A row for each host of each running task.

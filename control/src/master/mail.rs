@@ -3,17 +3,14 @@
 //! A thread sends the messages after their events are journaled, so a slow or missing mailer delays no job. A message
 //! is sent at most once: the next master does not know which ones were left.
 
-mod transport;
-
 use std::sync::mpsc::{self, SyncSender};
 
 use crate::cli::local_time;
-use crate::config::policy::{MailConfig, is_mail_address};
 use crate::config::settings::Settings;
 use crate::error::Complaint;
+use crate::mail::{Letter, MailConfig, deliver, is_mail_address};
 use crate::plan::record::failed;
 use crate::plan::{Exit, NewJob, Phase, Queue, Record, Run, RunKey, Verdict};
-use transport::Letter;
 
 /// Messages that may wait for the mailer. More are dropped.
 const BACKLOG_MAX: usize = 10_000;
@@ -97,16 +94,16 @@ impl Outbox {
     fn sender(&mut self) -> Result<&SyncSender<(MailConfig, Letter)>, String> {
         let start = || {
             let (sender, letters) = mpsc::sync_channel::<(MailConfig, Letter)>(BACKLOG_MAX);
-            let deliver = move || {
+            let send = move || {
                 let mut complaint = Complaint::default();
                 for (config, letter) in letters {
-                    match transport::deliver(&config, &letter) {
+                    match deliver(&config, &letter) {
                         Ok(()) => complaint.clear(),
                         Err(error) => complaint.warn("mail about a job was not sent", &error),
                     }
                 }
             };
-            std::thread::Builder::new().name("mail".into()).spawn(deliver).map(|_| sender)
+            std::thread::Builder::new().name("mail".into()).spawn(send).map(|_| sender)
         };
         let sender = self.sender.take().map_or_else(start, Ok).map_err(|error| error.to_string())?;
         Ok(self.sender.insert(sender))

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mail_builder::MessageBuilder;
 use mail_builder::headers::raw::Raw;
+use serde::Deserialize;
 
-use crate::config::policy::MailConfig;
 use crate::ha::hook;
 use crate::stop::Stop;
 use crate::store::disk;
@@ -17,15 +17,62 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// Longest reply of a relay.
 const REPLY_MAX: u64 = 64 << 10;
 
+/// How mail is sent.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MailConfig {
+    /// The program that takes a message.
+    pub sendmail: String,
+    /// `HOST` or `HOST:PORT` of a relay. It replaces `sendmail`.
+    pub smtp: Option<String>,
+    /// The default is `root` at the domain.
+    pub from: Option<String>,
+    /// Added to addresses without one. The default is the sender's host name.
+    pub domain: Option<String>,
+}
+
+impl Default for MailConfig {
+    fn default() -> Self {
+        MailConfig { sendmail: "/usr/sbin/sendmail".into(), smtp: None, from: None, domain: None }
+    }
+}
+
+impl MailConfig {
+    /// # Errors
+    /// The sender or the domain is malformed.
+    pub fn check(&self) -> Result<(), String> {
+        match self.from.iter().chain(&self.domain).find(|text| !is_mail_address(text)) {
+            Some(text) => Err(format!("mail: {text:?} is not an address or a domain")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// True for `user` or `user@domain` without any character that a mailer reads as an option, a file or a command.
+pub fn is_mail_address(text: &str) -> bool {
+    let is_part = |part: &str| {
+        part.starts_with(|char: char| char.is_ascii_alphanumeric() || char == '_')
+            && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._+-='".contains(&byte))
+    };
+    text.len() <= 254 && text.splitn(2, '@').all(is_part)
+}
+
+/// One message.
 #[derive(Debug)]
-pub(super) struct Letter {
-    /// Each has passed [`is_mail_address`](crate::config::policy::is_mail_address).
+pub struct Letter {
+    /// Each has passed [`is_mail_address`].
     pub to: Vec<String>,
+    /// Its control characters become blanks.
     pub subject: String,
+    /// Plain text.
     pub body: String,
 }
 
-pub(super) fn deliver(config: &MailConfig, letter: &Letter) -> Result<(), String> {
+/// Sends a message, and waits until the mailer has taken it.
+///
+/// # Errors
+/// Why the mailer has not.
+pub fn deliver(config: &MailConfig, letter: &Letter) -> Result<(), String> {
     let domain = config.domain.as_deref().unwrap_or("localhost");
     let complete = |address: &str| {
         if address.contains('@') { address.to_owned() } else { format!("{address}@{domain}") }
@@ -38,7 +85,7 @@ pub(super) fn deliver(config: &MailConfig, letter: &Letter) -> Result<(), String
     let message = MessageBuilder::new()
         .from(from.as_str())
         .to(to.iter().map(String::as_str).collect::<Vec<_>>())
-        .subject(letter.subject.as_str())
+        .subject(letter.subject.replace(char::is_control, " "))
         .message_id(format!("{}@{domain}", disk::unique()))
         .header("Auto-Submitted", Raw::new("auto-generated"))
         .text_body(letter.body.as_str())
