@@ -15,7 +15,7 @@ use crate::admin::{bricks, check, masters, members, salvage, services, sessions,
 use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
 use crate::user::{clone, ha, quota, trash, watch};
-use crate::{machines, up};
+use crate::{machines, monitor, up};
 
 /// What `--version` says: programs of the same protocol work together, whatever else is new in one.
 static VERSION: LazyLock<String> =
@@ -65,7 +65,7 @@ enum Command {
     /// Run a whole cluster on this machine, in the foreground, and mount it
     ///
     /// Makes the cluster in DIR the first time and continues it afterwards. Prints
-    /// "ready: MNT" on standard output when the mount is usable. Ctrl-C or SIGTERM unmounts and
+    /// "ready: MNT" on standard output when the mount is usable, and then the dashboard's address. Ctrl-C or SIGTERM unmounts and
     /// stops cleanly.
     Up(UpOptions),
     /// Make a cluster of several machines, and exit
@@ -153,6 +153,16 @@ enum Command {
     Lab(machines::lab::Options),
     /// Take a host out of service
     Host(machines::host::Options),
+    /// Serve the read-only dashboard, and send alerts
+    Dashboard(monitor::serve::Options),
+    /// Check the cluster and print one line, as a Nagios plugin
+    ///
+    /// Exit code 0: OK; 1: WARNING; 2: CRITICAL, also if the mount or the namespace does not answer in time; 3: UNKNOWN.
+    Health(monitor::health::Options),
+    /// Show and silence the alerts of the dashboard on this machine
+    Alert(monitor::alert::Options),
+    /// Record metrics of your own, and show those of a host
+    Metric(monitor::metric::Options),
     #[command(name = control::vm::host::supervisor::NAME, hide = true)]
     VmSupervisor(agent::VmSupervisorOptions),
     #[command(name = control::services::supervisor::NAME, hide = true)]
@@ -196,9 +206,18 @@ pub struct UpOptions {
     /// Jobs to run at a time [default: one a core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub slots: Option<u32>,
-    /// Only the filesystem: no master, no agent
+    /// Only the filesystem: no master, no agent, no dashboard
     #[arg(long)]
     pub no_scheduler: bool,
+    /// Where the dashboard listens [default: 127.0.0.1:7080, or else a free port]
+    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address, conflicts_with_all = ["no_scheduler", "no_dashboard"])]
+    pub dashboard: Option<SocketAddr>,
+    /// The dashboard's users, as `htpasswd -B` writes them; an address other than the loopback needs this
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["no_scheduler", "no_dashboard"])]
+    pub dashboard_passwords: Option<PathBuf>,
+    /// No dashboard and no alerts
+    #[arg(long)]
+    pub no_dashboard: bool,
     /// Make the missing directory of this brick anew though nobody else has all of its data, and give that data up;
     /// repeat it for several
     #[arg(long, value_name = "BRICK")]
@@ -265,6 +284,12 @@ pub struct CheckOptions {
 pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
+        // For Nagios, the usual exit code 2 means CRITICAL.
+        Err(error) if error.use_stderr() && args.get(1).is_some_and(|name| name == "health") => {
+            return Ok(monitor::health::unknown(
+                &errors::refusal(&error, &Cli::command(), &args).unwrap_or_default(),
+            ));
+        }
         Err(error) => return Ok(errors::of_command_line(&error, &Cli::command(), &args)?),
     };
     match cli.command {
@@ -325,6 +350,13 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         Command::Cluster(options) => machines::cluster::run(options),
         Command::Lab(options) => machines::lab::run(options),
         Command::Host(options) => machines::host::run(options),
+        Command::Dashboard(options) => {
+            logging::start(&cli.log)?;
+            monitor::serve::run(options)
+        }
+        Command::Health(options) => Ok(monitor::health::run(options)),
+        Command::Alert(options) => monitor::alert::run(options),
+        Command::Metric(options) => monitor::metric::run(options),
         Command::VmSupervisor(options) => {
             logging::start(&cli.log)?;
             agent::supervise_vm(options)

@@ -4,6 +4,7 @@
 //! - [`roles`]: the long-running processes of a cluster of several machines; [`up`]: all of them on one machine
 //! - [`admin`]: commands that need the administrator's credential; [`user`]: commands that work through a mount
 //! - [`machines`]: the commands for images and virtual machines
+//! - [`monitor`]: the dashboard, health checks, alerts and metrics
 //! - [`term`]: output, errors, logs and the parsing of sizes and durations
 
 #[macro_use]
@@ -11,6 +12,7 @@ mod term;
 mod admin;
 mod cli;
 mod machines;
+mod monitor;
 mod roles;
 mod up;
 mod user;

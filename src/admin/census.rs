@@ -50,7 +50,8 @@ impl Census {
         all.max_by_key(|(has, _)| *has).map(|(_, told)| told.as_slice())
     }
 
-    fn own_answer(&self, member: &MemberInfo) -> Option<&MemberInfo> {
+    /// What a server says of itself, if it answers.
+    pub fn own_answer(&self, member: &MemberInfo) -> Option<&MemberInfo> {
         let told = &self.answers.iter().find(|(by, _)| *by == member.endpoint)?.1;
         told.iter().find(|own| own.id == member.id)
     }
@@ -160,7 +161,7 @@ pub fn silent(members: &[MemberInfo]) -> String {
 }
 
 /// What a member lacks of what the one that leads has, where that is much.
-fn lacks(members: &[MemberInfo], member: &MemberInfo) -> Option<u64> {
+pub fn lacks(members: &[MemberInfo], member: &MemberInfo) -> Option<u64> {
     let has = members.iter().find(|member| member.leads)?.has?;
     Some(has.saturating_sub(member.has.unwrap_or(0))).filter(|lacks| member.votes && *lacks >= FAR_BEHIND)
 }

@@ -1,6 +1,7 @@
 //! `brickyard status`: bricks, chains and mounts, for people or as JSON.
 
 mod note;
+pub mod observed;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;

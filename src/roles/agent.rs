@@ -8,8 +8,8 @@ use clap::Args;
 use control::services::supervisor;
 use rustix::process::Signal;
 
-use super::notify;
 use super::signals::{ParentOptions, stop_on_signal};
+use super::{exporter, notify};
 use crate::cli::{LogFormat, LogOptions};
 
 /// Options of `brickyard agent`.
@@ -32,6 +32,8 @@ pub struct Options {
     /// with the default route]
     #[arg(long, value_name = "IPV4")]
     address: Option<std::net::Ipv4Addr>,
+    #[command(flatten)]
+    metrics: exporter::Options,
     #[command(flatten)]
     parent: ParentOptions,
 }
@@ -65,6 +67,7 @@ pub fn run(options: Options, log: &LogOptions) -> Result<ExitCode> {
     let format = if log.log_format == LogFormat::Json { "json" } else { "text" };
     config.supervisor_options = ["--log", &log.log, "--log-format", format].map(Into::into).into();
     control::layout::Layout::new(&config.root).cluster_id()?;
+    exporter::serve_in_background(&options.metrics, "agent")?;
     notify::ready(&format!("host {}", config.hostname));
     control::agent::run(&config, &stop)?;
     Ok(ExitCode::SUCCESS)

@@ -1,34 +1,34 @@
-//! `--metrics ADDR:PORT`: numbers for Prometheus, over plain HTTP at `/metrics`.
-//!
-//! Names that outsiders depend on are made here: `brickyard_ROLE_WHAT`, with the units of the
-//! counters they come from.
+//! `--metrics ADDR:PORT`: a role's metrics for Prometheus. Outsiders depend on the names that are made here.
 
-use std::fmt::Write;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use dashboard::http::{Scrape, serve_metrics};
+use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
+use tokio::net::TcpListener;
 use wire::net::Net;
 
-/// Longest time for one request.
-const REQUEST: Duration = Duration::from_secs(5);
-/// Longest request that is read, in bytes.
-const MOST: usize = 8 << 10;
+/// The gauges whose names do not end in `_now`.
+const OTHER_GAUGES: [&str; 4] = ["total_bytes", "free_bytes", "map_epoch", "slowest_apply_us"];
 
 /// Whether and where.
 #[derive(Debug, Clone, Args)]
+#[group(id = "exporter")]
 pub struct Options {
     /// Serve metrics for Prometheus at http://ADDR:PORT/metrics, to anybody who can connect
     #[arg(long, value_name = "ADDR:PORT", value_parser = super::listen_address)]
     pub metrics: Option<SocketAddr>,
 }
 
-/// One number: name, labels in braces or nothing, value.
-pub type Sample = (String, String, u64);
+/// One number, under the name that it had in 0.1.0.
+pub struct Sample {
+    name: &'static str,
+    help: &'static str,
+    brick: Option<String>,
+    value: u64,
+}
 
 /// A listener, if one was asked for.
 pub struct Exporter(Option<TcpListener>);
@@ -46,132 +46,158 @@ impl Exporter {
         Ok(Exporter(Some(listener)))
     }
 
-    /// Answers one request after the other, for ever.
-    pub async fn serve(&self, samples: impl Fn() -> Vec<Sample>) {
+    /// Serves some samples and the process's default registry. It never returns.
+    pub async fn serve(&self, role: &str, samples: impl Fn() -> Vec<Sample>) {
         let Some(listener) = &self.0 else { return std::future::pending().await };
-        loop {
-            match listener.accept().await {
-                Ok((stream, from)) => match timeout(REQUEST, answer(stream, &samples)).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => tracing::debug!(%from, %error, "could not tell the metrics"),
-                    Err(_) => tracing::debug!(%from, "a request for metrics took too long"),
-                },
-                Err(error) => {
-                    tracing::warn!(%error, "could not take a connection for metrics");
-                    tokio::time::sleep(REQUEST).await;
-                }
-            }
-        }
+        match serve_metrics(listener, |scrape| families(role, samples(), scrape)).await {}
     }
 }
 
-async fn answer(mut stream: TcpStream, samples: &impl Fn() -> Vec<Sample>) -> std::io::Result<()> {
-    let mut request = Vec::new();
-    while !request.windows(4).any(|end| end == b"\r\n\r\n") && request.len() < MOST {
-        let mut part = [0; 1024];
-        match stream.read(&mut part).await? {
-            0 => break,
-            length => request.extend_from_slice(&part[..length]),
+/// Serves the default registry from a thread, for a role without an asynchronous runtime.
+///
+/// # Errors
+/// If the address can't be listened at.
+pub fn serve_in_background(options: &Options, role: &'static str) -> Result<()> {
+    if options.metrics.is_some() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let exporter = runtime.block_on(Exporter::bind(options))?;
+        std::thread::Builder::new()
+            .name("exporter".into())
+            .spawn(move || runtime.block_on(exporter.serve(role, Vec::new)))?;
+    }
+    Ok(())
+}
+
+/// A counter gets `_total`, and a time is in seconds. Where that changes a name, the old one stays as a gauge.
+fn families(role: &str, samples: Vec<Sample>, scrape: Scrape) -> Vec<MetricFamily> {
+    let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
+    for Sample { name, help, brick, value } in samples {
+        let mut add = |name: &str, help: &str, kind: MetricType, value: f64| {
+            let family = families.entry(name.to_owned()).or_default();
+            family.set_name(format!("brickyard_{role}_{name}"));
+            family.set_help(help.trim().to_owned());
+            family.set_field_type(kind);
+            family.mut_metric().push(metric(kind, brick.as_deref(), value));
+        };
+        let is_gauge = name.ends_with("_now") || OTHER_GAUGES.contains(&name);
+        let (kind, suffix) = if is_gauge { (MetricType::GAUGE, "") } else { (MetricType::COUNTER, "_total") };
+        let (new_name, new_value) = match name.strip_suffix("_us") {
+            Some(stem) => (format!("{stem}_seconds{suffix}"), value as f64 / 1e6),
+            None => (format!("{name}{suffix}"), value as f64),
+        };
+        add(&new_name, help, kind, new_value);
+        if scrape.legacy && new_name != name {
+            add(
+                name,
+                &format!("The older form of brickyard_{role}_{new_name}."),
+                MetricType::GAUGE,
+                value as f64,
+            );
         }
     }
-    let (status, text) = if request.starts_with(b"GET /metrics ") {
-        ("200 OK", render(&samples()))
-    } else {
-        ("404 Not Found", "there is only /metrics\n".to_owned())
+    families.into_values().collect()
+}
+
+fn metric(kind: MetricType, brick: Option<&str>, value: f64) -> Metric {
+    let label = |brick: &str| {
+        let mut label = LabelPair::default();
+        label.set_name("brick".into());
+        label.set_value(brick.into());
+        label
     };
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        text.len()
-    );
-    stream.write_all(head.as_bytes()).await?;
-    stream.write_all(text.as_bytes()).await?;
-    stream.shutdown().await
-}
-
-fn render(samples: &[Sample]) -> String {
-    let mut text = String::new();
-    for (name, labels, value) in samples {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "{name}{labels} {value}");
+    let mut metric = Metric::from_label(brick.map(label).into_iter().collect());
+    if kind == MetricType::COUNTER {
+        let mut counter = Counter::default();
+        counter.set_value(value);
+        metric.set_counter(counter);
+    } else {
+        let mut gauge = Gauge::default();
+        gauge.set_value(value);
+        metric.set_gauge(gauge);
     }
-    text
+    metric
 }
 
-fn sample(role: &str, name: &str, labels: &str, value: u64) -> Sample {
-    (format!("brickyard_{role}_{name}"), labels.to_owned(), value)
+fn sample((name, value, help): (&'static str, u64, &'static str)) -> Sample {
+    Sample { name, help, brick: None, value }
 }
 
-fn network(role: &str, net: &Net) -> Vec<Sample> {
+fn described(
+    values: Vec<(&'static str, u64)>,
+    help: &'static [&'static str],
+) -> impl Iterator<Item = Sample> {
+    values.into_iter().zip(help).map(|((name, value), help)| sample((name, value, help)))
+}
+
+fn network(net: &Net) -> [Sample; 7] {
     let counters = net.counters();
     [
-        ("net_calls_made", counters.calls_made.get()),
-        ("net_calls_failed", counters.calls_failed.get()),
-        ("net_calls_served", counters.calls_served.get()),
-        ("net_bytes_sent", counters.bytes_sent.get()),
-        ("net_bytes_received", counters.bytes_received.get()),
-        ("net_connections_now", counters.connections_now.get()),
-        ("net_callers_refused", counters.callers_refused.get()),
+        ("net_calls_made", counters.calls_made.get(), "Requests sent."),
+        ("net_calls_failed", counters.calls_failed.get(), "Requests that got no reply."),
+        ("net_calls_served", counters.calls_served.get(), "Requests received."),
+        ("net_bytes_sent", counters.bytes_sent.get(), "Bytes of requests and replies sent."),
+        ("net_bytes_received", counters.bytes_received.get(), "Bytes of requests and replies received."),
+        ("net_connections_now", counters.connections_now.get(), "Open incoming connections."),
+        (
+            "net_callers_refused",
+            counters.callers_refused.get(),
+            "Connections rejected for their certificate or handshake.",
+        ),
     ]
-    .map(|(name, value)| sample(role, name, "", value))
-    .to_vec()
+    .map(sample)
 }
 
-/// Numbers of a namespace member.
+/// Numbers of a namespace server.
 pub fn namespace(running: &namespace::Running, net: &Net) -> Vec<Sample> {
-    let counted = running.metrics();
-    let map = running.map();
-    let mut samples: Vec<Sample> = [
-        ("commands", counted.commands),
-        ("batches", counted.batches),
-        ("apply_us", counted.apply_us),
-        ("slowest_apply_us", counted.slowest_apply_us),
-        ("reads", counted.reads),
-        ("trims_done", counted.trims_done),
-        ("trims_failed", counted.trims_failed),
-        ("inodes_reclaimed", counted.reclaimed),
-        ("changes_told", counted.changes_told),
-        ("sessions_expired", counted.sessions_expired),
-        ("bricks_died", counted.bricks_died),
-        ("map_epoch", map.epoch.0),
-        ("bricks_now", map.bricks.len() as u64),
-        ("bricks_alive_now", map.bricks.values().filter(|b| b.alive).count() as u64),
-        ("chains_now", map.chains.len() as u64),
-        ("chains_unserved_now", map.chains.values().filter(|c| c.head().is_none()).count() as u64),
-    ]
-    .map(|(name, value)| sample("namespace", name, "", value))
-    .to_vec();
-    samples.extend(network("namespace", net));
-    samples
+    let (counted, map) = (running.metrics(), running.map());
+    let unserved = map.chains.values().filter(|chain| chain.head().is_none()).count();
+    let own = [
+        ("commands", counted.commands, "Commands applied."),
+        ("batches", counted.batches, "Batches of commands."),
+        ("apply_us", counted.apply_us, "Time spent applying batches."),
+        ("slowest_apply_us", counted.slowest_apply_us, "The longest time for one batch."),
+        ("reads", counted.reads, "Read-only requests answered."),
+        ("trims_done", counted.trims_done, "Chunk truncations that bricks have acknowledged."),
+        ("trims_failed", counted.trims_failed, "Chunk truncations that have failed and are retried."),
+        ("inodes_reclaimed", counted.reclaimed, "Inodes freed."),
+        ("changes_told", counted.changes_told, "Change events sent to watchers."),
+        ("sessions_expired", counted.sessions_expired, "Sessions that were not renewed."),
+        ("bricks_died", counted.bricks_died, "Times that a brick was marked dead."),
+        ("map_epoch", map.epoch.0, "The epoch of the cluster map."),
+        ("bricks_now", map.bricks.len() as u64, "All bricks."),
+        (
+            "bricks_alive_now",
+            map.bricks.values().filter(|brick| brick.alive).count() as u64,
+            "Running bricks.",
+        ),
+        ("chains_now", map.chains.len() as u64, "All chains."),
+        ("chains_unserved_now", unserved as u64, "Chains with no serving replica."),
+    ];
+    own.map(sample).into_iter().chain(network(net)).collect()
 }
 
 /// Numbers of the bricks of a server.
 pub fn bricks(running: &brick_server::Running, net: &Net) -> Vec<Sample> {
-    let mut samples = Vec::new();
+    let mut samples = Vec::from(network(net));
     for (brick, report) in running.reports() {
-        let labels = format!("{{brick=\"{brick}\"}}");
-        for (name, value) in [
-            ("total_bytes", report.total_bytes),
-            ("free_bytes", report.free_bytes),
-            ("chunks_now", report.chunks),
-            ("failed_now", u64::from(report.failed.is_some())),
-        ] {
-            samples.push(sample("brick", name, &labels, value));
-        }
+        let own = [
+            ("total_bytes", report.total_bytes, "The brick's capacity."),
+            ("free_bytes", report.free_bytes, "The brick's free space."),
+            ("chunks_now", report.chunks, "Stored chunks."),
+            ("failed_now", u64::from(report.failed.is_some()), "1 if the brick's disk has failed."),
+        ];
+        samples.extend(own.map(|own| Sample { brick: Some(brick.to_string()), ..sample(own) }));
     }
     for (brick, counted) in running.metrics() {
-        let labels = format!("{{brick=\"{brick}\"}}");
-        samples.extend(counted.each().into_iter().map(|(name, value)| sample("brick", name, &labels, value)));
+        let own = described(counted.each(), brick_server::Snapshot::HELP);
+        samples.extend(own.map(|own| Sample { brick: Some(brick.to_string()), ..own }));
     }
-    samples.extend(network("brick", net));
     samples
 }
 
 /// Numbers of a mount.
 pub fn mount(client: &fs_client::Client, net: &Net) -> Vec<Sample> {
-    let mut samples: Vec<Sample> =
-        client.metrics().each().into_iter().map(|(name, value)| sample("mount", name, "", value)).collect();
-    samples.extend(network("mount", net));
-    samples
+    described(client.metrics().each(), fs_client::Snapshot::HELP).chain(network(net)).collect()
 }
 
 #[cfg(test)]
@@ -179,30 +205,29 @@ pub fn mount(client: &fs_client::Client, net: &Net) -> Vec<Sample> {
 mod tests {
     use super::*;
 
-    /// What Prometheus asks gets its numbers, everything else is told where they are.
-    #[tokio::test]
-    async fn requests_are_answered() {
-        let exporter =
-            Exporter::bind(&Options { metrics: Some("127.0.0.1:0".parse().unwrap()) }).await.unwrap();
-        let address = exporter.0.as_ref().unwrap().local_addr().unwrap();
-        let samples = || vec![sample("brick", "reads", "{brick=\"3\"}", 7)];
-        let ask = async {
-            let mut answers = Vec::new();
-            for path in ["/metrics", "/"] {
-                let mut stream = TcpStream::connect(address).await.unwrap();
-                stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).await.unwrap();
-                let mut answer = String::new();
-                stream.read_to_string(&mut answer).await.unwrap();
-                answers.push(answer);
-            }
-            answers
+    #[test]
+    fn old_names_stay_beside_the_conventional_ones() {
+        let page = |legacy| {
+            let own = [("apply_us", 1_500_000, "Time."), ("free_bytes", 7, "Space.")].map(sample);
+            let text = prometheus::TextEncoder::new()
+                .encode_to_string(&families("x", own.into(), Scrape { legacy }))
+                .unwrap();
+            Vec::from_iter(
+                text.lines()
+                    .filter(|line| !line.starts_with("# HELP"))
+                    .map(|line| line.replace("brickyard_x_", "")),
+            )
         };
-        let answers = tokio::select! {
-            answers = ask => answers,
-            () = exporter.serve(samples) => unreachable!(),
-        };
-        assert!(answers[0].starts_with("HTTP/1.1 200 OK\r\n"), "{}", answers[0]);
-        assert!(answers[0].ends_with("\r\n\r\nbrickyard_brick_reads{brick=\"3\"} 7\n"), "{}", answers[0]);
-        assert!(answers[1].starts_with("HTTP/1.1 404"), "{}", answers[1]);
+        let new = [
+            "# TYPE apply_seconds_total counter",
+            "apply_seconds_total 1.5",
+            "# TYPE free_bytes gauge",
+            "free_bytes 7",
+        ];
+        assert_eq!(page(false), new);
+        assert_eq!(
+            page(true),
+            [&new[..2], &["# TYPE apply_us gauge", "apply_us 1500000"], &new[2..]].concat()
+        );
     }
 }

@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use clap::Args;
 use rustix::process::Signal;
 
-use super::notify;
 use super::signals::{ParentOptions, stop_on_signal};
+use super::{exporter, notify};
 use crate::admin::masters;
 
 /// Options of `brickyard master`.
@@ -23,6 +23,8 @@ pub struct Options {
     /// This machine's name in the cluster [default: its host name]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
+    #[command(flatten)]
+    metrics: exporter::Options,
     #[command(flatten)]
     parent: ParentOptions,
 }
@@ -39,6 +41,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let stop = stop_on_signal()?;
     let mut config = control::MasterConfig::new(&root);
     config.hostname = options.host.unwrap_or(config.hostname);
+    exporter::serve_in_background(&options.metrics, "master")?;
     notify::ready("see `brickyard master status`");
     control::master::run(&config, &stop)?;
     Ok(ExitCode::SUCCESS)

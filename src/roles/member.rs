@@ -497,7 +497,7 @@ async fn serve(
     let lived: Result<End> = tokio::select! {
         lived = life => lived,
         () = ending.asked() => Ok(End::Asked),
-        () = exporter.serve(|| exporter::namespace(&running, &net)) => Ok(End::Asked),
+        () = exporter.serve("namespace", || exporter::namespace(&running, &net)) => Ok(End::Asked),
     };
     running.stop().await;
     match lived? {

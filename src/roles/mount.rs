@@ -233,7 +233,7 @@ async fn serve(wanted: Wanted) -> Result<ExitCode> {
         tokio::select! {
             () = ending.asked() => {}
             () = mount.wait() => tracing::info!("unmounted"),
-            () = exporter.serve(|| exporter::mount(&client, &net)) => {}
+            () = exporter.serve("mount", || exporter::mount(&client, &net)) => {}
         }
     }
     let lost_before = client.metrics().lost_bytes;

@@ -57,7 +57,7 @@ pub fn of_command_line(
 }
 
 /// The refusal in one line; `None` for help.
-fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Option<String> {
+pub fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Option<String> {
     let help = [
         ErrorKind::DisplayHelp,
         ErrorKind::DisplayVersion,

@@ -128,10 +128,7 @@ impl Children {
     /// If one cannot be started, ends, or takes longer than [`READY_DEADLINE`].
     async fn start(&mut self, options: &UpOptions, log: &LogOptions, storage: &Storage) -> Result<()> {
         let root = options.mount.join(".cluster");
-        let mut log_args: Vec<OsString> = vec!["--log".into(), log.log.clone().into()];
-        if log.log_format == LogFormat::Json {
-            log_args.extend(["--log-format".into(), "json".into()]);
-        }
+        let log_args = log_args(log);
         let mut master: Vec<OsString> = vec!["master".into(), "--root".into(), root.clone().into()];
         master.extend(log_args.iter().cloned());
         let mut agent: Vec<OsString> =
@@ -198,22 +195,8 @@ impl Children {
     /// Ends all: asks, waits, kills.
     pub async fn stop(&mut self) {
         // Master last: it may take an agent's last report.
-        for mut role in self.roles.drain(..).rev() {
-            if let Some(pid) = role.child.id().and_then(|p| rustix::process::Pid::from_raw(p as i32))
-                && let Err(error) = rustix::process::kill_process(pid, rustix::process::Signal::TERM)
-            {
-                tracing::warn!(role = role.name, %error, "could not ask it to end");
-            }
-            match tokio::time::timeout(STOP_DEADLINE, role.child.wait()).await {
-                Ok(Ok(_)) => {}
-                Ok(Err(error)) => tracing::warn!(role = role.name, %error, "could not wait for its end"),
-                Err(_) => {
-                    tracing::warn!(role = role.name, "did not end when asked to: killing it");
-                    if let Err(error) = role.child.start_kill() {
-                        tracing::warn!(role = role.name, %error, "could not kill it");
-                    }
-                }
-            }
+        for role in self.roles.drain(..).rev() {
+            end(role.name, role.child).await;
         }
     }
 
@@ -225,6 +208,31 @@ impl Children {
             .map(|(at, role)| Box::pin(async move { (at, role.child.wait().await) }));
         select_first(waits.collect()).await
     }
+}
+
+/// Asks a process to end, waits, and kills it.
+pub async fn end(role: &str, mut child: Child) {
+    if let Some(pid) = child.id().and_then(|p| rustix::process::Pid::from_raw(p as i32))
+        && let Err(error) = rustix::process::kill_process(pid, rustix::process::Signal::TERM)
+    {
+        tracing::warn!(role, %error, "could not ask it to end");
+    }
+    match tokio::time::timeout(STOP_DEADLINE, child.wait()).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => tracing::warn!(role, %error, "could not wait for its end"),
+        Err(_) => {
+            tracing::warn!(role, "did not end when asked to: killing it");
+            if let Err(error) = child.start_kill() {
+                tracing::warn!(role, %error, "could not kill it");
+            }
+        }
+    }
+}
+
+/// The arguments that make a child log like this process.
+pub fn log_args(log: &LogOptions) -> Vec<OsString> {
+    let format = if log.log_format == LogFormat::Json { "json" } else { "text" };
+    ["--log", &log.log, "--log-format", format].map(Into::into).into()
 }
 
 fn spool(storage: &Storage) -> std::path::PathBuf {
@@ -264,6 +272,11 @@ async fn file_at(client: &Client, path: &str) -> Result<Option<Ino>> {
 }
 
 fn spawn(args: &[OsString]) -> Result<Child> {
+    command(args).spawn().context("cannot start a process")
+}
+
+/// This program, as a child that ends with this process.
+pub fn command(args: &[OsString]) -> Command {
     // The kernel's link works even after the program's file was replaced by a newer one.
     let mut command = Command::new("/proc/self/exe");
     command
@@ -276,5 +289,5 @@ fn spawn(args: &[OsString]) -> Result<Child> {
     command.process_group(0);
     // A start that is given up half-way leaves nobody behind.
     command.kill_on_drop(true);
-    command.spawn().context("cannot start a process")
+    command
 }

@@ -11,6 +11,7 @@
 
 mod children;
 mod credentials;
+mod dashboard;
 pub mod home;
 mod places;
 mod reserve;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::dashboard::Dashboard;
 use crate::cli::{LogOptions, TransportKind, UpOptions};
 use crate::term::{errors, output};
 use children::Children;
@@ -54,13 +56,14 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     check_replaced(&options.replace, there, &options.data)?;
     let bricks = there.or(options.bricks).unwrap_or(home::DEFAULT_BRICKS);
     places::check_addresses(&options, bricks)?;
+    let dashboard = Dashboard::prepare(&options, log)?;
     let home = Home::take(&options.data, Wanted { bricks: options.bricks, replicas: options.replicas })?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("brickyard")
         .build()
         .context("cannot start threads")?;
-    let code = runtime.block_on(serve(options, log, home));
+    let code = runtime.block_on(serve(options, log, home, dashboard));
     // A disk that hangs must not keep the process from ending after everything was stopped.
     runtime.shutdown_timeout(LINGER);
     code
@@ -88,7 +91,12 @@ fn absolute(path: &Path) -> Result<PathBuf> {
         .with_context(|| format!("cannot tell where {} is: give the whole path", path.display()))
 }
 
-async fn serve(options: UpOptions, log: &LogOptions, home: Home) -> Result<ExitCode> {
+async fn serve(
+    options: UpOptions,
+    log: &LogOptions,
+    home: Home,
+    mut dashboard: Option<Dashboard>,
+) -> Result<ExitCode> {
     // Registered first, so that a Ctrl-C while starting ends in an orderly stop, too.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -120,9 +128,13 @@ async fn serve(options: UpOptions, log: &LogOptions, home: Home) -> Result<ExitC
             children.try_start(&options, log, &storage).await;
         }
         output::announce(format_args!("ready: {}\n", options.mount.display()));
-        match options.no_scheduler {
-            true => std::future::pending().await,
-            false => children.look_after(&options, log, &storage).await,
+        match (options.no_scheduler, &mut dashboard) {
+            (true, _) => std::future::pending().await,
+            (false, None) => children.look_after(&options, log, &storage).await,
+            (false, Some(dashboard)) => {
+                output::announce(format_args!("dashboard: http://{}/\n", dashboard.address));
+                tokio::join!(children.look_after(&options, log, &storage), dashboard.keep_running());
+            }
         }
         anyhow::Ok(())
     };
@@ -131,6 +143,9 @@ async fn serve(options: UpOptions, log: &LogOptions, home: Home) -> Result<ExitC
         failed = work => failed,
     };
     let stop = async {
+        if let Some(dashboard) = dashboard {
+            dashboard.stop().await;
+        }
         children.stop().await;
         children::shut_down_vms(&storage).await;
         storage.stop().await

@@ -154,6 +154,9 @@ mod tests {
             transport: TransportKind::Tls,
             slots: None,
             no_scheduler: true,
+            dashboard: None,
+            dashboard_passwords: None,
+            no_dashboard: false,
             shared: false,
             replace: Vec::new(),
         };

@@ -114,7 +114,7 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -
         lived = life => lived,
         never = waiting => never,
         never = crew.tell_of_unfit(&admin) => match never {},
-        () = exporter.serve(|| exporter::bricks(&crew.running, &net)) => Ok(ExitCode::SUCCESS),
+        () = exporter.serve("brick", || exporter::bricks(&crew.running, &net)) => Ok(ExitCode::SUCCESS),
         () = ending.asked() => Ok(ExitCode::SUCCESS),
         why = crew.all_over(&admin) => {
             errors::say(&anyhow!("{}", why.join("; and ")));

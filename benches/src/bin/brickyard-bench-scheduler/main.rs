@@ -1,5 +1,7 @@
 //! The scheduler with large queues: planning passes, `qstat`, and the master's memory.
 
+mod monitoring;
+
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -22,10 +24,23 @@ struct Options {
     /// An empty directory for a cluster and its mount
     #[arg(long)]
     dir: PathBuf,
+    /// Measure the agent's metrics and the dashboard instead
+    #[arg(long)]
+    monitoring: bool,
 }
 
 /// A role of the program. It is stopped in good order when this is dropped.
 struct Role(Child);
+
+impl Role {
+    fn peak_mib(&self) -> Result<f64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
+        let kib = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<f64>().ok());
+        Ok(kib.context("no VmHWM")? / 1024.0)
+    }
+}
 
 impl Drop for Role {
     fn drop(&mut self) {
@@ -88,11 +103,7 @@ impl Options {
             ensure!(begun.elapsed() < MASTER_WITHIN, "the master writes no snapshot");
             std::thread::sleep(Duration::from_millis(100));
         }
-        let status = std::fs::read_to_string(format!("/proc/{}/status", master.0.id()))?;
-        let kib = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<f64>().ok());
-        Ok(kib.context("no VmHWM")? / 1024.0)
+        master.peak_mib()
     }
 }
 
@@ -110,6 +121,9 @@ fn report(value: f64, unit: &str, what: &str) {
 fn main() -> Result<()> {
     let options = Options::parse();
     let (_up, mount) = options.mount()?;
+    if options.monitoring {
+        return monitoring::agent(&options, &mount).and_then(|()| monitoring::dashboard(&options, &mount));
+    }
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let root = control_directory(mount.join("small"), 10_000)?;
     let passes = synthetic::time_passes(&root, 10_000, 500)?;

@@ -1,0 +1,178 @@
+// Draws the charts, and keeps the page current. The server renders everything else.
+"use strict";
+
+/** @typedef {{units: string, values: (number | null)[]}} Series */
+/** @typedef {{times: number[], series: Record<string, Series>, problem: string | null}} MetricHistory */
+
+const REFRESH_MS = 5000;
+const TIMEOUT_MS = 15000;
+const CHART_HEIGHT = 125;
+const COLOURS = ["#2a78c5", "#e0812c", "#3d9c5f"];
+const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
+
+/** @type {Map<Element, uPlot>} */
+const plots = new Map();
+const rangeChoice = /** @type {HTMLSelectElement} */ (document.getElementById("range"));
+
+/** @param {string} units @returns {boolean} */
+function isBytes(units) {
+  return units === "B" || units === "B/s";
+}
+
+/** @param {number | null | undefined} value @param {string} units @returns {string} */
+function quantity(value, units) {
+  if (value === null || value === undefined) return "–";
+  const [base, prefixes] = isBytes(units) ? [1024, ["", "Ki", "Mi", "Gi", "Ti", "Pi"]] : [1000, ["", "k", "M", "G", "T", "P"]];
+  const isScaled = Math.abs(value) >= (isBytes(units) ? base : 10000);
+  const power = isScaled ? Math.min(Math.floor(Math.log2(Math.abs(value)) / Math.log2(base)), prefixes.length - 1) : 0;
+  const scaled = value / base ** power;
+  const number = Math.abs(scaled) >= 100 ? Math.round(scaled) : Number(scaled.toPrecision(3));
+  return isBytes(units) ? `${number} ${prefixes[power]}${units}` : `${number}${prefixes[power]} ${units}`.trim();
+}
+
+/** @param {uPlot} plot @param {number[]} ticks @returns {string[]} */
+function timeLabels(plot, ticks) {
+  const days = ((plot.scales.x.max ?? 0) - (plot.scales.x.min ?? 0)) / 86400;
+  /** @type {Intl.DateTimeFormatOptions} */
+  const format = days > 2 ? { month: "short", day: "numeric" } : { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+  return ticks.map((seconds) => new Date(seconds * 1000).toLocaleString([], format));
+}
+
+/** @param {HTMLElement} area @param {string[]} labels @returns {uPlot} */
+function createPlot(area, labels) {
+  const units = () => area.dataset.units ?? "";
+  const style = getComputedStyle(document.body);
+  const lines = { stroke: style.getPropertyValue("--line"), width: 1 };
+  const axis = { stroke: style.getPropertyValue("--faint"), font: "11px system-ui, sans-serif", grid: lines, ticks: { show: false } };
+  /** @type {(label: string, at: number) => uPlot.Series} */
+  const series = (label, at) => ({
+    label,
+    stroke: COLOURS[at],
+    fill: at === 0 ? `${COLOURS[at]}26` : undefined,
+    width: 1.5,
+    // A value between two gaps has no line.
+    points: { show: false, size: 4, filter: (plot, index) => lonelyPoints(plot.data[index]) },
+    // Without the cursor, the legend shows the latest value.
+    value: (plot, value, index, cursor) => quantity(cursor === null ? Array.from(plot.data[index] ?? []).findLast((one) => one !== null) : value, units()),
+  });
+  /** @type {uPlot.Options} */
+  const options = {
+    width: area.clientWidth,
+    height: CHART_HEIGHT,
+    padding: [8, 12, 0, 0],
+    cursor: { y: false, drag: { x: false, y: false } },
+    scales: { y: { range: (_, min, max) => [Math.min(0, min ?? 0), max > 0 ? max * 1.08 : 1] } },
+    axes: [
+      { ...axis, size: 22, space: 60, values: timeLabels },
+      {
+        ...axis,
+        size: 56,
+        space: 24,
+        ...(isBytes(units()) ? { incrs: BINARY_STEPS } : {}),
+        values: (_, ticks) => ticks.map((tick) => quantity(tick, isBytes(units()) ? "B" : units() === "%" ? "%" : "")),
+      },
+    ],
+    series: [{}, ...labels.map(series)],
+  };
+  return new uPlot(options, [[], ...labels.map(() => [])], area);
+}
+
+/** @param {ArrayLike<number | null | undefined>} values @returns {number[]} */
+function lonelyPoints(values) {
+  const has = (/** @type {number} */ at) => typeof values[at] === "number";
+  return Array.from(values, (_, at) => at).filter((at) => has(at) && !has(at - 1) && !has(at + 1));
+}
+
+/** @param {HTMLElement} figure @param {MetricHistory} history @returns {void} */
+function draw(figure, history) {
+  /** @type {[string, string][]} */
+  const wanted = JSON.parse(figure.dataset.series ?? "[]");
+  const found = wanted.map(([name]) => (Object.hasOwn(history.series, name) ? history.series[name] : undefined));
+  const area = /** @type {HTMLElement} */ (figure.querySelector(".plot"));
+  const remark = /** @type {HTMLElement} */ (figure.querySelector("small"));
+  const hasValues = found.some((series) => series?.values.some((value) => value !== null));
+  remark.textContent = history.problem ? "out of date" : hasValues ? "" : "no values";
+  remark.title = history.problem ?? "";
+  const units = found.find(Boolean)?.units ?? "";
+  if (area.dataset.units !== units) {
+    removePlot(area);
+    area.dataset.units = units;
+  }
+  const plot = plots.get(area) ?? createPlot(area, wanted.map(([, label]) => label));
+  plots.set(area, plot);
+  plot.setData([history.times, ...found.map((series) => series?.values ?? history.times.map(() => null))]);
+}
+
+/** @param {Element} area @returns {void} */
+function removePlot(area) {
+  plots.get(area)?.destroy();
+  plots.delete(area);
+}
+
+/** @param {ParentNode} root @returns {HTMLElement[]} */
+function figuresIn(root) {
+  return Array.from(root.querySelectorAll("figure"));
+}
+
+/** @param {string} path @returns {Promise<Response>} */
+function get(path) {
+  // `fetch` rejects a URL with a password, and the page's own may have one.
+  return fetch(location.origin + path, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+}
+
+/** @returns {Promise<void>} */
+async function updateCharts() {
+  const range = rangeChoice.value;
+  const sources = new Set(figuresIn(document).map((figure) => figure.dataset.source ?? ""));
+  const update = async (/** @type {string} */ source) => {
+    /** @type {MetricHistory} */
+    const history = await (await get(`/series?${new URLSearchParams({ source, range })}`)).json();
+    if (range !== rangeChoice.value) return;
+    figuresIn(document).filter((figure) => figure.dataset.source === source).forEach((figure) => draw(figure, history));
+  };
+  await Promise.all(Array.from(sources, update));
+}
+
+/** Replaces the page's content, and moves the existing charts into it. @returns {Promise<void>} */
+async function updatePage() {
+  const fresh = new DOMParser().parseFromString(await (await get(location.pathname + location.search)).text(), "text/html");
+  const key = (/** @type {HTMLElement} */ figure) => `${figure.dataset.source} ${figure.dataset.series}`;
+  const main = fresh.querySelector("main");
+  if (!main) throw new Error("the answer is not a page");
+  // A reader who is selecting text keeps it.
+  if (getSelection()?.isCollapsed === false) return;
+  const old = new Map(figuresIn(document).map((figure) => [key(figure), figure]));
+  const scrolled = scrollY;
+  document.querySelector("main")?.replaceWith(main);
+  document.querySelector("nav")?.replaceWith(...fresh.querySelectorAll("nav"));
+  figuresIn(main).forEach((figure) => figure.replaceWith(old.get(key(figure)) ?? figure));
+  scrollTo({ top: scrolled });
+  rangeChoice.parentElement?.toggleAttribute("hidden", figuresIn(main).length === 0);
+  Array.from(plots.keys()).filter((area) => !area.isConnected).forEach(removePlot);
+}
+
+/** Shows a banner while the server fails. @param {() => Promise<void>} work @returns {Promise<void>} */
+async function attempt(work) {
+  const failure = await work().then(() => "", String);
+  const banner = /** @type {HTMLElement} */ (document.getElementById("offline"));
+  banner.hidden = failure === "";
+  banner.title = failure;
+}
+
+/** @returns {Promise<never>} */
+async function keepCurrent() {
+  await attempt(updateCharts);
+  for (;;) {
+    await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
+    if (!document.hidden) await attempt(() => updatePage().then(updateCharts));
+  }
+}
+
+const lastRange = sessionStorage.getItem("range");
+if (Array.from(rangeChoice.options).some((option) => option.value === lastRange)) rangeChoice.value = lastRange ?? "";
+rangeChoice.addEventListener("change", () => {
+  sessionStorage.setItem("range", rangeChoice.value);
+  void attempt(updateCharts);
+});
+addEventListener("resize", () => plots.forEach((plot, area) => plot.setSize({ width: area.clientWidth, height: CHART_HEIGHT })));
+void keepCurrent();

@@ -1,0 +1,175 @@
+//! The alerts directory, which is on a local disk.
+//!
+//! ```text
+//! alerts.toml     the rules
+//! state.json      format 1: the alerts
+//! silences.json   format 1
+//! lock            locked by the dashboard
+//! ```
+
+use std::fs::{File, Permissions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use control::config::file::refuse;
+use control::monitor::now_s;
+use control::{Error, Result};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::engine::Engine;
+use super::rules::STOCK;
+use super::silences::Silence;
+
+const VERSION: u32 = 1;
+const SILENCES_MAX: usize = 1000;
+const FUSE_MAGIC: u32 = 0x6573_5546;
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    version: u32,
+    content: T,
+}
+
+/// What the dashboard has written last.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct State {
+    /// When that was, in seconds since 1970.
+    pub written_s: u64,
+    /// The alerts.
+    pub engine: Engine,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Clone)]
+pub struct Directory(PathBuf);
+
+fn failed(act: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    let path = path.to_owned();
+    move |why| Error::Io { act, path, why }
+}
+
+impl Directory {
+    /// # Errors
+    /// No dashboard has used the directory.
+    pub fn open(path: &Path) -> Result<Directory> {
+        match std::fs::metadata(path.join("lock")) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(Error::Config(format!(
+                "{} is no alerts directory: give --alerts DIR as for `brickyard dashboard`, on its machine; `brickyard up` uses DATA/alerts",
+                path.display()
+            ))),
+            other => other.map(|_| Directory(path.to_owned())).map_err(failed("open", path)),
+        }
+    }
+
+    /// Makes what is missing, and locks the directory until the file is closed.
+    pub(super) fn take(path: &Path) -> Result<(Directory, File)> {
+        std::fs::create_dir_all(path).map_err(failed("make directory", path))?;
+        let kind = rustix::fs::statfs(path).map_err(|errno| failed("stat", path)(errno.into()))?.f_type;
+        if kind as u32 == FUSE_MAGIC {
+            return Err(Error::Config(format!(
+                "{} is on a FUSE mount: alerts need a local disk, to work while the cluster does not",
+                path.display()
+            )));
+        }
+        let (directory, lock_path) = (Directory(path.to_owned()), path.join("lock"));
+        // Another user must not be able to open it and take the lock.
+        let options = std::os::unix::fs::OpenOptionsExt::mode(
+            File::options().write(true).create(true).truncate(false),
+            0o600,
+        )
+        .clone();
+        let lock = options.open(&lock_path).map_err(failed("create", &lock_path))?;
+        lock.try_lock().map_err(|_| Error::Held {
+            path: lock_path,
+            holder: " (another dashboard sends these alerts)".into(),
+        })?;
+        if !directory.rules().exists() {
+            // A webhook's URL is a secret.
+            directory.replace(&directory.rules(), STOCK.as_bytes(), 0o600)?;
+        }
+        Ok((directory, lock))
+    }
+
+    pub(super) fn rules(&self) -> PathBuf {
+        self.0.join("alerts.toml")
+    }
+
+    fn replace(&self, path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
+        let write = || {
+            let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
+            file.write_all(bytes)?;
+            file.as_file().set_permissions(Permissions::from_mode(mode))?;
+            file.as_file().sync_all()?;
+            file.persist(path).map(drop).map_err(|error| error.error)
+        };
+        write().map_err(failed("write", path))
+    }
+
+    fn write(&self, name: &str, content: &impl Serialize) -> Result<()> {
+        let path = self.0.join(name);
+        let json = serde_json::to_vec(&Versioned { version: VERSION, content })
+            .map_err(|error| refuse(&path, None, &error.to_string()))?;
+        self.replace(&path, &json, 0o644)
+    }
+
+    fn read<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T> {
+        let path = self.0.join(name);
+        let bytes = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(T::default()),
+            other => other.map_err(failed("read", &path))?,
+        };
+        let damaged = |error: serde_json::Error| Error::Format {
+            path: path.clone(),
+            reason: format!("{error}; remove the file"),
+        };
+        let Versioned { version, content } = serde_json::from_slice(&bytes).map_err(damaged)?;
+        if version > VERSION {
+            return Err(Error::Newer { path, found: version, known: VERSION });
+        }
+        serde_json::from_value(content).map_err(damaged)
+    }
+
+    /// # Errors
+    /// The file cannot be read.
+    pub fn state(&self) -> Result<State> {
+        self.read("state.json")
+    }
+
+    pub(super) fn save(&self, state: &State) -> Result<()> {
+        self.write("state.json", state)
+    }
+
+    /// The silences that have not ended.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn silences(&self) -> Result<Vec<Silence>> {
+        let all: Vec<Silence> = self.read("silences.json")?;
+        Ok(all.into_iter().filter(|silence| now_s() < silence.until_s).collect())
+    }
+
+    /// Adds a silence in place of one with the same pattern. One that has ended only removes the other.
+    ///
+    /// # Errors
+    /// The silence is invalid or changes nothing, or the caller may not write to the directory.
+    pub fn silence(&self, new: Silence) -> Result<()> {
+        new.check().map_err(Error::Refused)?;
+        let turn =
+            File::open(&self.0).and_then(|dir| dir.lock().map(|()| dir)).map_err(failed("lock", &self.0))?;
+        let (mut silences, ends) = (self.silences()?, new.until_s <= now_s());
+        let replaced = silences.extract_if(.., |old| old.pattern == new.pattern).count();
+        if ends && replaced == 0 {
+            return Err(Error::Refused(format!(
+                "there is no silence {:?}: see `brickyard alert list`",
+                new.pattern
+            )));
+        }
+        silences.extend((!ends).then_some(new));
+        if silences.len() > SILENCES_MAX {
+            return Err(Error::Refused(format!("there are {SILENCES_MAX} silences, which is the limit")));
+        }
+        self.write("silences.json", &silences).map(|()| drop(turn))
+    }
+}

@@ -1,0 +1,288 @@
+//! Decides when a problem becomes an alert, and which messages are due. It does no I/O.
+//!
+//! 1. An alert gives one message when it begins and one when it ends (`a_dead_brick_gives_two_messages`).
+//! 2. An outage of the filesystem gives no alerts about its consequences (`a_lost_quorum_hides_its_consequences`).
+//! 3. An alert does not end while its area cannot be examined (`an_alert_outlasts_an_outage_and_a_restart`).
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::events::Events;
+use super::rules::Rules;
+use super::silences::Silence;
+use crate::checks;
+use crate::finding::{Area, Finding, Kind, Severity};
+use crate::observation::Observation;
+
+/// A problem must be gone for so many seconds before its alert ends.
+const CLEAR_S: u64 = 5;
+/// After an outage of the filesystem, masters, hosts and services get so many seconds to recover.
+const RECOVERY_S: u64 = 60;
+
+/// A problem that has lasted long enough.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Alert {
+    /// The problem as it was seen last.
+    #[serde(flatten)]
+    pub finding: Finding,
+    /// When it was first seen, in seconds since 1970.
+    pub since_s: u64,
+    /// The highest severity that a message has announced.
+    announced: Option<Severity>,
+    /// When it was first seen to be gone.
+    gone_s: Option<u64>,
+}
+
+/// The beginning or the end of an alert.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Notice {
+    /// The alert.
+    pub alert: Alert,
+    /// When it ended. `None` if it begins, or has become critical.
+    pub ended_s: Option<u64>,
+}
+
+/// The alerts that are shown after their end.
+const ENDED_MAX: usize = 100;
+
+/// All that outlasts a restart.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Engine {
+    /// By [`Finding::id`].
+    pub active: BTreeMap<String, Alert>,
+    /// The last alerts that have ended, the newest first.
+    pub ended: Vec<Notice>,
+    events: Events,
+    /// Since when each problem has been seen that is no alert yet.
+    #[serde(skip)]
+    pending: BTreeMap<String, u64>,
+    #[serde(skip)]
+    last_outage_s: Option<u64>,
+}
+
+impl Engine {
+    /// The problems by their ids, and the areas that could be examined.
+    fn findings(
+        &mut self,
+        seen: &Observation,
+        rules: &Rules,
+        now_s: u64,
+    ) -> (BTreeMap<String, Finding>, Vec<Area>) {
+        let (mut findings, mut examined) = (BTreeMap::new(), Vec::new());
+        let mut is_recovering = false;
+        for area in Area::ALL {
+            let is_on_mount = area > Area::Storage;
+            let Some(mut report) =
+                checks::check(area, seen, rules).filter(|_| !(is_on_mount && is_recovering))
+            else {
+                continue;
+            };
+            if report
+                .findings
+                .iter()
+                .any(|finding| matches!(finding.kind, Kind::NamespaceDown | Kind::DataUnavailable))
+            {
+                self.last_outage_s = Some(now_s);
+                self.events.forget_hosts();
+            }
+            is_recovering = self.last_outage_s.is_some_and(|outage_s| now_s.abs_diff(outage_s) < RECOVERY_S);
+            if !report.is_blind {
+                examined.push(area);
+                report.findings.extend(self.events.observe(area, seen, now_s));
+            }
+            for finding in report.findings.into_iter().filter(|finding| rules.is_enabled(finding.kind)) {
+                findings.entry(finding.id()).or_insert(finding);
+            }
+        }
+        // The alert about the brick says it already.
+        if findings.values().any(|finding| finding.kind == Kind::BrickDown) {
+            findings
+                .retain(|id, finding| finding.kind != Kind::ReplicasMissing || self.active.contains_key(id));
+        }
+        (findings, examined)
+    }
+
+    /// Takes an observation, and returns the messages that are due.
+    pub fn step(
+        &mut self,
+        seen: &Observation,
+        rules: &Rules,
+        silences: &[Silence],
+        now_s: u64,
+    ) -> Vec<Notice> {
+        let (findings, examined) = self.findings(seen, rules, now_s);
+        self.pending.retain(|id, _| findings.contains_key(id));
+        let mut notices = Vec::new();
+        self.active.retain(|id, alert| {
+            let is_gone = !findings.contains_key(id) && examined.contains(&alert.finding.kind.area());
+            alert.gone_s = alert.gone_s.or(Some(now_s)).filter(|_| is_gone);
+            let ended_s = alert.gone_s.filter(|gone_s| now_s.abs_diff(*gone_s) >= CLEAR_S);
+            if ended_s.is_some() {
+                let notice = Notice { alert: alert.clone(), ended_s };
+                notices.extend(alert.announced.map(|_| notice.clone()));
+                self.ended.insert(0, notice);
+            }
+            ended_s.is_none()
+        });
+        self.ended.truncate(ENDED_MAX);
+        for (id, finding) in findings {
+            if !self.active.contains_key(&id) {
+                let since_s = *self.pending.entry(id.clone()).or_insert(now_s);
+                if now_s.abs_diff(since_s) < rules.delay_s(finding.kind) {
+                    continue;
+                }
+                self.pending.remove(&id);
+                self.active.insert(
+                    id.clone(),
+                    Alert { finding: finding.clone(), since_s, announced: None, gone_s: None },
+                );
+            }
+            let is_silenced = silences.iter().any(|silence| silence.covers(&id, now_s));
+            let Some(alert) = self.active.get_mut(&id) else { continue };
+            alert.finding = finding;
+            if !is_silenced && alert.announced < Some(alert.finding.severity) {
+                alert.announced = Some(alert.finding.severity);
+                notices.push(Notice { alert: alert.clone(), ended_s: None });
+            }
+        }
+        notices
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use control::master::admin::{Leader, Process, Status};
+    use control::monitor::overview::Overview;
+
+    use super::*;
+    use crate::probe::Seen;
+    use crate::storage::{Brick, Chain, Data, Storage};
+
+    /// An engine with a clock.
+    #[derive(Default)]
+    struct Bench {
+        engine: Engine,
+        silences: Vec<Silence>,
+        now_s: u64,
+    }
+
+    impl Bench {
+        /// The messages of so many seconds: `+ID` for a beginning and `-ID` for an end.
+        fn run(&mut self, seen: &Observation, seconds: u64) -> Vec<String> {
+            let step = |_| {
+                self.now_s += 1;
+                self.engine.step(seen, &Rules::default(), &self.silences, self.now_s)
+            };
+            let text = |notice: Notice| {
+                format!("{}{}", if notice.ended_s.is_some() { '-' } else { '+' }, notice.alert.finding.id())
+            };
+            (0..seconds).flat_map(step).map(text).collect()
+        }
+    }
+
+    const NOTHING: [&str; 0] = [];
+
+    fn seen<T>(value: T) -> Seen<T> {
+        Ok::<T, String>(value).into()
+    }
+
+    /// A cluster with one chain. `change` gets its second brick.
+    fn storage(serving: usize, change: impl FnOnce(&mut Brick)) -> Observation {
+        let mut bricks =
+            Vec::from([0, 1].map(|id| Brick { id, total_bytes: 100, free_bytes: 50, ..Brick::default() }));
+        change(&mut bricks[1]);
+        let data = Data {
+            replicas: 2,
+            bricks,
+            chains: vec![Chain { serving, ..Chain::default() }],
+            ..Data::default()
+        };
+        Observation {
+            storage: seen(Storage { data: Some(data), ..Storage::default() }),
+            ..Observation::default()
+        }
+    }
+
+    fn with_masters(active: Option<&str>, standbys: &[&str]) -> Observation {
+        let dir = tempfile::tempdir().unwrap();
+        control::layout::init(dir.path()).unwrap();
+        let process = |host: &&str| Process { host: (*host).into(), pid: 1 };
+        let active =
+            active.map(|host| Leader { process: process(&host), term: 1, since_ms: 0, heartbeat_age_s: 0 });
+        let masters =
+            seen(Status { active, standbys: standbys.iter().map(process).collect(), settings_error: None });
+        Observation { masters, scheduler: Overview::load(dir.path()).into(), ..storage(2, |_| {}) }
+    }
+
+    fn without_quorum() -> Observation {
+        Observation {
+            storage: Err("no quorum").into(),
+            mount: Err("it hangs").into(),
+            ..Observation::default()
+        }
+    }
+
+    #[test]
+    fn a_dead_brick_gives_two_messages() {
+        let (mut bench, dead) = (Bench::default(), storage(1, |brick| brick.is_down = true));
+        assert_eq!(bench.run(&dead, 9), NOTHING);
+        assert_eq!(bench.run(&storage(2, |_| {}), 1), NOTHING);
+        assert_eq!(bench.run(&dead, 7200), ["+brick_down:1"]);
+        assert_eq!(bench.run(&storage(1, |_| {}), 3), NOTHING);
+        assert_eq!(bench.run(&dead, 3), NOTHING, "it flaps");
+        assert_eq!(bench.run(&storage(1, |_| {}), 600), ["-brick_down:1"]);
+        assert_eq!(bench.run(&storage(1, |_| {}), 3600), ["+replicas_missing"]);
+    }
+
+    #[test]
+    fn a_lost_quorum_hides_its_consequences() {
+        let mut bench = Bench::default();
+        assert_eq!(bench.run(&with_masters(Some("a"), &["b"]), 100), NOTHING);
+        assert_eq!(bench.run(&without_quorum(), 600), ["+namespace_down"]);
+        assert_eq!(bench.run(&with_masters(None, &[]), 50), ["-namespace_down"]);
+        assert_eq!(bench.run(&with_masters(Some("b"), &["a"]), 100), NOTHING);
+        assert_eq!(bench.run(&with_masters(None, &[]), 100), ["+master_down"]);
+    }
+
+    #[test]
+    fn an_alert_outlasts_an_outage_and_a_restart() {
+        let (mut bench, dead) = (Bench::default(), storage(1, |brick| brick.is_down = true));
+        assert_eq!(bench.run(&dead, 20), ["+brick_down:1"]);
+        bench.engine = serde_json::from_str(&serde_json::to_string(&bench.engine).unwrap()).unwrap();
+        assert_eq!(bench.run(&Observation::default(), 20), NOTHING);
+        assert_eq!(bench.run(&without_quorum(), 20), ["+namespace_down"]);
+        assert_eq!(bench.run(&dead, 20), ["-namespace_down"]);
+    }
+
+    #[test]
+    fn a_failover_lasts_until_the_old_host_is_back() {
+        let mut bench = Bench::default();
+        bench.run(&with_masters(Some("a"), &["b"]), 1);
+        assert_eq!(bench.run(&with_masters(None, &["b"]), 8), NOTHING);
+        assert_eq!(bench.run(&with_masters(Some("b"), &[]), 600), ["+master_failover"]);
+        assert_eq!(bench.run(&with_masters(Some("b"), &["a"]), 10), ["-master_failover"]);
+    }
+
+    #[test]
+    fn a_repaired_block_is_announced_and_a_lost_one_again() {
+        let (mut bench, repaired) = (Bench::default(), storage(2, |brick| brick.corrupt_blocks = 1));
+        assert_eq!(bench.run(&repaired, 100), ["+corrupt_block:1"]);
+        assert_eq!(
+            bench.run(&storage(2, |brick| (brick.corrupt_blocks, brick.lost_blocks) = (1, 1)), 100),
+            ["+corrupt_block:1"]
+        );
+        assert_eq!(bench.run(&repaired, 7200), ["-corrupt_block:1"]);
+    }
+
+    #[test]
+    fn a_silence_puts_off_the_message() {
+        let (mut bench, full) = (Bench::default(), storage(2, |brick| brick.free_bytes = 5));
+        bench.silences.push(Silence { pattern: "space_low".into(), until_s: 400, comment: String::new() });
+        assert_eq!(bench.run(&full, 100), NOTHING);
+        assert_eq!(bench.run(&storage(2, |_| {}), 100), NOTHING);
+        assert_eq!((bench.run(&full, 199), bench.engine.active.len()), (Vec::new(), 1));
+        assert_eq!(bench.run(&full, 1), ["+space_low:1"]);
+    }
+}

@@ -1,0 +1,134 @@
+//! Alerts: a thread judges the observation once a second, and sends what has changed.
+
+mod delivery;
+pub mod directory;
+pub mod engine;
+mod events;
+pub mod rules;
+pub mod silences;
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use control::monitor::now_s;
+
+use crate::lock;
+use crate::observation::Observer;
+use delivery::Outbox;
+use directory::{Directory, State};
+use engine::Engine;
+use rules::Rules;
+use silences::Silence;
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// The state is written at each change of the list of alerts, and at least once in so many seconds.
+pub const SAVE_EVERY_S: u64 = 60;
+
+/// What the pages show.
+#[derive(Debug, Clone, Default)]
+pub struct Board {
+    /// The alerts.
+    pub engine: Engine,
+    /// The silences.
+    pub silences: Vec<Silence>,
+    /// The rules in force.
+    pub rules: Rules,
+    /// What keeps messages from being sent, one sentence each.
+    pub troubles: Vec<String>,
+}
+
+/// The thread ends after this is dropped.
+#[derive(Debug)]
+pub struct Alerts(Arc<Mutex<Arc<Board>>>);
+
+impl Alerts {
+    /// Without a directory the default rules apply, and nothing is sent.
+    ///
+    /// # Errors
+    /// The directory cannot be used, or its rules have a mistake.
+    pub fn start(observer: Arc<Observer>, directory: Option<&Path>) -> control::Result<Alerts> {
+        let (directory, locked) = directory.map(Directory::take).transpose()?.unzip();
+        let mut watcher = Watcher { directory, ..Watcher::default() };
+        if let Some(directory) = &watcher.directory {
+            (watcher.board.rules, watcher.board.engine) =
+                (Rules::load(&directory.rules())?, directory.state()?.engine);
+        }
+        let board = Arc::new(Mutex::new(Arc::new(watcher.board.clone())));
+        let shown = Arc::downgrade(&board);
+        let run = move || {
+            while let Some(shown) = shown.upgrade() {
+                watcher.step(&observer);
+                *lock(&shown) = Arc::new(watcher.board.clone());
+                drop(shown);
+                std::thread::sleep(PERIOD);
+            }
+            drop(locked);
+        };
+        let started = std::thread::Builder::new().name("alerts".into()).spawn(run);
+        started
+            .map(|_| Alerts(board))
+            .map_err(|error| control::Error::Refused(format!("cannot start a thread: {error}")))
+    }
+
+    /// The state after the last step.
+    #[must_use]
+    pub fn board(&self) -> Arc<Board> {
+        lock(&self.0).clone()
+    }
+}
+
+#[derive(Debug, Default)]
+struct Watcher {
+    directory: Option<Directory>,
+    board: Board,
+    outbox: Outbox,
+    /// When the state was written, and the ids of its alerts.
+    saved: (u64, Vec<String>),
+    /// The errors of the last step.
+    errors: Vec<String>,
+}
+
+impl Watcher {
+    /// A file that cannot be read or written stops no message.
+    fn step(&mut self, observer: &Observer) {
+        let (board, now_s, mut errors) = (&mut self.board, now_s(), Vec::new());
+        if let Some(directory) = &self.directory {
+            let loaded = Rules::load(&directory.rules()).map(|rules| board.rules = rules);
+            errors.extend(loaded.err().map(|error| format!("The previous rules stay in force: {error}")));
+            errors.extend(
+                directory
+                    .silences()
+                    .map(|silences| board.silences = silences)
+                    .err()
+                    .map(|error| error.to_string()),
+            );
+        }
+        let notices = board.engine.step(&observer.observe(), &board.rules, &board.silences, now_s);
+        for notice in &notices {
+            tracing::info!(alert = notice.alert.finding.id(), "{}", delivery::headline(notice));
+        }
+        self.outbox.send(&board.rules, &notices);
+        let ids = Vec::from_iter(board.engine.active.keys().cloned());
+        let is_due =
+            !notices.is_empty() || ids != self.saved.1 || now_s.abs_diff(self.saved.0) >= SAVE_EVERY_S;
+        if let Some(directory) = self.directory.as_ref().filter(|_| is_due) {
+            let saved = directory.save(&State { written_s: now_s, engine: board.engine.clone() });
+            errors.extend(saved.map(|()| self.saved = (now_s, ids)).err().map(|error| error.to_string()));
+        }
+        if errors.len() > self.errors.len() {
+            tracing::warn!(errors = errors.join("; "), "the alerts directory has a problem");
+        }
+        self.errors = errors;
+        board.troubles = self.errors.iter().cloned().chain(self.outbox.failures()).collect();
+        if self.directory.is_none() {
+            board
+                .troubles
+                .push("No messages are sent, because this dashboard runs without --alerts DIR.".into());
+        } else if board.rules.mail_to.is_empty() && board.rules.webhooks.is_empty() {
+            board
+                .troubles
+                .push("No messages are sent, because alerts.toml has neither mail_to nor webhooks.".into());
+        }
+    }
+}

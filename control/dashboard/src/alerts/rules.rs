@@ -1,0 +1,216 @@
+//! `alerts.toml`: what counts as a problem, and who hears of it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use control::config::file;
+use control::mail::{MailConfig, is_mail_address};
+use serde::{Deserialize, Deserializer};
+
+use crate::finding::{Kind, Severity};
+
+/// The file of a new alerts directory.
+pub const STOCK: &str = include_str!("stock.toml");
+/// Recipients and webhooks together.
+const DESTINATIONS_MAX: usize = 32;
+/// The upper bounds of the metrics that have no rule.
+const DEFAULT_BOUNDS: [(&str, f64); 2] = [("temperature", 85.0), ("disk_used", 95.0)];
+
+/// The settings.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Rules {
+    pub(super) mail_to: Vec<String>,
+    pub(super) webhooks: Vec<String>,
+    pub(super) mail: MailConfig,
+    pub(crate) space: SpaceRule,
+    rule: BTreeMap<Kind, Rule>,
+    metric: Vec<MetricRule>,
+}
+
+/// The free part of a brick in percent, below which there is a problem.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct SpaceRule {
+    warning: f64,
+    critical: f64,
+}
+
+impl Default for SpaceRule {
+    fn default() -> Self {
+        SpaceRule { warning: 10.0, critical: 3.0 }
+    }
+}
+
+impl SpaceRule {
+    pub fn severity_of(&self, free_percent: f64) -> Option<Severity> {
+        let bounds = [(self.critical, Severity::Critical), (self.warning, Severity::Warning)];
+        bounds.into_iter().find(|(bound, _)| free_percent < *bound).map(|(_, severity)| severity)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Rule {
+    enabled: Option<bool>,
+    #[serde(deserialize_with = "some_duration")]
+    after: Option<Duration>,
+}
+
+fn some_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    file::duration::<0, _>(from).map(Some)
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MetricRule {
+    name: String,
+    above: Option<f64>,
+    below: Option<f64>,
+    hosts: Option<String>,
+    severity: Option<Severity>,
+}
+
+impl Rules {
+    /// # Errors
+    /// The file cannot be read, or has a mistake. The message has the line where there is one.
+    pub fn load(path: &Path) -> control::Result<Rules> {
+        Rules::parse(&file::read(path)?, path)
+    }
+
+    pub(super) fn parse(text: &str, path: &Path) -> control::Result<Rules> {
+        let rules: Rules = file::parse(text, path)?;
+        rules.check().map_err(|reason| file::refuse(path, None, &reason)).map(|()| rules)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        self.mail.check()?;
+        if let Some(address) = self.mail_to.iter().find(|address| !is_mail_address(address)) {
+            return Err(format!("mail_to: {address:?} is not a mail address"));
+        }
+        let is_url = |url: &String| {
+            url.parse::<ureq::http::Uri>()
+                .is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some())
+        };
+        // The URL may be a secret, and this message is shown on the dashboard.
+        if let Some(at) = self.webhooks.iter().position(|url| !is_url(url)) {
+            return Err(format!("webhooks: entry {} is not an http:// or https:// URL", at + 1));
+        }
+        if self.mail_to.len() + self.webhooks.len() > DESTINATIONS_MAX {
+            return Err(format!("there are more than {DESTINATIONS_MAX} recipients and webhooks"));
+        }
+        if ![self.space.warning, self.space.critical].iter().all(|percent| (0.0..=100.0).contains(percent)) {
+            return Err("space: warning and critical are percentages from 0 to 100".into());
+        }
+        for MetricRule { name, above, below, .. } in &self.metric {
+            if above.or(*below).is_none() || above.iter().chain(below).any(|bound| bound.is_nan()) {
+                return Err(format!("the rule for the metric {name:?} needs a number for above or below"));
+            }
+            if above.zip(*below).is_some_and(|(above, below)| above < below) {
+                return Err(format!(
+                    "the rule for the metric {name:?} matches every value: above is less than below"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_enabled(&self, kind: Kind) -> bool {
+        self.rule.get(&kind).and_then(|rule| rule.enabled).unwrap_or(true)
+    }
+
+    /// How long a problem lasts before it becomes an alert, in seconds.
+    pub(super) fn delay_s(&self, kind: Kind) -> u64 {
+        let default = match kind {
+            Kind::MasterFailover | Kind::ServiceFailover | Kind::CorruptBlock => 0,
+            // A failover ends within this time.
+            Kind::MasterDown | Kind::ServiceDown | Kind::MountDown => 30,
+            Kind::Metric | Kind::SpaceLow | Kind::Configuration => 60,
+            // A resync after a brick's return takes its time.
+            Kind::ReplicasMissing => 3600,
+            _ => 10,
+        };
+        self.rule.get(&kind).and_then(|rule| rule.after).map_or(default, |after| after.as_secs())
+    }
+
+    /// The gravest bound that a value breaks: its severity, "above" or "below", and the bound.
+    pub(crate) fn violation(
+        &self,
+        metric: &str,
+        host: &str,
+        value: f64,
+    ) -> Option<(Severity, &'static str, f64)> {
+        let applies = |rule: &&MetricRule| {
+            rule.name == metric
+                && rule.hosts.as_ref().is_none_or(|hosts| control::pattern_matches(hosts, host))
+        };
+        let mut rules = self.metric.iter().filter(applies).peekable();
+        if rules.peek().is_none() {
+            let broken = DEFAULT_BOUNDS.iter().find(|(name, bound)| *name == metric && value > *bound);
+            return broken.map(|(_, bound)| (Severity::Warning, "above", *bound));
+        }
+        let broken = rules.filter_map(|rule| {
+            let above = rule.above.filter(|bound| value > *bound).map(|bound| ("above", bound));
+            let (side, bound) =
+                above.or(rule.below.filter(|bound| value < *bound).map(|bound| ("below", bound)))?;
+            Some((rule.severity.unwrap_or(Severity::Warning), side, bound))
+        });
+        broken.max_by_key(|(severity, ..)| *severity)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Rules, String> {
+        Rules::parse(text, Path::new("alerts.toml")).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_stock_file_shows_the_defaults() {
+        assert_eq!(parse(STOCK), Ok(Rules::default()));
+        let shown = parse(&STOCK.replace("\n# ", "\n## ").replace("\n#", "\n")).unwrap();
+        assert_eq!(
+            (&shown.space, shown.delay_s(Kind::BrickDown)),
+            (&SpaceRule::default(), Rules::default().delay_s(Kind::BrickDown))
+        );
+        assert_eq!(
+            Vec::from_iter(shown.metric.iter().map(|rule| (rule.name.as_str(), rule.above.unwrap()))),
+            DEFAULT_BOUNDS
+        );
+    }
+
+    #[test]
+    fn own_rules_replace_a_default_bound_on_their_hosts() {
+        let text = "[[metric]]\nname='temperature'\nhosts='gpu*'\nabove=90\nbelow=5\n\
+                    [[metric]]\nname='temperature'\nhosts='gpu*'\nabove=99\nseverity='critical'";
+        let rules = parse(text).unwrap();
+        for (host, value, expected) in [
+            ("node", 86.0, Some((Severity::Warning, "above", 85.0))),
+            ("gpu1", 86.0, None),
+            ("gpu1", 4.0, Some((Severity::Warning, "below", 5.0))),
+            ("gpu1", 100.0, Some((Severity::Critical, "above", 99.0))),
+        ] {
+            assert_eq!(rules.violation("temperature", host, value), expected, "{host} {value}");
+        }
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (text, said) in [
+            ("\n[rule.brick_dead]", "line 2: unknown variant `brick_dead`"),
+            ("[rule.brick_down]\nafter = 5", "line 2: 5 is not a duration"),
+            ("mail_to = ['-oQ/tmp']", "not a mail address"),
+            ("webhooks = ['file:///etc/passwd']", "entry 1 is not an http"),
+            ("[space]\nwarning = 200", "percentages"),
+            ("[[metric]]\nname = 'load'", "needs a number"),
+            ("[[metric]]\nname = 'load'\nabove = 1\nbelow = 2", "matches every value"),
+        ] {
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(said), "{text}: {error}");
+        }
+    }
+}

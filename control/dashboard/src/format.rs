@@ -1,0 +1,70 @@
+//! Numbers and times for people.
+
+/// A value with about three digits and its units. Bytes get a binary prefix.
+#[must_use]
+pub fn quantity(value: f64, units: &str) -> String {
+    let (mut value, mut prefix) = (value, "");
+    for next in ["Ki", "Mi", "Gi", "Ti", "Pi"].into_iter().filter(|_| ["B", "B/s"].contains(&units)) {
+        if value.abs() >= 1024.0 {
+            (value, prefix) = (value / 1024.0, next);
+        }
+    }
+    let number = match value.abs() {
+        size if size >= 1e12 || (size > 0.0 && size < 0.01) => format!("{value:.2e}"),
+        size if size >= 100.0 || size.fract() == 0.0 => format!("{value:.0}"),
+        size if size >= 10.0 => format!("{value:.1}"),
+        _ => format!("{value:.2}"),
+    };
+    format!("{number} {prefix}{units}").trim_end().to_owned()
+}
+
+/// A size.
+#[must_use]
+pub fn bytes(bytes: u64) -> String {
+    quantity(bytes as f64, "B")
+}
+
+/// A length of time in its largest sensible unit.
+#[must_use]
+pub fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// Seconds since 1970 as this machine's local time.
+#[must_use]
+pub fn time(at_s: u64) -> String {
+    let at = jiff::Timestamp::from_second(at_s.cast_signed());
+    at.map(|at| {
+        at.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
+    })
+    .unwrap_or_default()
+}
+
+/// A number with its noun.
+#[must_use]
+pub fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantities_are_short() {
+        for (value, units, text) in [
+            (0.0, "", "0"),
+            (1536.0, "B/s", "1.50 KiB/s"),
+            (1536.0, "rpm", "1536 rpm"),
+            (-12.34, "°C", "-12.3 °C"),
+            (0.000_123, "s", "1.23e-4 s"),
+        ] {
+            assert_eq!(quantity(value, units), text);
+        }
+    }
+}

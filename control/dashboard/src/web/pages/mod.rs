@@ -1,0 +1,166 @@
+//! What each page shows. These functions read only an observation, and never the mount.
+
+pub(super) mod alerts;
+pub(super) mod cluster;
+pub(super) mod hosts;
+pub(super) mod jobs;
+pub(super) mod machines;
+pub(super) mod storage;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use super::page::{Chart, Text};
+use crate::alerts::Board;
+use crate::format;
+use crate::observation::Observation;
+use crate::probe::Seen;
+
+/// What a page says in place of a part that has never been read.
+const UNKNOWN: &str = "This has not been read yet.";
+
+/// The query of a page. An empty filter selects everything.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Params {
+    metric: String,
+    user: String,
+    group: String,
+    queue: String,
+    host: String,
+    state: String,
+    page: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Context {
+    pub seen: Observation,
+    pub board: Arc<Board>,
+    pub watches_storage: bool,
+    pub params: Params,
+}
+
+fn banner<T>(what: &str, seen: &Seen<T>) -> Option<String> {
+    let age = seen
+        .last
+        .as_ref()
+        .map(|(_, at)| format!(" What is shown of it is {} old.", format::duration(at.elapsed().as_secs())));
+    Some(format!("{what}: {}.{}", seen.problem.as_ref()?, age.unwrap_or_default()))
+}
+
+impl Context {
+    /// What is down, for the top of every page.
+    pub fn banners(&self) -> Vec<String> {
+        let seen = &self.seen;
+        let outage = seen
+            .storage
+            .current()
+            .and_then(|storage| storage.outage.as_ref())
+            .map(|why| format!("The namespace is down: {why}."));
+        let mut banners = Vec::from_iter(outage.or_else(|| banner("The namespace is down", &seen.storage)));
+        if let Some(mount) = banner("The mount is down", &seen.mount) {
+            banners.push(mount);
+            return banners;
+        }
+        let has_no_master = seen.masters.current().is_some_and(|masters| masters.active.is_none());
+        let others = [
+            has_no_master.then(|| {
+                "No master is active. Waiting jobs do not start, and the states of hosts may be old."
+                    .to_owned()
+            }),
+            banner("The masters cannot be read", &seen.masters),
+            banner("The queue cannot be read", &seen.scheduler),
+            banner("The services cannot be read", &seen.services),
+            banner("The VMs cannot be read", &seen.vms),
+            banner("The images cannot be read", &seen.images),
+            banner("The accounting cannot be read", &seen.usage),
+        ];
+        banners.into_iter().chain(others.into_iter().flatten()).collect()
+    }
+
+    /// A link if the host has a page.
+    fn host(&self, name: &str) -> Text {
+        let is_known = self.seen.scheduler.any().is_some_and(|overview| overview.hosts.contains_key(name));
+        if is_known { Text::link(name, format!("/hosts/{name}")) } else { name.into() }
+    }
+}
+
+fn queue_link(name: &str) -> Text {
+    Text::link(name, format!("/queues/{name}"))
+}
+
+/// Only a host with an agent has a history.
+fn with_agents<'a>(seen: &Observation, hosts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+    hosts
+        .filter(|name| seen.scheduler.any().is_some_and(|overview| overview.hosts.contains_key(*name)))
+        .cloned()
+        .collect()
+}
+
+fn master_hosts(seen: &Observation) -> impl Iterator<Item = &String> {
+    let processes = seen
+        .masters
+        .any()
+        .into_iter()
+        .flat_map(|masters| masters.active.iter().map(|active| &active.process).chain(&masters.standbys));
+    processes.map(|process| &process.host)
+}
+
+fn brick_hosts(seen: &Observation) -> impl Iterator<Item = &String> {
+    seen.storage
+        .any()
+        .into_iter()
+        .flat_map(|storage| &storage.data)
+        .flat_map(|data| &data.bricks)
+        .map(|brick| &brick.host)
+}
+
+/// The hosts of the charts of the masters.
+pub(super) fn masters(seen: &Observation) -> BTreeSet<String> {
+    with_agents(seen, master_hosts(seen))
+}
+
+/// The hosts of the charts of the disk servers.
+pub(super) fn disk_servers(seen: &Observation) -> BTreeSet<String> {
+    with_agents(seen, brick_hosts(seen))
+}
+
+/// The charts that several pages have.
+#[derive(Debug, Clone, Copy)]
+enum Topic {
+    Jobs,
+    Slots,
+    Load,
+    Cpu,
+    Memory,
+    Network,
+    Disk,
+    DiskUsed,
+    Temperature,
+    Space,
+}
+
+fn charts(topics: &[Topic]) -> Vec<Chart> {
+    let chart = |topic: &Topic| match topic {
+        Topic::Jobs => Chart::new(
+            "Jobs",
+            &[("jobs_running", "running"), ("jobs_waiting", "waiting"), ("jobs_subordinate", "subordinate")],
+        ),
+        Topic::Slots => Chart::new("Slots", &[("slots_used", "used"), ("slots", "all")]),
+        Topic::Load => Chart::new("Load", &[("load", "load"), ("cores", "cores")]),
+        Topic::Cpu => {
+            Chart::new("CPU", &[("cpu_user", "user"), ("cpu_system", "system"), ("cpu_wait", "wait")])
+        }
+        Topic::Memory => {
+            Chart::new("Memory", &[("memory_used", "used"), ("memory_total", "all"), ("swap_used", "swap")])
+        }
+        Topic::Network => Chart::new("Network", &[("network_in", "in"), ("network_out", "out")]),
+        Topic::Disk => Chart::new("Disk I/O", &[("disk_read", "read"), ("disk_write", "write")]),
+        Topic::DiskUsed => Chart::new("Fullest local disk", &[("disk_used", "used")]),
+        Topic::Temperature => Chart::new("Temperature", &[("temperature", "hottest")]),
+        Topic::Space => Chart::new("Free space", &[("space_free", "free"), ("space_total", "all")]),
+    };
+    topics.iter().map(chart).collect()
+}

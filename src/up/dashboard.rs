@@ -1,0 +1,79 @@
+//! The dashboard's process. It runs whether the scheduler does or not, and keeps its address when it is started again.
+
+use std::ffi::OsString;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::process::Child;
+
+use super::children::{command, log_args};
+use crate::cli::{LogOptions, UpOptions};
+use crate::monitor::serve::{ADDRESS, passwords_for};
+use crate::term::errors;
+
+/// A dashboard that ends has a mistake in a file, as a rule.
+const RESTART_PAUSE: Duration = Duration::from_secs(10);
+
+pub struct Dashboard {
+    listener: TcpListener,
+    pub address: SocketAddr,
+    args: Vec<OsString>,
+    child: Option<Child>,
+}
+
+impl Dashboard {
+    /// Takes the address. `None` if no dashboard is wanted.
+    ///
+    /// # Errors
+    /// The address or the password file cannot be used.
+    pub fn prepare(options: &UpOptions, log: &LogOptions) -> Result<Option<Dashboard>> {
+        if options.no_dashboard || options.no_scheduler {
+            return Ok(None);
+        }
+        let listener = match options.dashboard {
+            Some(address) => TcpListener::bind(address)
+                .with_context(|| format!("--dashboard: cannot listen at {address}"))?,
+            None => TcpListener::bind(ADDRESS)
+                .or_else(|_| TcpListener::bind("127.0.0.1:0"))
+                .context("the dashboard cannot listen on the loopback: give --no-dashboard")?,
+        };
+        let address = listener.local_addr()?;
+        passwords_for(address, options.dashboard_passwords.as_deref(), "--dashboard-passwords")?;
+        let paths = [
+            ("--root", options.mount.join(".cluster")),
+            ("--data", options.data.clone()),
+            ("--alerts", options.data.join("alerts")),
+        ];
+        let paths =
+            paths.into_iter().chain(options.dashboard_passwords.clone().map(|file| ("--passwords", file)));
+        let mut args = Vec::from(["dashboard", "--inherit"].map(OsString::from));
+        args.extend(paths.flat_map(|(flag, path)| [flag.into(), path.into()]).chain(log_args(log)));
+        Ok(Some(Dashboard { listener, address, args, child: None }))
+    }
+
+    async fn run_once(&mut self) -> Result<std::process::ExitStatus> {
+        let socket = OwnedFd::from(self.listener.try_clone()?);
+        Ok(self.child.insert(command(&self.args).stdin(socket).spawn()?).wait().await?)
+    }
+
+    /// It never returns.
+    pub async fn keep_running(&mut self) {
+        loop {
+            let end = self
+                .run_once()
+                .await
+                .map_or_else(|error| errors::one_line(&error), |status| status.to_string());
+            tracing::warn!(end, "the dashboard has ended, and starts again in {} s", RESTART_PAUSE.as_secs());
+            tokio::time::sleep(RESTART_PAUSE).await;
+        }
+    }
+
+    /// Ends it before the cluster stops, which is no cause for an alert.
+    pub async fn stop(self) {
+        if let Some(child) = self.child {
+            super::children::end("dashboard", child).await;
+        }
+    }
+}
