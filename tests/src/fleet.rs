@@ -14,6 +14,8 @@ use crate::{HostCluster, Shape, wait};
 pub const ROOT: &str = "/mnt/brickyard/.cluster";
 /// A directory on the mount that every user may write to.
 pub const WORK: &str = "/mnt/brickyard/work";
+/// The default alerts directory.
+pub const ALERTS: &str = "/var/lib/brickyard/alerts";
 /// The deadline of every wait.
 pub const LIMIT: Duration = Duration::from_secs(90);
 /// Timeouts that keep tests short.
@@ -171,6 +173,23 @@ impl Fleet {
             node.until(&format!("ls {ROOT}/status"), node.name())?;
         }
         Ok(())
+    }
+
+    /// Starts a dashboard on a machine's port 7080, with these rules for its alerts.
+    pub fn start_dashboard(&self, node: usize, rules: &str) -> Result<Process> {
+        let node = &self.nodes[node];
+        node.sh(&format!("mkdir -p {ALERTS}"))?;
+        // The test's disk may be nearly full.
+        let roomy = "[space]\nwarning = 0\ncritical = 0\n[[metric]]\nname = 'disk_used'\nabove = 100\n[[metric]]\nname = 'temperature'\nabove = 200";
+        node.write(&format!("{ALERTS}/alerts.toml"), &format!("{rules}\n{roomy}"))?;
+        let mut dashboard =
+            node.machine.process(&format!("dashboard --root {ROOT} {} --alerts {ALERTS}", self.credential()));
+        dashboard.start().map(|_| dashboard)
+    }
+
+    /// The options by which a command on any machine reaches the namespace.
+    pub fn credential(&self) -> String {
+        format!("--cred {} --join {}", self.storage.admin_credential().display(), self.storage.namespaces())
     }
 
     /// A path on the local disk that is the same on all machines.

@@ -82,6 +82,11 @@ impl Process {
         self.args = args;
     }
 
+    /// Starts with more arguments from now on.
+    pub fn add_args<const N: usize>(&mut self, args: [&str; N]) {
+        self.args.extend(args.map(OsString::from));
+    }
+
     /// Starts it and waits until it says that it is ready; gives back that line.
     pub fn start(&mut self) -> Result<String> {
         let lines = self.spawn()?;

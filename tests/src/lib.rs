@@ -18,6 +18,7 @@
 //! it proves the tests), `BRICKYARD_TEST_KEEP=1` (leave the directories of a failed test),
 //! `BRICKYARD_SEED`, `BRICKYARD_CRASH_ROUNDS`, `BRICKYARD_STREAM_MIB`, `BRICKYARD_FSX_OPS`.
 
+pub mod browser;
 pub mod cluster;
 pub mod disks;
 pub mod figure;
@@ -25,6 +26,7 @@ pub mod fleet;
 pub mod guests;
 pub mod history;
 pub mod hosts;
+pub mod inbox;
 pub mod janitor;
 pub mod kernel;
 pub mod links;

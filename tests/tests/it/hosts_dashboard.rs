@@ -1,0 +1,190 @@
+//! The dashboard in a browser. `BRICKYARD_SCREENSHOTS=DIR` saves each page at two widths.
+
+use anyhow::{Result, ensure};
+use brickyard_tests::browser::Browser;
+use brickyard_tests::fleet::{Fleet, LIMIT, ROOT};
+use brickyard_tests::guests::{BLANK, as_user};
+use brickyard_tests::hosts::Process;
+use brickyard_tests::wait;
+use rustix::process::Signal;
+
+const SITE: &str = "http://127.0.0.1:7080";
+const HOSTILE: &str = "<script>\"'&";
+const QUEUES: &str = "[[queue]]\nname = 'main.q'\nhosts = ['node*']\nslots = 3\nsubordinates = ['idle.q']\n\
+                      [[queue]]\nname = 'idle.q'\nhosts = ['node0']\nslots = 2\n";
+
+/// Two masters, four jobs, a VM, a service, and an agent on one of the disk servers.
+fn populate() -> Result<(Fleet, Process)> {
+    let mut fleet = Fleet::for_vms(2, "", BLANK)?;
+    fleet.start_masters(&[1], "")?;
+    let (node, disk_server) = (&fleet.nodes[0], fleet.storage.bricks[0].host().label());
+    node.write(&format!("{ROOT}/config/queues.toml"), QUEUES)?;
+    node.until("brickyard qstat -g c", "idle.q")?;
+    let mut agent = fleet.nodes[1]
+        .machine
+        .process(&format!("agent --root {ROOT} --spool /srv/brickyard/other --host {disk_server}"));
+    agent.spawn()?;
+    node.sh("brickyard qsub -cwd -b y -N done -q main.q@node1 -sync y true")?;
+    node.sh("brickyard vm run blank --memory 64M --name guest --host node1")?;
+    node.until_running("guest", "node1")?;
+    node.sh(&as_user("nobody", "brickyard qsub -cwd -b y -N sweep -q main.q@node1 -t 1-5 sleep 900"))?;
+    node.sh("brickyard qsub -cwd -b y -N filler -q idle.q sleep 900")?;
+    node.sh(r#"brickyard qsub -cwd -b y -h -N "<script>\"'&" true; brickyard metric set "<script>\"'&" 42 --units '<b>'"#)?;
+    node.sh("echo \"command = 'sleep 900'\nhosts = ['node0']\" > web.toml; brickyard service add web.toml")?;
+    fleet.storage.bricks[1].kill9()?;
+    Ok((fleet, agent))
+}
+
+/// The text of a chart's legend, which has the latest values.
+fn until_legend(browser: &Browser<'_>, source: &str, title: &str, legend: &str) -> Result<()> {
+    let figures = format!("[...document.querySelectorAll('figure[data-source=\"{source}\"]')]");
+    let mut texts = serde_json::Value::Null;
+    let found = wait::until_true(&format!("the chart {title} of {source} shows {legend:?}"), LIMIT, || {
+        texts =
+            browser.eval(&format!(r"{figures}.map(figure => figure.innerText.replace(/[\s:]+/g, ' '))"))?;
+        let mut all = texts.as_array().into_iter().flatten().filter_map(|text| text.as_str());
+        Ok(all.any(|text| text.starts_with(title) && text.contains(legend)))
+    });
+    found.map_err(|error| error.context(texts.to_string()))
+}
+
+fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
+    browser.open(SITE)?;
+    browser.until_shown(&[
+        "Hosts up 3 of 3",
+        "Jobs running 3",
+        "Jobs waiting 4",
+        "Bricks up 1 of 2",
+        "is down",
+        "node0 (active)",
+        "Disk servers",
+    ])?;
+    until_legend(browser, "cluster", "Jobs", "running 2 waiting 4 subordinate 1")?;
+    until_legend(browser, "cluster", "Free space", "iB")?;
+    until_legend(browser, "queue:idle.q", "Jobs", "running 1 waiting 1 subordinate 0")?;
+    ["masters", "disk-servers"]
+        .iter()
+        .try_for_each(|source| until_legend(browser, source, "Memory", "iB all"))?;
+
+    browser.follow("Queue main.q", "Queue main.q")?;
+    browser.until_shown(&[
+        "Hosts 2",
+        "Slots used 3 of 6",
+        "Jobs running 2",
+        "In subordinate queues 1",
+        "Hosts by load",
+        HOSTILE,
+    ])?;
+    ensure!(browser.eval("document.querySelectorAll('.map a[class^=heat]').length")? == 2);
+    browser.follow(HOSTILE, "Queue main.q")?;
+    browser.until_shown(&["node0 42 <b>", "node1 no value"])?;
+    browser.follow("node0", "Host node0")?;
+    browser.until_shown(&["State up", "filler root r", "There are no VMs."])?;
+    until_legend(browser, "host:node0", HOSTILE, "value 42 <b>")?;
+    browser.eval("(range.value = 86400, range.dispatchEvent(new Event('change')))")?;
+    wait::until_true("the charts show a day", LIMIT, || {
+        Ok(browser.eval("[...plots.values()].every(plot => plot.data[0][1] - plot.data[0][0] === 120)")?
+            == true)
+    })?;
+    browser.eval("(range.value = 600, range.dispatchEvent(new Event('change')))")?;
+    browser.follow("main.q", "Queue main.q")?;
+    browser.follow("node1", "Host node1")?;
+    browser.until_shown(&[
+        "2.1 sweep nobody r",
+        "2.2 sweep nobody r",
+        "guest root running node1 1 64 MiB blank",
+        "main.q 3 of 3",
+    ])?;
+
+    browser.follow("Jobs", "Jobs")?;
+    browser.until_shown(&[
+        "idle.q@node0",
+        "2.3-5:1 sweep nobody qw",
+        "cannot run in main.q@node1 because",
+        &format!("4 {HOSTILE} root hqw"),
+        "held by the user",
+    ])?;
+    browser.follow("Usage", "Usage")?;
+    browser.until_shown(&["nobody 2 2 3 0", "root 1 1 1 1", "By group"])?;
+    browser.follow("Storage", "Storage")?;
+    browser.until_shown(&[
+        "Bricks up 1 of 2",
+        "Chains complete 0 of",
+        " dead ",
+        " alive ",
+        "offline",
+        ":7000 leader",
+    ])?;
+    browser.follow(disk_server, &format!("Host {disk_server}"))?;
+    browser.until_shown(&["The host is in no queue.", "Bricks"])?;
+    for (link, heading, text) in [
+        ("Services", "Services", "web up 1 of 1 node0"),
+        ("VMs", "Virtual machines", "guest root running"),
+        ("blank", "Images", "blank root raw 1 MiB"),
+    ] {
+        browser.follow(link, heading)?;
+        browser.until_shown(&[text])?;
+    }
+    browser.follow("Alerts 1", "Alerts")?;
+    browser.until_shown(&["warning brick 1 on host", "brick_down:1"])?;
+    browser.follow("Cluster", "Cluster")
+}
+
+/// No page is wider than the screen, and none has a script that a user has named.
+fn check_layout(browser: &Browser<'_>) -> Result<()> {
+    let pages = [
+        "",
+        "queues/main.q",
+        "hosts",
+        "hosts/node0",
+        "jobs",
+        "usage",
+        "storage",
+        "services",
+        "vms",
+        "images",
+        "alerts",
+    ];
+    for (width, page) in [1400, 375].into_iter().flat_map(|width| pages.map(|page| (width, page))) {
+        browser.resize(width)?;
+        browser.open(&format!("{SITE}/{page}"))?;
+        wait::until_true("the charts are drawn", LIMIT, || {
+            Ok(browser.eval("document.querySelector('.plot:empty') === null")? == true)
+        })?;
+        if let Some(dir) = std::env::var_os("BRICKYARD_SCREENSHOTS") {
+            browser.screenshot(
+                &std::path::Path::new(&dir).join(format!("{width}-{}.png", page.replace('/', "-"))),
+            )?;
+        }
+        let found = browser.eval("[document.documentElement.scrollWidth, document.scripts.length]")?;
+        ensure!(
+            found == serde_json::json!([width, 2]),
+            "/{page} has this width and so many scripts: {found}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn the_pages_show_the_cluster_and_its_failures() -> Result<()> {
+    let (fleet, _agent) = populate()?;
+    let mut dashboard = fleet.start_dashboard(0, "")?;
+    let browser = Browser::start(&fleet.nodes[0])?;
+    visit_all(&browser, &fleet.storage.bricks[0].host().label())?;
+    check_layout(&browser)?;
+
+    browser.open(SITE)?;
+    fleet.nodes[0].sh("brickyard qdel 4")?;
+    browser.until_shown(&["Jobs waiting 3"])?;
+    fleet.nodes.iter().try_for_each(|node| node.master.signal(Signal::KILL))?;
+    browser.until_shown(&["No master is active.", "Jobs running 3"])?;
+    fleet.nodes[0].mount.signal(Signal::STOP)?;
+    browser.until_shown(&["The mount is down: no answer", "Jobs running 3", "out of date"])?;
+    browser.follow("Storage", "Storage")?;
+    browser.until_shown(&["The mount is down", "Bricks up 1 of 2"])?;
+    let console = browser.console()?;
+    ensure!(console.is_empty(), "{console:#?}");
+    fleet.nodes[0].mount.signal(Signal::CONT)?;
+    dashboard.stop()?;
+    browser.until_shown(&["The dashboard does not answer."])
+}
