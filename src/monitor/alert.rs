@@ -100,6 +100,9 @@ fn list(directory: &Directory, as_json: bool) -> Result<()> {
     if now_s.abs_diff(state.written_s) > 2 * SAVE_EVERY_S {
         println!("The dashboard does not seem to run. This list is from {}.", format::time(state.written_s));
     }
+    if let Some(mistake) = directory.mistake() {
+        println!("The rules have a mistake: {}", plain(&mistake.to_string()));
+    }
     let mut table = Table::new(&["alert", "severity", ">for", "problem"]);
     for (id, Alert { finding, since_s, .. }) in &state.engine.active {
         let severity =

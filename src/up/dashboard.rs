@@ -1,5 +1,6 @@
 //! The dashboard's process. It runs whether the scheduler does or not, and keeps its address when it is started again.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
@@ -15,6 +16,9 @@ use crate::term::errors;
 
 /// A dashboard that ends has a mistake in a file, as a rule.
 const RESTART_PAUSE: Duration = Duration::from_secs(10);
+
+const UNAVAILABLE: &str =
+    "The dashboard has ended, and no alerts are sent. The log of `brickyard up` has the reason.\n";
 
 pub struct Dashboard {
     listener: TcpListener,
@@ -66,8 +70,24 @@ impl Dashboard {
                 .await
                 .map_or_else(|error| errors::one_line(&error), |status| status.to_string());
             tracing::warn!(end, "the dashboard has ended, and starts again in {} s", RESTART_PAUSE.as_secs());
-            tokio::time::sleep(RESTART_PAUSE).await;
+            let pause = tokio::time::sleep(RESTART_PAUSE);
+            let refuse = async {
+                let Err(error) = self.refuse_visitors().await;
+                tracing::warn!(%error, "the dashboard's address does not answer meanwhile");
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = pause => {}
+                () = refuse => {}
+            }
         }
+    }
+
+    /// The socket stays open between two processes, where a visitor would wait for ever.
+    async fn refuse_visitors(&self) -> std::io::Result<Infallible> {
+        self.listener.set_nonblocking(true)?;
+        let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
+        match dashboard::http::serve(&listener, dashboard::http::unavailable(UNAVAILABLE)).await {}
     }
 
     /// Ends it before the cluster stops, which is no cause for an alert.

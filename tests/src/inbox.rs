@@ -59,6 +59,24 @@ fn take_call(mut stream: &TcpStream) -> Result<String> {
     Ok(String::from_utf8(body)?)
 }
 
+/// The subject of a mail. A long one consists of words in the Q encoding of RFC 2047.
+fn subject_of(mail: &str) -> Result<String> {
+    let subject = mail.lines().find_map(|line| line.strip_prefix("Subject: ")).context("no subject")?;
+    if !subject.starts_with("=?") {
+        return Ok(subject.to_owned());
+    }
+    let encoded =
+        String::from_iter(subject.split(' ').filter_map(|word| word.split('?').nth(3))).replace('_', " ");
+    let mut parts = encoded.split('=');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (code, rest) = part.split_at_checked(2).context("a short escape")?;
+        text.push(u8::from_str_radix(code, 16)?.into());
+        text.push_str(rest);
+    }
+    Ok(text)
+}
+
 fn serve(listener: TcpListener, take: fn(&TcpStream) -> Result<String>, taken: Sender<Result<String>>) {
     std::thread::spawn(move || {
         listener
@@ -97,7 +115,7 @@ impl Inbox {
         );
         let mail = self.mails.recv_timeout(LIMIT).with_context(|| format!("no mail about {id}"))??;
         ensure!(
-            mail.contains(&format!("\nSubject: [Brickyard] {subject}")),
+            subject_of(&mail)?.starts_with(&format!("[Brickyard] {subject}")),
             "instead of {subject:?}:\n{mail}"
         );
         Ok(mail)

@@ -22,6 +22,8 @@ pub struct Report {
     pub figures: Vec<(String, u64)>,
     /// The area could not be examined. At most the cause is among the findings.
     pub is_blind: bool,
+    /// The kinds and subjects that could not be examined, such as the metrics of a host that is down.
+    pub unknown: Vec<(Kind, String)>,
 }
 
 impl Report {
@@ -98,7 +100,10 @@ fn storage(data: &Data, rules: &Rules) -> Report {
     }
     for brick in &data.bricks {
         let (id, name) = (brick.id.to_string(), format!("brick {} on {}", brick.id, brick.host));
-        let free_percent = 100.0 * brick.free_bytes as f64 / brick.total_bytes as f64;
+        let free_percent = 100.0 * brick.free_bytes as f64 / brick.total_bytes.max(brick.disk_bytes) as f64;
+        if brick.is_down || brick.total_bytes == 0 {
+            report.unknown.extend([Kind::SpaceLow, Kind::CorruptBlock].map(|kind| (kind, id.clone())));
+        }
         if brick.is_down {
             report.find(Kind::BrickDown, &id, Severity::Warning, format!("{name} is down"));
         } else if let Some(severity) = rules.space.severity_of(free_percent) {
@@ -165,7 +170,7 @@ fn scheduler(seen: &Observation) -> Option<Report> {
         }
     }
     let (jobs, host) = (&overview.cluster, masters.active.as_ref().map_or("", |active| &active.process.host));
-    let running = jobs.running + jobs.subordinate;
+    let running = jobs.running;
     let figures = [
         ("standbys", masters.standbys.len() as u64),
         ("jobs_running", running),
@@ -188,7 +193,11 @@ fn hosts(overview: &Overview, rules: &Rules) -> Report {
             let severity = if up == 0 { Severity::Critical } else { Severity::Warning };
             report.find(Kind::HostDown, name, severity, format!("the host {name} is down"));
         }
-        for (metric, reading) in host.metrics.iter().filter(|_| host.state == HostState::Up) {
+        if host.state != HostState::Up || host.metrics.is_empty() {
+            report.unknown.push((Kind::Metric, name.clone()));
+            continue;
+        }
+        for (metric, reading) in &host.metrics {
             if let Some((severity, side, bound)) = rules.violation(metric, name, reading.value) {
                 let [value, bound] =
                     [reading.value, bound].map(|number| quantity(number, units_of(metric, reading)));
@@ -205,11 +214,17 @@ fn services(services: &[control::services::status::Status]) -> Report {
     for service in services {
         let (name, up) = (&service.name, service.up());
         let (severity, message) = match service.state {
-            Condition::Up | Condition::Stopped | Condition::Unreadable => continue,
+            Condition::Up | Condition::Stopped if service.error.is_none() => continue,
+            Condition::Unreadable => (
+                Severity::Warning,
+                format!("the service {name} cannot be checked, because this user may not read its file"),
+            ),
             Condition::Degraded => {
                 (Severity::Warning, format!("the service {name} has {up} of {} instances", service.wanted))
             }
-            Condition::Invalid => (Severity::Warning, format!("the file of the service {name} is invalid")),
+            Condition::Up | Condition::Stopped | Condition::Invalid => {
+                (Severity::Warning, format!("the file of the service {name} is invalid"))
+            }
             Condition::Starting | Condition::Failed | Condition::Down => {
                 (Severity::Critical, format!("the service {name} is down"))
             }

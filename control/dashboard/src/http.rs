@@ -56,6 +56,11 @@ pub async fn serve(listener: &TcpListener, router: Router) -> Infallible {
     }
 }
 
+/// Answers every request with status 503 and this text.
+pub fn unavailable(why: &'static str) -> Router {
+    Router::new().fallback(move || async move { (StatusCode::SERVICE_UNAVAILABLE, why) })
+}
+
 /// Some metrics and those of the process's default registry, in Prometheus's text format.
 pub(crate) fn metrics_page(mut families: Vec<MetricFamily>) -> Response {
     families.extend(prometheus::gather());

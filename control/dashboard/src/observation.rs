@@ -78,6 +78,16 @@ fn read_images(root: &Path) -> control::Result<Vec<PublicImage>> {
     Ok(control::image::list(root)?.0.into_iter().filter(|image| image.public).map(public).collect())
 }
 
+/// While no leader answers, the pages show the bricks and chains as they were.
+fn with_last_data(mut read: ReadStorage) -> impl FnMut() -> Result<Storage, String> {
+    let mut last = None;
+    move || {
+        let storage = read()?;
+        last = storage.data.or(last.take());
+        Ok(Storage { data: last.clone(), ..storage })
+    }
+}
+
 /// The probes of one cluster.
 #[derive(Debug)]
 pub struct Observer {
@@ -108,7 +118,7 @@ impl Observer {
         let mut accounting = Follower::default();
         Ok(Observer {
             root: root.to_owned(),
-            storage: storage.map(|read| Probe::start("storage", FAST, read)).transpose()?,
+            storage: storage.map(|read| Probe::start("storage", FAST, with_last_data(read))).transpose()?,
             mount: probe(("mount", FAST), root, read_mount)?,
             masters: probe(("masters", FAST), root, control::master::admin::status)?,
             scheduler: probe(("scheduler", MEDIUM), root, Overview::load)?,

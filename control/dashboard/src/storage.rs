@@ -5,7 +5,7 @@
 pub struct Storage {
     /// The namespace servers.
     pub servers: Vec<Server>,
-    /// `None` if no leader answers.
+    /// `None` if no leader has answered. During an `outage` it may be old.
     pub data: Option<Data>,
     /// Why there is no `data`, or why the namespace serves no files.
     pub outage: Option<String>,
@@ -54,7 +54,9 @@ pub struct Brick {
     pub is_down: bool,
     /// Its capacity.
     pub total_bytes: u64,
-    /// The part of it that is free.
+    /// Its share of its disk, including what other programs have filled.
+    pub disk_bytes: u64,
+    /// The part of its capacity that is free.
     pub free_bytes: u64,
     /// Blocks that have failed their checksum since its start.
     pub corrupt_blocks: u64,

@@ -56,7 +56,7 @@ impl Custom {
             return refuse(format!("{name} is a built-in metric: choose another name"));
         }
         if !(-VALUE_MAX..=VALUE_MAX).contains(value) {
-            return refuse(format!("{value} is not a number between -1e30 and 1e30"));
+            return refuse(format!("{value:e} is not a number between -1e30 and 1e30"));
         }
         Ok(())
     }
@@ -160,7 +160,14 @@ pub fn set(root: &Path, host: &str, name: &str, reading: Reading, expires: Optio
         0o644,
         readable,
     );
-    published.map_err(|error| if error.is_denied() { taken() } else { error })
+    published.map_err(|error| if error.is_denied() { taken() } else { error })?;
+    // The administrator's metric replaces a user's, which must not come back later.
+    let [_, users] = directories(&Layout::new(root), host);
+    let replaced = users.join(file_name(name));
+    if *own != users && layout::exists(&replaced)? {
+        Disk::default().remove(&replaced)?;
+    }
+    Ok(())
 }
 
 /// Removes a metric of a host. Its history stays.
@@ -190,13 +197,16 @@ pub fn latest(root: &Path, host: &str) -> Result<Sample> {
     directories_of_caller(root, host)?;
     let layout = Layout::new(root);
     let status: Option<HostStatus> = sealed::read_json(HOST, &layout.status().join(host))?;
-    let mut sample = status.unwrap_or_default().metrics;
+    let (mut sample, mut own) = (status.unwrap_or_default().metrics, Sample::new());
     sample.retain(|name, _| builtin(name).is_some());
     for dir in directories(&layout, host) {
         for (_, custom) in files_in(&dir)?.into_iter().filter(|(_, custom)| custom.is_live()) {
-            sample.entry(custom.name).or_insert(custom.reading);
+            if own.len() < METRICS_MAX {
+                own.entry(custom.name).or_insert(custom.reading);
+            }
         }
     }
+    sample.extend(own);
     Ok(sample)
 }
 

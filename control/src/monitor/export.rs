@@ -38,7 +38,7 @@ static ACTIVE: LazyLock<Gauge> = LazyLock::new(|| {
 /// A family for the cluster and one for its queues, for each count of the master.
 static COUNTS: LazyLock<Vec<(&str, GaugeVec, GaugeVec)>> = LazyLock::new(|| {
     let counts = [
-        ("jobs_running", "Running tasks. The cluster's figure leaves out subordinate queues."),
+        ("jobs_running", "Tasks that have started, including suspended ones."),
         ("jobs_subordinate", "Tasks that run in subordinate queues."),
         ("jobs_waiting", "Waiting and held tasks."),
         ("slots_used", "Slots that jobs and VMs have."),

@@ -11,7 +11,7 @@ use crate::plan::planner::{self, World};
 /// An array job counts with each of its tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// In a queue: its running jobs. In the cluster: those outside subordinate queues.
+    /// The jobs that have started, including suspended ones.
     pub running: u64,
     /// The jobs that run in the queues below this one, or in any subordinate queue.
     pub subordinate: u64,
@@ -39,7 +39,8 @@ pub(crate) fn count(world: World<'_>) -> (Counts, BTreeMap<String, Counts>) {
             counts.subordinate += u64::from(is_below);
             is_subordinate |= is_below;
         }
-        *(if is_subordinate { &mut cluster.subordinate } else { &mut cluster.running }) += 1;
+        cluster.running += 1;
+        cluster.subordinate += u64::from(is_subordinate);
     }
     for job in jobs.jobs.values().filter(|job| !job.waiting.is_empty()) {
         cluster.waiting += job.waiting.len();
@@ -62,7 +63,7 @@ pub(crate) fn count(world: World<'_>) -> (Counts, BTreeMap<String, Counts>) {
         let (used, most) = host_slots.entry(instance.host).or_default();
         (*used, *most) = (*used + u64::from(instance.used), slots.max(*most));
     }
-    cluster.slots_used = host_slots.values().map(|(used, _)| used).sum();
+    cluster.slots_used = host_slots.values().map(|(used, most)| used.min(most)).sum();
     cluster.slots = host_slots.values().map(|(_, most)| most).sum();
     cluster.hosts = hosts.keys().cloned().collect();
     (cluster, settings.queues.iter().map(|queue| queue.name.clone()).zip(queues).collect())

@@ -27,6 +27,7 @@ fn brick(status: &ClusterStatus, info: &BrickInfo) -> Brick {
         state: if is_unreached { "unreachable" } else { state },
         is_down: !is_unused && (is_unreached || ["dead", "failed"].contains(&state)),
         total_bytes: report.total_bytes,
+        disk_bytes: report.disk_bytes,
         free_bytes: report.free_bytes,
         corrupt_blocks: report.corrupt_blocks,
         lost_blocks: report.lost_blocks,

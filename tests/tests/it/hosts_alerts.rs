@@ -71,6 +71,8 @@ fn a_dead_brick_and_a_lost_quorum_give_one_message_at_each_end() -> Result<()> {
     w.inbox.expect("firing", "namespace_down", "CRITICAL: the namespace is down")?;
     w.until_health("namespace", 2, "CRITICAL - the namespace is down: no quorum, 1 of 3 servers answer")?;
     w.until_health("", 2, "the namespace is down")?;
+    let page = w.fleet.nodes[0].machine.run("curl").args(["-s", "127.0.0.1:7080/storage"]).ok()?.text();
+    ensure!(page.contains("The namespace is down") && page.contains("Bricks up"), "{page}");
     ensure!(
         w.fleet.nodes[0]
             .machine

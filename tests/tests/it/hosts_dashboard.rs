@@ -29,7 +29,7 @@ fn populate() -> Result<(Fleet, Process)> {
     node.until_running("guest", "node1")?;
     node.sh(&as_user("nobody", "brickyard qsub -cwd -b y -N sweep -q main.q@node1 -t 1-5 sleep 900"))?;
     node.sh("brickyard qsub -cwd -b y -N filler -q idle.q sleep 900")?;
-    node.sh(r#"brickyard qsub -cwd -b y -h -N "<script>\"'&" true; brickyard metric set "<script>\"'&" 42 --units '<b>'"#)?;
+    node.sh(r#"brickyard qsub -cwd -b y -h -N "<script>&amp" true; brickyard metric set "<script>\"'&" 42 --units '<b>'"#)?;
     node.sh("echo \"command = 'sleep 900'\nhosts = ['node0']\" > web.toml; brickyard service add web.toml")?;
     fleet.storage.bricks[1].kill9()?;
     Ok((fleet, agent))
@@ -38,10 +38,10 @@ fn populate() -> Result<(Fleet, Process)> {
 /// The text of a chart's legend, which has the latest values.
 fn until_legend(browser: &Browser<'_>, source: &str, title: &str, legend: &str) -> Result<()> {
     let figures = format!("[...document.querySelectorAll('figure[data-source=\"{source}\"]')]");
+    let words = "[...figure.querySelectorAll('figcaption, th, td')].map(part => part.innerText)";
     let mut texts = serde_json::Value::Null;
     let found = wait::until_true(&format!("the chart {title} of {source} shows {legend:?}"), LIMIT, || {
-        texts =
-            browser.eval(&format!(r"{figures}.map(figure => figure.innerText.replace(/[\s:]+/g, ' '))"))?;
+        texts = browser.eval(&format!("{figures}.map(figure => {words}.join(' '))"))?;
         let mut all = texts.as_array().into_iter().flatten().filter_map(|text| text.as_str());
         Ok(all.any(|text| text.starts_with(title) && text.contains(legend)))
     });
@@ -59,7 +59,7 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
         "node0 (active)",
         "Disk servers",
     ])?;
-    until_legend(browser, "cluster", "Jobs", "running 2 waiting 4 subordinate 1")?;
+    until_legend(browser, "cluster", "Jobs", "running 3 waiting 4 subordinate 1")?;
     until_legend(browser, "cluster", "Free space", "iB")?;
     until_legend(browser, "queue:idle.q", "Jobs", "running 1 waiting 1 subordinate 0")?;
     ["masters", "disk-servers"]
@@ -101,7 +101,7 @@ fn visit_all(browser: &Browser<'_>, disk_server: &str) -> Result<()> {
         "idle.q@node0",
         "2.3-5:1 sweep nobody qw",
         "cannot run in main.q@node1 because",
-        &format!("4 {HOSTILE} root hqw"),
+        "4 <script>&amp root hqw",
         "held by the user",
     ])?;
     browser.follow("Usage", "Usage")?;

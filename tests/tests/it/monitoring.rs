@@ -61,12 +61,40 @@ fn up_serves_a_dashboard_and_other_addresses_need_a_password() -> Result<()> {
         );
     }
     node.until("brickyard metric list", "-1.50 V")?;
+    node.sh(&as_user("nobody", "brickyard metric set replaced 1"))?;
+    ensure!(
+        !node
+            .sh("brickyard metric set replaced 2; brickyard metric unset replaced; brickyard metric list")?
+            .contains("replaced")
+    );
     node.until("curl -s '127.0.0.1:7080/series?source=host:single&range=600'", "\"mine\":{\"units\":\"V\"")?;
     node.until(
         "brickyard health scheduler",
         "SCHEDULER OK - master on single, 0 jobs running, 0 waiting | problems=0 standbys=0",
     )?;
     single.finish()
+}
+
+#[test]
+fn files_with_mistakes_are_reported() -> Result<()> {
+    let mut single = Single::start()?;
+    let node = &mut single.node;
+    node.sh(&format!("umask 077; echo \"command = 'sleep 900'\" >{ROOT}/services/secret.toml"))?;
+    node.until("brickyard health services", "SERVICES OK - 1 service up")?;
+    node.until(
+        &as_user("nobody", "brickyard health services"),
+        "WARNING - the service secret cannot be checked",
+    )?;
+    node.sh(&format!("echo 'instnces = 2' >>{ROOT}/services/secret.toml"))?;
+    node.until("brickyard health services", "WARNING - the file of the service secret is invalid")?;
+    node.sh("brickyard service remove secret")?;
+
+    node.mount.stop()?;
+    node.write("/srv/brickyard/alerts/alerts.toml", "enabeld = false")?;
+    node.mount.start()?;
+    node.until("curl -s -m 5 127.0.0.1:7080/", "The dashboard has ended")?;
+    node.until("brickyard alert list --alerts /srv/brickyard/alerts", "enabeld")?;
+    node.mount.stop()
 }
 
 #[test]

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::engine::Engine;
-use super::rules::STOCK;
+use super::rules::{Rules, STOCK};
 use super::silences::Silence;
 
 const VERSION: u32 = 1;
@@ -94,6 +94,13 @@ impl Directory {
 
     pub(super) fn rules(&self) -> PathBuf {
         self.0.join("alerts.toml")
+    }
+
+    /// What is wrong with the rules, if this user may read them.
+    #[must_use]
+    pub fn mistake(&self) -> Option<Error> {
+        let path = self.rules();
+        File::open(&path).ok().and_then(|_| Rules::load(&path).err())
     }
 
     fn replace(&self, path: &Path, bytes: &[u8], mode: u32) -> Result<()> {

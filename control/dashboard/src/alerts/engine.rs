@@ -2,7 +2,8 @@
 //!
 //! 1. An alert gives one message when it begins and one when it ends (`a_dead_brick_gives_two_messages`).
 //! 2. An outage of the filesystem gives no alerts about its consequences (`a_lost_quorum_hides_its_consequences`).
-//! 3. An alert does not end while its area cannot be examined (`an_alert_outlasts_an_outage_and_a_restart`).
+//! 3. An alert does not end while its subject cannot be examined (`an_alert_outlasts_an_outage_and_a_restart`,
+//!    `an_alert_outlasts_the_silence_of_its_subject`).
 
 use std::collections::BTreeMap;
 
@@ -61,15 +62,31 @@ pub struct Engine {
     last_outage_s: Option<u64>,
 }
 
+/// What one observation has covered.
+#[derive(Default)]
+struct Examined {
+    areas: Vec<Area>,
+    except: Vec<(Kind, String)>,
+}
+
+impl Examined {
+    fn covers(&self, finding: &Finding) -> bool {
+        // The subject of a metric begins with its host.
+        let subject = finding.subject.split(':').next();
+        let is_unknown = |(kind, unknown): &(Kind, String)| *kind == finding.kind && subject == Some(unknown);
+        self.areas.contains(&finding.kind.area()) && !self.except.iter().any(is_unknown)
+    }
+}
+
 impl Engine {
-    /// The problems by their ids, and the areas that could be examined.
+    /// The problems by their ids, and what could be examined.
     fn findings(
         &mut self,
         seen: &Observation,
         rules: &Rules,
         now_s: u64,
-    ) -> (BTreeMap<String, Finding>, Vec<Area>) {
-        let (mut findings, mut examined) = (BTreeMap::new(), Vec::new());
+    ) -> (BTreeMap<String, Finding>, Examined) {
+        let (mut findings, mut examined) = (BTreeMap::new(), Examined::default());
         let mut is_recovering = false;
         for area in Area::ALL {
             let is_on_mount = area > Area::Storage;
@@ -88,7 +105,8 @@ impl Engine {
             }
             is_recovering = self.last_outage_s.is_some_and(|outage_s| now_s.abs_diff(outage_s) < RECOVERY_S);
             if !report.is_blind {
-                examined.push(area);
+                examined.areas.push(area);
+                examined.except.append(&mut report.unknown);
                 report.findings.extend(self.events.observe(area, seen, now_s));
             }
             for finding in report.findings.into_iter().filter(|finding| rules.is_enabled(finding.kind)) {
@@ -115,7 +133,7 @@ impl Engine {
         self.pending.retain(|id, _| findings.contains_key(id));
         let mut notices = Vec::new();
         self.active.retain(|id, alert| {
-            let is_gone = !findings.contains_key(id) && examined.contains(&alert.finding.kind.area());
+            let is_gone = !findings.contains_key(id) && examined.covers(&alert.finding);
             alert.gone_s = alert.gone_s.or(Some(now_s)).filter(|_| is_gone);
             let ended_s = alert.gone_s.filter(|gone_s| now_s.abs_diff(*gone_s) >= CLEAR_S);
             if ended_s.is_some() {
@@ -140,8 +158,10 @@ impl Engine {
             }
             let is_silenced = silences.iter().any(|silence| silence.covers(&id, now_s));
             let Some(alert) = self.active.get_mut(&id) else { continue };
+            let has_moved_again = matches!(finding.kind, Kind::MasterFailover | Kind::ServiceFailover)
+                && alert.finding != finding;
             alert.finding = finding;
-            if !is_silenced && alert.announced < Some(alert.finding.severity) {
+            if !is_silenced && (has_moved_again || alert.announced < Some(alert.finding.severity)) {
                 alert.announced = Some(alert.finding.severity);
                 notices.push(Notice { alert: alert.clone(), ended_s: None });
             }
@@ -154,7 +174,7 @@ impl Engine {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use control::master::admin::{Leader, Process, Status};
-    use control::monitor::overview::Overview;
+    use control::monitor::overview::{Host, HostState, Overview};
 
     use super::*;
     use crate::probe::Seen;
@@ -262,7 +282,36 @@ mod tests {
         bench.run(&with_masters(Some("a"), &["b"]), 1);
         assert_eq!(bench.run(&with_masters(None, &["b"]), 8), NOTHING);
         assert_eq!(bench.run(&with_masters(Some("b"), &[]), 600), ["+master_failover"]);
-        assert_eq!(bench.run(&with_masters(Some("b"), &["a"]), 10), ["-master_failover"]);
+        assert_eq!(bench.run(&with_masters(Some("c"), &[]), 600), ["+master_failover"]);
+        assert_eq!(bench.run(&with_masters(Some("c"), &["b"]), 10), ["-master_failover"]);
+    }
+
+    #[test]
+    fn an_alert_outlasts_the_silence_of_its_subject() {
+        let with_host = |state, metrics: &[(&str, f64)], is_down| {
+            let dir = tempfile::tempdir().unwrap();
+            control::layout::init(dir.path()).unwrap();
+            let mut overview = Overview::load(dir.path()).unwrap();
+            let metrics = metrics.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
+            overview
+                .hosts
+                .insert("n".into(), Host { state, arch: String::new(), metrics, instances: Vec::new() });
+            // The disk is nearly full of other data.
+            let storage = storage(2, |brick| (brick.disk_bytes, brick.is_down) = (1000, is_down)).storage;
+            Observation { scheduler: seen(overview), storage, ..with_masters(Some("a"), &[]) }
+        };
+        let (mut bench, hot) = (Bench::default(), [("temperature", 99.0)]);
+        assert_eq!(
+            bench.run(&with_host(HostState::Up, &hot, false), 100),
+            ["+metric:n:temperature", "+space_low:1"]
+        );
+        assert_eq!(
+            bench.run(&with_host(HostState::Down, &hot, true), 100),
+            ["+brick_down:1", "+host_down:n"]
+        );
+        assert_eq!(bench.run(&with_host(HostState::Up, &[], false), 100), ["-brick_down:1", "-host_down:n"]);
+        let cool = with_host(HostState::Up, &[("temperature", 50.0)], false);
+        assert_eq!(bench.run(&cool, 100), ["-metric:n:temperature"]);
     }
 
     #[test]

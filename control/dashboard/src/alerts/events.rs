@@ -66,6 +66,9 @@ impl Events {
                 })
             };
             self.hosts.retain(|role, _| role.split_once('/').is_none_or(|(name, _)| is_wanted(name)));
+            self.open.retain(|_, Event { finding, .. }| {
+                finding.kind != Kind::ServiceFailover || is_wanted(&finding.subject)
+            });
             for service in services {
                 ready.insert(
                     &service.name,

@@ -68,8 +68,24 @@ struct MetricRule {
     name: String,
     above: Option<f64>,
     below: Option<f64>,
-    hosts: Option<String>,
+    hosts: Option<Patterns>,
     severity: Option<Severity>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(untagged, expecting = "give a pattern such as \"gpu*\", or a list of them")]
+enum Patterns {
+    One(String),
+    Many(Vec<String>),
+}
+
+impl Patterns {
+    fn all(&self) -> &[String] {
+        match self {
+            Patterns::One(one) => std::slice::from_ref(one),
+            Patterns::Many(many) => many,
+        }
+    }
 }
 
 impl Rules {
@@ -103,7 +119,14 @@ impl Rules {
         if ![self.space.warning, self.space.critical].iter().all(|percent| (0.0..=100.0).contains(percent)) {
             return Err("space: warning and critical are percentages from 0 to 100".into());
         }
-        for MetricRule { name, above, below, .. } in &self.metric {
+        for MetricRule { name, above, below, hosts, .. } in &self.metric {
+            if let Some(host) =
+                hosts.iter().flat_map(Patterns::all).find(|host| host.contains(['@', ',', ' ']))
+            {
+                return Err(format!(
+                    "hosts: {host:?} matches no host; give names or patterns, as in [\"node1\", \"gpu*\"]"
+                ));
+            }
             if above.or(*below).is_none() || above.iter().chain(below).any(|bound| bound.is_nan()) {
                 return Err(format!("the rule for the metric {name:?} needs a number for above or below"));
             }
@@ -143,7 +166,10 @@ impl Rules {
     ) -> Option<(Severity, &'static str, f64)> {
         let applies = |rule: &&MetricRule| {
             rule.name == metric
-                && rule.hosts.as_ref().is_none_or(|hosts| control::pattern_matches(hosts, host))
+                && rule
+                    .hosts
+                    .as_ref()
+                    .is_none_or(|hosts| hosts.all().iter().any(|one| control::pattern_matches(one, host)))
         };
         let mut rules = self.metric.iter().filter(applies).peekable();
         if rules.peek().is_none() {
@@ -186,7 +212,7 @@ mod tests {
     #[test]
     fn own_rules_replace_a_default_bound_on_their_hosts() {
         let text = "[[metric]]\nname='temperature'\nhosts='gpu*'\nabove=90\nbelow=5\n\
-                    [[metric]]\nname='temperature'\nhosts='gpu*'\nabove=99\nseverity='critical'";
+                    [[metric]]\nname='temperature'\nhosts=['x', 'gpu*']\nabove=99\nseverity='critical'";
         let rules = parse(text).unwrap();
         for (host, value, expected) in [
             ("node", 86.0, Some((Severity::Warning, "above", 85.0))),
@@ -206,6 +232,7 @@ mod tests {
             ("mail_to = ['-oQ/tmp']", "not a mail address"),
             ("webhooks = ['file:///etc/passwd']", "entry 1 is not an http"),
             ("[space]\nwarning = 200", "percentages"),
+            ("[[metric]]\nname = 'load'\nabove = 1\nhosts = '@all'", "matches no host"),
             ("[[metric]]\nname = 'load'", "needs a number"),
             ("[[metric]]\nname = 'load'\nabove = 1\nbelow = 2", "matches every value"),
         ] {

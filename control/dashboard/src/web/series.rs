@@ -81,15 +81,13 @@ fn read(root: &Path, sources: &[Source], range_s: u64) -> control::Result<Histor
     let mut sum = History { times: all[0].times.clone(), ..History::default() };
     for metric in &HOST_METRICS {
         let parts: Vec<&Series> = all.iter().filter_map(|history| history.series.get(metric.name)).collect();
-        let at = |at: usize| {
-            metric
-                .combine(parts.iter().filter_map(|part| part.values[at].map(f64::from)))
-                .map(|value| value as f32)
-        };
-        sum.series.insert(
-            metric.name.into(),
-            Series { units: metric.units.into(), values: (0..sum.times.len()).map(at).collect() },
-        );
+        let known = |at: usize| parts.iter().filter_map(move |part| part.values[at].map(f64::from));
+        // The hosts write their newest samples at different moments.
+        let is_partial =
+            |at: usize| at + 1 == sum.times.len() && at > 0 && known(at).count() < known(at - 1).count();
+        let at = |at: usize| metric.combine(known(at)).filter(|_| !is_partial(at)).map(|value| value as f32);
+        let values = (0..sum.times.len()).map(at).collect();
+        sum.series.insert(metric.name.into(), Series { units: metric.units.into(), values });
     }
     Ok(sum)
 }
@@ -98,7 +96,9 @@ pub(super) async fn serve(State(site): Shared, Query(wanted): Query<Wanted>) -> 
     let hosts = |names: BTreeSet<String>| names.into_iter().map(Source::Host).collect();
     let sources: Vec<Source> = match wanted.source.split_once(':').unwrap_or((&wanted.source, "")) {
         _ if !RANGES.iter().any(|(_, seconds)| *seconds == wanted.range) => {
-            return (StatusCode::BAD_REQUEST, "There is no such range.\n").into_response();
+            let ranges = RANGES.map(|(_, seconds)| seconds);
+            return (StatusCode::BAD_REQUEST, format!("The range must be one of {ranges:?}.\n"))
+                .into_response();
         }
         ("cluster", "") => vec![Source::Cluster],
         ("masters", "") => hosts(masters(&site.observer.observe())),

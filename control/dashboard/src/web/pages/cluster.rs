@@ -25,7 +25,7 @@ fn tiles(context: &Context) -> Vec<(&'static str, Text)> {
         );
         tiles.extend([
             ("Hosts up", Text::link(hosts, "/hosts")),
-            ("Jobs running", Text::link(counts.running + counts.subordinate, "/jobs?state=running")),
+            ("Jobs running", Text::link(counts.running, "/jobs?state=running")),
             ("Jobs waiting", Text::link(counts.waiting, "/jobs?state=waiting")),
             ("Slots used", Text::link(format!("{} of {}", counts.slots_used, counts.slots), "/usage")),
         ]);

@@ -58,7 +58,7 @@ impl Context {
             .storage
             .current()
             .and_then(|storage| storage.outage.as_ref())
-            .map(|why| format!("The namespace is down: {why}."));
+            .map(|why| format!("The namespace is down: {why}. The state of the bricks may be old."));
         let mut banners = Vec::from_iter(outage.or_else(|| banner("The namespace is down", &seen.storage)));
         if let Some(mount) = banner("The mount is down", &seen.mount) {
             banners.push(mount);
