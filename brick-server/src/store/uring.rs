@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::RawFd;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use io_uring::{IoUring, opcode, types};
+use io_uring::{IoUring, Probe, opcode, types};
 
 /// Operations of a ring under way at a time.
 const ENTRIES: u32 = 128;
@@ -44,11 +44,14 @@ impl Rings {
     /// Tries whether the kernel has io_uring and lets us use it.
     ///
     /// # Errors
-    /// What the kernel says: `ENOSYS`, or `EPERM` where it is forbidden.
+    /// What the kernel says: `ENOSYS`, `EPERM` where it is forbidden, or that it lacks an operation, as before Linux 5.6.
     pub fn new() -> io::Result<Rings> {
-        let rings = Rings::default();
-        rings.idle().push(IoUring::new(ENTRIES)?);
-        Ok(rings)
+        let (ring, mut probe) = (IoUring::new(ENTRIES)?, Probe::new());
+        ring.submitter().register_probe(&mut probe)?;
+        if !probe.is_supported(opcode::Read::CODE) || !probe.is_supported(opcode::Write::CODE) {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "io_uring cannot read and write"));
+        }
+        Ok(Rings { idle: Mutex::new(vec![ring]) })
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<IoUring>> {
@@ -119,18 +122,25 @@ fn run_on(ring: &mut IoUring, parts: &mut [Part<'_>], gets_on: &dyn Fn()) -> io:
                 Some(Part::Write(_, _, bytes)) => bytes.len(),
                 None => continue,
             };
-            match entry.result() {
-                result if result < 0 => {
-                    first_error.get_or_insert(io::Error::from_raw_os_error(-result));
-                }
-                done if (done as usize) < len => short.push((part, done as usize)),
-                _ => {}
+            match bytes_done(entry.result()) {
+                Ok(done) if done < len => short.push((part, done)),
+                Ok(_) => {}
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
     }
     match first_error {
         Some(error) => Err(error),
         None => Ok(short),
+    }
+}
+
+/// `EAGAIN` and `EINTR` say nothing about the disk. Such a part counts as not done, so the caller repeats it.
+fn bytes_done(result: i32) -> io::Result<usize> {
+    match usize::try_from(result) {
+        Ok(done) => Ok(done),
+        Err(_) if matches!(-result, EAGAIN | EINTR) => Ok(0),
+        Err(_) => Err(io::Error::from_raw_os_error(-result)),
     }
 }
 
@@ -156,3 +166,16 @@ fn wait(ring: &mut IoUring, many: usize) {
 const EINTR: i32 = 4;
 const EAGAIN: i32 = 11;
 const EBUSY: i32 = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_kernel_is_not_a_failed_disk() {
+        const EIO: i32 = 5;
+        let outcomes = [512, -EAGAIN, -EINTR, -EIO]
+            .map(|result| bytes_done(result).map_err(|error| error.raw_os_error()));
+        assert_eq!(outcomes, [Ok(512), Ok(0), Ok(0), Err(Some(EIO))]);
+    }
+}
