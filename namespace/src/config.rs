@@ -13,7 +13,7 @@ use crate::soft::sessions::Ttls;
 
 /// Memory of the database for changes that are not in sorted files yet, in bytes.
 pub const WRITE_BUFFER_BYTES: usize = 8 << 20;
-/// Memory of the database for what was read, in bytes.
+/// The default of [`Config::cache_bytes`].
 pub const BLOCK_CACHE_BYTES: usize = 32 << 20;
 /// Commands that wait for the log before callers wait themselves.
 pub const QUEUE_COMMANDS: usize = 4096;
@@ -99,6 +99,8 @@ pub struct Config {
     /// Bricks that must have come up before chains are made of them, where the cluster is new.
     /// Default 0: as many as there are replicas, on different machines.
     pub birth_bricks: u32,
+    /// The size of the database's block cache. Default 32 MiB.
+    pub cache_bytes: usize,
     /// A session that is not renewed for this long ends when somebody needs what it has. Default 12 s.
     pub session_ttl: Duration,
     /// Sessions are asked to renew this often. Default 3 s.
@@ -195,6 +197,7 @@ impl Config {
             listen,
             replicas: 2,
             birth_bricks: 0,
+            cache_bytes: BLOCK_CACHE_BYTES,
             session_ttl: Duration::from_secs(12),
             session_renew: Duration::from_secs(3),
             ha_session_ttl: Duration::from_secs(5),

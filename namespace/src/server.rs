@@ -99,7 +99,7 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
                 None if has_log => return Err(Error::NeedsMembers { dir: dir.clone() }),
                 None => Durability::Flush,
             };
-            let db = Arc::new(Db::open_with(dir, durability, held.clone())?);
+            let db = Arc::new(Db::open_with(dir, durability, held.clone())?.with_cache(config.cache_bytes));
             let machine = Machine::open(db.clone(), cluster, birth, Timestamp::now())?;
             let parts = match &config.member {
                 Some(member) => {

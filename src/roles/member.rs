@@ -36,8 +36,8 @@ use super::place::{self, Kind};
 use super::{addresses, is_ours, joining, listen_address, reachable};
 use crate::admin::connection::Admin;
 use crate::admin::members;
-use crate::term::errors;
 use crate::term::show::counted;
+use crate::term::{errors, sizes};
 
 const KIND: Kind = Kind {
     magic: "brickyard namespace member",
@@ -81,6 +81,14 @@ pub struct NamespaceOptions {
     pub member: Member,
     #[command(flatten)]
     pub metrics: exporter::Options,
+    /// Memory for names and attributes that were read, such as 512M or 4G [default: 32M]
+    #[arg(long, value_name = "SIZE", value_parser = cache_size)]
+    pub cache: Option<usize>,
+}
+
+fn cache_size(text: &str) -> Result<usize, String> {
+    let bytes = usize::try_from(sizes::bytes(text)?).ok().filter(|bytes| *bytes >= 8 << 20);
+    bytes.ok_or_else(|| "give 8M or more".to_owned())
 }
 
 /// What `brickyard namespace` does instead of serving.
@@ -326,6 +334,7 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
         state.display()
     );
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
+    config.cache_bytes = options.cache.unwrap_or(config.cache_bytes);
     config.authority = Some(Arc::new(authority));
     config.member =
         Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));

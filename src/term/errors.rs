@@ -140,6 +140,7 @@ mod tests {
             ("brickyard token --cred c", &["<ROLE>", "see \"brickyard token --help\""]),
             ("brickyard brick add", &["--dir", "--join", "see \"brickyard brick add --help\""]),
             ("brickyard brick --dir d --copy-rate 100", &["1M or more"]),
+            ("brickyard namespace --dir d --cache 512", &["8M or more"]),
             ("brickyard namespace add", &["--dir", "--listen", "--join", "namespace add --help"]),
         ] {
             let said = refused(line).unwrap_or_default();

@@ -172,6 +172,13 @@ impl Db {
         Ok(this)
     }
 
+    /// Sets the size of the block cache.
+    #[must_use]
+    pub fn with_cache(mut self, bytes: usize) -> Self {
+        self.cache.set_capacity(bytes);
+        self
+    }
+
     /// From now on somebody is told what batches change. The first one who asks for it.
     pub fn tell(&self, witness: Arc<dyn Witness>) {
         let _ = self.witness.set(witness);

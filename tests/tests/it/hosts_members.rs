@@ -588,3 +588,32 @@ fn a_member_is_added_and_started_later() -> Result<()> {
     late.stop()?;
     cluster.finish()
 }
+
+/// One append of the backlog takes about a second on this link.
+#[test]
+fn a_member_behind_a_slow_link_catches_up() -> Result<()> {
+    let mut cluster = three()?;
+    cluster.start_mount()?;
+    let slow = address(&cluster.members[1]);
+    cluster.members[1].stop()?;
+    let file = fs::File::create(cluster.mountpoint().join("file"))?;
+    for number in 0..100 {
+        rustix::fs::fsetxattr(
+            &file,
+            "user.big",
+            &seed::bytes(number, 0, 50_000),
+            rustix::fs::XattrFlags::empty(),
+        )?;
+    }
+    drop(file);
+    let logs = |cluster: &HostCluster, is_slow: bool| -> Result<Option<u64>> {
+        let members =
+            cluster.member_list()?.into_iter().filter(|member| member.to_string().contains(&slow) == is_slow);
+        Ok(members.filter_map(|member| member["has"].as_u64()).max())
+    };
+    let end = logs(&cluster, false)?.context("no member says how long its log is")?;
+    cluster.members[1].host().limit(8)?;
+    cluster.members[1].spawn()?;
+    wait::until_true("it has the whole log", LIMIT, || Ok(logs(&cluster, true)? >= Some(end)))?;
+    cluster.finish()
+}

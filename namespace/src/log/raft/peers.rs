@@ -40,6 +40,8 @@ use crate::namespace::lock;
 const PART_BYTES: usize = 1 << 20;
 /// Longest time for one part of a snapshot.
 const PART_DEADLINE: Duration = Duration::from_secs(10);
+/// Longest time for an append with entries. Up to 1 MiB must cross the link and reach the follower's disk.
+const APPEND_DEADLINE: Duration = Duration::from_secs(5);
 /// Longest time to verify and install a snapshot.
 const INSTALL_DEADLINE: Duration = Duration::from_secs(120);
 
@@ -244,7 +246,9 @@ impl RaftNetworkV2<Types> for Peer {
             lock(&self.pace).asked(self.target, now);
             rpc.leader_commit = self.decided.tell(rpc.leader_commit, now);
         }
-        let answer = self.ask(Call::Append(rpc), option.soft_ttl()).await;
+        // The library allows the time between two heartbeats, which suits only a heartbeat.
+        let within = if is_measured { APPEND_DEADLINE } else { option.soft_ttl() };
+        let answer = self.ask(Call::Append(rpc), within).await;
         if is_measured {
             lock(&self.pace).answered(self.target, answer.is_ok(), Instant::now());
         }
