@@ -17,7 +17,9 @@ mod roles;
 mod up;
 mod user;
 
-use std::ffi::OsString;
+use std::ffi::{CString, OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::process::ExitCode;
 
 use term::errors;
@@ -26,16 +28,34 @@ use term::errors;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// A process that was started through `/proc/self/exe` would be called `exe` in `ps`.
+fn name_process(name: &OsStr) {
+    let named = CString::new(name.as_bytes())
+        .map_err(std::io::Error::from)
+        .and_then(|name| Ok(rustix::thread::set_name(&name)?));
+    if let Err(error) = named {
+        eprintln!("brickyard: cannot set the name of the process: {error}");
+    }
+}
+
 fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();
+    let name = args.first().and_then(|path| Path::new(path).file_name()).unwrap_or_default().to_owned();
+    name_process(&name);
     if let Some(tool) = args.first().and_then(control::cli::called) {
         return tool(args.split_off(1));
     }
     if let Some(tool) = args.get(1).and_then(control::cli::called) {
         return tool(args.split_off(2));
     }
-    if args.first().is_some_and(roles::mount::is_called) {
+    if roles::mount::NAMES.iter().any(|known| name == *known) {
         return roles::mount::main(args.split_off(1));
+    }
+    if name == roles::mount::umount::PROGRAM {
+        return roles::mount::umount::main(args.split_off(1));
+    }
+    if args.get(1).is_some_and(|a| a == roles::mount::keeper::NAME) {
+        return roles::mount::keeper::main(args.split_off(2));
     }
     if args.get(1).is_some_and(|a| a == "mount") {
         return roles::mount::main(args.split_off(2));

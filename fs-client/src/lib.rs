@@ -22,7 +22,7 @@ pub use client::{Client, Created, DirPage, FallocateMode, File, Lock, LockList, 
 pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
 pub use error::{Error, MountProblem};
 pub use metrics::{Metrics, Snapshot};
-pub use mount::{Mount, mount_that_has, watch_from, watch_position};
+pub use mount::{Mount, SYNC_XATTR, mount_that_has, watch_from, watch_position};
 pub use stuck::Stuck;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

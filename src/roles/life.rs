@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::notify;
@@ -19,6 +20,11 @@ pub const OVER: u8 = 78;
 /// # Errors
 /// What the role ends with, or that threads can't be started.
 pub fn run<T>(role: impl Future<Output = Result<T>>) -> Result<T> {
+    // A server has a connection for each client, and the usual soft limit is 1,024.
+    let most = getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }) {
+        tracing::warn!(%error, "could not raise the limit on open files");
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("brickyard")

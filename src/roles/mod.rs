@@ -28,18 +28,27 @@ pub mod token;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 
 /// Where the namespace listens unless told otherwise.
 pub const NAMESPACE_PORT: u16 = 7000;
 
 /// Addresses of the namespace from a list like `10.0.0.1:7000,master2`; without a port
-/// [`NAMESPACE_PORT`] is meant.
+/// [`NAMESPACE_PORT`] is meant. A name that does not resolve is skipped with a warning.
 ///
 /// # Errors
-/// If one is no address or no name that is known.
+/// If none is an address or a name that is known.
 pub fn addresses(list: &str) -> Result<Vec<SocketAddr>> {
-    let mut found = Vec::new();
+    let (found, skipped) = resolve(list)?;
+    for error in skipped {
+        eprintln!("brickyard: skipping a server: {error:#}");
+    }
+    Ok(found)
+}
+
+/// As [`addresses`], but returns the warnings.
+fn resolve(list: &str) -> Result<(Vec<SocketAddr>, Vec<anyhow::Error>)> {
+    let (mut found, mut skipped) = (Vec::new(), Vec::new());
     for text in list.split(',').map(str::trim) {
         if text.is_empty() && list.contains(',') {
             bail!(
@@ -56,14 +65,17 @@ pub fn addresses(list: &str) -> Result<Vec<SocketAddr>> {
             }
             Err(_) => format!("{text}:{NAMESPACE_PORT}"),
         };
-        let resolved =
-            with_port.to_socket_addrs().with_context(|| format!("{text:?} is no address that is known"))?;
-        found.extend(resolved);
+        match with_port.to_socket_addrs().with_context(|| format!("{text:?} is no address that is known")) {
+            Ok(resolved) => found.extend(resolved),
+            Err(error) => skipped.push(error),
+        }
     }
     if found.is_empty() {
-        bail!("{list:?} names no address of the namespace: give HOST:PORT[,HOST:PORT...]");
+        let is_blank =
+            || anyhow!("{list:?} names no address of the namespace: give HOST:PORT[,HOST:PORT...]");
+        return Err(skipped.into_iter().next().unwrap_or_else(is_blank));
     }
-    Ok(found)
+    Ok((found, skipped))
 }
 
 /// The name of a machine, as it stands on a command line: people read it in tables.

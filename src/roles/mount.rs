@@ -12,18 +12,24 @@
 //!    (`tests`: `a_token_is_in_no_list_of_processes`).
 //! 5. A mount's session is the same client's after a restart: it is named by its credential, machine and mount
 //!    point.
+//! 6. It stays in its caller's process group until it is mounted, because autofs blocks every other group at the mount
+//!    point (`tests`: `a_mount_leaves_its_callers_session_once_it_is_mounted`).
 
 mod chains;
+pub mod keeper;
+pub mod umount;
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, anyhow, bail};
 use fs_client::{Client, ClientConfig, Mount, MountConfig};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 
@@ -40,11 +46,11 @@ pub const PROGRAM: &str = "mount.brickyard";
 const CREDENTIALS: &str = "/var/lib/brickyard";
 /// Where mounts in the background log.
 const LOGS: &str = "/var/log/brickyard";
+/// Exists where SELinux is active.
+const SELINUX: &str = "/sys/fs/selinux/enforce";
 
-/// Whether the program was called by this role's name.
-pub fn is_called(name: &OsString) -> bool {
-    Path::new(name).file_name().is_some_and(|name| name == PROGRAM)
-}
+/// The names under which `mount(8)` looks for it: for the types `brickyard` and `fuse.brickyard`.
+pub const NAMES: [&str; 2] = [PROGRAM, "mount.fuse.brickyard"];
 
 /// Runs it, with the arguments behind its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
@@ -74,12 +80,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Err(error) => return refused(&error),
     };
     let background = wanted.background;
-    let done = match (wanted.foreground, background) {
-        _ if wanted.remount => change(&wanted),
-        (true, _) | (_, true) => stay(wanted),
-        (false, false) => go(&wanted, args),
-    };
-    match done {
+    match run(wanted, args) {
         Ok(code) => code,
         Err(error) if background => {
             // The one who waits says it to the user; if nobody waits any more, the log has it.
@@ -90,6 +91,35 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         }
         Err(error) => refused(&error),
     }
+}
+
+fn run(wanted: Wanted, args: Vec<String>) -> Result<ExitCode> {
+    if wanted.background {
+        return stay(wanted);
+    }
+    if wanted.foreground && is_called_by_mount() {
+        // For mount(8), -f means a dry run.
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(path) = &wanted.mount_namespace {
+        let enter = || {
+            Ok::<_, std::io::Error>(move_into_link_name_space(
+                File::open(path)?.as_fd(),
+                Some(LinkNameSpaceType::Mount),
+            )?)
+        };
+        enter().with_context(|| format!("cannot enter the mount namespace {}", path.display()))?;
+    }
+    match (wanted.remount, wanted.foreground) {
+        (true, _) => change(&wanted),
+        (false, true) => stay(wanted),
+        (false, false) => go(&wanted, args),
+    }
+}
+
+fn is_called_by_mount() -> bool {
+    let parent = std::os::unix::process::parent_id();
+    std::fs::read(format!("/proc/{parent}/comm")).is_ok_and(|name| name == b"mount\n")
 }
 
 /// A token that is not on the command line may be in the environment.
@@ -123,6 +153,7 @@ fn mount_config(wanted: &Wanted) -> MountConfig {
         dir_sync: wanted.dir_sync,
         no_symlink_follow: wanted.no_symlink_follow,
         allow_other: wanted.allow_other,
+        allow_non_empty: true,
         ..MountConfig::default()
     }
 }
@@ -136,7 +167,7 @@ fn change(wanted: &Wanted) -> Result<ExitCode> {
 /// Starts the program again in the background and waits until it is ready.
 fn go(wanted: &Wanted, args: Vec<String>) -> Result<ExitCode> {
     // What needs no cluster is said at once, and by the process that the user sees.
-    Mount::check(&wanted.mountpoint, &MountConfig::default())?;
+    Mount::check(&wanted.mountpoint, &mount_config(wanted))?;
     let log = Log::open(wanted);
     let mut command = Command::new("/proc/self/exe");
     command.arg0(PROGRAM).args(args).arg("--background").stdin(Stdio::null()).stdout(Stdio::piped());
@@ -146,6 +177,11 @@ fn go(wanted: &Wanted, args: Vec<String>) -> Result<ExitCode> {
     let mut line = String::new();
     BufReader::new(output).read_line(&mut line).context("cannot hear from the process in the background")?;
     if line.starts_with("ready: ") {
+        // With `_netdev`, mount(8) makes a record of its own, which has more options.
+        let needs_record = rustix::process::geteuid().is_root() && !(wanted.netdev && is_called_by_mount());
+        if needs_record && let Err(error) = umount::register(&wanted.source, &wanted.mountpoint) {
+            errors::say(&error.context("it is mounted, but `umount` will not wait for the last flush"));
+        }
         return Ok(ExitCode::SUCCESS);
     }
     let status = child.wait()?;
@@ -210,13 +246,10 @@ impl Log {
 /// Mounts and serves until unmounted.
 fn stay(wanted: Wanted) -> Result<ExitCode> {
     if wanted.background {
-        // Not ended with the terminal it was started from; fails only for a leader of a group,
-        // which a process just started is not.
-        rustix::process::setsid().context("cannot leave the terminal")?;
         std::env::set_current_dir("/").context("cannot leave the directory")?;
     }
     logging::start(&LogOptions { log_format: LogFormat::Text, log: wanted.log_level.clone() })?;
-    Mount::check(&wanted.mountpoint, &MountConfig::default())?;
+    Mount::check(&wanted.mountpoint, &mount_config(&wanted))?;
     life::run(serve(wanted))
 }
 
@@ -228,7 +261,9 @@ async fn serve(wanted: Wanted) -> Result<ExitCode> {
         () = ending.asked() => return Ok(ExitCode::SUCCESS),
     };
     let Mounted { client, mount, net } = mounted;
-    let ready = life::ready(&wanted.mountpoint.display().to_string());
+    let detached = wanted.background.then(|| detach(mount.path())).transpose();
+    let ready =
+        detached.and_then(|keeper| life::ready(&wanted.mountpoint.display().to_string()).map(|()| keeper));
     if ready.is_ok() {
         tokio::select! {
             () = ending.asked() => {}
@@ -247,6 +282,13 @@ async fn serve(wanted: Wanted) -> Result<ExitCode> {
     };
     ready.and(unmounted).and(closed)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Leaves the caller's terminal and process group.
+fn detach(mountpoint: &Path) -> Result<Option<keeper::Keeper>> {
+    // This fails only for the leader of a group, which a process just started is not.
+    rustix::process::setsid().context("cannot leave the terminal")?;
+    rustix::process::geteuid().is_root().then(|| keeper::start(mountpoint)).transpose()
 }
 
 struct Mounted {
@@ -273,9 +315,16 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
         Ok(connected) => connected.context("cannot open a session with the namespace")?,
         Err(_) => bail!("the namespace has not answered for {} s", wanted.wait.as_secs()),
     };
+    let servers = wanted.servers.clone();
+    client.resolve_servers_with(move || {
+        super::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
+    });
+    // A kernel without SELinux would refuse the options. mount(8) drops them too.
+    let contexts = if Path::new(SELINUX).exists() { wanted.contexts.clone() } else { Vec::new() };
     let started = async {
         chains::wait(&client, &net, until, wanted.wait).await?;
-        Ok(Mount::start(client.clone(), &wanted.mountpoint, mount_config(wanted)).await?)
+        Ok(Mount::start_with_contexts(client.clone(), &wanted.mountpoint, mount_config(wanted), contexts)
+            .await?)
     }
     .await;
     match started {

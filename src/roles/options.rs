@@ -17,7 +17,8 @@ use super::joining::TokenText;
 /// How the program is used.
 pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [-o OPTION,...]
   DIR               mount this directory of the filesystem only [default: all of it]
-  -f                stay in the foreground
+  -f                stay in the foreground; as an option of mount(8), check the arguments and mount nothing
+  -N NAMESPACE      mount in the mount namespace of this process ID or file
   -o tokenfile=FILE join token, the first time: a file that has it
   -o token=TOKEN    the token itself, which others may see in the list of processes while mount(8) runs; or give it in the environment as
                     BRICKYARD_TOKEN
@@ -50,15 +51,19 @@ const MOST_WAIT: Duration = Duration::from_secs(86_400);
 const HELP: &str = "see \"mount.brickyard --help\"";
 
 /// Options that `mount(8)`, fstab or systemd mean for themselves.
-const FOR_OTHERS: [&str; 13] = [
-    "defaults", "auto", "noauto", "user", "nouser", "users", "group", "owner", "_netdev", "nofail", "suid",
-    "dev", "exec",
+const FOR_OTHERS: [&str; 12] = [
+    "defaults", "auto", "noauto", "user", "nouser", "users", "group", "owner", "nofail", "suid", "dev",
+    "exec",
 ];
-const FOR_OTHERS_PREFIX: [&str; 4] = ["x-", "X-", "comment=", "context="];
+const FOR_OTHERS_PREFIX: [&str; 3] = ["x-", "X-", "comment="];
 
 /// Options that `mount(8)` hands to every filesystem and that change nothing here: reading sets no access times, there are no
-/// mandatory locks, and nobody counts versions of inodes. A line of fstab that was another filesystem's does as it stands.
-const WITHOUT_EFFECT: [&str; 10] = [
+/// mandatory locks, and nobody counts versions of inodes. ACLs, extended attributes and permission checks are always on.
+/// A line of fstab that was another filesystem's does as it stands.
+const WITHOUT_EFFECT: [&str; 13] = [
+    "acl",
+    "user_xattr",
+    "default_permissions",
     "norelatime",
     "nostrictatime",
     "lazytime",
@@ -72,13 +77,15 @@ const WITHOUT_EFFECT: [&str; 10] = [
 ];
 
 /// What the list of mounts says of one of ours, and `mount -o remount` gives back.
-const OF_A_MOUNT: [&str; 4] = ["user_id", "group_id", "default_permissions", "max_read"];
+const OF_A_MOUNT: [&str; 3] = ["user_id", "group_id", "max_read"];
 
 /// What is asked for.
 #[derive(Debug, Clone)]
 pub struct Wanted {
     /// What is mounted, as it was given.
     pub source: String,
+    /// The names or addresses of the namespace servers, as they were given.
+    pub servers: String,
     /// Members of the namespace.
     pub namespaces: Vec<SocketAddr>,
     /// The directory of the filesystem that is mounted.
@@ -87,6 +94,12 @@ pub struct Wanted {
     pub mountpoint: PathBuf,
     /// Stay in the foreground.
     pub foreground: bool,
+    /// The file of the mount namespace to mount in, if it is not this process's.
+    pub mount_namespace: Option<PathBuf>,
+    /// Whether `_netdev` was given.
+    pub netdev: bool,
+    /// SELinux options, as they were given.
+    pub contexts: Vec<String>,
     /// This process was started by one that waits for it to be ready.
     pub background: bool,
     /// See [`USAGE`].
@@ -140,6 +153,7 @@ impl Wanted {
         let mut plain = Vec::new();
         let mut options = Vec::new();
         let (mut foreground, mut background, mut sloppy) = (false, false, false);
+        let mut mount_namespace = None;
         let mut args = args.iter();
         while let Some(arg) = args.next() {
             match arg.as_str() {
@@ -148,9 +162,15 @@ impl Wanted {
                         .push(args.next().with_context(|| format!("{arg} wants options behind it"))?.clone());
                 }
                 "--background" => background = true,
-                // A type or a mount namespace that mount(8) names; there is one type only.
-                "-t" | "-N" => {
-                    args.next().with_context(|| format!("{arg} wants something behind it"))?;
+                // There is one type only.
+                "-t" => {
+                    args.next().context("-t wants a type behind it")?;
+                }
+                "-N" => {
+                    let named =
+                        args.next().context("-N wants a process ID or a namespace's file behind it")?;
+                    let of_process = |pid: u32| format!("/proc/{pid}/ns/mnt");
+                    mount_namespace = Some(named.parse().map_or_else(|_| named.clone(), of_process).into());
                 }
                 text if text.starts_with("--") => bail!("unknown option {text}; {HELP}"),
                 text if text.starts_with("-o") => options.push(text[2..].to_owned()),
@@ -172,10 +192,14 @@ impl Wanted {
         let [source, mountpoint] = plain.as_slice() else {
             bail!("give what to mount and where, as in mount.brickyard ADDR[,ADDR...]:/[DIR] MNT; {HELP}");
         };
-        let (namespaces, root) = source_parts(source)?;
+        let (servers, root) = source_parts(source)?;
         let mut wanted = Wanted {
             source: source.clone(),
-            namespaces,
+            servers: servers.to_owned(),
+            namespaces: addresses(servers)?,
+            mount_namespace,
+            netdev: false,
+            contexts: Vec::new(),
             root,
             mountpoint: absolute(mountpoint)?,
             foreground,
@@ -201,7 +225,7 @@ impl Wanted {
             metrics: None,
             host: None,
         };
-        let options = || options.iter().flat_map(|list| list.split(',')).filter(|option| !option.is_empty());
+        let options = || options.iter().flat_map(|list| split(list)).filter(|option| !option.is_empty());
         let is_remount = options().any(|option| option == "remount");
         for option in options() {
             if !wanted.take(option)? && !sloppy {
@@ -261,8 +285,12 @@ impl Wanted {
                 let address = super::listen_address(some()?);
                 self.metrics = Some(address.map_err(|why| anyhow!("mount option metrics: {why}"))?);
             }
+            "context" | "fscontext" | "defcontext" | "rootcontext" => {
+                self.contexts.push(format!("{name}={}", some()?))
+            }
             _ if FOR_OTHERS_PREFIX.iter().any(|prefix| option.starts_with(prefix)) => {}
             _ if value.is_some() => return Ok(false),
+            "_netdev" => self.netdev = true,
             "ro" => self.read_only = true,
             "rw" => self.read_only = false,
             "noatime" => self.no_atime = true,
@@ -287,12 +315,21 @@ impl Wanted {
     }
 }
 
+/// The options of a list. A comma between double quotes belongs to its option.
+fn split(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    list.split(move |char| {
+        is_quoted ^= char == '"';
+        char == ',' && !is_quoted
+    })
+}
+
 /// The command line without the token that stands in it, and the token; nothing if there is none.
 pub fn without_token(args: &[String]) -> Option<(Vec<String>, String)> {
     let mut token = None;
     let mut take = |list: &str| {
         let mut left = Vec::new();
-        for option in list.split(',') {
+        for option in split(list) {
             match option.strip_prefix("token=").filter(|value| !value.is_empty() && !value.starts_with('@')) {
                 Some(value) => token = Some(value.to_owned()),
                 None => left.push(option),
@@ -322,7 +359,7 @@ fn absolute(path: &str) -> Result<PathBuf> {
 }
 
 /// The addresses and the directory in `ADDR[,ADDR...]:/[DIR]`.
-fn source_parts(source: &str) -> Result<(Vec<SocketAddr>, PathBuf)> {
+fn source_parts(source: &str) -> Result<(&str, PathBuf)> {
     let Some((list, path)) = source.split_once(":/") else {
         bail!("{source:?} is not ADDR[,ADDR...]:/[DIR] (addresses of the namespace, a colon, a path)");
     };
@@ -332,7 +369,7 @@ fn source_parts(source: &str) -> Result<(Vec<SocketAddr>, PathBuf)> {
             "{source:?} has a .. in its path: name the directory by its path from the root of the filesystem"
         );
     }
-    Ok((addresses(list)?, path))
+    Ok((list, path))
 }
 
 #[cfg(test)]
@@ -449,6 +486,13 @@ mod tests {
         // What is refused is named without its value, which may be a secret.
         let error = parse("10.0.0.1:/ /mnt -o tokn=by1-77").unwrap_err().to_string();
         assert!(!error.contains("by1"), "{error}");
+    }
+
+    #[test]
+    fn contexts_keep_their_commas() {
+        let wanted = parse(r#"10.0.0.1:/ /mnt -o context="u:r:t:s0:c1,c2",ro,rootcontext=u:r:t:s0"#).unwrap();
+        assert_eq!(wanted.contexts, [r#"context="u:r:t:s0:c1,c2""#, "rootcontext=u:r:t:s0"]);
+        assert!(wanted.read_only);
     }
 
     #[test]

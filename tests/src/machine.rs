@@ -42,13 +42,16 @@ impl Machine {
         std::fs::create_dir_all(dir.join("srv"))?;
         let sbin = dir.join("sbin");
         std::fs::create_dir_all(&sbin)?;
-        std::os::unix::fs::symlink("/usr/local/bin/brickyard", sbin.join("mount.brickyard"))?;
+        for helper in ["mount.brickyard", "mount.fuse.brickyard", "umount.fuse.brickyard"] {
+            std::os::unix::fs::symlink("/usr/local/bin/brickyard", sbin.join(helper))?;
+        }
         let script = format!(
             "set -e
              hostname {name}
              mount -t tmpfs none /usr/local/bin && cp {binary} /usr/local/bin/brickyard
              mount -t overlay none -o lowerdir={sbin}:/usr/sbin /usr/sbin
-             for d in /srv /mnt /var/lib /var/log; do mount -t tmpfs none $d; done
+             mkdir -p /run/mount
+             for d in /srv /mnt /var/lib /var/log /run/mount; do mount -t tmpfs none $d; done
              mkdir /srv/brickyard /mnt/brickyard
              mount --bind {srv} /srv/brickyard
              echo made

@@ -35,6 +35,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct At {
+    given: Vec<Endpoint>,
     /// Those given, then those learned of.
     known: Vec<Endpoint>,
     asked: Option<Endpoint>,
@@ -43,10 +44,19 @@ struct At {
     silent: Option<Endpoint>,
 }
 
+impl At {
+    fn add(&mut self, members: impl IntoIterator<Item = Endpoint>) {
+        for member in members {
+            if !self.known.contains(&member) {
+                self.known.push(member);
+            }
+        }
+    }
+}
+
 /// The members a caller was given, and the one it asks.
 #[derive(Debug)]
 pub struct Members {
-    given: Vec<Endpoint>,
     at: Mutex<At>,
     /// When the others were asked last who leads; held while they are.
     doubted: tokio::sync::Mutex<Option<Instant>>,
@@ -55,9 +65,8 @@ pub struct Members {
 impl Members {
     /// Begins at the first.
     pub fn new(known: Vec<Endpoint>) -> Members {
-        let at =
-            Mutex::new(At { known: known.clone(), asked: known.first().copied(), turn: 0, silent: None });
-        Members { given: known, at, doubted: tokio::sync::Mutex::default() }
+        let at = At { given: known.clone(), asked: known.first().copied(), known, turn: 0, silent: None };
+        Members { at: Mutex::new(at), doubted: tokio::sync::Mutex::default() }
     }
 
     fn at(&self) -> MutexGuard<'_, At> {
@@ -81,13 +90,16 @@ impl Members {
 
     /// Who the members are, as one of them says. Those that were given stay known.
     pub fn learn(&self, members: impl IntoIterator<Item = Endpoint>) {
-        let mut known = self.given.clone();
-        for member in members {
-            if !known.contains(&member) {
-                known.push(member);
-            }
-        }
-        self.at().known = known;
+        let mut at = self.at();
+        at.known = at.given.clone();
+        at.add(members);
+    }
+
+    /// Replaces the addresses that were given, as when their names resolve to others now.
+    pub fn replace_given(&self, given: Vec<Endpoint>) {
+        let mut at = self.at();
+        at.add(given.iter().copied());
+        at.given = given;
     }
 
     /// One attempt of one call at the member that is to be asked, with what goes beside it; the same of the answer.

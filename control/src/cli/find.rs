@@ -32,10 +32,10 @@ pub(crate) fn layout() -> Result<Layout, Failure> {
     {
         return Ok(Layout::new(Path::new(&root)));
     }
-    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let mounts = std::fs::read("/proc/self/mounts").unwrap_or_default();
     // The kernel knows the working directory by itself: a mount that does not answer is not asked.
     let here = std::env::current_dir().ok();
-    nearest_first(brickyard_mounts(&mounts), here.as_deref())
+    nearest_first(brickyard_mounts(&String::from_utf8_lossy(&mounts)), here.as_deref())
         .into_iter()
         .map(|m| m.join(NAME))
         .find(|p| p.join("jobs").is_dir())

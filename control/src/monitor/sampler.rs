@@ -99,7 +99,10 @@ fn fullest_filesystem() -> Option<f64> {
         let is_device = mount.fs_spec.starts_with("/dev/") && !mount.fs_vfstype.starts_with("fuse");
         (is_device || mount.fs_vfstype == "zfs") && mount.fs_mntops.contains_key("rw")
     };
-    let mounts = procfs::mounts().ok()?;
+    // The crate's own reader fails on a path that is not UTF-8.
+    let table = std::fs::read("/proc/self/mounts").ok()?;
+    let mounts: Vec<procfs::MountEntry> =
+        procfs::FromBufRead::from_buf_read(String::from_utf8_lossy(&table).as_bytes()).ok()?;
     // A path leads to the last filesystem that is mounted on it or above it.
     let is_covered = |at: usize| {
         mounts[at + 1..]

@@ -20,7 +20,7 @@ mod writeback;
 
 pub use api::{Client, Created, DirPage, FallocateMode, LockList};
 pub(crate) use api::{Found, Position, Reader};
-pub(crate) use file::{ContentToken, KernelPages, PAGE_BYTES};
+pub(crate) use file::{ContentToken, KernelPages};
 pub use file::{File, Lock, OpenOptions, SyncMode};
 #[cfg(test)]
 pub(crate) use lease::blank_attr;

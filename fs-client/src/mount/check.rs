@@ -1,18 +1,17 @@
 //! Where a filesystem is mounted, and whether it may be.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::{SharedPath, unprivileged};
+use super::table::{self, FS_TYPE, Listed, mounted_at};
+use super::{SharedPath, kernel, unprivileged};
 use crate::error::{Error, MountProblem};
-
-/// The type in the list of mounts.
-const FS_TYPE: &str = "fuse.brickyard";
 
 /// A mount of ours.
 #[derive(Debug, Clone)]
@@ -20,50 +19,6 @@ pub(crate) struct Place {
     pub(crate) path: SharedPath,
     /// `major:minor`, as the kernel's directories name it.
     device: String,
-}
-
-/// A line of the list of mounts.
-#[derive(Debug, PartialEq, Eq)]
-struct Listed {
-    path: PathBuf,
-    device: String,
-    fs_type: String,
-}
-
-/// Undoes the escapes of the list of mounts: a backslash and three octal digits.
-fn unescape(text: &str) -> PathBuf {
-    use std::os::unix::ffi::OsStringExt;
-    let mut out = Vec::with_capacity(text.len());
-    let bytes = text.as_bytes();
-    let mut at = 0;
-    while let Some(byte) = bytes.get(at) {
-        let code = (*byte == b'\\').then(|| text.get(at + 1..at + 4)).flatten();
-        match code.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(code) => {
-                out.push(code);
-                at += 4;
-            }
-            None => {
-                out.push(*byte);
-                at += 1;
-            }
-        }
-    }
-    std::ffi::OsString::from_vec(out).into()
-}
-
-fn parse(line: &str) -> Option<Listed> {
-    let (mount, kind) = line.split_once(" - ")?;
-    let mut fields = mount.split(' ');
-    let device = fields.nth(2)?.to_owned();
-    let path = unescape(fields.nth(1)?);
-    Some(Listed { path, device, fs_type: kind.split(' ').next()?.to_owned() })
-}
-
-/// What is mounted at a path; the topmost one.
-fn mounted_at(path: &Path) -> Option<Listed> {
-    let list = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
-    list.lines().filter_map(parse).rfind(|listed| listed.path == path)
 }
 
 /// The absolute path, found without asking the last part, which may not answer.
@@ -107,9 +62,8 @@ pub fn mount_that_has(path: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(path).ok()?;
     let meta = path.ancestors().find_map(|there| std::fs::metadata(there).ok())?;
     let device = format!("{}:{}", rustix::fs::major(meta.dev()), rustix::fs::minor(meta.dev()));
-    let list = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     let ours = |listed: &Listed| listed.device == device && listed.fs_type == FS_TYPE;
-    list.lines().filter_map(parse).find(ours).map(|listed| listed.path)
+    table::read().into_iter().find(ours).map(|listed| listed.path)
 }
 
 /// Checks a mount point and takes away what a crash left there; returns its absolute path.
@@ -167,6 +121,23 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
     Ok(path)
 }
 
+/// See [`Mount::mark_if_dead`](super::Mount::mark_if_dead).
+pub(crate) fn mark_if_dead(path: &Path) -> io::Result<bool> {
+    if Place::of_mount(path).is_none() {
+        return Ok(false);
+    }
+    // The descriptor keeps naming this mount, even if a new one takes its place meanwhile.
+    let root = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    if !matches!(rustix::fs::fstatfs(&root), Err(Errno::NOTCONN | Errno::CONNABORTED)) {
+        return Ok(false);
+    }
+    match rustix::mount::unmount(format!("/proc/self/fd/{}", root.as_raw_fd()), UnmountFlags::DETACH) {
+        Ok(()) => kernel::attach_dead(path).map(|()| true),
+        Err(Errno::INVAL) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 fn unmount(path: &Path, flags: UnmountFlags) -> io::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return unprivileged::unmount(path, flags.contains(UnmountFlags::DETACH));
@@ -198,7 +169,6 @@ impl Place {
     /// Makes the kernel drop the connection, whoever uses the mount. Its control files are
     /// reached through a mount of our own that nobody sees: they need not be mounted already.
     pub(crate) fn abort(&self) -> io::Result<()> {
-        use rustix::fs::{Mode, OFlags};
         use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
         let minor = self.device.rsplit(':').next().unwrap_or_default();
         if !rustix::process::geteuid().is_root() {
@@ -228,22 +198,6 @@ impl Place {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    /// Lines of the kernel's list are understood, blanks in paths and optional fields too.
-    #[test]
-    fn lines_of_the_list_of_mounts() {
-        let line = "36 35 0:45 / /mnt/a\\040b rw,noatime master:1 shared:2 - fuse.brickyard brickyard rw";
-        assert_eq!(
-            parse(line).unwrap(),
-            Listed {
-                path: "/mnt/a b".into(),
-                device: "0:45".to_owned(),
-                fs_type: "fuse.brickyard".to_owned()
-            }
-        );
-        assert_eq!(unescape("a\\134b\\0"), PathBuf::from("a\\b\\0"));
-        assert!(parse("nonsense").is_none());
-    }
 
     /// Each unusable mount point has its own words.
     #[test]

@@ -25,6 +25,7 @@ mod quota_attributes;
 mod removed;
 mod same_call;
 mod sqlite;
+mod table;
 mod trash;
 mod unprivileged;
 mod xattrs;
@@ -45,6 +46,7 @@ use wire::status::FsError;
 use self::check::Place;
 pub use self::check::mount_that_has;
 pub use self::kernel::{watch_from, watch_position};
+pub use self::xattrs::SYNC_XATTR;
 use crate::client::Client;
 use crate::config::MountConfig;
 use crate::error::{Error, MountProblem};
@@ -81,6 +83,19 @@ impl Mount {
     /// # Errors
     /// [`Error::MountPoint`] with what is wrong and what to do; what [`MountConfig::root`] names may not be there.
     pub async fn start(client: Client, mountpoint: &Path, config: MountConfig) -> Result<Mount, Error> {
+        Mount::start_with_contexts(client, mountpoint, config, Vec::new()).await
+    }
+
+    /// As [`Mount::start`], with SELinux options for the kernel, such as `context="..."`. Only root can set them.
+    ///
+    /// # Errors
+    /// As [`Mount::start`].
+    pub async fn start_with_contexts(
+        client: Client,
+        mountpoint: &Path,
+        config: MountConfig,
+        contexts: Vec<String>,
+    ) -> Result<Mount, Error> {
         let root = root(&client, &config.root).await?;
         let wanted = mountpoint.to_owned();
         let allow_non_empty = config.allow_non_empty;
@@ -91,7 +106,7 @@ impl Mount {
         let watcher = Watcher(client.runtime().spawn(adapter.interrupts().clone().watch()).abort_handle());
         let path = checked.clone();
         let (stop_timeout, readahead) = (config.stop_timeout, config.kernel_readahead_kib);
-        let place = blocking(mountpoint, move || begin(adapter, &path, &config, done)).await??;
+        let place = blocking(mountpoint, move || begin(adapter, &path, &config, &contexts, done)).await??;
         place.set_readahead(readahead);
         let watched = place.clone();
         client.follow_mount(move || !watched.is_attached());
@@ -106,6 +121,15 @@ impl Mount {
     /// [`Error::MountPoint`] with what is wrong and what to do.
     pub fn check(mountpoint: &Path, config: &MountConfig) -> Result<(), Error> {
         check::prepare(mountpoint, config.allow_non_empty).map(drop)
+    }
+
+    /// Gives a mount whose process has died the source `dead`, and returns whether there was one. Calls on it go on failing,
+    /// but `mount -a` no longer takes it for the mount of its line. Only root can do this. Blocks.
+    ///
+    /// # Errors
+    /// The system refuses to unmount or to mount.
+    pub fn mark_if_dead(mountpoint: &Path) -> std::io::Result<bool> {
+        check::mark_if_dead(mountpoint)
     }
 
     /// Has the kernel treat what is mounted at `mountpoint`, by whatever process, as `config` says: what it is read-only and
@@ -243,7 +267,7 @@ fn options(config: &MountConfig) -> kernel::Options<'_> {
     ];
     let flags =
         flags.into_iter().filter(|(is, _)| *is).fold(MountFlags::empty(), |all, (_, flag)| all | flag);
-    kernel::Options { source: &config.source, flags, allow_other: config.allow_other && root }
+    kernel::Options { source: &config.source, flags, allow_other: config.allow_other && root, contexts: &[] }
 }
 
 /// Mounts and begins to serve; `done` becomes true when serving ends.
@@ -251,12 +275,14 @@ fn begin(
     adapter: fs::Adapter,
     path: &Path,
     config: &MountConfig,
+    contexts: &[String],
     done: watch::Sender<bool>,
 ) -> Result<Place, Error> {
     let failed =
         |detail: String| Error::MountPoint { path: path.to_owned(), problem: MountProblem::System(detail) };
     let wanted = adapter.wanted(config.threads, config.max_background);
-    let connection = kernel::attach(path, options(config), wanted).map_err(|e| failed(refusal(&e)))?;
+    let connection = kernel::attach(path, kernel::Options { contexts, ..options(config) }, wanted)
+        .map_err(|e| failed(refusal(&e)))?;
     let place = Place::of_mount(path).ok_or_else(|| failed("it is not in the list of mounts".to_owned()))?;
     let interrupts = adapter.interrupts().clone();
     let done = move || {

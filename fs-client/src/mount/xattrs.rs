@@ -13,6 +13,9 @@ use super::kernel::Reply;
 use super::{lock_attributes, quota_attributes, trash};
 use crate::error::Error;
 
+/// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
+pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
+
 /// Attributes of the system's that are none of ours.
 fn is_foreign(name: &[u8]) -> bool {
     name.starts_with(b"system.") && !is_acl(name)
@@ -108,6 +111,11 @@ impl Adapter {
     ) {
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
+        }
+        if attribute == SYNC_XATTR.as_bytes() {
+            return self.spawn(reply, |client, reply| async move {
+                answer_xattr(reply, size, client.sync_all().await.map(|()| Bytes::new()));
+            });
         }
         if lock_attributes::is_own(attribute) {
             let attribute = attribute.to_vec();

@@ -38,6 +38,7 @@ mod hosts_lockstep;
 mod hosts_losses;
 mod hosts_members;
 mod hosts_misuse;
+mod hosts_mounting;
 mod hosts_names;
 mod hosts_page;
 mod hosts_page_cache;

@@ -113,6 +113,15 @@ impl Client {
         self.namespace().lend_to(borrower);
     }
 
+    /// Tells the client how to find the namespace servers again, as by resolving their names. The client calls `resolve`
+    /// every few seconds while it cannot renew its session. The function may block.
+    pub fn resolve_servers_with(
+        &self,
+        resolve: impl Fn() -> Vec<wire::net::Endpoint> + Send + Sync + 'static,
+    ) {
+        self.rpc().run_until_stopped(self.files.rpc.clone().keep_resolving(Arc::new(resolve)));
+    }
+
     /// Tells the client how to find out that its mount has left its mount point. The first mount counts.
     pub(crate) fn follow_mount(&self, is_detached: impl Fn() -> bool + Send + Sync + 'static) {
         self.rpc().is_detached.get_or_init(|| Box::new(is_detached));

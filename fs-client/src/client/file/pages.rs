@@ -11,7 +11,7 @@ use twox_hash::XxHash3_64;
 use super::handle::File;
 use crate::locked;
 
-/// The size of the kernel's pages.
+/// The bytes of one hash. The kernel's pages have this size or a multiple of it.
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// Hashes are allocated for so many neighbouring pages at once.
 const GROUP: u64 = 64;

@@ -204,6 +204,26 @@ impl Rpc {
         }
     }
 
+    /// Resolves the servers' names whenever the session is not renewed, until the client stops.
+    pub(crate) async fn keep_resolving(
+        self: Arc<Self>,
+        resolve: Arc<dyn Fn() -> Vec<Endpoint> + Send + Sync>,
+    ) {
+        while self.sleep_unless_stopping(DOUBT_AFTER).await {
+            if self.session.unheard_for() < DOUBT_AFTER {
+                continue;
+            }
+            let resolve = resolve.clone();
+            tokio::select! {
+                found = tokio::task::spawn_blocking(move || resolve()) => match found {
+                    Ok(found) if !found.is_empty() => self.members.replace_given(found),
+                    found => tracing::debug!(?found, "no name of a namespace server resolves"),
+                },
+                () = self.stopped() => return,
+            }
+        }
+    }
+
     /// Looks for somebody who leads whenever the session is not renewed, until the client stops.
     pub(crate) async fn keep_looking_for_leaders(self: Arc<Self>) {
         // Since when nobody was found.

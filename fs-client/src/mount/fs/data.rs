@@ -7,7 +7,7 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::{Adapter, MAX_WRITE_BYTES, answer_nothing};
-use crate::client::{Client, FallocateMode, File, PAGE_BYTES, Position, Reader, SyncMode};
+use crate::client::{Client, FallocateMode, File, Position, Reader, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::errno;
@@ -22,10 +22,10 @@ const SEEK_HOLE: u32 = 4;
 
 /// Whether the kernel may have more of a `write` than this request of it. It ends one where it is full, perhaps a page earlier; and at the end of a page
 /// that it knows only a part of, which is the first one. (And where the program's own memory is not there yet, which nothing tells.)
-fn may_go_on(offset: u64, len: usize) -> bool {
-    let (len, in_page) = (len as u64, offset % PAGE_BYTES);
-    let ends_with_page = in_page != 0 && (in_page + len).is_multiple_of(PAGE_BYTES);
-    ends_with_page || len > u64::from(MAX_WRITE_BYTES) - PAGE_BYTES
+fn may_go_on(offset: u64, len: usize, page_bytes: u64) -> bool {
+    let (len, in_page) = (len as u64, offset % page_bytes);
+    let ends_with_page = in_page != 0 && (in_page + len).is_multiple_of(page_bytes);
+    ends_with_page || len > u64::from(MAX_WRITE_BYTES) - page_bytes
 }
 
 impl Adapter {
@@ -64,7 +64,9 @@ impl Adapter {
             (false, _) => Position::At(offset),
             (true, Sharing::Sole) if how.past_pages => Position::Part(offset),
             // Beside other mounts the kernel may not know how long the file is, and nothing tells which of several parts is the first.
-            (true, _) => Position::End { goes_on: may_go_on(offset, data.len()) },
+            (true, _) => {
+                Position::End { goes_on: may_go_on(offset, data.len(), rustix::param::page_size() as u64) }
+            }
         };
         let drops = how.drops_privileges && self.client.is_privileged(&file);
         // Past the kernel's pages nobody else does.
@@ -198,7 +200,9 @@ mod tests {
             (100, FULL - 100, true),
             (0, FULL - 4096, false),
         ] {
-            assert_eq!(may_go_on(offset, len), more, "{len} bytes at {offset}");
+            assert_eq!(may_go_on(offset, len, 4096), more, "{len} bytes at {offset}");
         }
+        assert!(may_go_on(61_440, 4096, 65_536) && may_go_on(8192, FULL - 8192, 65_536));
+        assert!(!may_go_on(4000, 96, 65_536));
     }
 }

@@ -9,7 +9,7 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
 use std::sync::mpsc;
 
@@ -47,6 +47,8 @@ pub(in crate::mount) struct Options<'a> {
     pub(in crate::mount) flags: MountFlags,
     /// Whether other users than the mounting one have access. Only root may set it.
     pub(in crate::mount) allow_other: bool,
+    /// Options for the security module, such as `context="..."`. Only root may set them.
+    pub(in crate::mount) contexts: &'a [String],
 }
 
 /// The features and limits to request from the kernel.
@@ -153,16 +155,36 @@ pub(in crate::mount) fn attach(path: &Path, options: Options<'_>, wanted: Wanted
     Ok(Connection { device: Device::of(session.as_fd().try_clone_to_owned()?), wanted, agreed, session })
 }
 
-fn mount_as_root(path: &Path, options: Options<'_>, handshake: Handshake) -> io::Result<Session<Handshake>> {
-    let device = device::open()?;
-    let (gid, others) =
-        (rustix::process::getegid().as_raw(), if options.allow_other { ",allow_other" } else { "" });
+/// The last argument of `mount(2)`.
+fn mount_data(device: RawFd, options: Options<'_>) -> String {
+    let gid = rustix::process::getegid().as_raw();
     // With `default_permissions` the kernel checks owner, mode and ACL.
-    let data = CString::new(format!(
-        "fd={},rootmode=40000,user_id=0,group_id={gid},default_permissions{others},subtype={SUBTYPE}",
-        device.as_raw_fd()
-    ))?;
+    let own =
+        format!("fd={device},rootmode=40000,user_id=0,group_id={gid},default_permissions,subtype={SUBTYPE}");
+    let more = options
+        .allow_other
+        .then_some("allow_other")
+        .into_iter()
+        .chain(options.contexts.iter().map(String::as_str));
+    more.fold(own, |data, option| format!("{data},{option}"))
+}
+
+/// Mounts at `path`, and returns the device on which the requests arrive.
+fn mount(path: &Path, options: Options<'_>) -> io::Result<OwnedFd> {
+    let device = device::open()?;
+    let data = CString::new(mount_data(device.as_raw_fd(), options))?;
     rustix::mount::mount(options.source, path, "fuse", options.flags, data.as_c_str())?;
+    Ok(device)
+}
+
+/// Makes a mount with the source `dead`, on which every call fails.
+pub(in crate::mount) fn attach_dead(path: &Path) -> io::Result<()> {
+    mount(path, Options { source: "dead", flags: MountFlags::empty(), allow_other: true, contexts: &[] })
+        .map(drop)
+}
+
+fn mount_as_root(path: &Path, options: Options<'_>, handshake: Handshake) -> io::Result<Session<Handshake>> {
+    let device = mount(path, options)?;
     Session::from_fd(handshake, device, SessionACL::All, fuser::Config::default()).inspect_err(|_| {
         if let Err(error) = rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH) {
             tracing::warn!(%error, "could not remove a mount whose negotiation failed");
@@ -180,4 +202,17 @@ fn mount_as_user(path: &Path, options: Options<'_>, handshake: Handshake) -> io:
         MountOption::DefaultPermissions,
     ]);
     Session::new(handshake, path, &config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contexts_reach_the_kernel() {
+        let contexts = ["context=\"system_u:object_r:nfs_t:s0:c1,c2\"".to_owned()];
+        let options =
+            Options { source: "", flags: MountFlags::empty(), allow_other: true, contexts: &contexts };
+        assert!(mount_data(3, options).ends_with(&format!(",allow_other,{}", contexts[0])));
+    }
 }

@@ -1,0 +1,137 @@
+//! The mount under `mount(8)` and `umount(8)`.
+
+use anyhow::{Result, ensure};
+use brickyard_tests::fleet::{Fleet, LIMIT, Node};
+use brickyard_tests::{HostCluster, Shape, wait};
+use rustix::process::Signal;
+
+/// Prints the process ID of the newest mount.
+const NEWEST: &str = "pgrep --ns $$ --nslist uts --newest -x mount.brickyard";
+
+/// One machine that has a credential, and the directory `/mnt/m`. Also returns the filesystem's source.
+fn start() -> Result<(Fleet, String)> {
+    let fleet =
+        Fleet::on(HostCluster::prepare_with_bricks(Shape { bricks: 1, replicas: 1 })?, &["standard"])?;
+    fleet.nodes[0].sh("mkdir /mnt/m")?;
+    let source = format!("{}:/work", fleet.storage.namespaces());
+    Ok((fleet, source))
+}
+
+fn is_mounted(node: &Node) -> Result<bool> {
+    Ok(node.script("grep -a ' /mnt/m ' /proc/self/mounts").run()?.exited_with(&[0, 1])?.status.success())
+}
+
+#[test]
+fn mount_takes_what_other_filesystems_take() -> Result<()> {
+    let (fleet, source) = start()?;
+    let node = &fleet.nodes[0];
+    node.sh(r"mkdir $'/mnt/\xff'; mount -t tmpfs none $'/mnt/\xff'; touch /mnt/m/covered shared")?;
+    node.sh(&format!("mount -f -t brickyard {source} /mnt/m"))?;
+    ensure!(!is_mounted(node)?, "a dry run has mounted");
+
+    // The empty label makes the name fail without a query.
+    let mount = format!("ulimit -Sn 256; mount -t fuse.brickyard retired..invalid,{source} /mnt/m");
+    let said = node
+        .script(&format!("{mount} -o acl,user_xattr,default_permissions,context=u:r:t:s0"))
+        .ok()?
+        .error_text();
+    ensure!(said.contains("skipping a server: \"retired..invalid\""), "{said}");
+    ensure!(node.sh("ls /mnt/m")? == "shared");
+    let limits = node.sh(&format!("prlimit -p $({NEWEST}) --nofile --noheadings -o SOFT,HARD"))?;
+    ensure!(
+        matches!(limits.split_whitespace().collect::<Vec<_>>()[..], [soft, hard] if soft == hard),
+        "{limits}"
+    );
+    node.sh("mount -o remount,ro /mnt/m")?;
+    ensure!(node.refusal("touch /mnt/m/new")?.contains("Read-only"));
+    let busy = node.script("cd /mnt/m; umount /mnt/m").run()?.exited_with(&[32])?.error_text();
+    ensure!(busy.contains("busy") && is_mounted(node)?, "{busy}");
+    node.sh("umount /mnt/m")?;
+    ensure!(node.sh("ls /mnt/m")? == "covered");
+
+    let elsewhere = node.sh(&format!(
+        "unshare --mount sleep 600 >/dev/null 2>&1 & other=$!
+         until [ $(cat /proc/$other/comm) = sleep ]; do sleep 0.1; done
+         mount -N $other -t brickyard {source} /mnt/m
+         ls /mnt/m; ls /proc/$other/root/mnt/m
+         umount -N $other /mnt/m; kill $other"
+    ))?;
+    ensure!(elsewhere == "covered\nshared", "{elsewhere}");
+    node.until(NEWEST, &node.mount.pid()?.to_string())?;
+    fleet.finish()
+}
+
+/// autofs lets only the process group of its daemon reach a mount point that is being mounted.
+#[test]
+fn a_mount_leaves_its_callers_session_once_it_is_mounted() -> Result<()> {
+    let (mut fleet, source) = start()?;
+    fleet.storage.bricks[0].stop()?;
+    let node = &fleet.nodes[0];
+    let caller = node.script(&format!("mount -t brickyard {source} /mnt/m -o log=/srv/log")).start()?;
+    node.until("cat /srv/log", "no file can be read or written")?;
+    let groups = node.sh(&format!("pid=$({NEWEST}); ps -o pgid= $pid $(ps -o ppid= $pid)"))?;
+    ensure!(
+        matches!(groups.split_whitespace().collect::<Vec<_>>()[..], [one, other] if one == other),
+        "{groups}"
+    );
+    fleet.storage.bricks[0].start()?;
+    node.until(&format!("pid=$({NEWEST}); [ $pid = $(ps -o sid= -p $pid) ] && echo leader"), "leader")?;
+    drop(caller);
+    node.sh("umount /mnt/m")?;
+    fleet.finish()
+}
+
+#[test]
+fn umount_waits_for_the_last_flush() -> Result<()> {
+    let (fleet, source) = start()?;
+    let node = &fleet.nodes[0];
+    node.sh("head -c 300000 /dev/urandom >/srv/data")?;
+    for option in ["defaults", "_netdev"] {
+        // Files in a delegated directory are closed before they are stored.
+        node.sh(&format!(
+            "mount -t brickyard {source} /mnt/m -o {option}; pid=$({NEWEST}); dir=/mnt/m/{option}
+             mkdir $dir; for n in $(seq 50); do cp /srv/data $dir/$n; done
+             tee $dir/{{51..100}} </srv/data >/dev/null
+             umount /mnt/m; kill -KILL $pid || true
+             for n in $(seq 100); do cmp /srv/data {option}/$n; done"
+        ))?;
+    }
+    fleet.finish()
+}
+
+#[test]
+fn mount_all_replaces_a_dead_mount() -> Result<()> {
+    let (fleet, source) = start()?;
+    let node = &fleet.nodes[0];
+    let mount_all = "mount -a --fstab /srv/fstab";
+    node.sh(&format!(
+        "echo '{source} /mnt/m brickyard _netdev 0 0' >/srv/fstab; {mount_all}; {mount_all}; touch shared"
+    ))?;
+    node.sh(&format!("kill -KILL $({NEWEST})"))?;
+    node.until("findmnt -n -o SOURCE /mnt/m", "dead")?;
+    ensure!(node.refusal("touch /mnt/m/local")?.contains("not connected"));
+    ensure!(node.sh(&format!("{mount_all}; ls /mnt/m; umount /mnt/m"))? == "shared");
+    ensure!(!is_mounted(node)?, "the dead mount is still there");
+    fleet.finish()
+}
+
+#[test]
+fn a_mount_follows_the_name_of_its_server() -> Result<()> {
+    let (mut fleet, _) = start()?;
+    let (node, storage) = (&fleet.nodes[0], &mut fleet.storage);
+    let old = storage.namespace.host().address();
+    node.sh(&format!("echo '{old} server' >/srv/hosts; mount --bind /srv/hosts /etc/hosts; mount -t brickyard server:/work /mnt/m"))?;
+    // The mount misses the whole change of the servers.
+    let pid = node.sh(NEWEST)?;
+    node.sh(&format!("kill -STOP {pid}"))?;
+    storage.add_member(1)?;
+    let new = storage.members[0].host().address();
+    for order in
+        [["namespace", "lead", &format!("{new}:7000")], ["namespace", "remove", &format!("{old}:7000")]]
+    {
+        wait::until_true(order[1], LIMIT, || Ok(storage.admin(&order)?.run()?.status.success()))?;
+    }
+    storage.namespace.signal(Signal::KILL)?;
+    node.sh(&format!("echo '{new} server' >/srv/hosts; kill -CONT {pid}"))?;
+    node.until("mkdir -p /mnt/m/new && ls /mnt/m", "new").map(drop)
+}
