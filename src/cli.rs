@@ -10,12 +10,13 @@ use anyhow::Result;
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use wire::handshake::PROTOCOL_VERSION;
 
+use crate::admin::connection::default_credential;
 use crate::admin::control_directory::advise;
 use crate::admin::{bricks, check, masters, members, salvage, services, sessions, status, stuck};
 use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
 use crate::user::{clone, ha, quota, trash, watch};
-use crate::{machines, monitor, up};
+use crate::{install, machines, monitor, up};
 
 /// What `--version` says: programs of the same protocol work together, whatever else is new in one.
 static VERSION: LazyLock<String> =
@@ -163,6 +164,10 @@ enum Command {
     Alert(monitor::alert::Options),
     /// Record metrics of your own, and show those of a host
     Metric(monitor::metric::Options),
+    /// Install this program with its links, systemd units, manual pages and shell completion
+    ///
+    /// It starts no service, and touches neither data nor configuration.
+    Install(install::Options),
     #[command(name = control::vm::host::supervisor::NAME, hide = true)]
     VmSupervisor(agent::VmSupervisorOptions),
     #[command(name = control::services::supervisor::NAME, hide = true)]
@@ -233,12 +238,12 @@ pub const WHICH: &str = "<--data <DIR>|--cred <FILE>>";
 
 /// Which cluster a command is for.
 #[derive(Debug, Clone, Args)]
-#[command(group(ArgGroup::new("which").required(true).args(["data", "cred"])))]
+#[command(group(ArgGroup::new("which").required(default_credential().is_none()).args(["data", "cred"])))]
 pub struct ClusterOptions {
     /// Data directory of a cluster started by `brickyard up`, or directory of its namespace
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// The administrator's credential, on any machine
+    /// The administrator's credential, on any machine [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     pub cred: Option<PathBuf>,
     /// Where the namespace is, if not where the credential says
@@ -357,6 +362,7 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         Command::Health(options) => Ok(monitor::health::run(options)),
         Command::Alert(options) => monitor::alert::run(options),
         Command::Metric(options) => monitor::metric::run(options),
+        Command::Install(options) => install::run(&options, Cli::command()),
         Command::VmSupervisor(options) => {
             logging::start(&cli.log)?;
             agent::supervise_vm(options)

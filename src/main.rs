@@ -5,12 +5,14 @@
 //! - [`admin`]: commands that need the administrator's credential; [`user`]: commands that work through a mount
 //! - [`machines`]: the commands for images and virtual machines
 //! - [`monitor`]: the dashboard, health checks, alerts and metrics
+//! - [`install`]: the program's links, units and manual pages
 //! - [`term`]: output, errors, logs and the parsing of sizes and durations
 
 #[macro_use]
 mod term;
 mod admin;
 mod cli;
+mod install;
 mod machines;
 mod monitor;
 mod roles;

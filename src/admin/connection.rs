@@ -1,7 +1,7 @@
 //! A connection with an administrator's credential: what `status`, `check` and `token` ask through.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -38,6 +38,14 @@ const REFUSAL_LIMIT: Duration = Duration::from_millis(500);
 /// Pause between two looks.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Where the administrator's credential is looked for if no option names it.
+const DEFAULT_CREDENTIALS: [&str; 2] = ["/etc/brickyard/admin.cred", "/srv/brickyard/namespace/admin.cred"];
+
+/// The administrator's credential in a default place, if this machine has one.
+pub fn default_credential() -> Option<PathBuf> {
+    DEFAULT_CREDENTIALS.into_iter().map(PathBuf::from).find(|path| path.exists())
+}
+
 /// Asks the namespace and the bricks of one cluster.
 pub struct Admin {
     net: Net,
@@ -73,7 +81,10 @@ impl Admin {
                 Admin::new(&credential(&member::admin_credential(dir))?, None)
             }
             (None, Some(dir)) => Admin::of_data_dir(dir),
-            (None, None) => bail!("say which cluster: --data DIR or --cred FILE"),
+            (None, None) => Admin::new(
+                &credential(&default_credential().context("say which cluster: --data DIR or --cred FILE")?)?,
+                None,
+            ),
         }
     }
 

@@ -135,7 +135,8 @@ fn observe(root: &Path, areas: &[Area]) -> Observation {
 fn check_mount(options: &Options) -> Result<()> {
     options.parent.tie(Signal::KILL)?;
     let (areas, rules) = (options.areas(true), options.rules()?);
-    let root = options.root.clone().map_or_else(control::cli::control_directory, Ok);
+    let below = |given: PathBuf| Some(given.join(".cluster")).filter(|dir| dir.is_dir()).unwrap_or(given);
+    let root = options.root.clone().map(below).map_or_else(control::cli::control_directory, Ok);
     let answer: MountAnswer =
         root.map(|root| reports(&areas, &observe(&root, &areas), &rules)).map_err(|error| error.to_string());
     println!("{}", serde_json::to_string(&answer)?);
@@ -173,7 +174,8 @@ fn check(options: Options) -> Result<Vec<Report>> {
         format!("no answer within {} s", options.timeout.as_secs()),
     );
     let (rules, storage_areas) = (options.rules()?, options.areas(false));
-    let reader = if storage_areas.is_empty() { None } else { options.storage.clone().reader()? };
+    let reader =
+        if storage_areas.is_empty() { None } else { options.storage.clone().or_default().reader()? };
     if reader.is_none() && options.areas(true).is_empty() {
         bail!("this check needs a credential: give --cred FILE or --data DIR");
     }

@@ -30,6 +30,14 @@ pub struct StorageOptions {
 }
 
 impl StorageOptions {
+    /// With the administrator's credential from its default place, if no other is named and this user can read it.
+    fn or_default(mut self) -> Self {
+        if self.cred.is_none() && self.data.is_none() {
+            self.cred = connection::default_credential().filter(|path| std::fs::File::open(path).is_ok());
+        }
+        self
+    }
+
     /// `None` without a credential. The function must not run on an asynchronous thread.
     ///
     /// # Errors

@@ -19,9 +19,9 @@ use crate::term::times;
 pub struct Options {
     /// What whoever uses it becomes: namespace, brick, client or agent
     pub role: Role,
-    /// The administrator's credential
-    #[arg(long, value_name = "FILE")]
-    pub cred: PathBuf,
+    /// The administrator's credential [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
+    #[arg(long, value_name = "FILE", required = connection::default_credential().is_none())]
+    pub cred: Option<PathBuf>,
     /// Where the namespace is, if not where the credential says
     #[arg(long, value_name = "ADDR:PORT,...")]
     pub join: Option<String>,
@@ -38,13 +38,11 @@ pub struct Options {
 /// # Errors
 /// If the credential is not an administrator's, or the cluster does not answer.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    let file = options.cred.clone().or_else(connection::default_credential).context("give --cred FILE")?;
     if options.role == Role::Admin {
-        bail!(
-            "there are no tokens for administrators: copy the file {} to them instead",
-            options.cred.display()
-        );
+        bail!("there are no tokens for administrators: copy the file {} to them instead", file.display());
     }
-    let credential = connection::credential(&options.cred)?;
+    let credential = connection::credential(&file)?;
     let Ok(ttl_s) = u32::try_from(options.ttl.as_secs()) else { bail!("--ttl: at most a year (365d)") };
     let token = Token {
         cluster: credential.identity().cluster,
@@ -59,7 +57,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     };
     let reply = connection::runtime()?.block_on(async {
         Admin::new(&credential, options.join.as_deref())
-            .with_context(|| format!("{}", options.cred.display()))?
+            .with_context(|| format!("{}", file.display()))?
             .cluster(request)
             .await
     })?;

@@ -88,7 +88,7 @@ fn the_admin_page_is_true() -> Result<()> {
             Step::Run(name, line) => {
                 let machine = machines.get_mut(&name).with_context(|| format!("no machine {name}"))?;
                 let said = machine.shell(&line)?;
-                if line.contains(" status ") {
+                if line.split(' ').any(|word| word == "status") {
                     ensure!(said.contains("healthy"), "status says:\n{said}");
                 }
                 if line.contains(" namespace list ") {
