@@ -59,7 +59,7 @@ function createPlot(area, labels) {
   const options = {
     width: area.clientWidth,
     height: CHART_HEIGHT,
-    padding: [8, 12, 0, 0],
+    padding: [8, 18, 0, 0],
     cursor: { y: false, drag: { x: false, y: false } },
     scales: { y: { range: (_, min, max) => [Math.min(0, min ?? 0), max > 0 ? max * 1.08 : 1] } },
     axes: [

@@ -207,22 +207,23 @@ impl Writer {
         if columns != known {
             rings.write_columns(&columns)?;
         }
+        let last_s = self.consolidated_s.unwrap_or(now_s.saturating_sub(CONSOLIDATE_S));
+        let is_due = now_s.abs_diff(last_s) >= CONSOLIDATE_S;
+        let coarser = || RINGS.iter().enumerate().skip(1).filter(|_| is_due);
+        // The periods that have ended come first: after a long pause, the new rows take the places of their parts.
+        for (ring, (length, _)) in coarser().filter(|(_, (length, _))| last_s / length != now_s / length) {
+            rings.consolidate(ring, last_s / length)?;
+        }
         let value = |column: usize| Some(sample.get(&columns.get(column)?.name)?.value as f32);
         rings.write(
             0,
             now_s / RINGS[0].0,
             &std::array::from_fn(|column| value(column).unwrap_or(f32::NAN)),
         )?;
-        let last_s = self.consolidated_s.unwrap_or(now_s.saturating_sub(CONSOLIDATE_S));
-        if now_s.abs_diff(last_s) >= CONSOLIDATE_S {
-            for (ring, (length, _)) in RINGS.iter().enumerate().skip(1) {
-                if last_s / length != now_s / length {
-                    rings.consolidate(ring, last_s / length)?;
-                }
-                rings.consolidate(ring, now_s / length)?;
-            }
-            self.consolidated_s = Some(now_s);
+        for (ring, (length, _)) in coarser() {
+            rings.consolidate(ring, now_s / length)?;
         }
+        self.consolidated_s = Some(if is_due { now_s } else { last_s });
         Ok(())
     }
 }
