@@ -29,11 +29,21 @@ fn cpu_time(role: &Role, prefix: &str) -> Result<Duration> {
     Ok(Duration::from_nanos(nanoseconds))
 }
 
-/// The percentage of a core that some threads take during [`WINDOW`].
-fn cpu_percent(role: &Role, prefix: &str) -> Result<f64> {
-    let before = cpu_time(role, prefix)?;
+/// The processor time of a whole process, including threads that have ended.
+fn process_time(role: &Role) -> Result<Duration> {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", role.0.id()))?;
+    let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ');
+    let ticks: u64 = fields.skip(11).take(2).map(str::parse::<u64>).sum::<Result<_, _>>()?;
+    // Linux counts these in hundredths of a second.
+    Ok(Duration::from_millis(10 * ticks))
+}
+
+/// The percentage of a core by which a processor time grows during [`WINDOW`].
+fn cpu_percent(time: impl Fn() -> Result<Duration>) -> Result<f64> {
+    let before = time()?;
     std::thread::sleep(WINDOW);
-    Ok(100.0 * cpu_time(role, prefix)?.saturating_sub(before).as_secs_f64() / WINDOW.as_secs_f64())
+    let taken = time()?.checked_sub(before).context("a thread has ended during the measurement")?;
+    Ok(100.0 * taken.as_secs_f64() / WINDOW.as_secs_f64())
 }
 
 pub fn agent(options: &Options, mount: &Path) -> Result<()> {
@@ -46,7 +56,7 @@ pub fn agent(options: &Options, mount: &Path) -> Result<()> {
     for number in 0..8 {
         control::monitor::custom::set(&root, "node", &format!("custom{number}"), 1.0.into(), None)?;
     }
-    let percent = cpu_percent(&agent, "metrics")?;
+    let percent = cpu_percent(|| cpu_time(&agent, "metrics"))?;
     ensure!(root.join("metrics/hosts/node").exists(), "the agent has recorded nothing");
     println!("{percent:9.3} %    of a core for an agent's monitoring, with 8 custom metrics");
     Ok(())
@@ -96,7 +106,7 @@ pub fn dashboard(options: &Options, mount: &Path) -> Result<()> {
         times.sort_unstable();
         report(times[SAMPLES / 2].as_secs_f64() * 1e3, "ms", &format!("the page {path}"));
     }
-    report(cpu_percent(&dashboard, "")?, "%", "of a core for the dashboard without visitors");
+    report(cpu_percent(|| process_time(&dashboard))?, "%", "of a core for the dashboard without visitors");
     report(dashboard.peak_mib()?, "MiB", "peak memory of the dashboard");
     Ok(())
 }
