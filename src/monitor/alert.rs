@@ -43,7 +43,7 @@ enum Order {
     },
     /// Send no message about the beginning of some alerts
     Silence {
-        /// A kind such as brick_down, an alert such as brick_down:3, or a pattern such as '*:node7*'
+        /// A kind such as brick_down, an alert such as brick_down:3, or a pattern such as 'metric:node7:*'
         pattern: String,
         /// For how long
         #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = times::some)]
