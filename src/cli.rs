@@ -12,7 +12,9 @@ use wire::handshake::PROTOCOL_VERSION;
 
 use crate::admin::connection::default_credential;
 use crate::admin::control_directory::advise;
-use crate::admin::{bricks, check, masters, members, salvage, services, sessions, status, stuck};
+use crate::admin::{
+    bricks, check, credentials, masters, members, salvage, services, sessions, status, stuck,
+};
 use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
 use crate::user::{clone, ha, quota, trash, watch};
@@ -76,6 +78,9 @@ enum Command {
     Init(member::InitOptions),
     /// Make a join token for one more machine, and print it
     Token(token::Options),
+    /// List, revoke and renew the credentials of machines and administrators
+    #[command(subcommand)]
+    Credential(credentials::Order),
     /// Run a namespace member (names, the cluster map, who is alive), or look after those of a running cluster
     ///
     /// Three or five members go on when one or two are gone. The first is made by `brickyard init`, the
@@ -307,8 +312,13 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
             member::init(&options)
         }
         Command::Token(options) => token::run(&options),
+        Command::Credential(order) => credentials::run(order),
         Command::Namespace(mut options) => match options.verb.take() {
             Some(member::Verb::Order(order)) => members::run(order),
+            Some(member::Verb::Move(options)) => {
+                logging::start(&quieter(cli.log))?;
+                member::moving::run(&options)
+            }
             Some(member::Verb::Add(member)) => {
                 logging::start(&cli.log)?;
                 member::add(&member)

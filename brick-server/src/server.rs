@@ -10,10 +10,10 @@ use wire::id::BrickId;
 use wire::meta::BrickReport;
 use wire::net::typed::Answered;
 use wire::net::{Arriving, BoxFuture, CutShort, Peer, TypedHandler};
-use wire::status::Status;
+use wire::status::{FsError, Status};
 
 use crate::brick::Brick;
-use crate::cluster::roles::permitted;
+use crate::cluster::roles::{only_reads, permitted};
 use crate::config::PIPELINE_DEADLINE;
 use crate::write::pipeline::{self, Windows};
 
@@ -73,6 +73,12 @@ impl Server {
             Some(BrickState::Failed(_)) => return Err(Status::DiskFailed),
             None => return Err(Status::WrongMember),
         };
+        if brick.cluster.has_revoked(&peer.identity) {
+            return Err(Status::Revoked);
+        }
+        if peer.restrictions.read_only && !only_reads(&call.request) {
+            return Err(FsError::ReadOnly.into());
+        }
         let role = peer.identity.role;
         if !permitted(role, &call.request) {
             tracing::info!(brick = %call.brick, %role, from = peer.address, "refused a call of this role");

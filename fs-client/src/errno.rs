@@ -1,7 +1,7 @@
 //! The one place where an errno is born.
 
 use rustix::io::Errno;
-use wire::status::FsError;
+use wire::status::{FsError, Status};
 
 use crate::error::{Error, MountProblem};
 
@@ -24,6 +24,7 @@ impl Error {
                 MountProblem::NoFuse => Errno::NODEV,
                 MountProblem::DeadForeign(_) | MountProblem::System(_) => Errno::IO,
             },
+            Error::Refused { status: Status::Revoked | Status::Denied, .. } => Errno::ACCESS,
             Error::Refused { .. }
             | Error::Net(_)
             | Error::Deadline { .. }

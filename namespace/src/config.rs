@@ -44,6 +44,10 @@ pub const COLLECT_CHUNKS: usize = 256;
 pub const CHECK_PROBLEMS: usize = 1000;
 /// Flaws of a phase that are mended after one look at everything, at most.
 pub const CHECK_FLAWS: usize = 4096;
+/// The inodes that a check has in memory at a time.
+pub const CHECK_PAGE: usize = 4096;
+/// The most entries in one page of the whole change journal.
+pub const JOURNAL_PAGE: usize = 1024;
 /// Flaws mended at a time.
 pub const REPAIRS_AT_ONCE: usize = 64;
 /// Files one page of a check gives at most.
@@ -149,6 +153,8 @@ pub struct Config {
     /// Longest wait of a registering brick for a sign of life of the others of its chains.
     /// Default 10 s.
     pub register_wait: Duration,
+    /// How long one call waits for a check. Default 20 s.
+    pub check_wait: Duration,
     /// What certifies those who join. Default none: nobody can join.
     pub authority: Option<Arc<Authority>>,
     /// How often expired join tokens are looked for. Default 5 s.
@@ -219,6 +225,7 @@ impl Config {
             collect: Duration::from_secs(3600),
             list_timeout: Duration::from_secs(5),
             register_wait: Duration::from_secs(10),
+            check_wait: Duration::from_secs(20),
             authority: None,
             token_sweep: Duration::from_secs(5),
             clock_offset_s: 0,

@@ -100,6 +100,9 @@ pub enum Error {
     /// The log on this disk cannot be used.
     #[error("the namespace's log: {0}")]
     Journal(#[from] JournalError),
+    /// Nobody waits for the result of a long read any more.
+    #[error("the check was abandoned")]
+    Abandoned,
     /// The service cannot listen.
     #[error(transparent)]
     Net(#[from] NetError),
@@ -150,7 +153,11 @@ impl Error {
             Error::Thread(_) => {
                 Some("the system gives no more threads: raise the limit (TasksMax, ulimit -u)")
             }
-            Error::NewerFormat { .. } | Error::LostEnd { .. } | Error::Encode { .. } | Error::Net(_) => None,
+            Error::NewerFormat { .. }
+            | Error::LostEnd { .. }
+            | Error::Encode { .. }
+            | Error::Abandoned
+            | Error::Net(_) => None,
         }
     }
 }

@@ -5,6 +5,7 @@
 //! - [`log`]: puts commands in order and makes them durable; [`machine`]: the law, commands
 //!   in and changes out; [`chain`]: the law of replica chains; [`soft`]: what is in memory only
 //! - [`mod@recover`]: of the one member that is left, a cluster of one; `removed`: whether the others have taken this one out
+//! - [`restrictions`]: what a restricted client may ask
 //! - [`store`]: what lies on disk; [`verify`]: whether it is consistent
 //!
 //! Invariants, beside those of the rooms:
@@ -16,7 +17,7 @@
 //!    them, and a dead one gives them up before it is in a chain again
 //!    (`a_dead_brick_cuts_before_it_is_back`).
 //!
-//! Not here: file data, permissions (the kernel that asks decides them), caching. This room
+//! Not here: file data, the permissions of users (the kernel that asks decides them), caching. This room
 //! never reads or writes a chunk; it only has bricks cut them.
 
 pub mod background;
@@ -31,6 +32,7 @@ pub mod namespace;
 pub mod ops;
 pub mod recover;
 mod removed;
+pub mod restrictions;
 pub mod server;
 pub mod soft;
 pub mod store;

@@ -26,6 +26,7 @@ use crate::machine::txn::load;
 use crate::machine::wishes;
 use crate::machine::{estates, sessions};
 use crate::metrics::Metrics;
+use crate::ops::long_checks::LongChecks;
 use crate::soft::apart::Apart;
 use crate::soft::behind::Claims;
 use crate::soft::bells::Bells;
@@ -38,6 +39,7 @@ use crate::soft::estates::Estates;
 use crate::soft::file_leases::FileLeases;
 use crate::soft::leases::Leases;
 use crate::soft::lock_waits::LockWaits;
+use crate::soft::map_changes::MapChanges;
 use crate::soft::opens::Opens;
 use crate::soft::reached::Reached;
 use crate::soft::refusals::Refusals;
@@ -52,6 +54,8 @@ use crate::store::{Read, Witness, keys};
 pub struct Watchers {
     /// The newest map.
     pub map: watch::Sender<Arc<ClusterMap>>,
+    /// The changes that led to it.
+    pub map_changes: Mutex<MapChanges>,
     /// Grows whenever a wait for trims should look again.
     pub trimmed: watch::Sender<u64>,
     /// Grows whenever a wait for signs of life should look again.
@@ -150,6 +154,18 @@ impl Witness for Watchers {
 }
 
 impl Watchers {
+    fn set_map(&self, map: Arc<ClusterMap>) {
+        let mut changes = lock(&self.map_changes);
+        changes.note(&self.map.send_replace(map.clone()), &map);
+    }
+
+    fn set_map_if_newer(&self, map: Arc<ClusterMap>) {
+        let mut changes = lock(&self.map_changes);
+        if map.epoch > self.map.borrow().epoch {
+            changes.note(&self.map.send_replace(map.clone()), &map);
+        }
+    }
+
     /// Takes note of what a batch did. Called before its callers are answered.
     pub fn observe(&self, effects: Effects) {
         let now = Instant::now();
@@ -172,7 +188,7 @@ impl Watchers {
             self.ended.send_modify(|n| *n += 1);
         }
         if let Some(map) = effects.map {
-            self.map.send_replace(map);
+            self.set_map(map);
             self.trimmed.send_modify(|n| *n += 1);
             self.heard.send_modify(|n| *n += 1);
         }
@@ -242,6 +258,8 @@ pub struct Namespace {
     pub metrics: Arc<Metrics>,
     /// Number of the last order to trim. Begins with the time, so that it grows over restarts, too.
     pub trims: AtomicU64,
+    /// The checks that have outlasted their first call.
+    pub long_checks: LongChecks,
 }
 
 impl Namespace {
@@ -312,13 +330,7 @@ impl Namespace {
         *lock(&self.watchers.reached) = Reached::default();
         *lock(&self.watchers.bricks) = Bricks::new(self.config.brick_dead_after, self.config.brick_grace);
         *lock(&self.watchers.clock) = SteadyClock::new(seen, std::time::Instant::now());
-        self.watchers.map.send_if_modified(|known| {
-            let newer = map.epoch > known.epoch;
-            if newer {
-                *known = map;
-            }
-            newer
-        });
+        self.watchers.set_map_if_newer(map);
         // Last: while they stand, nothing is done by what was heard before.
         *lock(&self.watchers.claims) = Claims::default();
         Ok(())
@@ -368,6 +380,9 @@ impl Namespace {
     /// Makes of a failure of the store what the caller hears, logs it, and keeps it for `status`. Where others have the same state on disks of
     /// their own and go on without this member, it leaves everything to them.
     pub fn failed(&self, error: &Error) -> Status {
+        if matches!(error, Error::Abandoned) {
+            return Status::Busy;
+        }
         tracing::error!(%error, "reading the namespace's store failed");
         self.watchers.damage.get_or_init(|| error.to_string());
         match (&self.raft, error) {

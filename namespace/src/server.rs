@@ -17,7 +17,7 @@ use wire::meta::{
     MetaRequest, Timestamp,
 };
 use wire::net::typed::Typed;
-use wire::net::{BoxFuture, Endpoint, Net, Peer, Role, Service, Serving, TypedHandler};
+use wire::net::{BoxFuture, Endpoint, Net, Peer, Restrictions, Role, Service, Serving, TypedHandler};
 use wire::status::Status;
 
 use crate::background::reign::{self, Trims};
@@ -30,11 +30,13 @@ use crate::log::raft::store::Store;
 use crate::log::raft::{LOG_DIR, RaftLog, SNAPSHOTS_DIR};
 use crate::log::{Leadership, Log, Solo};
 use crate::machine::command::{Caller, NewSession, Op};
+use crate::machine::tokens::NewToken;
 use crate::machine::{Birth, Machine};
 use crate::metrics::{Metrics, Snapshot};
 use crate::namespace::{Namespace, Watchers};
 use crate::ops::behind::is_answered_behind;
 use crate::ops::join::Doorway;
+use crate::ops::long_checks::LongChecks;
 use crate::removed;
 use crate::soft::bells::Bells;
 use crate::soft::bricks::Bricks;
@@ -128,6 +130,7 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
     let map: Arc<ClusterMap> = machine.map();
     let watchers = Arc::new(Watchers {
         map: watch::Sender::new(map),
+        map_changes: Mutex::default(),
         trimmed: watch::Sender::new(0),
         heard: watch::Sender::new(0),
         trims,
@@ -187,7 +190,18 @@ pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
     let listen = config.listen;
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let trims = AtomicU64::new(u64::try_from(since_epoch.as_micros()).unwrap_or_default());
-    let namespace = Arc::new(Namespace { config, net: net.clone(), db, log, raft, watchers, metrics, trims });
+    let long_checks = LongChecks::default();
+    let namespace = Arc::new(Namespace {
+        config,
+        net: net.clone(),
+        db,
+        log,
+        raft,
+        watchers,
+        metrics,
+        trims,
+        long_checks,
+    });
     let trims: Trims = Arc::new(tokio::sync::Mutex::new(trims_queue));
     // Who is alone leads from the first moment.
     let leads = *namespace.log.leadership().borrow();
@@ -363,54 +377,6 @@ pub(crate) struct Numbered {
     pub(crate) answered_below: CallSeq,
 }
 
-/// Who may make a call. Owners and modes are the kernels' matter.
-fn may(role: Role, request: &MetaRequest) -> bool {
-    use ClusterRequest as C;
-    let client = matches!(role, Role::Client | Role::Admin);
-    match request {
-        MetaRequest::Fs(_) | MetaRequest::LookBack(_) => client,
-        MetaRequest::Check(_) => role == Role::Admin,
-        MetaRequest::Peer => false,
-        MetaRequest::Cluster(C::OpenSession { .. } | C::Renew { .. } | C::CloseSession) => client,
-        MetaRequest::Cluster(
-            C::ComeUp { .. }
-            | C::NextMap { .. }
-            | C::Saw { .. }
-            | C::Heartbeat { .. }
-            | C::Carried { .. }
-            | C::SyncDone { .. }
-            | C::AddBrick(_)
-            | C::Farewell { .. }
-            | C::Paths(_)
-            | C::Unreachable { .. }
-            | C::Holdings { .. }
-            | C::ReplaceBrick { .. },
-        ) => {
-            matches!(role, Role::Brick | Role::Admin)
-        }
-        MetaRequest::Cluster(C::Suspect { .. }) => matches!(role, Role::Brick | Role::Client | Role::Admin),
-        MetaRequest::Cluster(
-            C::AddBricks(_)
-            | C::MakeToken { .. }
-            | C::DrainBrick { .. }
-            | C::RemoveBrick { .. }
-            | C::Rebalance { .. }
-            | C::Configure(_)
-            | C::Adopt { .. }
-            | C::FreeLost
-            | C::TakeBack(_)
-            | C::EndSession(_)
-            | C::RemoveMember { .. }
-            | C::Lead { .. }
-            | C::Journal(_),
-        ) => role == Role::Admin,
-        MetaRequest::Cluster(C::AddMember { .. }) => matches!(role, Role::Namespace | Role::Admin),
-        MetaRequest::Cluster(C::Members | C::Hears { .. }) => true,
-        MetaRequest::Cluster(C::Authority) => role == Role::Namespace,
-        MetaRequest::Cluster(C::GetMap { .. } | C::Status | C::LockWaiters) => true,
-    }
-}
-
 impl Namespace {
     /// A call of another member.
     async fn peer(self: Arc<Self>, role: Role, payload: &[u8]) -> Result<Bytes, Status> {
@@ -424,11 +390,11 @@ impl Namespace {
     async fn answer(
         self: Arc<Self>,
         peer: &Arc<Peer>,
-        call: MetaCall,
-        payload: &[u8],
+        mut call: MetaCall,
+        mut payload: &[u8],
     ) -> (Result<MetaReply, Status>, Bytes) {
-        if !may(peer.identity.role, &call.request) {
-            return (Err(Status::Forbidden), Bytes::new());
+        if let Err(status) = self.admit(peer, &mut call, &mut payload).await {
+            return (Err(status), Bytes::new());
         }
         if let MetaRequest::LookBack(request) = &call.request {
             return (self.look_back(request).map(MetaReply::Fs), Bytes::new());
@@ -463,8 +429,9 @@ impl Namespace {
         if let MetaRequest::Cluster(ClusterRequest::Hears { map }) = call.request {
             return Ok(MetaReply::Cluster(self.hears(map)));
         }
-        if let MetaRequest::Check(CheckRequest::OwnSurvey) = call.request {
-            return self.own_survey().await.map(MetaReply::Check);
+        if let MetaRequest::Check(request @ (CheckRequest::OwnSurvey | CheckRequest::Await(_))) = call.request
+        {
+            return self.check(request).await.map(MetaReply::Check);
         }
         self.leads()?;
         if self.is_behind() && !is_answered_behind(&call.request) {
@@ -534,12 +501,17 @@ impl Namespace {
         }
         match request {
             C::OpenSession { client, host, mount, sharing, class, attempt } => {
-                self.open_session(NewSession { client, host, mount, sharing, class }, attempt).await
+                self.open_session(peer, NewSession { client, host, mount, sharing, class }, attempt).await
             }
             C::Renew { map, open } => self.renew(self.session(session)?, seq, map, open),
             C::CloseSession => self.close_session(session.ok_or(Status::Malformed)?).await,
             C::GetMap { after, wait_ms } => self.get_map(session, after, wait_ms).await,
-            C::ComeUp { brick, lives, saw, records } => self.come_up(brick, &lives, saw, records).await,
+            C::ComeUp { brick, lives, saw, records } => {
+                let host = brick.host.clone();
+                let reply = self.come_up(brick, &lives, saw, records).await?;
+                self.note_caller(peer, &host).await;
+                Ok(reply)
+            }
             C::NextMap { brick, saw, wait_ms } => self.next_map(brick, saw, wait_ms).await,
             C::Saw { map, .. } => self.tells(*map),
             C::Adopt { without } => self.adopt(&without).await,
@@ -554,7 +526,11 @@ impl Namespace {
             C::Status => self.status(),
             C::LockWaiters => self.lock_waiters().await,
             C::AddBricks(bricks) => self.add_bricks(bricks).await,
-            C::MakeToken { hash, role, ttl_s, uses } => self.make_token(hash, role, ttl_s, uses).await,
+            C::MakeToken { hash, role, ttl_s, uses } => {
+                self.make_token(NewToken { hash, role, ttl_s, uses }, Restrictions::default()).await
+            }
+            C::Credentials(request) => self.credentials(peer, request).await,
+            C::ReadJournal(after) => self.read_journal(after).await,
             C::AddBrick(brick) => self.order(Op::AddBrick(brick)).await,
             C::Carried { number, answer } => self.carried(number, answer).await,
             C::Farewell { brick, boot } => self.farewell(brick, boot).await,

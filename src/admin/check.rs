@@ -20,9 +20,10 @@
 
 mod findings;
 mod members;
+mod pages;
 mod repair;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ use wire::brick::{BrickReply, BrickRequest, ChunkSummary};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, Ino};
 use wire::map::ClusterMap;
-use wire::meta::{CheckReply, CheckRequest, InodeSummary};
+use wire::meta::{CheckReply, CheckRequest, ClusterStatus, InodeSummary};
 
 use crate::admin::connection::{self, Admin};
 use crate::cli::CheckOptions;
@@ -40,6 +41,7 @@ use crate::term::errors;
 use crate::term::show::counted;
 
 use findings::{Findings, Problem, Uneven};
+use pages::{Copies, Listings};
 
 /// Looks at the bricks at most, until two in a row tell the same problems.
 const ROUNDS: u32 = 6;
@@ -49,8 +51,6 @@ const PAUSE: Duration = Duration::from_millis(1500);
 const REPAIR_LIMIT: Duration = Duration::from_secs(2);
 /// Time between two looks whether it is.
 const REPAIR_PAUSE: Duration = Duration::from_millis(250);
-/// Files or chunks asked for at a time.
-const PAGE: u32 = 4096;
 
 /// Checks the cluster that runs on a data directory.
 ///
@@ -152,20 +152,10 @@ async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
         }
         other => bail!("the namespace answered {other:?}"),
     }
-    // Chunks before files: a file made in between has no chunk in the list, and a chunk whose
-    // file was removed in between is named at most in this look.
     let status = admin.status().await?;
-    let (map, lost) = (status.map, status.lost_inodes);
-    let mut copies: BTreeMap<ChunkKey, Vec<(BrickId, ChunkSummary)>> = BTreeMap::new();
-    for brick in map.bricks.values() {
-        if !brick.alive {
-            findings.notes.insert(format!("brick {} is away: its copies were not looked at", brick.id));
-            continue;
-        }
-        for chunk in list_chunks(admin, &map, brick.id).await? {
-            findings.chunks += 1;
-            copies.entry(chunk.key).or_default().push((brick.id, chunk));
-        }
+    let map = &status.map;
+    for brick in map.bricks.values().filter(|brick| !brick.alive) {
+        findings.notes.insert(format!("brick {} is away: its copies were not looked at", brick.id));
     }
     for chain in map.chains.values().filter(|chain| chain.head().is_none()) {
         let what = format!(
@@ -174,22 +164,12 @@ async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
         );
         findings.problems.insert(Problem { what, file: None });
     }
-    let files = list_files(admin).await?;
-    for (key, copies) in &copies {
-        let is_lost = lost.iter().any(|(first, last)| (*first..=*last).contains(&key.ino));
-        if is_lost && !files.contains_key(&key.ino) {
-            findings.lost += copies.len() as u64;
-            continue;
-        }
-        judge(&map, &files, *key, copies, &mut findings);
-        if data_too {
-            compare_content(admin, &map, *key, copies, &mut findings).await?;
-        }
-    }
+    look_at_chunks(admin, &status, data_too, &mut findings).await?;
     // Of those that can't be asked nothing is known.
-    if map.bricks.values().all(|brick| brick.alive) && map.chains.values().all(|chain| chain.head().is_some())
+    if map.bricks.values().any(|brick| !brick.alive)
+        || map.chains.values().any(|chain| chain.head().is_none())
     {
-        findings.empty = empty(&files, &copies);
+        findings.empty.clear();
     }
     if findings.lost > 0 {
         findings.notes.insert(format!(
@@ -201,15 +181,51 @@ async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
     Ok(findings)
 }
 
+/// Rules 2 to 6. Chunks are listed before their files, so that a new file's chunk does not pass for leaked.
+async fn look_at_chunks(
+    admin: &Admin,
+    status: &ClusterStatus,
+    data_too: bool,
+    findings: &mut Findings,
+) -> Result<()> {
+    let is_lost = |ino| status.lost_inodes.iter().any(|(first, last)| (*first..=*last).contains(&ino));
+    let mut listings = Listings::new(&status.map);
+    // The last file of the previous chunks. It has a chunk, and may have more among the next.
+    let mut previous = Ino(0);
+    loop {
+        let (copies, last) = listings.next(admin, &status.map).await?;
+        let (mut after, until) = (Ino(previous.0.saturating_sub(1)), last.unwrap_or(Ino(u64::MAX)));
+        let mut chunks = copies.iter().peekable();
+        while after < until {
+            let (files, covered) = pages::files(admin, after).await?;
+            while let Some((key, copies)) = chunks.next_if(|(key, _)| key.ino <= covered) {
+                findings.chunks += copies.len() as u64;
+                if is_lost(key.ino) && !files.contains_key(&key.ino) {
+                    findings.lost += copies.len() as u64;
+                    continue;
+                }
+                judge(&status.map, &files, *key, copies, findings);
+                if data_too {
+                    compare_content(admin, &status.map, *key, copies, findings).await?;
+                }
+            }
+            findings.empty.extend(
+                empty(&files, &copies).into_iter().filter(|(ino, _)| previous < *ino && *ino <= until),
+            );
+            after = covered;
+        }
+        let Some(last) = last else { return Ok(()) };
+        previous = last;
+    }
+}
+
 /// Files that were written and are not being written or cut, of which no brick has anything.
-fn empty(
-    files: &BTreeMap<Ino, InodeSummary>,
-    copies: &BTreeMap<ChunkKey, Vec<(BrickId, ChunkSummary)>>,
-) -> BTreeMap<Ino, u64> {
-    let there: BTreeSet<Ino> = copies.keys().map(|key| key.ino).collect();
+fn empty(files: &BTreeMap<Ino, InodeSummary>, copies: &Copies) -> BTreeMap<Ino, u64> {
+    let has_chunk =
+        |ino| copies.range(ChunkKey { ino, index: 0 }..).next().is_some_and(|(key, _)| key.ino == ino);
     let is_empty = |file: &&InodeSummary| {
         let written = file.size > 0 && file.allocated_bytes > 0;
-        written && !file.open_for_write && !file.trimming && !there.contains(&file.ino)
+        written && !file.open_for_write && !file.trimming && !has_chunk(file.ino)
     };
     files.values().filter(is_empty).map(|file| (file.ino, file.allocated_bytes)).collect()
 }
@@ -350,42 +366,6 @@ async fn sound(
     }
 }
 
-async fn list_chunks(admin: &Admin, map: &ClusterMap, brick: BrickId) -> Result<Vec<ChunkSummary>> {
-    let mut all: Vec<ChunkSummary> = Vec::new();
-    loop {
-        let after = all.last().map(|c| c.key);
-        let reply = admin.brick(map, brick, BrickRequest::List { chain: None, after, max: PAGE }).await?;
-        let BrickReply::Chunks { chunks, end } = reply else {
-            bail!("brick {brick} answered something else than was asked")
-        };
-        if chunks.is_empty() && !end {
-            bail!("brick {brick} lists nothing and says there is more");
-        }
-        all.extend(chunks);
-        if end {
-            return Ok(all);
-        }
-    }
-}
-
-async fn list_files(admin: &Admin) -> Result<BTreeMap<Ino, InodeSummary>> {
-    let mut all = BTreeMap::new();
-    let mut after = Ino(0);
-    loop {
-        let reply = admin.check(CheckRequest::Files { after, max: PAGE }).await?;
-        let CheckReply::Inodes { inodes, end } = reply else { bail!("the namespace answered {reply:?}") };
-        match inodes.last() {
-            Some(last) => after = last.ino,
-            None if !end => bail!("the namespace lists nothing and says there is more"),
-            None => {}
-        }
-        all.extend(inodes.into_iter().map(|i| (i.ino, i)));
-        if end {
-            return Ok(all);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::findings::{LOST, Paths, REPAIRED};
@@ -442,7 +422,7 @@ mod tests {
         assert!(lines.len() == 1 && lines[0].ends_with(": /a"), "{lines:?}");
     }
 
-    fn chunk(ino: u64, version: u64, len: u32) -> ChunkSummary {
+    pub(super) fn chunk(ino: u64, version: u64, len: u32) -> ChunkSummary {
         copy(ino, version, len, 7)
     }
 

@@ -1,6 +1,7 @@
 //! A connection with an administrator's credential: what `status`, `check` and `token` ask through.
 
 use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,17 +9,17 @@ use anyhow::{Context, Result, anyhow, bail};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
-use wire::id::{BrickId, CallSeq, Ino, MapEpoch};
+use wire::id::{BrickId, CallSeq, Ino, MapEpoch, NodeId};
 use wire::leader::Members;
 use wire::map::ClusterMap;
 use wire::meta::{
-    CheckReply, CheckRequest, ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MemberInfo, MetaCall,
-    MetaProtocol, MetaReply, MetaRequest,
+    CheckReply, CheckRequest, ClusterReply, ClusterRequest, ClusterStatus, FileKind, FsReply, FsRequest,
+    MAX_PATHS, MemberInfo, MetaCall, MetaProtocol, MetaReply, MetaRequest, Name,
 };
 use wire::net::{
     CallError, Credential, CredentialError, Delivery, Endpoint, MemoryHub, Net, NetConfig, Probed,
 };
-use wire::status::Status;
+use wire::status::{FsError, Status};
 
 use crate::admin::census::Census;
 use crate::cli::ClusterOptions;
@@ -27,7 +28,7 @@ use crate::term::errors;
 use crate::term::show;
 use crate::up::home;
 
-/// Longest wait for one answer. Verifying a whole namespace takes longest.
+/// Longest wait for one answer.
 const CALL_DEADLINE: Duration = Duration::from_secs(120);
 /// How long it is looked for the member of the namespace that leads, and one that is alone and may only stand still is asked again.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -159,10 +160,30 @@ impl Admin {
     /// # Errors
     /// If it does not answer, or not with that.
     pub async fn check(&self, request: CheckRequest) -> Result<CheckReply> {
-        match self.namespace(MetaRequest::Check(request)).await? {
-            MetaReply::Check(reply) => Ok(reply),
-            other => Err(unexpected(&other)),
+        let reply = self.namespace(MetaRequest::Check(request)).await?;
+        self.finish_check(self.namespaces.to_ask().context("there is no address of the namespace")?, reply)
+            .await
+    }
+
+    /// Asks the server that has begun a check until it has the result.
+    async fn finish_check(&self, server: Endpoint, mut reply: MetaReply) -> Result<CheckReply> {
+        loop {
+            reply = match reply {
+                MetaReply::Check(CheckReply::Running(number)) => self
+                    .ask_server(server, CheckRequest::Await(number))
+                    .await
+                    .with_context(|| format!("the namespace server at {server} did not finish the check"))?,
+                MetaReply::Check(reply) => return Ok(reply),
+                other => return Err(unexpected(&other)),
+            };
         }
+    }
+
+    async fn ask_server(&self, server: Endpoint, request: CheckRequest) -> Result<MetaReply> {
+        let request = MetaRequest::Check(request);
+        let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
+        let deadline = Instant::now() + CALL_DEADLINE;
+        Ok(self.net.request::<MetaProtocol>(&server, &call, Default::default(), deadline).await?.0)
     }
 
     /// Asks one member of the namespace to verify its records.
@@ -175,14 +196,32 @@ impl Admin {
         if is_told && self.net.probe(&member, REACH_LIMIT).await != Probed::Listens {
             bail!("it can't be reached");
         }
-        let request = MetaRequest::Check(request);
-        let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-        let deadline = Instant::now() + CALL_DEADLINE;
-        match self.net.request::<MetaProtocol>(&member, &call, Default::default(), deadline).await {
-            Ok((MetaReply::Check(reply), _)) => Ok(reply),
-            Ok((other, _)) => Err(unexpected(&other)),
-            Err(error) => Err(error.into()),
+        self.finish_check(member, self.ask_server(member, request).await?).await
+    }
+
+    /// The directory at an absolute path of the filesystem. It follows no symbolic link.
+    ///
+    /// # Errors
+    /// There is no such directory, or the namespace does not answer.
+    pub async fn directory(&self, path: &Path) -> Result<Ino> {
+        let mut dir = Ino::ROOT;
+        for part in path.strip_prefix("/").context("give a path that begins with /")? {
+            let lookup = FsRequest::Lookup { parent: dir, name: Name::new(part.as_bytes().to_vec())? };
+            dir = match self.namespace(MetaRequest::Fs(lookup)).await {
+                Ok(MetaReply::Fs(FsReply::Attr(attr))) if attr.kind == FileKind::Directory => attr.ino,
+                Ok(_) => bail!("{part:?} is not a directory"),
+                Err(error) if status_of(&error) == Some(Status::Fs(FsError::NotFound)) => {
+                    bail!("the filesystem has no such directory; give its path without the mount point")
+                }
+                Err(error) => return Err(error),
+            };
         }
+        Ok(dir)
+    }
+
+    /// Whose credential it uses.
+    pub fn node(&self) -> NodeId {
+        self.net.identity().node
     }
 
     /// Asks each member of the namespace who the members are.
@@ -286,6 +325,7 @@ impl Admin {
                 Err(error @ CallError::Status(Status::Forbidden)) => {
                     return Err(error).context(self.not_permitted());
                 }
+                Err(CallError::Status(status @ Status::Revoked)) => return Err(status.into()),
                 Err(error @ CallError::Status(Status::DiskFailed)) => {
                     let why = "the namespace can't read or write all of its own state; its log says what failed: look at its disk, and \
                                    put its backup back if that is damaged";
@@ -332,6 +372,10 @@ pub fn credential(file: &Path) -> Result<Credential> {
     place::loaded(Credential::load(file), "give --cred FILE with another one, or put its backup back")
 }
 
+fn status_of(error: &anyhow::Error) -> Option<Status> {
+    error.downcast_ref::<CallError>()?.status()
+}
+
 /// Whether the system refused to show a file.
 fn is_denied(error: &anyhow::Error) -> bool {
     let denied = |cause: &std::io::Error| cause.kind() == std::io::ErrorKind::PermissionDenied;
@@ -363,7 +407,7 @@ pub fn runtime() -> Result<tokio::runtime::Runtime> {
 mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
-    use wire::id::{ClusterId, NodeId};
+    use wire::id::ClusterId;
     use wire::net::{Authority, Role};
 
     use super::*;

@@ -5,6 +5,7 @@ pub mod census;
 pub mod check;
 pub mod connection;
 pub mod control_directory;
+pub mod credentials;
 pub mod masters;
 pub mod members;
 pub mod salvage;

@@ -68,7 +68,7 @@ pub struct Bricks {
     /// Address and port that the other machines reach this one at; remembered
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: Option<SocketAddr>,
-    /// Where the namespace is: makes new bricks of directories that are none
+    /// Where the namespace is: makes new bricks of directories that are none; remembered
     #[arg(long, value_name = "ADDR:PORT,...")]
     pub join: Option<String>,
     #[command(flatten)]

@@ -14,6 +14,8 @@
 //!    (`tests`: `a_member_that_lost_its_state_does_not_start`).
 //! 2. One that was removed says so and ends, and does not start again (`tests`: `a_removed_member_says_so_and_stops`).
 
+pub mod moving;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -33,7 +35,7 @@ use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Role
 use super::exporter::{self, Exporter};
 use super::life::{self, Ending, OVER};
 use super::place::{self, Kind};
-use super::{addresses, is_ours, joining, listen_address, reachable};
+use super::{addresses, is_ours, joining, listen_address, reachable, renewal};
 use crate::admin::connection::Admin;
 use crate::admin::members;
 use crate::term::show::counted;
@@ -99,6 +101,11 @@ pub enum Verb {
     /// It gets everything from the others, and counts, when it is started. Until then it is not listed, and nobody waits for it.
     #[command(mut_arg("join", |join| join.required(true)), mut_arg("listen", |listen| listen.required(true)))]
     Add(Member),
+    /// Give the only namespace server another address, while it is stopped
+    ///
+    /// Afterwards start each brick once with --join ADDR:PORT, and change the address in /etc/fstab. With several
+    /// servers, remove one and add it again at its new address instead.
+    Move(moving::Options),
     #[command(flatten)]
     Order(members::Order),
 }
@@ -183,6 +190,25 @@ pub fn is_member(dir: &Path) -> bool {
 /// The administrator's credential in a member's directory.
 pub fn admin_credential(dir: &Path) -> PathBuf {
     dir.join("admin.cred")
+}
+
+/// Issues an administrator's credential with the authority in a member's directory.
+///
+/// # Errors
+/// The directory is no member's, or cannot be read.
+pub fn new_admin(dir: &Path) -> Result<Credential> {
+    let identity = identity_in(dir)?;
+    let authority = place::loaded(Authority::load(&dir.join("ca.pem")), KIND.mend)?;
+    let server = place::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
+    let known = [Endpoint::Tls(identity.listen)].into_iter().chain(server.namespaces().iter().copied());
+    let issued = authority.issue(Role::Admin, NodeId(random_id()?))?;
+    Ok(known.fold(issued, |credential, member| knowing(credential, [member].into_iter())))
+}
+
+fn identity_in(dir: &Path) -> Result<Identity> {
+    place::refuse_file(dir).context("--dir")?;
+    let identity = place::read(&dir.join(IDENTITY), KIND)?;
+    identity.with_context(|| format!("{} holds no namespace member (no {IDENTITY})", dir.display()))
 }
 
 fn config(dir: &Path, identity: &Identity, listen: Endpoint) -> namespace::Config {
@@ -297,7 +323,8 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{} is damaged", IDENTITY))?;
     if let Some(listen) = options.member.listen.filter(|listen| *listen != identity.listen) {
         bail!(
-            "this cluster's machines look for its namespace at {}, not at {listen}: leave --listen away",
+            "this cluster's machines look for its namespace at {}, not at {listen}: leave --listen away, or change the \
+             address with `brickyard namespace move`",
             identity.listen
         );
     }
@@ -321,18 +348,10 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
             dir.display()
         );
     }
-    let state = dir.join(STATE);
-    let has_state = || -> Result<bool> {
-        let database = namespace::store::db::current_dir(&state).map_err(unopened)?;
-        Ok(state.join("namespace.json").exists() && database.join("CURRENT").exists())
-    };
-    ensure!(
-        // What a new member holds comes from the others.
-        identity.joined && !identity.counted || has_state()?,
-        "{} is gone or incomplete: it held the names of all files; bring it back from a backup, this program makes no \
-         new one in its place",
-        state.display()
-    );
+    // What a new member holds comes from the others.
+    if !identity.joined || identity.counted {
+        ensure_state(dir)?;
+    }
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
     config.cache_bytes = options.cache.unwrap_or(config.cache_bytes);
     config.authority = Some(Arc::new(authority));
@@ -346,6 +365,18 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     let named = options.member.join.as_deref().map(addresses).transpose()?.unwrap_or_default();
     let credential = knowing(credential, named.into_iter().map(Endpoint::Tls));
     life::run(serve(config, credential, options.metrics.clone(), dir, identity))
+}
+
+fn ensure_state(dir: &Path) -> Result<()> {
+    let state = dir.join(STATE);
+    let database = namespace::store::db::current_dir(&state).map_err(unopened)?;
+    ensure!(
+        state.join("namespace.json").exists() && database.join("CURRENT").exists(),
+        "{} is gone or incomplete: it held the names of all files; bring it back from a backup, this program makes no \
+         new one in its place",
+        state.display()
+    );
+    Ok(())
 }
 
 /// A credential that says where these members are, too.
@@ -368,10 +399,7 @@ pub fn unopened(error: namespace::Error) -> anyhow::Error {
 /// # Errors
 /// If it is no member, runs, or its disk fails; then it is as it was, or this can be done again.
 pub async fn recover(dir: &Path) -> Result<u64> {
-    place::refuse_file(dir).context("--dir")?;
-    let Some(mut identity) = place::read::<Identity>(&dir.join(IDENTITY), KIND)? else {
-        bail!("{} holds no namespace member (no {IDENTITY})", dir.display());
-    };
+    let mut identity = identity_in(dir)?;
     let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{IDENTITY} is damaged"))?;
     let _lock = place::lock(&dir.join("lock"))?;
     ensure!(identity.counted, "{} never got the cluster's state: use another member", dir.display());
@@ -487,6 +515,7 @@ async fn serve(
     let mut ending = Ending::new()?;
     let exporter = Exporter::bind(&metrics).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
+    renewal::follow(net.clone(), vec![dir.join("server.cred")])?;
     let running = namespace::start(config, net.clone()).await.map_err(unopened)?;
     let cluster = credential.identity().cluster;
     let life = async {

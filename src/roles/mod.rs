@@ -23,6 +23,7 @@ pub mod mount;
 pub mod notify;
 pub mod options;
 pub mod place;
+mod renewal;
 pub mod server;
 pub mod token;
 

@@ -23,6 +23,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -32,11 +33,12 @@ use fs_client::{Client, ClientConfig, Mount, MountConfig};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
+use wire::status::Status;
 
 use super::exporter::{self, Exporter};
 use super::life::{self, Ending};
 use super::options::{TOKEN_VARIABLE, USAGE, Wanted, without_token};
-use super::{joining, place};
+use super::{joining, place, renewal};
 use crate::cli::{LogFormat, LogOptions};
 use crate::term::{errors, logging};
 
@@ -301,8 +303,10 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     // One patience for all of it: a namespace that answers, somebody who joins by it, bricks for files.
     let until = Instant::now() + wanted.wait;
     let host = wanted.host.clone().unwrap_or_else(control::config::hostname);
-    let credential = credential(wanted, &host).await?;
+    let (credential, file) = credential(wanted, &host).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
+    renewal::follow(net.clone(), vec![file])?;
+    let restrictions = credential.holder().restrictions;
     let place = wanted.mountpoint.canonicalize().unwrap_or_else(|_| wanted.mountpoint.clone());
     let purpose = format!("mount of {host}: {}", place.display());
     let namespaces = wanted.namespaces.iter().copied().map(Endpoint::Tls).collect();
@@ -322,9 +326,13 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     // A kernel without SELinux would refuse the options. mount(8) drops them too.
     let contexts = if Path::new(SELINUX).exists() { wanted.contexts.clone() } else { Vec::new() };
     let started = async {
+        if restrictions.dir.is_some() {
+            refuse_outside(&client, &wanted.root).await?;
+        }
         chains::wait(&client, &net, until, wanted.wait).await?;
-        Ok(Mount::start_with_contexts(client.clone(), &wanted.mountpoint, mount_config(wanted), contexts)
-            .await?)
+        let config =
+            MountConfig { read_only: wanted.read_only || restrictions.read_only, ..mount_config(wanted) };
+        Ok(Mount::start_with_contexts(client.clone(), &wanted.mountpoint, config, contexts).await?)
     }
     .await;
     match started {
@@ -335,6 +343,22 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
             }
             Err(error)
         }
+    }
+}
+
+/// Refuses a directory that the credential does not reach. Everything in such a mount would fail.
+async fn refuse_outside(client: &Client, root: &Path) -> Result<()> {
+    let reached =
+        async { client.listxattr(client.resolve(root.as_os_str().as_bytes(), true).await?.ino).await };
+    match reached.await {
+        Err(fs_client::Error::Refused { status: Status::Denied, .. }) => bail!(
+            "the credential is restricted to a directory, and {} is outside it: mount ADDR:/DIR with the directory that \
+             `brickyard credential list` shows",
+            root.display()
+        ),
+        // The mount itself explains a directory that does not exist.
+        Ok(_) | Err(fs_client::Error::Fs(_)) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -350,8 +374,8 @@ async fn connect(config: ClientConfig, net: &Net) -> Result<Client, fs_client::E
     }
 }
 
-/// The credential that was named, or the one that a token stands for.
-async fn credential(wanted: &Wanted, host: &str) -> Result<Credential> {
+/// The credential that was named, or the one that a token stands for, and its file.
+async fn credential(wanted: &Wanted, host: &str) -> Result<(Credential, PathBuf)> {
     let token = wanted.token.as_ref().map(|text| text.read()).transpose()?;
     let path = match (&wanted.credential, &token) {
         (Some(path), _) => path.clone(),
@@ -377,7 +401,7 @@ async fn credential(wanted: &Wanted, host: &str) -> Result<Credential> {
                 identity.role
             );
         }
-        return Ok(credential);
+        return Ok((credential, path));
     }
     let Some(token) = token else {
         bail!("{} does not exist: give -o token=TOKEN once (see `brickyard token`)", path.display());
@@ -388,7 +412,7 @@ async fn credential(wanted: &Wanted, host: &str) -> Result<Credential> {
     }
     let wish = joining::Wish { role: Role::Client, host, replaces: None };
     let joined = joining::obtain(&path, &wanted.namespaces, &token, wish, wanted.wait).await;
-    joined.inspect_err(|_| place::unmake(&made))
+    Ok((joined.inspect_err(|_| place::unmake(&made))?, path))
 }
 
 fn kept(cluster: &str) -> PathBuf {

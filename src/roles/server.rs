@@ -22,8 +22,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use brick_server::store::dir::{DirError, Identity};
 use serde::{Deserialize, Serialize};
 use wire::id::{ClusterId, StoreId};
-use wire::net::Credential;
 use wire::net::pki::random_id;
+use wire::net::{Credential, Endpoint};
 
 use super::place::{self, Kind};
 
@@ -175,6 +175,21 @@ impl Place {
             credential.save(&self.credential_file())?;
         }
         Ok(())
+    }
+
+    /// Adds these addresses of the namespace to the credential, in front of those that it has.
+    ///
+    /// # Errors
+    /// If it can't be written.
+    pub fn remember_namespaces(&self, namespaces: &[Endpoint]) -> Result<()> {
+        // A start goes on with another directory's credential if this one is damaged, and has said so.
+        let Ok(Some(credential)) = self.credential() else { return Ok(()) };
+        if namespaces.iter().all(|namespace| credential.namespaces().contains(namespace)) {
+            return Ok(());
+        }
+        let others = credential.namespaces().iter().filter(|known| !namespaces.contains(known));
+        let all = namespaces.iter().chain(others).copied().collect();
+        Ok(credential.with_namespaces(all).save(&self.credential_file())?)
     }
 
     /// Remembers the server. Of a directory that somebody may be serving only by who holds it.

@@ -26,7 +26,8 @@ use crate::id::{ClusterId, NodeId, ParseIdError};
 /// |---|---|---|
 /// | 1 | 0.1.0 | the first |
 /// | 2 | 0.2.0 | file leases and clones |
-pub const PROTOCOL_VERSION: u16 = 2;
+/// | 3 | 0.2.0 | changes of the map, compact tables, revocation |
+pub const PROTOCOL_VERSION: u16 = 3;
 /// Begins every hello and every answer.
 pub const MAGIC: [u8; 4] = *b"BRYD";
 /// Longest hello or answer, in bytes.

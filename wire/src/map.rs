@@ -10,14 +10,23 @@
 //! 5. A member leaves only where another one serves.
 //! 6. The table that is current exists, and there is one if there are any.
 
-use std::collections::BTreeMap;
+mod change;
+mod compact;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::ended::EndedSessions;
 use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, StoreId};
 use crate::layout::TableVersion;
-use crate::net::Endpoint;
+use crate::net::{Endpoint, Identity, Role};
+
+pub use change::MapChange;
+pub use compact::CompactTables;
+
+/// The most credentials that a cluster can revoke. Each takes 16 bytes of the map.
+pub const MAX_REVOKED: usize = 10_000;
 
 /// Where a namespace that was set back goes on, the epoch of its map is so far above all that anybody has seen, and epochs of chains as well: lost
 /// states may have given some that no brick has seen. A map comes with every brick or session that comes or goes: a thousand a second for a quarter
@@ -132,7 +141,7 @@ pub struct ClusterMap {
     pub bricks: BTreeMap<BrickId, BrickInfo>,
     /// All chains.
     pub chains: BTreeMap<ChainId, Chain>,
-    /// Chain tables files are laid out by. Never changed once a file uses one.
+    /// The chain tables that list their chains. A table never changes. [`ClusterMap::table`] also finds compact ones.
     pub tables: BTreeMap<TableVersion, Vec<ChainId>>,
     /// Sessions that may change nothing any more, and since which epoch.
     pub blocked: EndedSessions,
@@ -143,6 +152,10 @@ pub struct ClusterMap {
     /// A number that whoever began to lead last has drawn: a state that is set back has other maps from then on, also of the same epochs
     /// and with the same in them.
     pub reign: u64,
+    /// The chain tables that are stored as differences.
+    pub compact_tables: CompactTables,
+    /// The holders of revoked credentials.
+    pub revoked: BTreeSet<NodeId>,
 }
 
 impl ClusterMap {
@@ -159,19 +172,47 @@ impl ClusterMap {
             current: None,
             inodes_below: 0,
             reign: 0,
+            compact_tables: CompactTables::default(),
+            revoked: BTreeSet::new(),
         }
+    }
+
+    /// The chain in each slot of a table.
+    pub fn table(&self, version: TableVersion) -> Option<&[ChainId]> {
+        self.tables.get(&version).map(Vec::as_slice).or_else(|| self.compact_tables.get(version))
     }
 
     /// The table new files are laid out by, if there are chains yet.
     pub fn current_table(&self) -> Option<&[ChainId]> {
-        self.tables.get(&self.current?).map(Vec::as_slice)
+        self.table(self.current?)
+    }
+
+    fn newest_table(&self) -> Option<TableVersion> {
+        self.tables.keys().next_back().copied().max(self.compact_tables.newest())
+    }
+
+    fn next_table(&self) -> TableVersion {
+        TableVersion(self.newest_table().map_or(0, |newest| newest.0 + 1))
     }
 
     /// Adds a table, and has new files laid out by it.
     pub fn add_table(&mut self, chains: Vec<ChainId>) {
-        let version = TableVersion(self.tables.keys().next_back().map_or(0, |last| last.0 + 1));
+        let version = self.next_table();
         self.tables.insert(version, chains);
         self.current = Some(version);
+    }
+
+    /// Adds a compact table, and has new files laid out by it.
+    pub fn add_compact_table(&mut self, chains: &BTreeSet<ChainId>) {
+        let version = self.next_table();
+        self.compact_tables.push(version, chains);
+        self.current = Some(version);
+    }
+
+    /// Whether a caller's credential is revoked. A namespace server has the authority's key, so revoking its credential
+    /// would protect nothing, and could cost the majority.
+    pub fn refuses(&self, caller: &Identity) -> bool {
+        caller.role != Role::Namespace && self.revoked.contains(&caller.node)
     }
 
     /// Where a brick answers.
@@ -200,7 +241,7 @@ impl ClusterMap {
     /// The first rule that does not hold, in words.
     pub fn verify(&self) -> Result<(), String> {
         for chain in self.chains.values() {
-            let mut seen = std::collections::BTreeSet::new();
+            let mut seen = BTreeSet::new();
             let mut serving_over = false;
             for member in &chain.members {
                 if !self.bricks.contains_key(&member.brick) {
@@ -224,12 +265,13 @@ impl ClusterMap {
                 return Err(format!("chain {}: a member leaves though nobody serves", chain.id));
             }
         }
-        for (table, chains) in &self.tables {
+        let listed = self.tables.iter().map(|(version, chains)| (*version, chains.as_slice()));
+        for (table, chains) in listed.chain(self.compact_tables.differences()) {
             if let Some(missing) = chains.iter().find(|c| !self.chains.contains_key(c)) {
                 return Err(format!("table {}: chain {missing} does not exist", table.0));
             }
         }
-        if self.current_table().is_none() && !self.tables.is_empty() {
+        if self.current_table().is_none() && self.newest_table().is_some() {
             return Err(format!("the table for new files, {:?}, does not exist", self.current));
         }
         Ok(())

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! mark    the first 8 bytes, little-endian, of BLAKE3, key "brickyard 2026-11 mark of a cluster map", of this:
-//! map     cluster 16 | epoch | replicas 1 | n (brick) | n (chain) | n (table) | n (ended) | current | inodes below | reign, unless both are 0
+//! map     cluster 16 | epoch | replicas 1 | n (brick) | n (chain) | n (table) | n (ended) | current | later
+//! later   nothing | inodes below, reign | inodes below, reign, n (compact table), n (revoked node 16): the shortest that says it all
 //! brick   number | number | store 16 | node 16 | length host | endpoint | boot | alive 1
 //! endpoint  0 address (QUIC) | 1 address (TLS) | 2 number
 //! address 0 ip 4 port | 1 ip 16 port
@@ -24,6 +25,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::id::ChainId;
+use crate::layout::TableVersion;
 use crate::map::{BrickInfo, Chain, ClusterMap, MemberState};
 use crate::net::Endpoint;
 
@@ -52,6 +55,8 @@ fn form(map: &ClusterMap) -> Vec<u8> {
         current,
         inodes_below,
         reign,
+        compact_tables,
+        revoked,
     } = map;
     let mut form = Form(Vec::new());
     form.bytes(&cluster.0);
@@ -69,9 +74,7 @@ fn form(map: &ClusterMap) -> Vec<u8> {
     }
     form.count(tables.len());
     for (version, chains) in tables {
-        form.number(version.0.into());
-        form.count(chains.len());
-        chains.iter().for_each(|chain| form.number(chain.0.into()));
+        form.table(*version, chains);
     }
     let ended: Vec<_> = blocked.each().collect();
     form.count(ended.len());
@@ -87,9 +90,16 @@ fn form(map: &ClusterMap) -> Vec<u8> {
             form.number(version.0.into());
         }
     }
-    if (*inodes_below, *reign) != (0, 0) {
+    let has_additions = compact_tables.newest().is_some() || !revoked.is_empty();
+    if has_additions || (*inodes_below, *reign) != (0, 0) {
         form.number(*inodes_below);
         form.number(*reign);
+    }
+    if has_additions {
+        form.count(compact_tables.differences().len());
+        compact_tables.differences().for_each(|(version, chains)| form.table(version, chains));
+        form.count(revoked.len());
+        revoked.iter().for_each(|node| form.bytes(&node.0));
     }
     form.0
 }
@@ -112,6 +122,12 @@ impl Form {
 
     fn count(&mut self, count: usize) {
         self.number(count as u64);
+    }
+
+    fn table(&mut self, version: TableVersion, chains: &[ChainId]) {
+        self.number(version.0.into());
+        self.count(chains.len());
+        chains.iter().for_each(|chain| self.number(chain.0.into()));
     }
 
     fn brick(&mut self, info: &BrickInfo) {
@@ -175,7 +191,7 @@ impl Form {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, SessionId, StoreId};
+    use crate::id::{BootId, BrickId, ChainEpoch, ClusterId, MapEpoch, NodeId, SessionId, StoreId};
     use crate::map::Member;
 
     /// A map with something of everything.
@@ -234,8 +250,12 @@ mod tests {
     /// Invariant 2. This goes when the encoding of maps changes; the marks do not.
     #[test]
     fn all_of_a_map_is_in_its_mark() {
-        assert_eq!(postcard::to_allocvec(&newer()), Ok(form(&newer())));
-        let older = postcard::to_allocvec(&map());
-        assert_eq!(older, Ok([&form(&map())[..], &[0, 0]].concat()), "what was not there counts for nothing");
+        let mut newest = newer();
+        newest.add_compact_table(&[ChainId(200)].into());
+        newest.revoked.insert(NodeId([9; 16]));
+        // The fields that a map does not use count for nothing.
+        for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0)] {
+            assert_eq!(postcard::to_allocvec(&map), Ok([form(&map), vec![0; unused]].concat()));
+        }
     }
 }

@@ -115,6 +115,12 @@ pub enum Status {
          it can be reached"
     )]
     Unreached,
+    /// The administrator has revoked the caller's credential.
+    #[error("the credential was revoked; remove it, and join again with a new token")]
+    Revoked,
+    /// The restrictions of the caller's credential do not allow this.
+    #[error("the credential is restricted and does not allow this")]
+    Denied,
 }
 
 impl Status {
@@ -136,6 +142,8 @@ impl Status {
             Status::Fs(_)
             | Status::Malformed
             | Status::Forbidden
+            | Status::Revoked
+            | Status::Denied
             | Status::NotAlone
             | Status::OtherDisk
             | Status::SetBack => Advice::GiveUp,

@@ -137,7 +137,7 @@ impl Outage {
             ) if !registered => {
                 tracing::warn!(brick = %cluster.id, dir = %cluster.dir.display(), "is not let in: {status}");
             }
-            CallError::Status(status @ Status::NamespaceBehind) => {
+            CallError::Status(status @ (Status::NamespaceBehind | Status::Revoked)) => {
                 tracing::warn!(brick = %cluster.id, "is not let in: {status}");
             }
             error => tracing::info!(brick = %cluster.id, %error, "the namespace does not answer"),

@@ -27,7 +27,7 @@ use wire::id::{BootId, BrickId, ClusterId, MapEpoch, SessionId};
 use wire::map::{Chain, ClusterMap, MemberState};
 use wire::mark::MapMark;
 use wire::meta::{BrickRegistration, ClusterRequest, MapMemory};
-use wire::net::{CallError, Net, NetError};
+use wire::net::{CallError, Identity, Net, NetError};
 use wire::status::{FsError, Status};
 
 use crate::config::{Config, PEER_DEADLINE, PEER_PATIENCE, SUSPECT_AGAIN, SYNCING_DEADLINE};
@@ -145,6 +145,11 @@ impl Cluster {
         if now.epoch > MapEpoch(0) { Some(now) } else { self.saved_map.earlier.clone() }
     }
 
+    /// Whether a caller's credential is revoked, by the newest map that any incarnation has seen.
+    pub fn has_revoked(&self, caller: &Identity) -> bool {
+        self.newest_map().is_some_and(|map| map.refuses(caller))
+    }
+
     /// The epoch and fingerprint of [`Cluster::newest_map`].
     fn newest_fingerprint(&self) -> Option<MapMemory> {
         let map = self.newest_map()?;
@@ -171,9 +176,8 @@ impl Cluster {
             return Ok(());
         }
         let _one = self.fetching.lock().await;
-        let have = self.map().epoch;
-        if have < at_least {
-            match self.namespace.map_after(self.id, have, self.newest_fingerprint()).await {
+        if self.map().epoch < at_least {
+            match self.namespace.map_after(self.id, self.newest_map().as_deref()).await {
                 Ok(map) => self.install(map).await,
                 Err(error) => tracing::debug!(brick = %self.id, %error, "no newer map"),
             }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use wire::id::{BrickId, CallSeq, MapEpoch};
 use wire::leader::Members;
 use wire::map::ClusterMap;
+use wire::mark::MapMark;
 use wire::meta::{ClusterReply, ClusterRequest, MapMemory, MetaCall, MetaReply, MetaRequest};
 use wire::net::{CallError, Endpoint, Net};
 use wire::status::Status;
@@ -77,25 +78,33 @@ impl NamespaceClient {
         }
     }
 
-    /// A newer map than `have`, or the current one after a short wait.
+    /// A newer map than `known`, or the current one after a short wait.
     ///
     /// # Errors
-    /// [`Status::NamespaceBehind`] if the namespace does not know the map `saw`.
+    /// [`Status::NamespaceBehind`] if the namespace does not know that map.
     pub async fn map_after(
         &self,
         brick: BrickId,
-        have: MapEpoch,
-        saw: Option<MapMemory>,
+        known: Option<&ClusterMap>,
     ) -> Result<ClusterMap, CallError> {
         let wait_ms = MAP_WAIT_MS;
-        let request = match saw {
-            Some(saw) => ClusterRequest::NextMap { brick, saw, wait_ms },
-            None => ClusterRequest::GetMap { after: have, wait_ms },
-        };
-        match self.ask(request).await? {
-            ClusterReply::Map(map) => Ok(map),
-            ClusterReply::Behind { .. } => Err(CallError::Status(Status::NamespaceBehind)),
-            _ => Err(CallError::Status(Status::Malformed)),
+        let whole = || ClusterRequest::GetMap { after: MapEpoch(0), wait_ms };
+        let Some(known) = known else { return map_in(self.ask(whole()).await?) };
+        let saw = MapMemory { epoch: known.epoch, mark: MapMark::of(known) };
+        match self.ask(ClusterRequest::NextMap { brick, saw, wait_ms }).await? {
+            ClusterReply::MapChanges(changes) => match known.with_changes(&changes) {
+                Some(map) => Ok(map),
+                None => map_in(self.ask(whole()).await?),
+            },
+            reply => map_in(reply),
         }
+    }
+}
+
+fn map_in(reply: ClusterReply) -> Result<ClusterMap, CallError> {
+    match reply {
+        ClusterReply::Map(map) => Ok(map),
+        ClusterReply::Behind { .. } => Err(CallError::Status(Status::NamespaceBehind)),
+        _ => Err(CallError::Status(Status::Malformed)),
     }
 }

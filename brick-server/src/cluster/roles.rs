@@ -38,3 +38,25 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }
+
+/// Whether a read-only client may send `request`.
+pub fn only_reads(request: &BrickRequest) -> bool {
+    match request {
+        BrickRequest::Relay { request, .. } => postcard::from_bytes(request).is_ok_and(|inner| reads(&inner)),
+        request => reads(request),
+    }
+}
+
+fn reads(request: &BrickRequest) -> bool {
+    use BrickRequest as R;
+    matches!(
+        request,
+        R::Read { .. }
+            | R::Commit
+            | R::Extents { .. }
+            | R::List { .. }
+            | R::ListFile { .. }
+            | R::LookBack { .. }
+            | R::Ping
+    )
+}

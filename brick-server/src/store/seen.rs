@@ -11,6 +11,7 @@
 //! | 1 | 0.1.0 | the first |
 //! | 2 | 0.1.0 | how far numbers of inodes go, and the last reign; version 1 ends before that |
 //! | 3 | 0.1.0 | zeros behind it: room to grow in on a full disk |
+//! | 4 | 0.2.0 | compact tables and revoked credentials; versions 2 and 3 end before those |
 //!
 //! 1. It is written whole beside the old one and changes places with it when it is durable, so a crash leaves one of the two
 //!    (`the_newest_map_is_there_after_a_crash`).
@@ -32,7 +33,7 @@ pub const MAP_FILE: &str = "map";
 /// The one before, and what is to become it.
 const NEW_FILE: &str = "map.new";
 const MAGIC: &[u8; 8] = b"BYSEENMP";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 const HEAD_BYTES: usize = 16;
 /// A file has room for a map that is a quarter longer, in steps of so many bytes.
 const ROOM_STEP: usize = 16 << 10;
@@ -53,10 +54,11 @@ fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
     if !bytes.starts_with(MAGIC) {
         return Ok(None);
     }
-    // What a map of that version lacks at its end: nobody knew how far numbers of inodes go, nor reigns.
+    // The fields that later versions have appended are empty or 0, which is one zero byte each.
     let lacks: &[u8] = match number(bytes, MAGIC.len()) {
-        Some(1) => &[0, 0],
-        Some(2..=VERSION) => &[],
+        Some(1) => &[0; 4],
+        Some(2 | 3) => &[0; 2],
+        Some(VERSION) => &[],
         Some(later) if later > VERSION => return Err(later),
         _ => return Ok(None),
     };
@@ -193,7 +195,8 @@ mod tests {
             [head, body].concat()
         };
         let map = ClusterMap { inodes_below: 300, reign: 7, ..map(300) };
-        assert_eq!(encode(&postcard::to_allocvec(&map).unwrap(), 45), golden(3, &[0xac, 2, 7, 0, 0]));
+        assert_eq!(encode(&postcard::to_allocvec(&map).unwrap(), 46), golden(4, &[0xac, 2, 7, 0, 0, 0]));
+        assert_eq!(decode(&golden(4, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(3, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(2, &[0xac, 2, 7])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(1, &[])), Ok(Some(ClusterMap { inodes_below: 0, reign: 0, ..map })));

@@ -16,7 +16,7 @@ use wire::meta::Wishes;
 
 use crate::background::{Stop, stopped};
 use crate::chain::plan::{Facts, Plan, Step, plan};
-use crate::chain::tables::{self, Choice};
+use crate::chain::tables::{self, Choice, Forms};
 use crate::cuts::lull::{FEW_CUTS, Lulls};
 use crate::error::Error;
 use crate::machine::bricks::is_coming_back;
@@ -115,7 +115,7 @@ async fn lay_out(namespace: &Namespace, map: &ClusterMap, facts: &Facts, is_earl
         return;
     }
     let open = tables::open(map, &facts.space);
-    if tables::choose(map, &open) == Choice::Stay {
+    if tables::choose(map, &open, Forms::Both) == Choice::Stay {
         return;
     }
     info!(chains = open.len(), of = map.chains.len(), "new files go to other chains, by the room there is");

@@ -50,6 +50,9 @@ pub async fn announce(namespace: &Namespace) -> Result<(), Status> {
     })?;
     let [a, b, c, d, e, f, g, h, ..] = drawn;
     let reign = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+    if Read::get(&*namespace.db, keys::COMPACT_TABLES).map_err(|error| namespace.failed(&error))?.is_none() {
+        namespace.propose_anyway(Op::AllowCompactTables).await?;
+    }
     namespace.propose_anyway(Op::BeginReign(reign)).await.map(|_| ())
 }
 

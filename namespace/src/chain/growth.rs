@@ -71,7 +71,8 @@ fn for_newcomers(map: &ClusterMap, usable: &[(BrickId, &str)], replicas: usize) 
         matcher.count(&members);
     }
     let mut groups = Vec::new();
-    for (brick, _) in usable.iter().filter(|(brick, _)| map.chains_of(*brick).next().is_none()) {
+    let newcomers: Vec<_> = usable.iter().filter(|(brick, _)| !matcher.chains.contains_key(brick)).collect();
+    for (brick, _) in newcomers {
         for nth in 0..HEADS_A_BRICK * replicas {
             if map.chains.len() + groups.len() >= MOST_CHAINS_A_BRICK * usable.len() {
                 return groups;

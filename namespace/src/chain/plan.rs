@@ -587,16 +587,20 @@ impl<'a> Planner<'a> {
     }
 
     /// The chain that holds most of those to move from the first brick to the second, if `may` lets it.
-    fn movable(&self, from: BrickId, to: BrickId, may: impl Fn(&Self, &Chain) -> bool) -> Option<&'a Chain> {
+    fn movable(
+        &self,
+        (from, chains): (BrickId, &[&'a Chain]),
+        to: BrickId,
+        may: impl Fn(&Self, &Chain) -> bool,
+    ) -> Option<&'a Chain> {
         let helps = |chain: &&Chain| {
-            chain.state_of(from).is_some()
-                && self.members_of(chain.id).contains(&from)
+            self.members_of(chain.id).contains(&from)
                 && self.cost(to, chain.id).cmp(&self.relief(from, chain.id)) == Ordering::Less
                 && self.fits(chain, from, to)
                 && may(self, chain)
         };
         let size = |chain: &&Chain| (self.share_of(chain.id), std::cmp::Reverse(chain.id));
-        self.map.chains.values().filter(helps).max_by_key(size)
+        chains.iter().copied().filter(helps).max_by_key(size)
     }
 
     /// The move that makes loads most even, if `may` lets it.
@@ -608,10 +612,19 @@ impl<'a> Planner<'a> {
         let mut to = from.clone();
         from.sort_by(|a, b| self.burden(*b).cmp(&self.burden(*a)).then(a.cmp(b)));
         to.sort_by(|a, b| self.burden(*a).cmp(&self.burden(*b)).then(a.cmp(b)));
+        let mut chains_of: BTreeMap<BrickId, Vec<&'a Chain>> = BTreeMap::new();
+        for chain in self.map.chains.values() {
+            chain.members.iter().for_each(|member| chains_of.entry(member.brick).or_default().push(chain));
+        }
         from.iter().find_map(|from| {
-            to.iter().find_map(|to| {
-                self.movable(*from, *to, |planner, chain| may(planner, chain, *to))
-                    .map(|chain| (chain, *from, *to))
+            let chains = chains_of.get(from)?;
+            // The smallest chain has the highest relief, and a brick's cost is above its burden.
+            let smallest = chains.iter().map(|chain| chain.id).min_by_key(|chain| self.share_of(*chain))?;
+            let relief = self.relief(*from, smallest);
+            let lighter = to.iter().take_while(|to| self.burden(**to).cmp(&relief) == Ordering::Less);
+            lighter.copied().find_map(|to| {
+                self.movable((*from, chains), to, |planner, chain| may(planner, chain, to))
+                    .map(|chain| (chain, *from, to))
             })
         })
     }

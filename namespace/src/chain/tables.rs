@@ -17,8 +17,10 @@
 //! 1. A chain with a full member gets no new files while another chain has room (`full_bricks_get_no_new_files`).
 //! 2. Where none has room all take new files: what is left is used to the last (`what_is_left_is_used`).
 //! 3. Little changes make no new table, and a table that was made before is used again (`tables_are_used_again`).
-//! 4. There are at most [`MOST_TABLES`] tables of [`MOST_ENTRIES`] entries together; then the largest of them
-//!    that has no full chain is used (`tables_are_few`). A table that a chain was made for is made in any case.
+//! 4. A table lists its chains while all listed tables together are small. Every later table is compact, so the map
+//!    stays linear in the bricks (`a_cluster_grows_to_a_thousand_bricks`).
+//! 5. Once the tables have used up their share of the map, the largest one without a full chain is used
+//!    (`tables_are_few`). A table for new chains is made in any case.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,10 +30,16 @@ use wire::map::{Chain, ClusterMap, MemberState};
 
 use crate::chain::plan::Space;
 
-/// Tables that are made because of room, at most.
-pub const MOST_TABLES: usize = 128;
-/// Entries of all tables from which on none is made because of room.
-pub const MOST_ENTRIES: usize = 1 << 16;
+/// The most listed tables.
+const LISTED_TABLES: usize = 128;
+/// The most entries of all listed tables.
+const LISTED_ENTRIES: usize = 1 << 12;
+/// The same under [`Forms::Listed`].
+const LISTED_ENTRIES_ALONE: usize = 1 << 16;
+/// From this many compact tables on, none is made because of room.
+const COMPACT_TABLES: usize = 1 << 14;
+/// The same for the entries of their differences, which take two or three bytes each.
+const COMPACT_ENTRIES: usize = 1 << 17;
 /// A brick with less free than this part of it takes no new files, until it has such a part more.
 const CLOSES_BELOW: u64 = 32;
 /// Nor one with less than so many bytes, which is what a fast link brings in a second or two,
@@ -39,15 +47,25 @@ const LEAST_BYTES: u64 = 2 << 30;
 /// and less than this part of it.
 const LEAST_PART: u64 = 4;
 
+/// The forms that a new table may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Forms {
+    /// Only listed tables. The commands that 0.1.0 has logged must make the tables that they made then, because files
+    /// were written by those.
+    Listed,
+    /// Compact tables too.
+    Both,
+}
+
 /// What becomes of the table for new files.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
     /// It stays.
     Stay,
     /// It is this one of those there are.
     Use(TableVersion),
-    /// It is a new one of these chains, in this order.
-    Make(Vec<ChainId>),
+    /// It is a new one.
+    Make,
 }
 
 /// Whether a brick has so little room that its chains, once they take no new files, go on taking none while others have more.
@@ -81,23 +99,60 @@ pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<Chai
 }
 
 /// The table for new files that is to take these chains, of those in the map.
-pub fn choose(map: &ClusterMap, open: &BTreeSet<ChainId>) -> Choice {
+pub fn choose(map: &ClusterMap, open: &BTreeSet<ChainId>, forms: Forms) -> Choice {
     let is_same =
         |table: &[ChainId]| table.len() == open.len() && table.iter().all(|chain| open.contains(chain));
     if open.is_empty() || map.current_table().is_some_and(is_same) {
         return Choice::Stay;
     }
-    if let Some((version, _)) = map.tables.iter().rev().find(|(_, table)| is_same(table)) {
-        return Choice::Use(*version);
-    }
-    let entries: usize = map.tables.values().map(Vec::len).sum();
-    if map.tables.len() < MOST_TABLES && entries + open.len() <= MOST_ENTRIES {
-        return Choice::Make(deal(map, open));
-    }
-    let fits = map.tables.iter().filter(|(_, table)| table.iter().all(|chain| open.contains(chain)));
-    match fits.max_by_key(|(_, table)| table.len()) {
-        Some((version, _)) if Some(*version) != map.current => Choice::Use(*version),
+    let largest = tables_within(map, open).max_by_key(|(_, chains)| *chains);
+    let differences = || map.compact_tables.differences();
+    let may_make = match forms {
+        Forms::Listed => may_list(map, open, LISTED_ENTRIES_ALONE),
+        Forms::Both => {
+            differences().len() < COMPACT_TABLES
+                && differences().map(|(_, chains)| chains.len()).sum::<usize>() < COMPACT_ENTRIES
+        }
+    };
+    match largest {
+        Some((version, chains)) if chains == open.len() => Choice::Use(version),
+        _ if may_make => Choice::Make,
+        Some((version, _)) if Some(version) != map.current => Choice::Use(version),
         _ => Choice::Stay,
+    }
+}
+
+/// The tables that have only open chains, each with the number of its chains.
+fn tables_within<'a>(
+    map: &'a ClusterMap,
+    open: &'a BTreeSet<ChainId>,
+) -> impl Iterator<Item = (TableVersion, usize)> + 'a {
+    let listed = map.tables.iter().filter(|(_, table)| table.iter().all(|chain| open.contains(chain)));
+    let (mut inside, mut outside) = (BTreeSet::new(), BTreeSet::new());
+    let compact = map.compact_tables.differences().filter_map(move |(version, difference)| {
+        for chain in difference {
+            let side = if open.contains(chain) { &mut inside } else { &mut outside };
+            if !side.remove(chain) {
+                side.insert(*chain);
+            }
+        }
+        outside.is_empty().then_some((version, inside.len()))
+    });
+    listed.map(|(version, table)| (*version, table.len())).chain(compact)
+}
+
+fn may_list(map: &ClusterMap, chains: &BTreeSet<ChainId>, most_entries: usize) -> bool {
+    let entries: usize = map.tables.values().map(Vec::len).sum();
+    map.tables.len() < LISTED_TABLES && entries + chains.len() <= most_entries
+}
+
+/// Makes a table of these chains for new files. A listed table spreads a file evenly over a few bricks, which the
+/// computed order of a compact one does only over many.
+pub fn make(map: &mut ClusterMap, chains: &BTreeSet<ChainId>, forms: Forms) {
+    if forms == Forms::Listed || may_list(map, chains, LISTED_ENTRIES) {
+        map.add_table(deal(map, chains));
+    } else {
+        map.add_compact_table(chains);
     }
 }
 
@@ -131,15 +186,24 @@ mod tests {
 
     /// Takes what is chosen; whether that is another table.
     fn turn(map: &mut ClusterMap, free: &[u64]) -> bool {
+        turn_with(Forms::Both, map, free)
+    }
+
+    fn turn_with(forms: Forms, map: &mut ClusterMap, free: &[u64]) -> bool {
         let open = open(map, &space(map, free));
-        match choose(map, &open) {
+        match choose(map, &open, forms) {
             Choice::Stay => return false,
             Choice::Use(version) => map.current = Some(version),
-            Choice::Make(table) => map.add_table(table),
+            Choice::Make => make(map, &open, forms),
         }
         map.verify().unwrap();
-        assert_eq!(choose(map, &open), Choice::Stay, "it is right then");
+        assert_eq!(choose(map, &open, forms), Choice::Stay, "it is right then");
         true
+    }
+
+    /// The room of nine bricks, of which those with a set bit are full.
+    fn full_by_bits(full: u32) -> Vec<u64> {
+        (0..9).map(|brick| if full >> brick & 1 == 1 { 0 } else { 3000 }).collect()
     }
 
     fn born(hosts: &[u32]) -> ClusterMap {
@@ -191,7 +255,11 @@ mod tests {
         map.add_table(table);
         assert_eq!(bricks_of_table(&map), [1, 2, 3].into());
         let space = map.bricks.keys().copied().zip([0, 1, 2, 2].map(disk)).collect();
-        assert_eq!(choose(&map, &open(&map, &space)), Choice::Stay, "two have just enough to go on");
+        assert_eq!(
+            choose(&map, &open(&map, &space), Forms::Both),
+            Choice::Stay,
+            "two have just enough to go on"
+        );
     }
 
     #[test]
@@ -219,20 +287,27 @@ mod tests {
     }
 
     #[test]
+    fn compact_tables_follow_the_room_and_are_used_again() {
+        let mut map = born(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
+        let made = [0, 1].map(|_| {
+            for free in (0..512).map(full_by_bits) {
+                turn(&mut map, &free);
+                let table: BTreeSet<_> = map.current_table().unwrap().iter().copied().collect();
+                assert_eq!(table, open(&map, &space(&map, &free)));
+            }
+            (map.tables.len(), map.compact_tables.differences().len())
+        });
+        assert!(made[0].1 > 0 && made[0] == made[1], "{made:?}");
+    }
+
+    #[test]
     fn tables_are_few() {
         let mut map = born(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
-        for full in 0u32..512 {
-            let free: Vec<u64> = (0..9).map(|brick| if full >> brick & 1 == 1 { 0 } else { 3000 }).collect();
-            turn(&mut map, &free);
-            let roomy = open(&map, &space(&map, &free));
-            let table = map.current_table().unwrap();
-            assert!(map.tables.len() <= MOST_TABLES);
-            if map.tables.len() < MOST_TABLES {
-                assert_eq!(table.iter().copied().collect::<BTreeSet<_>>(), roomy);
-            }
+        for free in (0..512).map(full_by_bits) {
+            turn_with(Forms::Listed, &mut map, &free);
         }
-        assert_eq!(map.tables.len(), MOST_TABLES);
-        turn(&mut map, &[0, 3000, 3000, 3000, 3000, 3000, 3000, 3000, 3000]);
+        assert_eq!((map.tables.len(), map.compact_tables.newest()), (LISTED_TABLES, None));
+        turn_with(Forms::Listed, &mut map, &full_by_bits(1));
         assert_eq!(bricks_of_table(&map).len(), 8, "one that was made before");
     }
 }

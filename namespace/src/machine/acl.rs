@@ -126,6 +126,13 @@ impl Acl {
         self.owner << 6 | self.mask.unwrap_or(self.group) << 3 | self.other
     }
 
+    /// The rights that the entries for others than root give on an inode of this group, which root owns.
+    pub fn rights_without_root(&self, gid: u32) -> u16 {
+        let entries = self.users.iter().chain(&self.groups).copied().chain([(gid, self.group)]);
+        let named = entries.filter(|(id, _)| *id != 0).fold(0, |all, (_, rights)| all | rights);
+        named & self.mask.unwrap_or(7) | self.other
+    }
+
     /// Whether the permission bits say all of it.
     pub fn is_bits(&self) -> bool {
         self.mask.is_none()

@@ -7,7 +7,7 @@ use wire::map::{BrickInfo, Chain, ClusterMap, Member, MemberState};
 use wire::meta::{BrickRefusal, BrickRegistration};
 use wire::status::Status;
 
-use crate::chain::tables::{self, Choice};
+use crate::chain::tables::{self, Choice, Forms};
 use crate::chain::{self, NotSynced, Replaced, growth};
 use crate::machine::reached;
 use crate::machine::trims;
@@ -46,21 +46,24 @@ pub fn add(txn: &mut Txn<'_>, bricks: &[BrickRegistration]) -> Do<()> {
     wishes::store(txn, &wishes)?;
     let all: Vec<_> = txn.map.bricks.values().map(|b| (b.id, b.host.as_str())).collect();
     let groups = growth::of(&txn.map, &all);
-    make_chains(txn, groups);
-    Ok(())
+    make_chains(txn, groups)
 }
 
 /// Makes the chains that are due, of bricks that are there, and has new files go to them as well.
 pub fn grow(txn: &mut Txn<'_>) -> Do<()> {
     let due = growth::due(&txn.map, &wishes::load(txn)?);
-    make_chains(txn, due);
-    Ok(())
+    make_chains(txn, due)
 }
 
-fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) {
+fn forms(txn: &Txn<'_>) -> Do<Forms> {
+    Ok(if txn.get(keys::COMPACT_TABLES)?.is_some() { Forms::Both } else { Forms::Listed })
+}
+
+fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> Do<()> {
     if groups.is_empty() {
-        return;
+        return Ok(());
     }
+    let forms = forms(txn)?;
     let map = txn.change_map();
     let mut table: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
     for group in groups {
@@ -73,18 +76,20 @@ fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) {
         map.chains.insert(id, chain);
         table.insert(id);
     }
-    let table = tables::deal(map, &table);
-    map.add_table(table);
+    tables::make(map, &table, forms);
+    Ok(())
 }
 
 /// Has new files go to these chains.
-pub fn lay_out_by(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) {
+pub fn lay_out_by(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) -> Do<()> {
+    let forms = forms(txn)?;
     let open = chains.iter().copied().filter(|chain| txn.map.chains.contains_key(chain)).collect();
-    match tables::choose(&txn.map, &open) {
+    match tables::choose(&txn.map, &open, forms) {
         Choice::Stay => {}
         Choice::Use(version) => txn.change_map().current = Some(version),
-        Choice::Make(table) => txn.change_map().add_table(table),
+        Choice::Make => tables::make(txn.change_map(), &open, forms),
     }
+    Ok(())
 }
 
 /// A brick has come up.

@@ -11,9 +11,10 @@ use wire::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, Ino, MapEpoch, Nod
 use wire::join::{JoinRefusal, TokenHash};
 use wire::map::ClusterMap;
 use wire::meta::{
-    BrickRefusal, BrickRegistration, FsReply, FsRequest, Journal, JournalChange, Name, NewBrick,
-    SessionClass, SettingsChange, Sharing, Timestamp,
+    BrickRefusal, BrickRegistration, CredentialInfo, FsReply, FsRequest, Journal, JournalChange, Name,
+    NewBrick, SessionClass, SettingsChange, Sharing, Timestamp,
 };
+use wire::net::Restrictions;
 use wire::status::Status;
 
 use crate::chain::plan::Step;
@@ -21,6 +22,7 @@ use crate::machine::reached::Records;
 use crate::machine::repair::{Flaw, Mended};
 use crate::machine::tokens::NewToken;
 use crate::soft::apart::{Life, Verdict};
+use crate::store::maps::MapV4;
 use crate::store::records::Estates;
 
 /// Place of a command in the log; the first is 1.
@@ -166,8 +168,8 @@ pub enum Op {
     LayOut(BTreeSet<ChainId>),
     /// Limits of the change journal change.
     Journal(JournalChange),
-    /// Goes on with a map that bricks have seen and this state does not know.
-    Adopt(Box<ClusterMap>),
+    /// [`Op::Adopt`] as 0.1.0 logged it.
+    AdoptV4(Box<MapV4>),
     /// What bricks have of inodes that only lost states knew may go.
     FreeLost,
     /// How far the journals of bricks' disks have come.
@@ -203,6 +205,30 @@ pub enum Op {
     },
     /// A session is not heard, and others need directories that belong to it: they are everybody's. It keeps all else.
     LoseEstates(SessionId),
+    /// Goes on with a map that bricks have seen and this state does not know.
+    Adopt(Box<ClusterMap>),
+    /// From here on in the log, a new chain table may be compact.
+    AllowCompactTables,
+    /// [`Op::BeginSession`] for the holder of a credential.
+    BeginOwnedSession {
+        /// The session.
+        new: NewSession,
+        /// The holder.
+        owner: NodeId,
+    },
+    /// [`Op::MakeToken`] for clients with restrictions.
+    MakeRestrictedToken {
+        /// Which.
+        token: NewToken,
+        /// The restrictions of its credentials.
+        restrictions: Restrictions,
+        /// The present that tokens expire by.
+        now: Timestamp,
+    },
+    /// A credential was issued, renewed or seen.
+    NoteCredential(CredentialInfo),
+    /// Revokes the credential of a node, and ends its sessions.
+    Revoke(NodeId),
 }
 
 /// All living bricks that owed cuts of a file have nothing to cut any more.

@@ -141,7 +141,7 @@ pub fn fresh(
         xattr_list_bytes: 0,
         written: false,
         dirty_tail: false,
-        parent: if is_dir { parent } else { Ino(0) },
+        parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),
     };

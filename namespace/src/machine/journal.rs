@@ -17,7 +17,7 @@
 use std::ops::ControlFlow;
 
 use wire::id::{Ino, JournalIndex};
-use wire::meta::{Change, Changes, FileKind, Journal, JournalChange, Name, WATCH_NAME, What};
+use wire::meta::{Change, Changes, FileKind, Journal, JournalChange, JournalPage, Name, WATCH_NAME, What};
 use wire::status::{FsError, Status};
 
 use crate::config::{JOURNAL_AGE_S, JOURNAL_ENTRIES, JOURNAL_ENTRIES_MOST};
@@ -171,4 +171,22 @@ pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, most: us
         told.until = *last;
     }
     Ok(told)
+}
+
+/// The entries of all directories after an index, at most `most`. `state` must not change meanwhile.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn page(state: &dyn Read, after: JournalIndex, most: usize) -> Result<JournalPage, Error> {
+    let mut page = JournalPage { journal: read(state)?, entries: Vec::new() };
+    if !page.journal.reaches(after) {
+        return Ok(page);
+    }
+    for index in (after.0 + 1..page.journal.next.0).take(most).map(JournalIndex) {
+        let missing =
+            || Error::Corrupt { key: format!("journal entry {index}"), detail: "missing".to_owned() };
+        let dir: Ino = load(state, &keys::journal(index))?.ok_or_else(missing)?;
+        page.entries.push((dir, load(state, &keys::change(dir, index))?.ok_or_else(missing)?));
+    }
+    Ok(page)
 }

@@ -19,6 +19,7 @@ pub mod acl;
 pub mod bricks;
 pub mod command;
 pub mod content;
+pub mod credentials;
 pub mod dirs;
 pub mod estates;
 pub mod file_leases;
@@ -343,10 +344,18 @@ fn run(txn: &mut Txn<'_>, who: Option<Caller>, op: &Op) -> Do<Outcome> {
             bricks::step_back(txn, *brick);
             Ok(Outcome::Done)
         }
-        Op::LayOut(chains) => {
-            bricks::lay_out_by(txn, chains);
-            Ok(Outcome::Done)
+        Op::LayOut(chains) => bricks::lay_out_by(txn, chains).map(|()| Outcome::Done),
+        Op::AllowCompactTables => txn.put(keys::COMPACT_TABLES.to_vec(), &()).map(|()| Outcome::Done),
+        Op::BeginOwnedSession { new, owner } => {
+            credentials::open_session(txn, new, *owner).map(Outcome::Session)
         }
+        Op::MakeRestrictedToken { token, restrictions, now } => {
+            tokens::make(txn, token, *now)?;
+            txn.put(keys::token_restrictions(&token.hash.0), restrictions).map(|()| Outcome::Done)
+        }
+        Op::NoteCredential(info) => credentials::note(txn, info).map(|()| Outcome::Done),
+        Op::Revoke(node) => credentials::revoke(txn, *node).map(|()| Outcome::Done),
+        Op::AdoptV4(map) => lineage::adopt(txn, &map.as_ref().clone().into()),
         Op::TakeBack(brick) => reached::take_back(txn, *brick).map(told),
         Op::Adopt(map) => lineage::adopt(txn, map),
         Op::NoteRecords(told) => reached::note(txn, told).map(|()| Outcome::Done),
@@ -483,6 +492,7 @@ fn create(store: &impl Write, cluster: ClusterId, birth: Birth, at: Timestamp) -
         (keys::MAP.to_vec(), Some(encode_map(&map)?)),
         (keys::JOURNAL.to_vec(), Some(encode(&journal::empty())?)),
         (keys::WISHES.to_vec(), Some(encode(&Wishes::new(birth.bricks))?)),
+        (keys::COMPACT_TABLES.to_vec(), Some(encode(&())?)),
         (keys::APPLIED.to_vec(), Some(encode(&LogIndex(0))?)),
     ]))
 }

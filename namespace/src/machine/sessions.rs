@@ -100,6 +100,7 @@ pub fn bury(txn: &mut Txn<'_>, session: SessionId) -> Do<bool> {
 fn give_up(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
     txn.delete(keys::session(session));
     txn.delete(keys::class(session));
+    txn.delete(keys::owner(session));
     txn.delete(keys::lost_estates(session));
     if txn.load::<SessionId>(keys::SOLE)? == Some(session) {
         txn.delete(keys::SOLE.to_vec());

@@ -102,6 +102,7 @@ pub fn forget(txn: &mut Txn<'_>, now: Timestamp) -> Do<()> {
     for (key, value) in txn.all(b"K")? {
         let token: TokenRecord = decode(&key, &value)?;
         if now >= later(token.expires, TOKEN_KEPT_S) {
+            txn.delete(keys::token_restrictions(&key[1..]));
             txn.delete(key);
         }
     }

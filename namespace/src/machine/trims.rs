@@ -188,7 +188,7 @@ pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
         let Some(ino) = keys::first(&key).map(Ino) else { continue };
         // Of one that is gone nothing can come back.
         let Some(inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
-        let Some(table) = txn.map.tables.get(&inode.layout.table).cloned() else { continue };
+        let Some(table) = txn.map.table(inode.layout.table).map(<[_]>::to_vec) else { continue };
         for (_, owing, new) in joined.iter().filter(|(chain, ..)| table.contains(chain)) {
             let least = owing.iter().filter_map(|brick| trim.owed.get(brick)).min();
             if let Some(size) = least {

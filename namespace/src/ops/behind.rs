@@ -100,7 +100,7 @@ impl Namespace {
             _ = timeout_at(Instant::now() + wait, map.wait_for(|m| m.epoch > saw.epoch)) => {}
             () = self.watchers.stopped() => {}
         }
-        Ok(self.map_reply())
+        Ok(self.map_since(saw.epoch))
     }
 
     /// A brick tells the map it saw.

@@ -5,15 +5,16 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use wire::id::Ino;
+use wire::id::{Ino, JournalIndex};
 use wire::layout::FileLayout;
 use wire::meta::{CheckReply, CheckRequest, ClusterReply, FileKind, InodeSummary, MAX_PATHS};
 use wire::status::Status;
 
-use crate::config::{CHECK_FILES, PATHS_BYTES};
+use crate::config::{CHECK_FILES, JOURNAL_PAGE, PATHS_BYTES};
 use crate::error::Error;
-use crate::machine::looks;
+use crate::machine::{journal, looks};
 use crate::namespace::Namespace;
+use crate::ops::long_checks::{Interest, WhileWanted};
 use crate::store::records::{Inode, Trim, decode};
 use crate::store::{Read, keys};
 use crate::verify::{Report, verify};
@@ -21,34 +22,52 @@ use crate::verify::{Report, verify};
 impl Namespace {
     /// A call of a check.
     pub async fn check(self: &Arc<Self>, request: CheckRequest) -> Result<CheckReply, Status> {
-        self.log.read_barrier().await?;
+        if !matches!(request, CheckRequest::OwnSurvey | CheckRequest::Await(_)) {
+            self.log.read_barrier().await?;
+        }
+        let this = self.clone();
         match request {
             CheckRequest::Namespace => {
-                self.survey().await.map(|Report { inodes, entries, problems, .. }| CheckReply::Problems {
-                    inodes,
-                    entries,
-                    problems,
+                self.start_check(|interest| async move {
+                    let Report { inodes, entries, problems, .. } = this.survey(interest).await?;
+                    Ok(CheckReply::Problems { inodes, entries, problems })
                 })
+                .await
             }
+            CheckRequest::Survey | CheckRequest::OwnSurvey => {
+                self.start_check(|interest| async move {
+                    let report = this.survey(interest).await?;
+                    let mendable = report.mendable();
+                    let Report { inodes, entries, problems, .. } = report;
+                    Ok(CheckReply::Surveyed { inodes, entries, problems, mendable })
+                })
+                .await
+            }
+            CheckRequest::Repair => {
+                self.start_check(|interest| async move { this.repair(interest).await }).await
+            }
+            CheckRequest::Await(number) => self.await_check(number).await,
             CheckRequest::Files { after, max } => {
                 self.read_aside(move |this| this.db.at_moment(|moment| files(moment, after, max))).await
             }
-            CheckRequest::Survey | CheckRequest::OwnSurvey => self.own_survey().await,
-            CheckRequest::Repair => self.repair().await,
         }
     }
 
-    /// What is wrong in the state that this member has.
-    pub async fn own_survey(self: &Arc<Self>) -> Result<CheckReply, Status> {
-        let report = self.survey().await?;
-        let mendable = report.mendable();
-        let Report { inodes, entries, problems, .. } = report;
-        Ok(CheckReply::Surveyed { inodes, entries, problems, mendable })
+    /// Verifies a snapshot of this server's state.
+    pub(super) async fn survey(self: &Arc<Self>, interest: Interest) -> Result<Report, Status> {
+        self.read_aside(move |this| {
+            let is_wanted = || interest.lasts() && !*this.watchers.stopping.borrow();
+            this.db.at_moment(|moment| verify(&WhileWanted { state: moment, is_wanted: &is_wanted }))
+        })
+        .await
     }
 
-    /// Looks at everything.
-    pub(super) async fn survey(self: &Arc<Self>) -> Result<Report, Status> {
-        self.read_aside(|this| this.db.at_moment(|moment| verify(moment))).await
+    /// A page of the whole change journal.
+    pub async fn read_journal(self: &Arc<Self>, after: JournalIndex) -> Result<ClusterReply, Status> {
+        self.log.read_barrier().await?;
+        let read =
+            move |this: &Namespace| this.db.at_moment(|moment| journal::page(moment, after, JOURNAL_PAGE));
+        self.read_aside(read).await.map(ClusterReply::JournalPage)
     }
 
     /// Paths of inodes.

@@ -43,6 +43,15 @@ impl Namespace {
         ClusterReply::Map(self.map().as_ref().clone())
     }
 
+    /// The changes since the caller's map if they are kept, and otherwise the whole map.
+    pub(super) fn map_since(&self, known: MapEpoch) -> ClusterReply {
+        if known == self.map().epoch {
+            return ClusterReply::MapChanges(Vec::new());
+        }
+        let changes = lock(&self.watchers.map_changes).since(known);
+        changes.map_or_else(|| self.map_reply(), ClusterReply::MapChanges)
+    }
+
     /// The map, once it is newer than `after`, the session is asked for something, or time is over.
     pub async fn get_map(
         &self,
@@ -80,7 +89,7 @@ impl Namespace {
                 changed = recalled.changed(), if session.is_some() => if changed.is_err() { break },
             }
         }
-        Ok(self.map_reply())
+        Ok(self.map_since(after))
     }
 
     /// Adds bricks.

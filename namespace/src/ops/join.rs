@@ -8,13 +8,14 @@ use wire::handshake::Role;
 use wire::id::BrickId;
 use wire::join::{JoinAnswer, JoinRefusal, JoinRequest, PublicKey, Replaced, TokenHash};
 use wire::meta::{ClusterReply, Timestamp};
-use wire::net::{BoxFuture, Joiner};
+use wire::net::{BoxFuture, Joiner, Restrictions};
 use wire::status::Status;
 
 use crate::chain::is_only_with_all;
 use crate::config::{TOKEN_TTL_MOST_S, TOKEN_USES_MOST};
 use crate::machine::command::{Op, Outcome};
 use crate::machine::tokens::NewToken;
+use crate::machine::txn::load;
 use crate::namespace::{Namespace, lock};
 use crate::store::{Read, keys};
 
@@ -37,27 +38,30 @@ impl Namespace {
     /// Makes a join token.
     pub async fn make_token(
         &self,
-        hash: TokenHash,
-        role: Role,
-        ttl_s: u32,
-        uses: u32,
+        token: NewToken,
+        restrictions: Restrictions,
     ) -> Result<ClusterReply, Status> {
+        let NewToken { role, ttl_s, uses, .. } = token;
         if role == Role::Admin
             || !(1..=TOKEN_TTL_MOST_S).contains(&ttl_s)
             || !(1..=TOKEN_USES_MOST).contains(&uses)
         {
             return Err(Status::Malformed);
         }
-        let token = NewToken { hash, role, ttl_s, uses };
-        self.propose(Op::MakeToken { token, now: self.steady_now() }).await?;
-        tracing::info!(%role, ttl_s, uses, "made a join token");
+        let now = self.steady_now();
+        let op = match restrictions.any() {
+            true => Op::MakeRestrictedToken { token, restrictions, now },
+            false => Op::MakeToken { token, now },
+        };
+        self.propose(op).await?;
+        tracing::info!(%role, ttl_s, uses, ?restrictions, "made a join token");
         Ok(ClusterReply::Done)
     }
 
     /// Takes somebody in who has a token.
     async fn take_in(&self, request: JoinRequest, from: &str) -> JoinAnswer {
         let JoinRequest { secret, role, key, host, replaces } = request;
-        let answer = self.certify(secret.hash(), role, &key, replaces).await;
+        let answer = self.certify(secret.hash(), role, (&key, &host), replaces).await;
         match &answer {
             JoinAnswer::Granted { .. } => {
                 tracing::info!(%role, node = %key.node(), host, from, "took a new node into the cluster");
@@ -97,7 +101,7 @@ impl Namespace {
         &self,
         hash: TokenHash,
         role: Role,
-        key: &PublicKey,
+        (key, host): (&PublicKey, &str),
         replaces: Option<Replaced>,
     ) -> JoinAnswer {
         let refused = JoinAnswer::Refused;
@@ -124,20 +128,25 @@ impl Namespace {
                 return refused(refusal);
             }
         }
+        // Read before the token is redeemed: a token that is forgotten meanwhile takes this record with it.
+        let restrictions = match load(&*self.db, &keys::token_restrictions(&hash.0)) {
+            Ok(restrictions) => restrictions.unwrap_or_default(),
+            Err(error) => {
+                self.failed(&error);
+                return refused(JoinRefusal::Busy);
+            }
+        };
         let redeem = Op::RedeemToken { hash, role, node: key.node(), now: self.steady_now() };
         match self.propose(redeem).await {
             Ok(Outcome::Joined(None)) => {}
             Ok(Outcome::Joined(Some(refusal))) => return refused(refusal),
             Ok(_) | Err(_) => return refused(JoinRefusal::Busy),
         }
-        match authority.certify(role, key) {
+        match self.issue((role, key.node()), restrictions, key, host).await {
             Ok(certificate) => {
                 JoinAnswer::Granted { certificate, authority: authority.certificate_pem().to_owned() }
             }
-            Err(error) => {
-                tracing::error!(%error, "could not sign a certificate");
-                refused(JoinRefusal::Busy)
-            }
+            Err(_) => refused(JoinRefusal::Busy),
         }
     }
 }

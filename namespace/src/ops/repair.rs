@@ -19,12 +19,13 @@ use crate::machine::command::{Op, Outcome};
 use crate::machine::looks;
 use crate::machine::repair::{Flaw, Mended, lost_found};
 use crate::namespace::Namespace;
+use crate::ops::long_checks::Interest;
 use crate::store::{Read, keys};
 
 impl Namespace {
     /// Mends flaws of the first phase in which there is something to mend.
-    pub(super) async fn repair(self: &Arc<Self>) -> Result<CheckReply, Status> {
-        let report = self.survey().await?;
+    pub(super) async fn repair(self: &Arc<Self>, interest: Interest) -> Result<CheckReply, Status> {
+        let report = self.survey(interest).await?;
         let mut mended = Vec::new();
         for flaws in report.flaws.into_values() {
             self.mend(flaws, &mut mended).await?;

@@ -6,6 +6,7 @@ use tokio::time::{Instant, timeout_at};
 
 use wire::id::{CallSeq, Ino, MapEpoch, SessionId};
 use wire::meta::{Access, Attempt, ClusterReply, SessionClass, SessionGrant};
+use wire::net::Peer;
 use wire::status::Status;
 
 use crate::machine::command::{NewSession, Op, Outcome};
@@ -19,10 +20,16 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Namespace {
     /// Starts a session.
-    pub async fn open_session(&self, new: NewSession, attempt: Attempt) -> Result<ClusterReply, Status> {
+    pub async fn open_session(
+        &self,
+        peer: &Peer,
+        new: NewSession,
+        attempt: Attempt,
+    ) -> Result<ClusterReply, Status> {
         if new.host.len() > MAX_TEXT_BYTES || new.mount.len() > MAX_TEXT_BYTES {
             return Err(Status::Malformed);
         }
+        self.note_caller(peer, &new.host).await;
         let (ttl, renew) = match new.class {
             SessionClass::Standard => (self.config.session_ttl, self.config.session_renew),
             SessionClass::Ha => (self.config.ha_session_ttl, self.config.ha_session_renew),
@@ -31,7 +38,7 @@ impl Namespace {
             if !lock(&self.watchers.sessions).is_latest(new.client, attempt, Instant::now()) {
                 return Err(Status::Busy);
             }
-            self.propose(Op::BeginSession(new.clone())).await
+            self.propose(Op::BeginOwnedSession { new: new.clone(), owner: peer.identity.node }).await
         };
         let mut begun = begin().await;
         if begun == Err(Status::NotAlone) && self.end_silent(|_| true).await {

@@ -481,7 +481,13 @@ mod tests {
         let authority = wire::net::Authority::create(ClusterId([1; 16])).unwrap();
         let credential = authority.issue(wire::net::Role::Brick, NodeId([1; 16])).unwrap();
         let identity = credential.identity();
-        let peer = std::sync::Arc::new(Peer { identity, address: "a".into(), connection: 1 });
+        let peer = std::sync::Arc::new(Peer {
+            identity,
+            restrictions: Default::default(),
+            expires_s: 0,
+            address: "a".into(),
+            connection: 1,
+        });
         bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
         bricks.came_over(BrickId(0), std::sync::Arc::downgrade(&peer));
         assert!(bricks.hung_up(&map).is_empty());

@@ -13,6 +13,7 @@ pub mod estates;
 pub mod file_leases;
 pub mod leases;
 pub mod lock_waits;
+pub mod map_changes;
 pub mod opens;
 pub mod reached;
 pub mod refusals;

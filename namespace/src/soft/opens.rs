@@ -104,6 +104,11 @@ impl Opens {
         self.holders.contains_key(&ino) || self.pending.contains_key(&ino)
     }
 
+    /// Whether this session has a file open.
+    pub fn has_open(&self, session: SessionId, ino: Ino) -> bool {
+        self.holders.get(&ino).is_some_and(|all| all.iter().any(|(_, holder)| *holder == session))
+    }
+
     /// The sessions that execute a file.
     pub fn executors(&self, ino: Ino) -> Vec<SessionId> {
         let holders =

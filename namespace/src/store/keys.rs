@@ -64,6 +64,12 @@ pub const TELLERS: &[u8] = b"t";
 pub const RETIRED: [&[u8]; 3] = [b"p", b"q", b"w"];
 /// Exists once any inode has had the immutable or append-only flag.
 pub const FLAGS_USED: &[u8] = b"Cflags";
+/// Exists once new chain tables may be compact.
+pub const COMPACT_TABLES: &[u8] = b"Ccompact";
+/// The prefix of the credentials.
+pub const CREDENTIALS: &[u8] = b"i";
+/// The prefix of the sessions' owners.
+pub const OWNERS: &[u8] = b"c";
 
 fn numbered(tag: u8, number: u64, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(9 + rest.len());
@@ -277,6 +283,21 @@ pub fn token(hash: TokenHash) -> Vec<u8> {
     key
 }
 
+/// `k hash`: the restrictions of a join token that has some.
+pub fn token_restrictions(hash: &[u8]) -> Vec<u8> {
+    [b"k", hash].concat()
+}
+
+/// `i node`: a credential.
+pub fn credential(node: NodeId) -> Vec<u8> {
+    [CREDENTIALS, &node.0].concat()
+}
+
+/// `c session`: the holder of the credential that opened it.
+pub fn owner(session: SessionId) -> Vec<u8> {
+    numbered(b'c', session.0, &[])
+}
+
 /// `t client`: how far a mount has told what it did in estates.
 pub fn teller(client: NodeId) -> Vec<u8> {
     [TELLERS, &client.0].concat()
@@ -348,6 +369,9 @@ mod tests {
             r"W\x00\x00\x00\x00\x00\x00\x00A\x00\x00\x00\x00\x00\x00\x00B"
         );
         assert_eq!(text(token(TokenHash([0x61; 32]))), format!("K{}", "a".repeat(32)));
+        assert_eq!(text(token_restrictions(&[0x61; 32])), format!("k{}", "a".repeat(32)));
+        assert_eq!(text(credential(NodeId([0x61; 16]))), format!("i{}", "a".repeat(16)));
+        assert_eq!(text(owner(SessionId(0x41))), r"c\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(teller(NodeId([0x61; 16]))), format!("t{}", "a".repeat(16)));
         assert_eq!(text(locks(Ino(0x41), LockKind::Flock)), r"L\x00\x00\x00\x00\x00\x00\x00A\x00");
         assert_eq!(text(locks(Ino(0x41), LockKind::Range)), r"L\x00\x00\x00\x00\x00\x00\x00A\x01");

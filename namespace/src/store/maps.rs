@@ -6,12 +6,13 @@
 //! | 2 | 0.1.0 | ended sessions as ranges, none forgotten |
 //! | 3 | 0.1.0 | which table is for new files; it was the last one |
 //! | 4 | 0.1.0 | how far numbers of inodes go, and the last reign; they were not known |
+//! | 5 | 0.2.0 | compact tables and revoked credentials; there were none |
 //!
 //! Older formats are read, and become the newest with the next change (`old_maps_are_read`).
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use wire::ended::EndedSessions;
 use wire::id::{BrickId, ChainId, ClusterId, MapEpoch, SessionId};
@@ -21,11 +22,11 @@ use wire::map::{BrickInfo, Chain, ClusterMap};
 use crate::error::Error;
 
 /// The format this program writes.
-pub const MAP_FORMAT: u8 = 4;
+pub const MAP_FORMAT: u8 = 5;
 
 /// A map of format 1 or 2, which differ in how sessions are kept that have ended.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[cfg_attr(test, derive(Serialize))]
 struct Old<Blocked> {
     cluster: ClusterId,
     epoch: MapEpoch,
@@ -34,6 +35,30 @@ struct Old<Blocked> {
     chains: BTreeMap<ChainId, Chain>,
     tables: BTreeMap<TableVersion, Vec<ChainId>>,
     blocked: Blocked,
+}
+
+/// A map of format 4. The Raft log of 0.1.0 may contain one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapV4 {
+    cluster: ClusterId,
+    epoch: MapEpoch,
+    replicas: u8,
+    bricks: BTreeMap<BrickId, BrickInfo>,
+    chains: BTreeMap<ChainId, Chain>,
+    tables: BTreeMap<TableVersion, Vec<ChainId>>,
+    blocked: EndedSessions,
+    current: Option<TableVersion>,
+    inodes_below: u64,
+    reign: u64,
+}
+
+impl From<MapV4> for ClusterMap {
+    fn from(old: MapV4) -> ClusterMap {
+        let MapV4 { cluster, epoch, replicas, bricks, chains, tables, blocked, current, inodes_below, reign } =
+            old;
+        let empty = ClusterMap::new(cluster, replicas);
+        ClusterMap { epoch, bricks, chains, tables, blocked, current, inodes_below, reign, ..empty }
+    }
 }
 
 /// Of format 1.
@@ -58,8 +83,7 @@ impl<Blocked> Old<Blocked> {
             current: self.tables.keys().next_back().copied(),
             tables: self.tables,
             blocked: ended(self.blocked),
-            inodes_below: 0,
-            reign: 0,
+            ..ClusterMap::new(self.cluster, self.replicas)
         }
     }
 }
@@ -81,8 +105,9 @@ pub fn decode_map(key: &[u8], bytes: &[u8]) -> Result<ClusterMap, Error> {
     match bytes.split_first() {
         Some((1, body)) => whole::<Old<OneByOne>>(body).map(|old| old.renew(ranges)),
         Some((2, body)) => whole::<Old<EndedSessions>>(body).map(|old| old.renew(|ended| ended)),
-        // It ends before the last two fields of today's.
-        Some((3, body)) => whole(&[body, &[0, 0]].concat()),
+        // It ends before the last two fields of format 4.
+        Some((3, body)) => whole::<MapV4>(&[body, &[0, 0]].concat()).map(ClusterMap::from),
+        Some((4, body)) => whole::<MapV4>(body).map(ClusterMap::from),
         Some((&MAP_FORMAT, body)) => whole(body),
         Some((format, _)) => Err(format!("record format {format} is not known")),
         None => Err("empty".to_owned()),
@@ -140,7 +165,7 @@ mod tests {
         map
     }
 
-    /// The bytes of format 4, for good.
+    /// The bytes of formats 4 and 5, for good.
     #[test]
     fn maps_are_golden() {
         let mut map = map();
@@ -151,7 +176,7 @@ mod tests {
         assert_eq!(
             hex(&bytes),
             format!(
-                "04{}0102010303{}{}0168020709010101010501030301000101010405070100ac0207",
+                "05{}0102010303{}{}0168020709010101010501030301000101010405070100ac02070000",
                 "01".repeat(16),
                 "02".repeat(16),
                 "03".repeat(16)
@@ -160,9 +185,15 @@ mod tests {
         assert_eq!(decode_map(b"Cmap", &bytes).unwrap(), map);
         assert_eq!(decode_epoch(b"Cmap", &bytes).unwrap(), map.epoch);
         assert!(decode_map(b"Cmap", &bytes[..bytes.len() - 1]).is_err());
+        let fourth = [&[4], &bytes[1..bytes.len() - 2]].concat();
+        assert_eq!(decode_map(b"Cmap", &fourth).unwrap(), map);
         let mut unknown = bytes;
-        unknown[0] = 5;
-        assert!(decode_map(b"Cmap", &unknown).unwrap_err().to_string().contains("format 5"));
+        unknown[0] = 6;
+        assert!(decode_map(b"Cmap", &unknown).unwrap_err().to_string().contains("format 6"));
+        map.add_compact_table(&[ChainId(1)].into());
+        map.revoked.insert(NodeId([4; 16]));
+        let end = format!("0101ac02070101010101{}", "04".repeat(16));
+        assert!(hex(&encode_map(&map).unwrap()).ends_with(&end));
     }
 
     /// A map of a directory of before is the same map now.
@@ -184,7 +215,7 @@ mod tests {
         assert!(!read.blocked.contains_key(&SessionId(5)));
         assert_eq!(ClusterMap { blocked: EndedSessions::default(), ..read }, new);
         let third = postcard::to_extend(&new, vec![3]).unwrap();
-        assert_eq!(decode_map(b"Cmap", &third[..third.len() - 2]).unwrap(), new);
+        assert_eq!(decode_map(b"Cmap", &third[..third.len() - 4]).unwrap(), new);
         assert!(decode_map(b"Cmap", &third).is_err());
         let mut tables = new.tables.clone();
         tables.insert(TableVersion(7), vec![ChainId(1), ChainId(1)]);

@@ -32,6 +32,9 @@
 //!   F ino             -> Freeing      they are to tell how much that frees
 //!   n ino             -> (Ino, SessionId)  numbers that a mount was given ahead, by the last: the next one that it uses
 //!   K hash            -> TokenRecord  join token: role, end, uses
+//!   k hash            -> Restrictions of the credentials that the token gives, if there are any
+//!   i node            -> CredentialInfo  a credential that was issued or seen
+//!   c session         -> NodeId       the credential that opened it; missing for sessions of 0.1.0
 //!   t client          -> Teller       how far a mount has told what it did in its estates, until it says goodbye
 //!   C "clock"         -> Timestamp    latest time that tokens were judged by
 //!   C "map"           -> ClusterMap   C "counters" -> Counters   C "applied" -> log index
@@ -41,6 +44,7 @@
 //!   C "tallies"       -> u64          how often numbers of things were counted right; missing where they never were wrong
 //!   C "usage"         -> ()           sums of directories and users are kept; missing in old directories, until they are opened
 //!   C "limited"       -> {Ino}        directories that have limits
+//!   C "compact"       -> ()           new chain tables may be compact; missing in old directories until a leader sets it
 //!   C "flags"         -> ()           an inode has had the immutable or append-only flag
 //!   C "estateslost"   -> Timestamp    when a session last lost estates; missing where none ever did
 //!   C "raft"          -> (LogId, members)   last entry of the log; missing where there is one member

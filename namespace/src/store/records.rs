@@ -69,7 +69,7 @@ pub struct Inode {
     pub written: bool,
     /// A writer died: chunks beyond the size may exist when the last writer closes.
     pub dirty_tail: bool,
-    /// Where it is, of directories.
+    /// The parent of a directory. For other inodes the directory in which they were made, or 0 if 0.1.0 made them.
     pub parent: Ino,
     /// Cookie of the next entry, of directories.
     pub next_cookie: DirCookie,

@@ -5,14 +5,13 @@ use std::collections::{BTreeSet, HashSet};
 use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
 use wire::meta::{FileKind, FileLease, LockHeld};
 
-use super::names::Nodes;
-use super::{Report, each, record};
+use super::{Found, Report, each, inode, record};
 use crate::error::Error;
 use crate::machine::locks::all_held;
 use crate::machine::repair::Flaw;
 use crate::store::{Read, keys};
 
-pub(super) fn sessions(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> Result<(), Error> {
+pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
     let mut known = HashSet::new();
     each(state, b"S", |key, _| {
         known.insert(SessionId(keys::first(key).unwrap_or_default()));
@@ -27,9 +26,9 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
                 Flaw::Session(session),
             )
         });
-        let is_file = match nodes.all.get(&ino) {
-            Some(node) => node.kind == FileKind::File,
-            None => nodes.exists(ino),
+        let is_file = match inode(state, ino)? {
+            Found::Record(inode) => inode.kind == FileKind::File,
+            found => found.exists(),
         };
         report.should(is_file, || {
             (format!("inode {ino} is open for writing and no file"), Flaw::Writer { ino, session })
@@ -47,7 +46,7 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
     each(state, b"v", |key, value| {
         let ino = Ino(keys::first(key).unwrap_or_default());
         record::<FileLease>(report, key, value);
-        report.should(nodes.exists(ino), || {
+        report.should(inode(state, ino)?.exists(), || {
             (format!("a lease record of inode {ino}, which does not exist"), Flaw::Cut(ino))
         });
         Ok(())
@@ -66,7 +65,7 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
 
 /// What is held excludes nobody who holds something, is of files and sessions that exist, and every session
 /// knows where it holds something.
-pub(super) fn locks(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> Result<(), Error> {
+pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
     let mut holds: BTreeSet<(SessionId, Ino)> = BTreeSet::new();
     let mut unreadable: BTreeSet<Ino> = BTreeSet::new();
     let mut last = (LockGeneration(0), Ino(0));
@@ -76,7 +75,7 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> Res
             unreadable.insert(ino);
             return Ok(());
         };
-        report.should(nodes.exists(ino), || {
+        report.should(inode(state, ino)?.exists(), || {
             (format!("locks on inode {ino}, which does not exist"), Flaw::Locks(ino))
         });
         report.should(!held.is_empty(), || {

@@ -6,21 +6,28 @@
 //! 2. A record that can't be read is a problem of its own. What depends on it is neither told nor mended
 //!    (`what_cannot_be_read_is_left_alone`).
 //! 3. Two members of the same state report the same, in the same order.
+//! 4. Its memory grows with the damage and with the number of users, but not with the number of files. `entries`
+//!    reads the entries one by one, and `inodes` reads the inodes in pages (`the_size_of_a_page_changes_no_result`).
 
+mod entries;
 mod held;
+mod inodes;
 mod names;
 mod numbers;
+mod sums;
+mod tree;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use crate::config::{CHECK_FLAWS, CHECK_PROBLEMS};
+use serde::de::DeserializeOwned;
+use wire::id::Ino;
+
+use crate::config::{CHECK_FLAWS, CHECK_PAGE, CHECK_PROBLEMS};
 use crate::error::Error;
 use crate::machine::repair::Flaw;
-use crate::store::records::decode;
+use crate::store::records::{Inode, decode};
 use crate::store::{Read, keys};
-
-use names::Nodes;
 
 /// What a check found.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -89,29 +96,63 @@ fn each(
 /// # Errors
 /// If the disk fails; a record that cannot be read is a problem, not an error.
 pub fn verify(state: &dyn Read) -> Result<Report, Error> {
-    let mut report = Report::default();
-    let mut nodes = Nodes::read(state, &mut report)?;
-    names::read_names(state, &mut report, &mut nodes)?;
-    names::missing_dirs(&mut report, &nodes);
-    names::read_listings(state, &mut report, &nodes)?;
-    names::read_xattrs(state, &mut report, &nodes)?;
-    names::read_contents(state, &mut report, &nodes)?;
-    names::read_orphans(state, &mut report, &mut nodes)?;
-    names::links(&mut report, &nodes);
-    names::name_by_name(state, &mut report, &nodes)?;
-    held::sessions(state, &mut report, &nodes)?;
-    held::locks(state, &mut report, &nodes)?;
-    let next_ino = numbers::counters(state, &mut report, &nodes)?;
+    verify_in_pages(state, CHECK_PAGE)
+}
+
+/// [`verify`] with this many inodes in a page.
+///
+/// # Errors
+/// As [`verify`].
+pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
+    let (mut report, mut sums) = (Report::default(), sums::Sums::default());
+    let names = entries::check(state, &mut report, &mut sums)?;
+    let totals = inodes::check(&names, page, &mut report, &mut sums)?;
+    held::sessions(state, &mut report)?;
+    held::locks(state, &mut report)?;
+    let next_ino = numbers::counters(state, &mut report, &totals, names.highest)?;
     numbers::map(state, &mut report, next_ino)?;
     numbers::changes(state, &mut report)?;
     if report.problems.is_empty() {
         // They follow from the rest, and are judged where that is right.
-        numbers::usage(state, &mut report)?;
+        sums.report(state, &mut report)?;
     }
     Ok(report)
 }
 
-fn record<T: serde::de::DeserializeOwned>(report: &mut Report, key: &[u8], value: &[u8]) -> Option<T> {
+/// A record that was looked up. The scan of its own kind reports it if it is unreadable.
+enum Found<T> {
+    Missing,
+    Unreadable,
+    Record(T),
+}
+
+impl<T> Found<T> {
+    fn exists(&self) -> bool {
+        !matches!(self, Found::Missing)
+    }
+
+    fn readable(self) -> Option<T> {
+        if let Found::Record(record) = self { Some(record) } else { None }
+    }
+}
+
+fn find<T: DeserializeOwned>(state: &dyn Read, key: &[u8]) -> Result<Found<T>, Error> {
+    Ok(match state.get(key)? {
+        None => Found::Missing,
+        Some(value) => decode(key, &value).map_or(Found::Unreadable, Found::Record),
+    })
+}
+
+fn inode(state: &dyn Read, ino: Ino) -> Result<Found<Inode>, Error> {
+    find(state, &keys::inode(ino))
+}
+
+/// The inode number after a key's tag.
+fn ino_of(key: &[u8]) -> Ino {
+    Ino(keys::first(key).unwrap_or_default())
+}
+
+fn record<T: DeserializeOwned>(report: &mut Report, key: &[u8], value: &[u8]) -> Option<T> {
     match decode(key, value) {
         Ok(record) => Some(record),
         Err(error) => {

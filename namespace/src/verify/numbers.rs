@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use wire::id::{BrickId, Ino, JournalIndex, SessionId};
 use wire::meta::Change;
 
-use super::names::Nodes;
+use super::inodes::Totals;
 use super::{Report, each, record};
 use crate::config::JOURNAL_ENTRIES_MOST;
 use crate::error::Error;
 use crate::machine::journal::{self, TRIM_MOST, has_begun};
 use crate::machine::repair::flaw::Tally;
 use crate::machine::repair::{Flaw, MOST_AHEAD};
-use crate::machine::usage;
 use crate::store::maps::decode_map;
 use crate::store::records::{Counters, Trim, decode};
 use crate::store::{Read, keys};
@@ -24,7 +23,12 @@ fn by(found: u64, counted: u64) -> i64 {
 }
 
 /// Gives the next number of an inode, where that is known.
-pub(super) fn counters(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> Result<Option<u64>, Error> {
+pub(super) fn counters(
+    state: &dyn Read,
+    report: &mut Report,
+    totals: &Totals,
+    highest_named: Ino,
+) -> Result<Option<u64>, Error> {
     let mut owed: BTreeMap<BrickId, u64> = BTreeMap::new();
     let mut trims = 0;
     let mut is_known = true;
@@ -48,7 +52,7 @@ pub(super) fn counters(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
         report.wrong("the counters are missing".to_owned());
         return Ok(None);
     };
-    let orphans = nodes.all.values().filter(|n| n.orphan).count() as u64;
+    let Totals { orphans, highest } = *totals;
     let counted = (counters.inodes, counters.orphans, counters.trims);
     let found = (report.inodes, orphans, trims);
     let is_right = counted == found && counters.owed == owed;
@@ -74,7 +78,6 @@ pub(super) fn counters(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
             owed: owed.filter(|(_, by)| *by != 0).collect(),
         }));
     }
-    let highest = nodes.all.keys().next_back().copied().unwrap_or_default();
     report.must(highest.0 < counters.next_ino, || format!("inode {highest} was given before its turn"));
     let mut given_ahead = Ino::default();
     each(state, keys::AHEAD, |key, value| {
@@ -86,7 +89,7 @@ pub(super) fn counters(state: &dyn Read, report: &mut Report, nodes: &Nodes) -> 
     report.must(given_ahead.0 < counters.next_ino, || {
         format!("number {given_ahead} of a batch was given before its turn")
     });
-    let ahead = highest.max(nodes.highest_named).max(given_ahead);
+    let ahead = highest.max(highest_named).max(given_ahead);
     if ahead.0 >= counters.next_ino && ahead.0 - counters.next_ino <= MOST_AHEAD {
         report.flaw(Flaw::NextIno(ahead));
     } else if highest.0 >= counters.next_ino && highest.0 - counters.next_ino <= MOST_AHEAD {
@@ -111,29 +114,6 @@ pub(super) fn map(state: &dyn Read, report: &mut Report, next_ino: Option<u64>) 
                 report.wrong(format!("cluster map: {problem}"));
             }
         }
-    }
-    Ok(())
-}
-
-/// Sums of directories and users, and where names are, against all inodes and names.
-pub(super) fn usage(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
-    let differences = match usage::differences(state) {
-        Err(error @ Error::Corrupt { .. }) => {
-            report.wrong(error.to_string());
-            return Ok(());
-        }
-        differences => differences?,
-    };
-    for key in differences.keys() {
-        let number = keys::first(key).unwrap_or_default();
-        report.should(false, || {
-            let problem = match key.first() {
-                Some(b'G') => format!("directory {number}: what is in it in all is counted wrong"),
-                Some(b'Z') => format!("user {number}: what he has in all is counted wrong"),
-                _ => format!("inode {number}: where its names are is not known"),
-            };
-            (problem, Flaw::Usage)
-        });
     }
     Ok(())
 }

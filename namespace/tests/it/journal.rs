@@ -364,3 +364,19 @@ fn a_removed_directory_is_gone() {
     let refused = changes(&*store, file, None, 9);
     assert!(matches!(refused, Err(Fail::Status(Status::Fs(FsError::NotDirectory)))));
 }
+
+#[test]
+fn the_whole_journal_is_read_in_pages() {
+    let mut world = World::new();
+    let dir = world.mkdir(ROOT, "dir");
+    world.file(dir, "file");
+    world.file(ROOT, "other");
+    let read = |after, most| {
+        let page =
+            namespace::machine::journal::page(world.store(), wire::id::JournalIndex(after), most).unwrap();
+        page.entries.into_iter().map(|(dir, change)| (dir, change.name)).collect::<Vec<_>>()
+    };
+    assert_eq!(read(0, 2), [(ROOT, name("dir")), (dir, name("file"))]);
+    assert_eq!(read(2, 2), [(ROOT, name("other"))]);
+    assert_eq!([read(3, 2), read(u64::MAX, 2)], [Vec::new(), Vec::new()]);
+}

@@ -269,3 +269,25 @@ async fn the_administrator_orders_a_repair() {
     let again = client.attr(FsRequest::GetAttr { ino: lost }).await.unwrap();
     assert_eq!((again.size, again.nlink), (7, 1));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_may_take_many_calls() {
+    let cluster = Cluster::new(0, |config| config.check_wait = std::time::Duration::ZERO).await;
+    let client = cluster.client(1).await;
+    let names: Vec<String> = (0..2000).map(|number| number.to_string()).collect();
+    futures_util::future::join_all(names.iter().map(|name| client.create(name, Access::Read))).await;
+    let ask =
+        async |request| call(&cluster.admin, cluster.endpoint(), None, 0, MetaRequest::Check(request)).await;
+    let Ok(MetaReply::Check(CheckReply::Running(number))) = ask(CheckRequest::Survey).await else {
+        panic!("the check has ended within a tick of the timer")
+    };
+    let reply = loop {
+        match ask(CheckRequest::Await(number)).await.unwrap() {
+            MetaReply::Check(CheckReply::Running(same)) => assert_eq!(same, number),
+            reply => break reply,
+        }
+    };
+    let sound = CheckReply::Surveyed { inodes: 2001, entries: 2000, problems: Vec::new(), mendable: 0 };
+    assert_eq!(reply, MetaReply::Check(sound));
+    assert_eq!(ask(CheckRequest::Await(number)).await, Err(Status::Malformed));
+}

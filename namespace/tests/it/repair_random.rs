@@ -6,7 +6,7 @@ use bytes::Bytes;
 use namespace::machine::txn::load;
 use namespace::store::records::{Counters, Entry, Inode, Place, decode, encode};
 use namespace::store::{Read, keys};
-use namespace::verify::verify;
+use namespace::verify::{verify, verify_in_pages};
 use proptest::prelude::*;
 use wire::id::*;
 use wire::meta::*;
@@ -113,6 +113,19 @@ fn raw(most: usize) -> impl Strategy<Value = Vec<Raw>> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
+
+    #[test]
+    fn the_size_of_a_page_changes_no_result(steps in raw(60), damages in raw(12), page in 1usize..5) {
+        let world = grown(&steps);
+        prop_assert_eq!(verify_in_pages(world.store(), page).unwrap().problems, Vec::<String>::new());
+        for raw in &damages {
+            damage(&world, *raw);
+        }
+        let [mut whole, mut paged] = [usize::MAX, page].map(|page| verify_in_pages(world.store(), page).unwrap());
+        whole.problems.sort();
+        paged.problems.sort();
+        prop_assert_eq!(whole, paged);
+    }
 
     /// Invariant 3: what is left is sound, and every file whose inode is there is there, and has a name.
     #[test]

@@ -55,10 +55,11 @@ async fn a_silent_session_expires() {
     let silent = cluster.client(1).await;
     let written = silent.file("written", 100).await;
     silent.acquire(written).await;
-    let before = cluster.map().await.epoch;
-    let waited = cluster.ask(ClusterRequest::GetMap { after: before, wait_ms: 20_000 }).await.unwrap();
-    let ClusterReply::Map(map) = waited else { panic!("{waited:?}") };
-    assert!(map.epoch > before && map.blocked.contains_key(&silent.session));
+    let before = cluster.map().await;
+    let waited = cluster.ask(ClusterRequest::GetMap { after: before.epoch, wait_ms: 20_000 }).await.unwrap();
+    let ClusterReply::MapChanges(changes) = waited else { panic!("{waited:?}") };
+    let map = before.with_changes(&changes).unwrap();
+    assert!(map.epoch > before.epoch && map.blocked.contains_key(&silent.session));
     assert_eq!(silent.fs(mkdir("d")).await, Err(Status::SessionGone));
     assert_eq!(silent.renew(None).await, Err(Status::SessionGone));
     until("the tail is cut", async || (cluster.cut_by(written, 100).len() == 2).then_some(())).await;

@@ -32,8 +32,8 @@ use crate::admin::connection::Admin;
 use crate::admin::status;
 use crate::roles::exporter::{self, Exporter};
 use crate::roles::life::{self, Ending};
-use crate::roles::notify;
 use crate::roles::server::{self, Place, Server, Unfit};
+use crate::roles::{notify, renewal};
 use crate::term::errors;
 
 /// Wait between two looks whether the namespace has let the bricks in.
@@ -93,6 +93,7 @@ impl Prepared {
 pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -> Result<ExitCode> {
     let net = prepared.net.clone();
     let admin = Admin::over(net.clone(), prepared.credential.namespaces().to_vec())?;
+    renewal::follow(net.clone(), prepared.places.iter().map(Place::credential_file).collect())?;
     let configs = prepared.bricks().map(|(brick, dir)| prepared.config(dir, brick)).collect();
     let (running, refused) = tokio::select! {
         started = brick_server::start_all(configs, net.clone()) => started?,
@@ -102,6 +103,7 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -
     let crew = Crew::new(prepared, running, refused);
     let life = async {
         let_in(&crew.running).await;
+        crew.remember_namespaces();
         life::ready(&crew.summary())?;
         crew.is_ready.store(true, Ordering::Relaxed);
         std::future::pending::<Result<ExitCode>>().await
@@ -199,6 +201,16 @@ impl Crew {
     fn remember(&self, place: &Place) {
         if let Err(error) = place.remember_server(&self.prepared.server) {
             tracing::warn!("{}; the next start may need --listen and --host", errors::one_line(&error));
+        }
+    }
+
+    /// Stores the addresses of `--join`, now that they have proven right.
+    fn remember_namespaces(&self) {
+        let is_served = |place: &&Place| matches!(self.standing(&place.dir), Some(Standing::Served(_)));
+        for place in self.prepared.places.iter().filter(is_served) {
+            if let Err(error) = place.remember_namespaces(self.prepared.credential.namespaces()) {
+                tracing::warn!("{}; the next start may need --join", errors::one_line(&error));
+            }
         }
     }
 

@@ -45,6 +45,9 @@ pub enum CheckRequest {
     OwnSurvey,
     /// Mends what may be mended of what is found now, the first things first. -> `Repaired`
     Repair,
+    /// Waits some more for the reply to a request that was answered with [`CheckReply::Running`]. Only the same server
+    /// knows the number.
+    Await(u64),
 }
 
 /// Answers to [`CheckRequest`].
@@ -88,6 +91,9 @@ pub enum CheckReply {
         /// A mount has the cluster for itself: its kernel may go on showing what it knows.
         sole: bool,
     },
+    /// The request takes longer than one call. The server abandons it unless the caller sends [`CheckRequest::Await`]
+    /// with this number.
+    Running(u64),
 }
 
 /// Repairs told in one answer.

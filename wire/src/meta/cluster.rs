@@ -10,11 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::brick::{BrickReply, BrickRequest};
 use crate::handshake::Role;
-use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, NodeId, SessionId, StoreId};
+use crate::id::{
+    BootId, BrickId, ChainEpoch, ChainId, ClusterId, Ino, JournalIndex, MapEpoch, NodeId, SessionId, StoreId,
+};
 use crate::join::TokenHash;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, MapChange};
 use crate::mark::MapMark;
-use crate::meta::{Access, Journal, JournalChange, LockWaiter, Recall, Recalls, Timestamp};
+use crate::meta::{
+    Access, CredentialInfo, CredentialRequest, Journal, JournalChange, JournalPage, LockWaiter, Recall,
+    Recalls, Timestamp,
+};
 use crate::net::Endpoint;
 use crate::status::Status;
 
@@ -386,7 +391,7 @@ pub enum ClusterRequest {
     /// Ends the session of the call, cleanly: nothing is unreported. -> `Done`
     CloseSession,
     /// The map, once it is newer than `after`, or after `wait_ms` (at most 30,000) whatever it
-    /// is then; at once if a lock, a write lease or a delegation of the call's session is recalled. -> `Map`, `Recalls` or
+    /// is then; at once if a lock, a write lease or a delegation of the call's session is recalled. -> `Map`, `MapChanges`, `Recalls` or
     /// `Wanted`
     GetMap {
         /// Epoch the caller has.
@@ -537,7 +542,7 @@ pub enum ClusterRequest {
     /// What the change journal holds, after its limits were changed as said. -> `Journal`
     Journal(JournalChange),
     /// A brick wants the map that follows its own, which it names, at once or after `wait_ms` (at most 30,000) whatever it is
-    /// then. -> `Map`, or `Behind`
+    /// then. -> `Map`, `MapChanges` or `Behind`
     NextMap {
         /// Who.
         brick: BrickId,
@@ -580,6 +585,10 @@ pub enum ClusterRequest {
         /// The newest map that the caller has.
         map: MapEpoch,
     },
+    /// Lists, revokes and renews credentials.
+    Credentials(CredentialRequest),
+    /// The entries of the change journal that follow an index, of all directories. -> `JournalPage`
+    ReadJournal(JournalIndex),
 }
 
 /// A member of the namespace.
@@ -725,6 +734,14 @@ pub enum ClusterReply {
         /// Of one that is cut off, if it is newer than the caller's.
         map: Option<Box<ClusterMap>>,
     },
+    /// The changes since the caller's map, oldest first. See [`ClusterMap::with_changes`].
+    MapChanges(Vec<MapChange>),
+    /// A page of credentials.
+    Credentials(Vec<CredentialInfo>),
+    /// A new certificate, in PEM.
+    Certificate(String),
+    /// A page of the change journal.
+    JournalPage(JournalPage),
 }
 
 /// Certificate and key of the cluster's authority: not to be shown.
@@ -764,7 +781,7 @@ mod tests {
             (ClusterRequest::NextMap { brick: BrickId(3), saw, wait_ms: 5 }, "1b03ac020705".to_owned()),
             (
                 ClusterRequest::Saw { brick: BrickId(3), map },
-                format!("1c03{}0102000000 00000000", "01".repeat(16)).replace(' ', ""),
+                format!("1c03{}0102000000 000000000000", "01".repeat(16)).replace(' ', ""),
             ),
             (ClusterRequest::Adopt { without: BTreeSet::from([BrickId(5)]) }, "1d0105".to_owned()),
             (ClusterRequest::FreeLost, "1e".to_owned()),

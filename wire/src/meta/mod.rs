@@ -6,6 +6,7 @@
 mod attr;
 mod check;
 mod cluster;
+mod credential;
 mod estate;
 mod file_lease;
 mod flags;
@@ -31,6 +32,7 @@ pub use cluster::{
     ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MapMemory, MemberInfo, MemberRefusal, NewBrick,
     RefusedBrick, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
 };
+pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use estate::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
 pub use file_lease::{
     Denial, FileLease, FileState, FileVersions, Flush, LeaseRequest, MAX_LEASE_BATCH, RecalledFor, Recalls,
@@ -47,7 +49,7 @@ pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockWaiter, L
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};
 pub use usage::{Limits, Quota, QuotaOf, Usage};
-pub use watch::{Change, Changes, Journal, JournalChange, WATCH_NAME, What};
+pub use watch::{Change, Changes, Journal, JournalChange, JournalPage, WATCH_NAME, What};
 
 /// Longest target of a symbolic link, in bytes.
 pub const MAX_SYMLINK_BYTES: usize = 4095;

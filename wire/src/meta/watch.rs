@@ -80,6 +80,15 @@ pub struct Changes {
     pub gone: bool,
 }
 
+/// Consecutive entries of the whole journal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalPage {
+    /// What the journal holds now.
+    pub journal: Journal,
+    /// The entries, each with its directory. There are none unless [`Journal::reaches`] the index that was asked for.
+    pub entries: Vec<(Ino, Change)>,
+}
+
 /// What the change journal holds, and what it may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {

@@ -16,17 +16,19 @@ use rustls::crypto::aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CH
 use rustls::crypto::tls13::HkdfExpander;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
     SignatureScheme,
 };
 
-use crate::handshake::Identity;
 use crate::id::ClusterId;
 use crate::join::{Fingerprint, Token};
 use crate::net::endpoint::Endpoint;
 use crate::net::error::{NetError, Whose};
-use crate::net::pki::{Credential, CredentialError, cluster_name, identity_of};
+use crate::net::holder::{Holder, cluster_name};
+use crate::net::pki::{Credential, CredentialError};
+use crate::net::presented::Presented;
 
 /// Offered beside the versioned name, so that two versions still meet for long enough to
 /// tell each other their versions in the handshake.
@@ -63,6 +65,16 @@ pub(crate) struct Crypto {
     joining: Arc<ServerConfig>,
     client: ClientConfig,
     verifier: Arc<WebPkiServerVerifier>,
+    presented: Arc<Presented>,
+    presented_to_joiners: Arc<Presented>,
+}
+
+/// A credential's chain for members of the cluster, and for joiners, who know only the authority's fingerprint.
+fn chains(credential: &Credential) -> Result<[CertifiedKey; 2], CredentialError> {
+    let (own, authority) = (credential.certificate().clone(), credential.authority().clone());
+    let with_key =
+        |chain| CertifiedKey::from_der(chain, credential.key().clone_key(), &provider()).map_err(unusable);
+    Ok([with_key(vec![own.clone()])?, with_key(vec![own, authority])?])
 }
 
 impl Crypto {
@@ -71,7 +83,7 @@ impl Crypto {
         let mut roots = RootCertStore::empty();
         roots.add(credential.authority().clone()).map_err(unusable)?;
         let roots = Arc::new(roots);
-        let chain = vec![credential.certificate().clone()];
+        let [presented, presented_to_joiners] = chains(credential)?.map(Presented::new);
 
         let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
@@ -80,22 +92,16 @@ impl Crypto {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unusable)?
             .with_client_cert_verifier(callers)
-            .with_single_cert(chain.clone(), credential.key().clone_key())
-            .map_err(unusable)?;
+            .with_cert_resolver(presented.clone());
         server.alpn_protocols = alpn(version);
         // No resumption: connections are few and long, and every one shows its certificate.
         server.send_tls13_tickets = 0;
 
-        // Joiners have no certificate, and know the authority's by its fingerprint: it is sent along.
         let mut joining = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unusable)?
             .with_no_client_auth()
-            .with_single_cert(
-                vec![credential.certificate().clone(), credential.authority().clone()],
-                credential.key().clone_key(),
-            )
-            .map_err(unusable)?;
+            .with_cert_resolver(presented_to_joiners.clone());
         joining.alpn_protocols = vec![ALPN_JOIN.to_vec()];
         joining.send_tls13_tickets = 0;
 
@@ -106,8 +112,7 @@ impl Crypto {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unusable)?
             .with_root_certificates(roots)
-            .with_client_auth_cert(chain, credential.key().clone_key())
-            .map_err(unusable)?;
+            .with_client_cert_resolver(presented.clone());
         client.alpn_protocols = alpn(version);
         client.resumption = rustls::client::Resumption::disabled();
         let cluster = credential.identity().cluster;
@@ -117,7 +122,16 @@ impl Crypto {
             .hkdf_provider;
         let secret = credential.key().secret_der();
         let resets = hkdf.extract_from_secret(Some(RESET_SALT), secret).into();
-        Ok(Crypto { cluster, resets, server: Arc::new(server), joining: Arc::new(joining), client, verifier })
+        let (server, joining) = (Arc::new(server), Arc::new(joining));
+        Ok(Crypto { cluster, resets, server, joining, client, verifier, presented, presented_to_joiners })
+    }
+
+    /// Presents this credential's certificate from now on.
+    pub(crate) fn present(&self, credential: &Credential) -> Result<(), CredentialError> {
+        let [chain, for_joiners] = chains(credential)?;
+        self.presented.replace(chain);
+        self.presented_to_joiners.replace(for_joiners);
+        Ok(())
     }
 
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
@@ -243,7 +257,7 @@ impl Objection {
                 | CertificateError::NotValidForName
                 | CertificateError::NotValidForNameContext { .. },
             ) => Objection::OtherAuthority {
-                theirs: identity_of(end_entity).ok().map(|identity| identity.cluster),
+                theirs: Holder::of(end_entity).ok().map(|holder| holder.identity.cluster),
             },
             Error::InvalidCertificate(
                 CertificateError::Expired
@@ -360,7 +374,7 @@ impl ServerCertVerifier for JoinTrust {
     ) -> Result<ServerCertVerified, Error> {
         let trusted = intermediates.iter().find(|c| Fingerprint::of(c) == self.authority);
         let Some(trusted) = trusted else {
-            let theirs = identity_of(end_entity).ok().map(|identity| identity.cluster);
+            let theirs = Holder::of(end_entity).ok().map(|holder| holder.identity.cluster);
             self.verdict.set(Objection::OtherAuthority { theirs });
             return Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
         };
@@ -399,14 +413,12 @@ impl ServerCertVerifier for JoinTrust {
 }
 
 /// Who is at the other end of a connection, from the certificates TLS has verified.
-pub(crate) fn peer_identity(
-    certificates: Option<&[CertificateDer<'_>]>,
-) -> Result<Identity, CredentialError> {
+pub(crate) fn peer_holder(certificates: Option<&[CertificateDer<'_>]>) -> Result<Holder, CredentialError> {
     let certificate = certificates.and_then(<[_]>::first).ok_or_else(|| CredentialError::Malformed {
         what: "certificate",
         detail: "there is none".to_owned(),
     })?;
-    identity_of(certificate)
+    Holder::of(certificate)
 }
 
 /// Whether `authority` signed the credential's certificate and its key is the certificate's.
@@ -417,7 +429,7 @@ pub(crate) fn check_signed(credential: &Credential, authority: &CertificateDer<'
         .key_provider
         .load_private_key(credential.key().clone_key())
         .map_err(|error| format!("bad private key: {error}"))?;
-    rustls::sign::CertifiedKey::new(vec![credential.certificate().clone()], key)
+    CertifiedKey::new(vec![credential.certificate().clone()], key)
         .keys_match()
         .map_err(|_| "the private key is not the certificate's".to_owned())?;
     let anchor = webpki::anchor_from_trusted_cert(authority)

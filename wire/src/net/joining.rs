@@ -23,9 +23,10 @@ use crate::join::{
     decode, encode,
 };
 use crate::net::BoxFuture;
-use crate::net::crypto::{Failure, JoinTrust, Objection, peer_identity};
+use crate::net::crypto::{Failure, JoinTrust, Objection, peer_holder};
 use crate::net::endpoint::Endpoint;
-use crate::net::pki::{Credential, CredentialError, JoinKey, cluster_name};
+use crate::net::holder::cluster_name;
+use crate::net::pki::{Credential, CredentialError, JoinKey};
 use crate::net::stream::{read_message_up_to, write_message};
 use crate::net::tls::tls_failure;
 
@@ -173,7 +174,7 @@ async fn ask(
             None => unreachable(error.to_string()),
         }
     })?;
-    let identity = peer_identity(stream.get_ref().1.peer_certificates())?;
+    let identity = peer_holder(stream.get_ref().1.peer_certificates())?.identity;
     if identity.cluster != token.cluster {
         let theirs = Some(identity.cluster);
         return Err(JoinError::OtherCluster { to, token: token.cluster, theirs });

@@ -122,7 +122,7 @@ impl MemoryLink {
         judge_answer(&to, &hello, &said, None)?;
         Ok(MemoryLink {
             to,
-            peer: listener.new_peer(context.identity, format!("memory of {}", context.identity.node)),
+            peer: listener.new_peer(context.holder, format!("memory of {}", context.identity.node)),
             slots: Arc::new(Semaphore::new(listener.config().calls_in_progress.max(1))),
             listener,
             in_flight: AtomicUsize::new(0),

@@ -35,10 +35,12 @@ mod counters;
 mod crypto;
 mod endpoint;
 mod error;
+mod holder;
 mod joining;
 mod memory;
 pub mod pki;
 mod pool;
+mod presented;
 mod probe;
 mod quic;
 mod quic_server;
@@ -55,6 +57,7 @@ pub use config::NetConfig;
 pub use counters::{Counter, Counters};
 pub use endpoint::Endpoint;
 pub use error::{Delivery, NetError, Whose};
+pub use holder::{Holder, Restrictions};
 pub use joining::{JoinError, Joiner, join, join_in_place_of};
 pub use memory::{Fate, MemoryHub, Weather};
 pub use pki::{Authority, Credential, CredentialError, JoinKey};
@@ -97,6 +100,10 @@ pub trait Handler: Send + Sync + 'static {
 pub struct Peer {
     /// Cluster, node and role.
     pub identity: Identity,
+    /// What its certificate forbids.
+    pub restrictions: Restrictions,
+    /// The end of that certificate's validity, in seconds since 1970.
+    pub expires_s: i64,
     /// Where the connection comes from, for people.
     pub address: String,
     /// Number of the connection within this process; never used twice.
@@ -113,6 +120,8 @@ pub struct Net {
 /// What transports need to know.
 pub(crate) struct Context {
     pub(crate) identity: Identity,
+    /// The content of the certificate that the program started with.
+    pub(crate) holder: Holder,
     pub(crate) config: NetConfig,
     pub(crate) crypto: Crypto,
     pub(crate) counters: Counters,
@@ -138,6 +147,7 @@ impl Net {
         let crypto = Crypto::new(credential, config.protocol_version)?;
         let context = Arc::new(Context {
             identity: credential.identity(),
+            holder: credential.holder(),
             quic: QuicDialer::default(),
             crypto,
             counters: Counters::default(),
@@ -158,6 +168,23 @@ impl Net {
     /// Who this program is.
     pub fn identity(&self) -> Identity {
         self.inner.context.identity
+    }
+
+    /// The content of the certificate that this program started with.
+    pub fn holder(&self) -> Holder {
+        self.inner.context.holder
+    }
+
+    /// Presents a renewed certificate in all new connections, incoming and outgoing.
+    ///
+    /// # Errors
+    /// The credential has another holder or other restrictions.
+    pub fn present(&self, renewed: &Credential) -> Result<(), CredentialError> {
+        let (old, new) = (self.holder(), renewed.holder());
+        if (old.identity, old.restrictions) != (new.identity, new.restrictions) {
+            return Err(pki::malformed("credential", "it is no renewal of the one in use"));
+        }
+        self.inner.context.crypto.present(renewed)
     }
 
     /// What it has done so far.

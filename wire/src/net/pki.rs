@@ -1,9 +1,5 @@
 //! The cluster's own certificate authority and the credentials it issues.
 //!
-//! A certificate names its holder in DNS names, because that is what TLS libraries carry
-//! everywhere: `NODE.ROLE.CLUSTER.brickyard` says who it is, and `CLUSTER.brickyard` is what
-//! callers verify, so that a certificate of another cluster fails in TLS already.
-//!
 //! A credential file is text: a first line with its format version, a line a fact, then the
 //! certificate, its private key and the authority's certificate as PEM blocks.
 //!
@@ -15,6 +11,7 @@
 use std::fmt;
 use std::fs;
 use std::io::{self, Write};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +28,7 @@ use crate::handshake::{Identity, Role};
 use crate::id::{ClusterId, NodeId};
 use crate::join::{Fingerprint, PublicKey};
 use crate::net::endpoint::Endpoint;
+use crate::net::holder::{self, Holder, Restrictions};
 
 const CREDENTIAL_HEADER: &str = "brickyard credential 1";
 const AUTHORITY_HEADER: &str = "brickyard authority 1";
@@ -96,11 +94,11 @@ impl CredentialError {
     }
 }
 
-fn crypto(error: impl fmt::Display) -> CredentialError {
+pub(super) fn crypto(error: impl fmt::Display) -> CredentialError {
     CredentialError::Crypto(error.to_string())
 }
 
-fn malformed(what: &'static str, detail: impl Into<String>) -> CredentialError {
+pub(super) fn malformed(what: &'static str, detail: impl Into<String>) -> CredentialError {
     CredentialError::Malformed { what, detail: detail.into() }
 }
 
@@ -112,33 +110,6 @@ pub fn random_id() -> Result<[u8; 16], CredentialError> {
         .fill(&mut bytes)
         .map_err(|_| CredentialError::Crypto("no randomness from the system".to_owned()))?;
     Ok(bytes)
-}
-
-/// The DNS name every certificate of a cluster carries.
-pub(crate) fn cluster_name(cluster: ClusterId) -> String {
-    format!("{cluster}.brickyard")
-}
-
-fn holder_name(identity: &Identity) -> String {
-    let Identity { cluster, node, role } = identity;
-    format!("{node}.{role}.{}", cluster_name(*cluster))
-}
-
-/// Reads who holds a certificate; does not check who signed it.
-pub(crate) fn identity_of(certificate: &CertificateDer<'_>) -> Result<Identity, CredentialError> {
-    let parsed = webpki::EndEntityCert::try_from(certificate).map_err(crypto)?;
-    parsed
-        .valid_dns_names()
-        .find_map(|name| {
-            let mut labels = name.split('.');
-            let identity = Identity {
-                node: labels.next()?.parse().ok()?,
-                role: labels.next()?.parse().ok()?,
-                cluster: labels.next()?.parse().ok()?,
-            };
-            (labels.next() == Some("brickyard") && labels.next().is_none()).then_some(identity)
-        })
-        .ok_or_else(|| malformed("certificate", "no name of the form NODE.ROLE.CLUSTER.brickyard"))
 }
 
 fn authority_params(cluster: ClusterId) -> CertificateParams {
@@ -157,6 +128,12 @@ fn set_validity(params: &mut CertificateParams, from: SystemTime, until: SystemT
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + seconds(from);
     params.not_after = epoch + seconds(until);
+}
+
+/// The validity of a credential that is issued now.
+fn from_now() -> Range<SystemTime> {
+    let now = SystemTime::now();
+    now - CLOCK_SKEW..now + CREDENTIAL_LIFE
 }
 
 /// The key that makes a cluster: whoever has it can issue any credential.
@@ -191,8 +168,7 @@ impl Authority {
 
     /// Issues a credential for ten years.
     pub fn issue(&self, role: Role, node: NodeId) -> Result<Credential, CredentialError> {
-        let now = SystemTime::now();
-        self.issue_between(role, node, now - CLOCK_SKEW, now + CREDENTIAL_LIFE)
+        self.issue_with((role, node), Restrictions::default(), from_now())
     }
 
     /// Issues a credential that is valid from one time until another, in whole seconds.
@@ -203,9 +179,27 @@ impl Authority {
         from: SystemTime,
         until: SystemTime,
     ) -> Result<Credential, CredentialError> {
+        self.issue_with((role, node), Restrictions::default(), from..until)
+    }
+
+    /// Issues a client's credential with restrictions, for ten years.
+    pub fn issue_restricted(
+        &self,
+        node: NodeId,
+        restrictions: Restrictions,
+    ) -> Result<Credential, CredentialError> {
+        self.issue_with((Role::Client, node), restrictions, from_now())
+    }
+
+    fn issue_with(
+        &self,
+        holder: (Role, NodeId),
+        restrictions: Restrictions,
+        valid: Range<SystemTime>,
+    ) -> Result<Credential, CredentialError> {
         let key = KeyPair::generate().map_err(crypto)?;
-        let certificate = self.sign(&key, role, node, from, until)?;
-        Credential::from_parts(&certificate, &key.serialize_pem(), &self.certificate_pem)
+        let certificate = self.sign(&key, holder, restrictions, valid)?;
+        Credential::from_parts(&certificate.pem(), &key.serialize_pem(), &self.certificate_pem)
     }
 
     /// Certifies a key that somebody else holds, for ten years; the certificate in text form.
@@ -213,11 +207,21 @@ impl Authority {
     /// That the holder has the private half is proven by every handshake made with the
     /// certificate, so it isn't asked for here.
     pub fn certify(&self, role: Role, key: &PublicKey) -> Result<String, CredentialError> {
+        Ok(self.certify_as((role, key.node()), Restrictions::default(), key)?.0)
+    }
+
+    /// The same for a given node and with restrictions. It also returns what the certificate says.
+    pub fn certify_as(
+        &self,
+        holder: (Role, NodeId),
+        restrictions: Restrictions,
+        key: &PublicKey,
+    ) -> Result<(String, Holder), CredentialError> {
         if !key.is_well_formed() {
             return Err(malformed("certificate", "this is not a public key of the kind that is certified"));
         }
-        let now = SystemTime::now();
-        self.sign(&Foreign(key), role, key.node(), now - CLOCK_SKEW, now + CREDENTIAL_LIFE)
+        let certificate = self.sign(&Foreign(key), holder, restrictions, from_now())?;
+        Ok((certificate.pem(), Holder::of(certificate.der())?))
     }
 
     /// The authority's own certificate, in text form.
@@ -228,15 +232,13 @@ impl Authority {
     fn sign(
         &self,
         key: &impl PublicKeyData,
-        role: Role,
-        node: NodeId,
-        from: SystemTime,
-        until: SystemTime,
-    ) -> Result<String, CredentialError> {
+        (role, node): (Role, NodeId),
+        restrictions: Restrictions,
+        valid: Range<SystemTime>,
+    ) -> Result<rcgen::Certificate, CredentialError> {
         let identity = Identity { cluster: self.cluster, node, role };
-        let mut params = CertificateParams::new(vec![holder_name(&identity), cluster_name(self.cluster)])
-            .map_err(crypto)?;
-        set_validity(&mut params, from, until);
+        let mut params = CertificateParams::new(holder::names(identity, restrictions)).map_err(crypto)?;
+        set_validity(&mut params, valid.start, valid.end);
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("Brickyard {role} {node}"));
         params.is_ca = IsCa::ExplicitNoCa;
@@ -246,7 +248,7 @@ impl Authority {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
         let issuer = Issuer::new(authority_params(self.cluster), &self.key);
-        Ok(params.signed_by(key, &issuer).map_err(crypto)?.pem())
+        params.signed_by(key, &issuer).map_err(crypto)
     }
 
     /// The text form, which holds the private key.
@@ -354,7 +356,7 @@ impl JoinKey {
 /// What a program needs to take part: its certificate and key, and the authority's certificate.
 /// It may say where the namespace answers, so that a file of it is all that an administrator needs.
 pub struct Credential {
-    identity: Identity,
+    holder: Holder,
     namespaces: Vec<Endpoint>,
     certificate: CertificateDer<'static>,
     authority: CertificateDer<'static>,
@@ -364,14 +366,14 @@ pub struct Credential {
 
 impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credential").field("identity", &self.identity).finish_non_exhaustive()
+        f.debug_struct("Credential").field("identity", &self.identity()).finish_non_exhaustive()
     }
 }
 
 impl Clone for Credential {
     fn clone(&self) -> Self {
         Credential {
-            identity: self.identity,
+            holder: self.holder,
             namespaces: self.namespaces.clone(),
             certificate: self.certificate.clone(),
             authority: self.authority.clone(),
@@ -389,10 +391,10 @@ impl Credential {
                 .map_err(|error| malformed(what, format!("bad certificate: {error}")))
         };
         let certificate_der = read(certificate)?;
-        let identity = identity_of(&certificate_der)?;
-        let Identity { cluster, node, role } = identity;
+        let holder = Holder::of(&certificate_der)?;
+        let Identity { cluster, node, role } = holder.identity;
         Ok(Credential {
-            identity,
+            holder,
             namespaces: Vec::new(),
             certificate: certificate_der,
             authority: read(authority)?,
@@ -407,7 +409,27 @@ impl Credential {
 
     /// Whom it names.
     pub fn identity(&self) -> Identity {
-        self.identity
+        self.holder.identity
+    }
+
+    /// Everything that its certificate says.
+    pub fn holder(&self) -> Holder {
+        self.holder
+    }
+
+    /// The public half of its key.
+    pub fn public_key(&self) -> Result<PublicKey, CredentialError> {
+        Ok(PublicKey(KeyPair::try_from(&self.key).map_err(crypto)?.public_key_raw().to_vec()))
+    }
+
+    /// The same credential with a new certificate for its key.
+    pub fn with_certificate(&self, certificate: &str) -> Result<Credential, CredentialError> {
+        let block = |label, index| pem_block(&self.text, "credential", label, index);
+        let renewed =
+            Credential::from_parts(certificate, &block("PRIVATE KEY", 0)?, &block("CERTIFICATE", 1)?)?;
+        super::crypto::check_signed(&renewed, &self.authority)
+            .map_err(|error| malformed("credential", error))?;
+        Ok(renewed.with_namespaces(self.namespaces.clone()))
     }
 
     /// Where the namespace answered when the credential was written; empty if it does not say.
@@ -470,7 +492,7 @@ impl Credential {
         super::crypto::check_signed(&credential, &credential.authority)
             .map_err(|error| malformed(what, error))?;
         // The facts above the blocks are for people; they must not lie.
-        let Identity { cluster, node, role } = credential.identity;
+        let Identity { cluster, node, role } = credential.identity();
         for (name, value) in
             [("cluster", cluster.to_string()), ("node", node.to_string()), ("role", role.to_string())]
         {

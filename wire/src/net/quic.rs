@@ -25,12 +25,13 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use crate::frame::{Frame, FrameError, FrameKind, HEAD_BYTES, Head};
-use crate::handshake::{Hello, Identity, Service};
+use crate::handshake::{Hello, Service};
 use crate::net::Context;
 use crate::net::config::NetConfig;
-use crate::net::crypto::{Failure, peer_identity};
+use crate::net::crypto::{Failure, peer_holder};
 use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
+use crate::net::holder::Holder;
 use crate::net::memory::Decrement;
 use crate::net::pki::CredentialError;
 use crate::net::pool::judge_answer;
@@ -143,11 +144,11 @@ pub(crate) fn bind(address: SocketAddr, config: &NetConfig) -> io::Result<UdpSoc
 }
 
 /// Who is at the other end, by its certificate.
-pub(crate) fn certified_peer(connection: &Connection) -> Result<Identity, CredentialError> {
+pub(crate) fn certified_peer(connection: &Connection) -> Result<Holder, CredentialError> {
     let chain = connection
         .peer_identity()
         .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
-    peer_identity(chain.as_deref().map(Vec::as_slice))
+    peer_holder(chain.as_deref().map(Vec::as_slice))
 }
 
 /// The sockets from which this program calls, one for each family of addresses, opened when
@@ -265,7 +266,7 @@ impl QuicLink {
                 });
             }
         };
-        let certified = certified_peer(&link.connection)?;
+        let certified = certified_peer(&link.connection)?.identity;
         judge_answer(&to, &hello, &answer, Some(&certified))?;
         Ok(link)
     }

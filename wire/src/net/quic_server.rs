@@ -125,7 +125,7 @@ async fn meet(
         }
     };
     let certified = match certified_peer(&connection) {
-        Ok(identity) => identity,
+        Ok(holder) => holder,
         Err(error) => {
             shared.turned_away(from, &error.to_string());
             return None;
@@ -134,7 +134,7 @@ async fn meet(
     let exchange = async {
         let (mut send, mut receive) = connection.accept_bi().await?;
         let hello = read_message(&mut receive).await?;
-        let answer = shared.judge(&hello, &certified, &from.to_string());
+        let answer = shared.judge(&hello, &certified.identity, &from.to_string());
         if let Some(answer) = &answer {
             write_message(&mut send, &answer.encode(shared.version())).await?;
             let _ = send.finish();

@@ -26,7 +26,7 @@ use crate::net::config::NetConfig;
 use crate::net::counters::Counters;
 use crate::net::endpoint::Endpoint;
 use crate::net::error::NetError;
-use crate::net::{Arriving, Context, CutShort, Handler, Joiner, Peer, quic_server, tls_server};
+use crate::net::{Arriving, Context, CutShort, Handler, Holder, Joiner, Peer, quic_server, tls_server};
 
 /// How long closing connections may take to say goodbye.
 pub(crate) const GOODBYE: Duration = Duration::from_secs(1);
@@ -132,12 +132,13 @@ impl ServingShared {
         info!(%from, why, service = %self.doorkeeper.service, "turned a caller away");
     }
 
-    pub(crate) fn new_peer(&self, identity: Identity, address: String) -> Arc<Peer> {
+    pub(crate) fn new_peer(&self, holder: Holder, address: String) -> Arc<Peer> {
+        let Holder { identity, restrictions, expires_s } = holder;
         let connection = NEXT_CONNECTION.fetch_add(1, Ordering::Relaxed);
         self.counters().connections_taken.add(1);
         debug!(connection, address, node = %identity.node, role = %identity.role,
             service = %self.doorkeeper.service, "took a connection");
-        Arc::new(Peer { identity, address, connection })
+        Arc::new(Peer { identity, restrictions, expires_s, address, connection })
     }
 
     /// Begins a call, unless the service is stopping.

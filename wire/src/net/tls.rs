@@ -19,7 +19,7 @@ use crate::frame::{Frame, FrameKind};
 use crate::handshake::{Hello, Service};
 use crate::net::Context;
 use crate::net::config::NetConfig;
-use crate::net::crypto::{Failure, peer_identity};
+use crate::net::crypto::{Failure, peer_holder};
 use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::memory::Decrement;
@@ -149,7 +149,7 @@ impl TlsLink {
         let hello = Hello { version: context.config.protocol_version, service, caller: context.identity };
         write_message(&mut stream, &hello.encode()).await.map_err(broken)?;
         let answer = read_message(&mut stream).await.map_err(broken)?;
-        let certified = peer_identity(stream.get_ref().1.peer_certificates())?;
+        let certified = peer_holder(stream.get_ref().1.peer_certificates())?.identity;
         judge_answer(&to, &hello, &answer, Some(&certified))?;
         let halves = take_over(stream.into_inner(), &secrets, TcpStream::into_split).map_err(broken)?;
 

@@ -20,7 +20,7 @@ use crate::handshake::Answer;
 use crate::join::{
     JOIN_VERSION, JoinAnswer, JoinMessageError, JoinRefusal, JoinRequest, MAX_JOIN_BYTES, decode, encode,
 };
-use crate::net::crypto::{ALPN_JOIN, peer_identity};
+use crate::net::crypto::{ALPN_JOIN, peer_holder};
 use crate::net::records::{ByRecord, Secrets, take_over};
 use crate::net::serving::{
     Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, Share, Work, reached,
@@ -219,8 +219,8 @@ async fn meet(
     }
     let secrets = Arc::default();
     let mut stream = acceptor.accept(shared, ByRecord::new(stream), &secrets, from).await?;
-    let certified = match peer_identity(stream.get_ref().1.peer_certificates()) {
-        Ok(identity) => identity,
+    let certified = match peer_holder(stream.get_ref().1.peer_certificates()) {
+        Ok(holder) => holder,
         Err(error) => {
             turned_away(&error);
             return Err(Unmet::Silent);
@@ -228,7 +228,7 @@ async fn meet(
     };
     let exchange = async {
         let hello = read_message(&mut stream).await?;
-        let answer = shared.judge(&hello, &certified, &from.to_string());
+        let answer = shared.judge(&hello, &certified.identity, &from.to_string());
         if let Some(answer) = &answer {
             write_message(&mut stream, &answer.encode(shared.version())).await?;
         }

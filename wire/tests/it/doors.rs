@@ -126,6 +126,29 @@ async fn expired_certificates_are_refused() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewed_certificate_is_presented_without_a_restart() {
+    let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
+    for listen in sockets() {
+        let pair = pair(listen).await;
+        let authority = &pair.cluster.authority;
+        let renew = |role, node| {
+            let expired = authority.issue_between(role, node, now - 3 * day, now - day).unwrap();
+            let key = expired.public_key().unwrap();
+            let (certificate, _) = authority.certify_as((role, node), Default::default(), &key).unwrap();
+            let net = Net::new(&expired, pair.cluster.hub.clone(), NetConfig::default()).unwrap();
+            (net, expired.with_certificate(&certificate).unwrap())
+        };
+        let (server, server_renewed) = renew(Role::Brick, NodeId([8; 16]));
+        let (client, client_renewed) = renew(Role::Client, NodeId([9; 16]));
+        let serving = server.serve(&listen, Service::Brick, pair.watched.clone()).await.unwrap();
+        assert!(client.present(&server_renewed).is_err(), "another holder's");
+        server.present(&server_renewed).unwrap();
+        client.present(&client_renewed).unwrap();
+        client.call(&serving.endpoint(), Service::Brick, Frame::new("hello"), deadline()).await.unwrap();
+    }
+}
+
 /// A port somebody listens at is named, and becomes free with its service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_port_in_use_is_named() {

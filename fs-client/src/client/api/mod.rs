@@ -103,7 +103,8 @@ impl Client {
     /// From now on the client caches under read leases, and perhaps asks for directory delegations.
     pub(crate) fn take_leases(&self, takes_delegations: bool) {
         self.namespace().take_read_leases();
-        if takes_delegations {
+        // The namespace checks each operation of a restricted client, so it delegates nothing to one.
+        if takes_delegations && !self.rpc().is_restricted() {
             self.namespace().take_delegations();
         }
     }

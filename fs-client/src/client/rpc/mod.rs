@@ -165,6 +165,10 @@ impl Rpc {
         }
     }
 
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.net.holder().restrictions.any()
+    }
+
     /// The newest cluster map that the client has.
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.session.map()

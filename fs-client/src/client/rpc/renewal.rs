@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use wire::id::{BootId, BrickId, CallSeq, MapEpoch, SessionId};
 use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest};
 use wire::net::CallError;
-use wire::status::Advice;
+use wire::status::{Advice, Status};
 
 use super::Rpc;
 use super::retry::Retry;
@@ -33,7 +33,11 @@ impl Rpc {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(MetaReply, Bytes), CallError> {
-        self.members.ask(&self.net, call, payload, deadline).await
+        let reply = self.members.ask(&self.net, call, payload, deadline).await;
+        if matches!(reply, Err(CallError::Status(Status::Revoked))) {
+            self.session.revoke();
+        }
+        reply
     }
 
     /// One attempt of one call.
@@ -111,8 +115,19 @@ impl Rpc {
     /// whether the next request should follow at once.
     async fn fetch_map(&self, after: MapEpoch, wait_ms: u32, deadline: Instant) -> Option<bool> {
         let reign = self.map().reign;
-        match self.cluster_once(ClusterRequest::GetMap { after, wait_ms }, deadline).await {
+        let mut reply = self.cluster_once(ClusterRequest::GetMap { after, wait_ms }, deadline).await;
+        if let Ok(ClusterReply::MapChanges(changes)) = &reply
+            && !changes.is_empty()
+        {
+            let whole = ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 };
+            reply = match self.map().with_changes(changes) {
+                Some(map) => Ok(ClusterReply::Map(map)),
+                None => self.cluster_once(whole, deadline).await,
+            };
+        }
+        match reply {
             Ok(ClusterReply::Map(map)) => self.session.absorb_map(map),
+            Ok(ClusterReply::MapChanges(_)) => {}
             Ok(ClusterReply::Recalls { map, recalls }) => {
                 self.session.absorb_map(map);
                 self.listener()?.locks_broken(recalls);

@@ -103,6 +103,12 @@ impl Session {
         *locked(&self.current) = (grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))));
     }
 
+    /// The client's credential is revoked, which has ended the session before its time.
+    pub(super) fn revoke(&self) {
+        locked(&self.trust).0 = Duration::ZERO;
+        self.renewed.notify_waiters();
+    }
+
     /// The namespace has answered a call that keeps the session alive and was made then.
     pub(super) fn note_heard(&self, asked: Asked) {
         let mut trust = locked(&self.trust);

@@ -404,6 +404,18 @@ impl RaftLog {
         self.raft.change_membership(voters, true).await.map(|_| ()).map_err(|error| self.write_error(error))
     }
 
+    /// Changes the address of this member, which must be the only one. Others would not find it to agree.
+    ///
+    /// # Errors
+    /// There are other members, or this one does not lead.
+    pub async fn move_to(&self, endpoint: Endpoint) -> Result<(), MemberError> {
+        if let Some(other) = self.members().into_iter().find(|member| member.id != self.id) {
+            return Err(MemberError::Refused(MemberRefusal::Contradicts(other)));
+        }
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(self.id, Member { endpoint })]));
+        self.raft.change_membership(change, true).await.map(drop).map_err(|error| self.write_error(error))
+    }
+
     /// Takes a member out. It counts for nothing any more, and cannot come back.
     ///
     /// # Errors

@@ -1,0 +1,217 @@
+//! The requests of restricted clients, by inode number and without a kernel in between.
+
+use bytes::Bytes;
+use namespace::machine::txn::Fail;
+use namespace::restrictions::Guard;
+use wire::id::{DirCookie, Ino};
+use wire::meta::*;
+use wire::net::Restrictions;
+use wire::status::{FsError, Status};
+
+use crate::harness::{ROOT, World, acquire, name, new};
+
+const DENIED: Result<(), Status> = Err(Status::Denied);
+const EPERM: Result<(), Status> = Err(Status::Fs(FsError::NotPermitted));
+const NO_ROOT: Restrictions = Restrictions { read_only: false, no_root: true, dir: None };
+
+impl World {
+    fn admit(&self, restrictions: Restrictions, request: &mut FsRequest) -> Result<(), Status> {
+        let guard = Guard { state: self.store(), restrictions, is_open: &|_| Ok(false) };
+        guard.admit(request).map_err(|fail| match fail {
+            Fail::Status(status) => status,
+            Fail::Store(error) => panic!("{error}"),
+        })
+    }
+
+    #[track_caller]
+    fn expect<const N: usize>(
+        &self,
+        restrictions: Restrictions,
+        answer: Result<(), Status>,
+        all: [FsRequest; N],
+    ) {
+        for mut request in all {
+            assert_eq!(self.admit(restrictions, &mut request), answer, "{request:?}");
+        }
+    }
+
+    fn give_to_root(&mut self, ino: Ino, mode: u16, gid: u32) -> Ino {
+        let changes =
+            AttrChanges { mode: Some(mode), uid: Some(0), gid: Some(gid), ..AttrChanges::default() };
+        self.attr_of(FsRequest::SetAttr { ino, changes }).ino
+    }
+
+    fn roots_file(&mut self, parent: Ino, text: &str, mode: u16, gid: u32) -> Ino {
+        let ino = self.file(parent, text);
+        self.give_to_root(ino, mode, gid)
+    }
+
+    fn roots_dir(&mut self, text: &str, mode: u16) -> Ino {
+        let ino = self.mkdir(ROOT, text);
+        self.give_to_root(ino, mode, 0)
+    }
+}
+
+fn lookup(parent: Ino, text: &str) -> FsRequest {
+    FsRequest::Lookup { parent, name: name(text) }
+}
+
+fn list(ino: Ino) -> FsRequest {
+    FsRequest::ReadDir { ino, after: DirCookie(0), max: 9, with_attrs: true }
+}
+
+fn read(ino: Ino) -> FsRequest {
+    FsRequest::Lease(LeaseRequest::Open { ino, access: Access::Read })
+}
+
+fn write(ino: Ino) -> FsRequest {
+    acquire(ino, WriteMode::Exclusive, None)
+}
+
+fn mkdir(parent: Ino) -> FsRequest {
+    FsRequest::Mkdir { parent, name: name("new"), new: new(0o755) }
+}
+
+fn unlink(parent: Ino, text: &str) -> FsRequest {
+    FsRequest::Unlink { parent, name: name(text) }
+}
+
+fn rename(parent: Ino, text: &str, new_parent: Ino, new_text: &str) -> FsRequest {
+    FsRequest::Rename {
+        parent,
+        name: name(text),
+        new_parent,
+        new_name: name(new_text),
+        mode: RenameMode::Replace,
+    }
+}
+
+fn link(ino: Ino, parent: Ino) -> FsRequest {
+    FsRequest::Link { ino, parent, name: name("link") }
+}
+
+fn set_attr(ino: Ino, change: impl FnOnce(&mut AttrChanges)) -> FsRequest {
+    let mut changes = AttrChanges::default();
+    change(&mut changes);
+    FsRequest::SetAttr { ino, changes }
+}
+
+fn set_xattr(ino: Ino, name: &'static [u8]) -> FsRequest {
+    FsRequest::SetXattr { ino, name: Bytes::from_static(name), value: Bytes::new(), mode: XattrMode::Any }
+}
+
+#[test]
+fn a_read_only_client_changes_nothing() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "file");
+    let read_only = Restrictions { read_only: true, ..Restrictions::default() };
+    world.expect(read_only, Ok(()), [lookup(ROOT, "file"), list(ROOT), read(file)]);
+    let open = FsRequest::Lease(LeaseRequest::Open { ino: file, access: Access::Write });
+    let delegation = FsRequest::TakeEstate { dir: ROOT, uid: 1, numbers: 1 };
+    let changes =
+        [open, delegation, write(file), mkdir(ROOT), unlink(ROOT, "file"), set_xattr(file, b"user.a")];
+    world.expect(read_only, Err(FsError::ReadOnly.into()), changes);
+}
+
+#[test]
+fn a_client_stays_in_its_directory() {
+    let mut world = World::new();
+    let projects = world.mkdir(ROOT, "projects");
+    let [own, other] = ["own", "other"].map(|text| world.mkdir(projects, text));
+    let [inside, outside] = [own, other].map(|dir| world.file(dir, "file"));
+    let within = Restrictions { dir: Some(own), ..Restrictions::default() };
+    let path = [FsRequest::GetAttr { ino: ROOT }, lookup(ROOT, "projects"), lookup(projects, "own")];
+    world.expect(within, Ok(()), path);
+    world.expect(within, Ok(()), [list(own), write(inside), mkdir(own), rename(own, "file", own, "b")]);
+    world.expect(
+        within,
+        DENIED,
+        [lookup(projects, "other"), lookup(projects, "none"), lookup(other, "file")],
+    );
+    world.expect(
+        within,
+        DENIED,
+        [list(projects), mkdir(projects), unlink(projects, "own"), FsRequest::ListQuotas],
+    );
+    world.expect(within, DENIED, [read(outside), write(outside), FsRequest::GetAttr { ino: outside }]);
+    world.expect(within, DENIED, [link(outside, own), link(inside, other)]);
+    world.expect(within, DENIED, [rename(own, "file", other, "b"), rename(other, "file", own, "b")]);
+    let quota = FsRequest::SetQuota { of: QuotaOf::Dir(own), limits: Limits::NONE };
+    world.expect(within, DENIED, [quota, FsRequest::TakeEstate { dir: own, uid: 1, numbers: 1 }]);
+    let mut batch = FsRequest::GetInline(vec![outside, inside]);
+    assert_eq!((world.admit(within, &mut batch), batch), (Ok(()), FsRequest::GetInline(vec![inside])));
+
+    world.rename((projects, "own"), (ROOT, "moved"), RenameMode::Replace).unwrap();
+    world.fs(link(inside, other)).unwrap();
+    world.expect(within, Ok(()), [lookup(ROOT, "moved"), read(inside)]);
+    world.unlink(own, "file").unwrap();
+    world.expect(within, DENIED, [read(inside)]);
+
+    let removed = world.file(own, "removed");
+    world.unlink(own, "removed").unwrap();
+    world.unlink(other, "file").unwrap();
+    world.expect(within, Ok(()), [read(removed)]);
+    world.expect(within, DENIED, [read(outside), link(outside, own)]);
+}
+
+#[test]
+fn a_client_without_root_has_the_rights_of_other_users() {
+    let mut world = World::new();
+    let [secret, public, shared, staff] =
+        [("secret", 0o660, 0), ("public", 0o644, 0), ("shared", 0o666, 0), ("staff", 0o640, 50)]
+            .map(|(text, mode, gid)| world.roots_file(ROOT, text, mode, gid));
+    let (users, closed) = (world.file(ROOT, "users"), world.roots_dir("closed", 0o700));
+    let hidden = world.file(closed, "hidden");
+    world.expect(NO_ROOT, Ok(()), [read(public), write(shared), read(staff), write(users), list(ROOT)]);
+    world.expect(
+        NO_ROOT,
+        DENIED,
+        [read(secret), write(public), write(staff), FsRequest::GetContent { ino: secret }],
+    );
+    world.expect(NO_ROOT, DENIED, [mkdir(ROOT), unlink(ROOT, "users"), set_xattr(public, b"user.a")]);
+    world.expect(NO_ROOT, DENIED, [list(closed), lookup(closed, "hidden"), read(hidden)]);
+    let chmod = |ino| set_attr(ino, |changes| changes.mode = Some(0o666));
+    world.expect(NO_ROOT, Ok(()), [chmod(users)]);
+    world.expect(NO_ROOT, EPERM, [chmod(secret), set_xattr(secret, ACL_ACCESS)]);
+    let [chown, chgrp] =
+        [set_attr(users, |changes| changes.uid = Some(0)), set_attr(users, |changes| changes.gid = Some(0))];
+    world.expect(NO_ROOT, EPERM, [chown, chgrp]);
+    let privileged =
+        [&b"trusted.a"[..], b"security.capability", FLAGS_XATTR].map(|name| set_xattr(users, name));
+    world.expect(NO_ROOT, EPERM, privileged);
+
+    // user::rw-, user:7:r--, group::rw-, mask::rw-, other::---
+    let entries =
+        [(1u16, 6u16, u32::MAX), (2, 4, 7), (4, 6, u32::MAX), (0x10, 6, u32::MAX), (0x20, 0, u32::MAX)];
+    let entries = entries
+        .map(|(tag, rights, id)| [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
+    world
+        .set_xattr(secret, "system.posix_acl_access", &[vec![2, 0, 0, 0], entries.concat()].concat())
+        .unwrap();
+    world.expect(NO_ROOT, Ok(()), [read(secret)]);
+    world.expect(NO_ROOT, DENIED, [write(secret)]);
+}
+
+#[test]
+fn a_client_without_root_makes_nothing_of_roots() {
+    let mut world = World::new();
+    let tmp = world.roots_dir("tmp", 0o1777);
+    let roots = world.roots_file(tmp, "roots", 0o644, 0);
+    world.file(tmp, "users");
+    let node = |kind, id| FsRequest::Mknod {
+        parent: tmp,
+        name: name("new"),
+        new: NewInode { mode: 0o4755, umask: 0, uid: id, gid: id },
+        kind,
+        rdev: 0,
+    };
+    let mut request = node(FileKind::File, 0);
+    assert_eq!((world.admit(NO_ROOT, &mut request), request), (Ok(()), node(FileKind::File, 65534)));
+    world.expect(
+        NO_ROOT,
+        EPERM,
+        [node(FileKind::BlockDevice, 7), unlink(tmp, "roots"), rename(tmp, "users", tmp, "roots")],
+    );
+    world.expect(NO_ROOT, DENIED, [link(roots, tmp)]);
+    world.expect(NO_ROOT, Ok(()), [unlink(tmp, "users")]);
+}

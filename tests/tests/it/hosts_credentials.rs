@@ -1,0 +1,187 @@
+//! An administrator issues, lists, renews and revokes credentials, and moves the only namespace server.
+
+use anyhow::{Context, Result, ensure};
+use brickyard_tests::cluster::binary;
+use brickyard_tests::fleet::{Fleet, LIMIT};
+use brickyard_tests::{HostCluster, Run, Shape, wait};
+use serde_json::Value;
+
+const SHAPE: Shape = Shape { bricks: 1, replicas: 1 };
+
+fn list(cluster: &HostCluster) -> Result<Vec<Value>> {
+    let listed: Value =
+        serde_json::from_slice(&cluster.admin(&["credential", "list", "--json"])?.ok()?.stdout)?;
+    listed["credentials"].as_array().cloned().context("no credentials")
+}
+
+fn id_of(cluster: &HostCluster, role: &str) -> Result<String> {
+    let found = list(cluster)?.into_iter().find(|credential| credential["role"] == role);
+    Ok(found
+        .as_ref()
+        .and_then(|credential| credential["id"].as_str())
+        .context("no such credential")?
+        .to_owned())
+}
+
+fn refusal(run: Run) -> Result<String> {
+    Ok(run.run()?.exited_with(&[1])?.error_text())
+}
+
+#[test]
+fn restricted_tokens_give_restricted_mounts() -> Result<()> {
+    let fleet = Fleet::on(HostCluster::prepare_with_bricks(SHAPE)?, &["standard"])?;
+    let (node, servers) = (&fleet.nodes[0], fleet.storage.namespaces());
+    node.sh("mkdir /mnt/m; echo public >public; echo secret >secret; chmod 600 secret; sync .")?;
+    let mount = |name: &str, dir: &str, flags: &[&str]| -> Result<String> {
+        let token = fleet.storage.token("client", flags)?;
+        Ok(format!("mount -t brickyard {servers}:{dir} /mnt/m -o cred=/srv/{name}.cred,token={token}"))
+    };
+
+    node.sh(&mount("ro", "/work", &["--read-only"])?)?;
+    ensure!(node.sh("cat /mnt/m/secret")? == "secret");
+    ensure!(node.refusal("touch /mnt/m/new")?.contains("Read-only"));
+    ensure!(node.refusal("mount -o remount,rw /mnt/m; touch /mnt/m/new")?.contains("Read-only"));
+    node.sh("umount /mnt/m")?;
+
+    let outside =
+        node.script(&mount("dir", "/", &["--dir", "/work"])?).run()?.exited_with(&[32])?.error_text();
+    ensure!(outside.contains("restricted to a directory"), "{outside}");
+    node.sh(&mount("dir", "/work", &["--dir", "/work"])?)?;
+    node.sh(
+        "cp -a /usr/share/common-licenses /mnt/m/tree; diff -r tree /usr/share/common-licenses; df /mnt/m",
+    )?;
+    node.sh("cd /mnt/m; exec 3<>open; rm open; echo data >&3; mv tree moved; rm -r moved")?;
+    node.sh("umount /mnt/m")?;
+
+    node.sh(&mount("squashed", "/work", &["--no-root"])?)?;
+    node.sh(
+        "ls -l /mnt/m; cp -r /usr/share/common-licenses /mnt/m/tree; diff -r tree /usr/share/common-licenses",
+    )?;
+    ensure!(node.sh("stat -c %u:%g tree; cat /mnt/m/public")? == "65534:65534\npublic");
+    for script in ["cat /mnt/m/secret", "echo more >>/mnt/m/public"] {
+        ensure!(node.refusal(script)?.contains("Permission denied"), "{script}");
+    }
+    for script in ["chmod 644 /mnt/m/secret", "chown 0 /mnt/m/tree", "rm /mnt/m/public"] {
+        ensure!(node.refusal(script)?.contains("not permitted"), "{script}");
+    }
+    node.sh("umount /mnt/m")?;
+
+    let text = fleet.storage.admin(&["credential", "list"])?.ok()?.text();
+    ensure!(["read-only", "/work", "no-root", "node0"].iter().all(|word| text.contains(word)), "{text}");
+    ensure!(
+        refusal(fleet.storage.admin(&["token", "client", "--dir", "/none"])?)?.contains("no such directory")
+    );
+    ensure!(refusal(fleet.storage.admin(&["token", "brick", "--read-only"])?)?.contains("only for clients"));
+    fleet.finish()
+}
+
+#[test]
+fn credentials_are_renewed_and_revoked_while_the_cluster_runs() -> Result<()> {
+    let mut cluster = HostCluster::start(SHAPE)?;
+    let file = cluster.mountpoint().join("file");
+    std::fs::write(&file, vec![7; 100_000])?;
+    let before = list(&cluster)?;
+    let roles: Vec<&str> = before.iter().filter_map(|credential| credential["role"].as_str()).collect();
+    assert_eq!(roles, ["admin", "namespace", "brick", "client"]);
+
+    // Certificates count whole seconds.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    let (home, brickyard) = (cluster.workshop().path().to_owned(), binary()?);
+    let files = [
+        home.join("namespace/server.cred"),
+        cluster.brick_dir(0).join("node/server.cred"),
+        home.join("client.cred"),
+    ];
+    cluster
+        .client()
+        .run(&brickyard)
+        .args(["credential", "renew"])
+        .args(files)
+        .arg(cluster.admin_credential())
+        .ok()?;
+    for (old, new) in before.iter().zip(list(&cluster)?) {
+        ensure!(old["id"] == new["id"] && old["expires"].as_i64() < new["expires"].as_i64(), "{old} {new}");
+    }
+    for process in [&cluster.namespace, &cluster.bricks[0], &cluster.mount] {
+        wait::until_true(process.name(), LIMIT, || {
+            Ok(process.log().lines().iter().any(|line| line.contains("uses the renewed credential")))
+        })?;
+    }
+
+    for (role, why) in [("admin", "new-admin"), ("namespace", "authority's key"), ("brick", "--force")] {
+        ensure!(
+            refusal(cluster.admin(&["credential", "revoke", &id_of(&cluster, role)?])?)?.contains(why),
+            "{role}"
+        );
+    }
+    cluster.admin(&["credential", "revoke", &id_of(&cluster, "client")?[..8]])?.ok()?;
+    wait::until_true("the mount is refused", LIMIT, || {
+        Ok(std::fs::read(&file).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied))
+    })?;
+    cluster.mount.signal(rustix::process::Signal::TERM)?;
+    cluster.mount.wait_end()?;
+    cluster.allow_log("credential was revoked");
+    ensure!(cluster.status()?["sessions"].as_array().is_some_and(Vec::is_empty));
+    ensure!(std::fs::read(cluster.add_mount()?.join("file"))?.len() == 100_000);
+
+    let second = home.join("second.cred");
+    let credential = || cluster.client().run(&brickyard).arg("credential");
+    credential().arg("new-admin").arg(&second).arg("--dir").arg(home.join("namespace")).ok()?;
+    credential().arg("revoke").arg(cluster.admin_credential()).arg("--cred").arg(&second).ok()?;
+    ensure!(refusal(cluster.admin(&["credential", "list"])?)?.contains("revoked"));
+    cluster.finish()
+}
+
+#[test]
+fn the_only_namespace_server_changes_its_address() -> Result<()> {
+    let mut cluster = HostCluster::start(SHAPE)?;
+    std::fs::write(cluster.mountpoint().join("file"), vec![7; 100_000])?;
+    let (home, brickyard) = (cluster.workshop().path().to_owned(), binary()?);
+    let new = format!("{}:7001", cluster.namespace.host().address());
+    let host = cluster.client().clone();
+    let moving = || {
+        host.run(&brickyard)
+            .args(["namespace", "move", "--listen", &new, "--dir"])
+            .arg(home.join("namespace"))
+    };
+    refusal(moving())?;
+    cluster.stop()?;
+    moving().ok()?;
+    cluster.namespace.start()?;
+    ensure!(cluster.member_list()?[0]["endpoint"] == format!("tls://{new}"));
+
+    // The brick needs the address once.
+    let plain = ["brick".into(), "--dir".into(), cluster.brick_dir(0).into_os_string()];
+    cluster.bricks[0].add_args(["--join", &new]);
+    cluster.bricks[0].start()?;
+    cluster.bricks[0].stop()?;
+    cluster.bricks[0].set_args(plain.to_vec());
+    cluster.bricks[0].start()?;
+    let (source, options) = (format!("{new}:/"), format!("cred={}", home.join("client.cred").display()));
+    let mountpoint = cluster.mountpoint().to_owned();
+    cluster.mount.set_args(vec![
+        "mount".into(),
+        source.into(),
+        mountpoint.clone().into(),
+        "-f".into(),
+        "-o".into(),
+        options.into(),
+    ]);
+    cluster.mount.start()?;
+    ensure!(std::fs::read(mountpoint.join("file"))? == vec![7; 100_000]);
+    cluster.check(true)?;
+    cluster.finish()
+}
+
+#[test]
+fn one_of_several_servers_keeps_its_address() -> Result<()> {
+    let mut cluster = HostCluster::prepare(SHAPE)?;
+    cluster.add_member(1)?;
+    cluster.stop()?;
+    let dir = cluster.workshop().path().join("namespace");
+    let moving =
+        cluster.client().run(binary()?).args(["namespace", "move", "--listen", "192.0.2.1:7000", "--dir"]);
+    ensure!(refusal(moving.arg(&dir))?.contains("one of several"));
+    ensure!(!std::fs::read_to_string(dir.join("member.json"))?.contains("192.0.2.1"));
+    cluster.finish()
+}
