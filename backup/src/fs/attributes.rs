@@ -1,0 +1,110 @@
+//! The owner, mode, modification time, extended attributes and ACLs of an inode.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+
+use anyhow::{Context, Result};
+use rustix::fs::{self, AtFlags, Mode, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
+use rustix::process::{Gid, getegid, geteuid, getgroups};
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+use crate::encoding::Bytes;
+
+/// Marks a copy in the backup with the state of its source. It is not one of the file's own attributes.
+pub(crate) const STAMP_XATTR: &str = "user.brickyard-backup.source";
+/// A mount presents quotas, locks and the trash setting under this prefix.
+const VIRTUAL_PREFIX: &[u8] = b"user.brickyard.";
+const SECURITY_PREFIX: &[u8] = b"security.";
+const ACL_PREFIX: &[u8] = b"system.posix_acl_";
+/// Linux limits a value, and a list of names, to this size.
+const MAX_XATTR_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Attributes {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+    /// Seconds and nanoseconds.
+    mtime: (i64, i64),
+    xattrs: BTreeMap<Bytes, Bytes>,
+}
+
+impl Attributes {
+    /// The attributes of an inode, as far as this process may give them to a copy.
+    pub fn read(node: &Node) -> Result<Attributes> {
+        let mut xattrs = BTreeMap::new();
+        for name in xattr_names(node)? {
+            let mut value = vec![0; MAX_XATTR_BYTES];
+            match fs::getxattr(node.handle(), name.0.as_slice(), &mut value[..]) {
+                Ok(length) => drop(xattrs.insert(name, Bytes(value[..length].to_vec()))),
+                // The attribute was removed after the listing.
+                Err(Errno::NODATA) => {}
+                Err(error) => return Err(error).context(describe("read", &name)),
+            }
+        }
+        let meta = &node.meta;
+        let (mode, mtime) = (meta.mode() & 0o7777, (meta.mtime(), meta.mtime_nsec()));
+        Attributes { uid: meta.uid(), gid: meta.gid(), mode, mtime, xattrs }.permitted()
+    }
+
+    /// Without root, a copy belongs to the caller. A set-ID bit must not pass to another owner or group.
+    fn permitted(mut self) -> Result<Attributes> {
+        let (user, group) = (geteuid(), getegid());
+        if user.is_root() {
+            return Ok(self);
+        }
+        if self.uid != user.as_raw() {
+            self.uid = user.as_raw();
+            self.mode &= !Mode::SUID.bits();
+        }
+        if self.gid != group.as_raw() && !getgroups()?.contains(&Gid::from_raw(self.gid)) {
+            self.gid = group.as_raw();
+            self.mode &= !Mode::SGID.bits();
+        }
+        self.xattrs.retain(|name, _| !name.0.starts_with(SECURITY_PREFIX));
+        Ok(self)
+    }
+
+    /// Gives an inode these attributes. The owner comes first, because `chown` clears set-ID bits and capabilities.
+    pub fn apply(&self, node: &Node) -> Result<()> {
+        let handle = node.handle();
+        std::os::unix::fs::chown(&handle, Some(self.uid), Some(self.gid)).context("cannot set the owner")?;
+        node.make_writable()?;
+        // This also removes inherited ACLs. A security module does not let its label be removed.
+        for name in xattr_names(node)?.iter().filter(|name| !name.0.starts_with(SECURITY_PREFIX)) {
+            fs::removexattr(&handle, name.0.as_slice()).with_context(|| describe("remove", name))?;
+        }
+        // An ACL can take away the write permission that setting the other attributes needs.
+        let (acls, others): (Vec<_>, Vec<_>) =
+            self.xattrs.iter().partition(|(name, _)| name.0.starts_with(ACL_PREFIX));
+        for (name, value) in others.into_iter().chain(acls) {
+            fs::setxattr(&handle, name.0.as_slice(), &value.0, XattrFlags::empty())
+                .with_context(|| describe("set", name))?;
+        }
+        if !node.meta.is_symlink() {
+            fs::chmod(&handle, Mode::from_raw_mode(self.mode)).context("cannot set the mode")?;
+        }
+        let times = Timestamps {
+            last_access: Timespec { tv_sec: 0, tv_nsec: fs::UTIME_OMIT },
+            last_modification: Timespec { tv_sec: self.mtime.0, tv_nsec: self.mtime.1 },
+        };
+        fs::utimensat(fs::CWD, &handle, &times, AtFlags::empty()).context("cannot set the modification time")
+    }
+}
+
+fn xattr_names(node: &Node) -> Result<Vec<Bytes>> {
+    let mut list = vec![0; MAX_XATTR_BYTES];
+    let length = match fs::listxattr(node.handle(), &mut list[..]) {
+        Err(Errno::NOTSUP) => 0,
+        listed => listed.context("cannot list the extended attributes")?,
+    };
+    let names = list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    let own = names.filter(|name| !name.starts_with(VIRTUAL_PREFIX) && *name != STAMP_XATTR.as_bytes());
+    Ok(own.map(|name| Bytes(name.to_vec())).collect())
+}
+
+fn describe(action: &str, name: &Bytes) -> String {
+    format!("cannot {action} the attribute {}", name.0.escape_ascii())
+}

@@ -1,0 +1,12 @@
+//! File operations that never follow a symbolic link.
+
+mod attributes;
+mod copy;
+mod node;
+
+pub(crate) use attributes::{Attributes, STAMP_XATTR};
+pub(crate) use copy::copy_content;
+pub(crate) use node::{Node, split};
+
+/// The most components in a path below the top of a tree. A walk holds two descriptors for each level.
+pub(crate) const MAX_DEPTH: usize = 256;

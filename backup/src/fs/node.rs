@@ -1,0 +1,166 @@
+//! An inode held by descriptor, so that a concurrent rename cannot redirect an operation.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use rustix::fs::{self, AtFlags, Mode, OFlags};
+use rustix::io::Errno;
+
+const HOLD: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// An inode of any kind, with its metadata from the time it was opened.
+#[derive(Debug)]
+pub(crate) struct Node {
+    pub fd: File,
+    pub meta: Metadata,
+}
+
+impl Node {
+    pub fn new(fd: impl Into<OwnedFd>) -> io::Result<Node> {
+        let fd = File::from(fd.into());
+        Ok(Node { meta: fd.metadata()?, fd })
+    }
+
+    /// Opens a directory that the user named. No component may be a symbolic link.
+    pub fn open_directory(path: &Path) -> Result<Node> {
+        let mut node = Node::new(fs::open(if path.has_root() { "/" } else { "." }, HOLD, Mode::empty())?)?;
+        let mut walked = PathBuf::new();
+        for part in path {
+            walked.push(part);
+            let shown = walked.display();
+            let fd = fs::openat(&node.fd, part, HOLD, Mode::empty());
+            node = Node::new(fd.with_context(|| format!("cannot open {shown}"))?)?;
+            ensure!(!node.meta.is_symlink(), "{shown} is a symbolic link; give the real path");
+            ensure!(node.meta.is_dir(), "{shown} is not a directory");
+        }
+        Ok(node)
+    }
+
+    /// A path that the kernel resolves to this very inode, even if it is a symbolic link.
+    pub fn handle(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.fd.as_raw_fd()).into()
+    }
+
+    /// The absolute path at which the inode is now.
+    pub fn real_path(&self) -> Result<PathBuf> {
+        std::fs::read_link(self.handle()).context("cannot read /proc/self/fd; is /proc mounted?")
+    }
+
+    /// The entry with that name, if there is one.
+    pub fn child(&self, name: impl AsRef<OsStr>) -> io::Result<Option<Node>> {
+        match fs::openat(&self.fd, checked(name.as_ref())?, HOLD, Mode::empty()) {
+            Ok(fd) => Node::new(fd).map(Some),
+            Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The inode at a relative path, if there is one. The empty path names this node.
+    pub fn find(&self, path: &Path) -> io::Result<Option<Node>> {
+        let mut node = Node::new(self.fd.try_clone()?)?;
+        for name in path {
+            let Some(child) = node.child(name)? else { return Ok(None) };
+            node = child;
+        }
+        Ok(Some(node))
+    }
+
+    /// The inode at a relative path, which must exist.
+    pub fn get(&self, path: impl AsRef<Path>) -> Result<Node> {
+        let path = path.as_ref();
+        self.find(path)?.with_context(|| format!("{path:?} is missing"))
+    }
+
+    /// Opens a subdirectory. A missing one is created with mode 0700.
+    pub fn ensure_directory(&self, name: impl AsRef<OsStr>) -> Result<Node> {
+        let name = checked(name.as_ref())?;
+        match fs::mkdirat(&self.fd, name, Mode::RWXU) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error).with_context(|| format!("cannot create {name:?}")),
+        }
+        let node = self.get(name)?;
+        ensure!(node.meta.is_dir(), "{name:?} is not a directory");
+        Ok(node)
+    }
+
+    /// Creates a regular file with mode 0600. The name must be free.
+    pub fn create(&self, name: impl AsRef<OsStr>) -> io::Result<File> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        Ok(fs::openat(&self.fd, checked(name.as_ref())?, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Opens a regular file or a directory for reading.
+    pub fn open(&self) -> io::Result<File> {
+        if !self.meta.is_file() && !self.meta.is_dir() {
+            return Err(io::Error::new(ErrorKind::InvalidInput, "not a regular file"));
+        }
+        File::open(self.handle())
+    }
+
+    /// The content of a file in this directory, if there is one.
+    pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        let Some(node) = self.child(name)? else { return Ok(None) };
+        let mut content = Vec::new();
+        node.open()?.read_to_end(&mut content)?;
+        Ok(Some(content))
+    }
+
+    pub fn names(&self) -> io::Result<Vec<OsString>> {
+        std::fs::read_dir(self.handle())?.map(|entry| Ok(entry?.file_name())).collect()
+    }
+
+    pub fn link_target(&self) -> io::Result<OsString> {
+        Ok(OsString::from_vec(fs::readlinkat(&self.fd, "", Vec::new())?.into_bytes()))
+    }
+
+    /// Gives this inode another name.
+    pub fn link_into(&self, directory: &Node, name: impl AsRef<OsStr>) -> io::Result<()> {
+        // The flag applies to the handle only. The kernel does not go on to the target of a symbolic link.
+        let name = checked(name.as_ref())?;
+        Ok(fs::linkat(fs::CWD, self.handle(), &directory.fd, name, AtFlags::SYMLINK_FOLLOW)?)
+    }
+
+    pub fn rename(&self, name: impl AsRef<OsStr>, to: &Node, new_name: impl AsRef<OsStr>) -> io::Result<()> {
+        Ok(fs::renameat(&self.fd, checked(name.as_ref())?, &to.fd, checked(new_name.as_ref())?)?)
+    }
+
+    /// Lets the owner change a directory, or move it to another parent. Root needs no such permission.
+    pub fn make_writable(&self) -> io::Result<()> {
+        let mode = Mode::from_raw_mode(self.meta.mode());
+        if self.meta.is_dir() && !mode.contains(Mode::RWXU) && !rustix::process::geteuid().is_root() {
+            fs::chmod(self.handle(), mode | Mode::RWXU)?;
+        }
+        Ok(())
+    }
+
+    /// Removes an entry and everything below it. A missing entry is not an error.
+    pub fn remove(&self, name: impl AsRef<OsStr>) -> io::Result<()> {
+        let Some(node) = self.child(&name)? else { return Ok(()) };
+        let mut flags = AtFlags::empty();
+        if node.meta.is_dir() {
+            node.make_writable()?;
+            node.names()?.iter().try_for_each(|name| node.remove(name))?;
+            flags = AtFlags::REMOVEDIR;
+        }
+        Ok(fs::unlinkat(&self.fd, name.as_ref(), flags)?)
+    }
+}
+
+/// The parent and the last name of a path.
+pub(crate) fn split(path: &Path) -> Result<(&Path, &OsStr)> {
+    path.parent().zip(path.file_name()).with_context(|| format!("{path:?} does not end in a name"))
+}
+
+/// Refuses a name that would lead out of its directory.
+fn checked(name: &OsStr) -> io::Result<&OsStr> {
+    if matches!(name.as_bytes(), b"" | b"." | b"..") || name.as_bytes().contains(&b'/') {
+        return Err(io::Error::new(ErrorKind::InvalidInput, format!("{name:?} is not a file name")));
+    }
+    Ok(name)
+}

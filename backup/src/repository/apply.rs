@@ -1,0 +1,85 @@
+//! Applies a committed plan to the mirror. Each step detects that it was done before, so a crash repeats the whole plan.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+use super::plan::{self, Step, read_plan, staged_place};
+use super::{CURRENT, FILES, VERSIONS, Version};
+use crate::Monitor;
+use crate::fs::{Node, split};
+
+/// `previous` is the version that the mirror held before the plan.
+pub(super) fn plan(
+    root: &Node,
+    incoming: &Node,
+    previous: Option<Version>,
+    monitor: &mut dyn Monitor,
+) -> Result<()> {
+    let open = |version: Version| root.ensure_directory(VERSIONS)?.ensure_directory(version.to_string());
+    let previous = previous.map(open).transpose()?;
+    let mirror = Mirror { current: root.get(CURRENT)?, incoming, previous: previous.as_ref() };
+    for step in read_plan(incoming)? {
+        monitor.checkpoint()?;
+        let step = step?;
+        mirror.apply(&step).with_context(|| format!("cannot update {:?} in the mirror", step.path()))?;
+    }
+    if let Some(previous) = &previous
+        && previous.child(plan::FILE)?.is_none()
+    {
+        incoming.get(plan::FILE)?.link_into(previous, plan::FILE)?;
+    }
+    Ok(())
+}
+
+struct Mirror<'a> {
+    current: Node,
+    incoming: &'a Node,
+    previous: Option<&'a Node>,
+}
+
+impl Mirror<'_> {
+    fn apply(&self, step: &Step) -> Result<()> {
+        let path = step.path();
+        match step {
+            Step::Remove { .. } => self.remove(path),
+            Step::Add { staged, .. } => self.add(path, *staged),
+            Step::MakeDirectory { .. } => {
+                let (parent, name) = split(path)?;
+                self.writable(parent)?.ensure_directory(name).map(drop)
+            }
+            Step::OldAttributes { .. } => Ok(()),
+            Step::SetAttributes { attributes, .. } => attributes.apply(&self.current.get(path)?),
+        }
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        let (parent, name) = split(path)?;
+        let previous = self.previous.context("the mirror has an entry before the first backup")?;
+        let files = previous.ensure_directory(FILES)?;
+        let saved = parent.iter().try_fold(files, |directory, name| directory.ensure_directory(name))?;
+        if saved.child(name)?.is_none() {
+            let parent = self.writable(parent)?;
+            parent.get(name)?.make_writable()?;
+            parent.rename(name, &saved, name)?;
+        }
+        Ok(())
+    }
+
+    fn add(&self, path: &Path, number: u64) -> Result<()> {
+        let (parent, name) = split(path)?;
+        let (directory, staged) = staged_place(number);
+        let directory = self.incoming.get(FILES)?.get(directory)?;
+        if directory.child(&staged)?.is_some() {
+            directory.rename(&staged, &self.writable(parent)?, name)?;
+        }
+        Ok(())
+    }
+
+    /// A directory that a step changes. A later step of the plan sets its mode.
+    fn writable(&self, path: &Path) -> Result<Node> {
+        let directory = self.current.get(path)?;
+        directory.make_writable()?;
+        Ok(directory)
+    }
+}

@@ -1,0 +1,144 @@
+//! The backup directory: its layout, its lock and its versions.
+
+mod apply;
+mod index;
+mod plan;
+mod state;
+mod version;
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::fs::{self, FlockOperation, Mode};
+use rustix::io::Errno;
+
+pub(crate) use index::Index;
+pub(crate) use plan::{PlanWriter, Step, read_plan, staged_place};
+pub(crate) use state::{Position, State};
+pub use version::Version;
+
+use crate::Monitor;
+use crate::fs::Node;
+
+/// The mirror of the newest version.
+pub(crate) const CURRENT: &str = "current";
+/// One directory for each older version.
+pub(crate) const VERSIONS: &str = "versions";
+/// In a version, the entries that the next run replaced or removed. In [`INCOMING`], the staged files.
+pub(crate) const FILES: &str = "files";
+/// The work of a run that has not finished.
+const INCOMING: &str = "incoming";
+
+/// A backup directory that this process has locked.
+pub(crate) struct Repository {
+    pub root: Node,
+    pub state: State,
+    lock: File,
+}
+
+impl Repository {
+    /// Locks a backup. With `initial`, an empty directory becomes a backup with that state.
+    pub fn open(root: Node, initial: Option<State>) -> Result<Repository> {
+        let lock = root.open()?;
+        match fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK) => bail!("another backup or restore is using it"),
+            locked => locked.context("cannot lock it")?,
+        }
+        let owner = root.meta.uid();
+        ensure!(owner == rustix::process::geteuid().as_raw(), "it belongs to user {owner}; run as that user");
+        let state = match (State::load(&root)?, initial) {
+            (Some(state), _) => state,
+            (None, None) => bail!("it is not a backup"),
+            (None, Some(state)) => {
+                let is_empty = root.names()?.iter().all(|name| name == state::TEMPORARY);
+                ensure!(is_empty, "it is not empty and not a backup; give a new or empty directory");
+                state.store(&root)?;
+                state
+            }
+        };
+        if root.meta.mode() & 0o077 != 0 {
+            fs::fchmod(&lock, Mode::RWXU).context("cannot set its mode to 0700")?;
+        }
+        Ok(Repository { root, state, lock })
+    }
+
+    /// Discards the work of an uncommitted run, and returns an empty directory for the next one.
+    pub fn begin(&mut self, monitor: &mut dyn Monitor) -> Result<Node> {
+        self.finish_committed(monitor)?;
+        self.root.remove(INCOMING).context("cannot remove the files of an interrupted run")?;
+        if self.state.newest.is_none() {
+            self.root.ensure_directory(CURRENT)?;
+        }
+        self.root.ensure_directory(INCOMING)
+    }
+
+    /// Commits the plan in `incoming` and applies it. Once `next` is stored, a crash only delays the plan.
+    pub fn commit(&mut self, incoming: &Node, next: &State, monitor: &mut dyn Monitor) -> Result<()> {
+        self.sync()?;
+        monitor.checkpoint()?;
+        next.store(incoming)?;
+        self.finish_committed(monitor)
+    }
+
+    /// Applies a committed plan, if there is one.
+    pub fn finish_committed(&mut self, monitor: &mut dyn Monitor) -> Result<()> {
+        let Some(incoming) = self.root.child(INCOMING)? else { return Ok(()) };
+        let Some(next) = State::load(&incoming)? else { return Ok(()) };
+        apply::plan(&self.root, &incoming, self.state.newest, monitor)?;
+        index::install(&self.root, &incoming, monitor)?;
+        self.sync()?;
+        monitor.checkpoint()?;
+        incoming.rename(state::FILE, &self.root, state::FILE)?;
+        self.lock.sync_all()?;
+        self.state = next;
+        monitor.checkpoint()?;
+        Ok(self.root.remove(INCOMING)?)
+    }
+
+    /// Removes the versions that no restore of the last `keep` needs. Returns their number.
+    pub fn expire(&self, now: jiff::Timestamp, keep: Duration, monitor: &mut dyn Monitor) -> Result<u64> {
+        let cutoff = now.as_second().saturating_sub_unsigned(keep.as_secs());
+        let versions = list_versions(&self.root, &self.state)?;
+        let mut removed = 0;
+        // A version depends only on newer ones, so the oldest goes first.
+        for (version, successor) in versions.iter().zip(versions.iter().skip(1)) {
+            if successor.time().as_second() > cutoff {
+                break;
+            }
+            let name = version.to_string();
+            // The rename keeps a partly removed version out of the list.
+            self.root.get(VERSIONS)?.rename(&name, &self.root.ensure_directory(INCOMING)?, &name)?;
+            self.sync()?;
+            monitor.checkpoint()?;
+            self.root.remove(INCOMING)?;
+            removed += 1;
+        }
+        Ok(removed)
+    }
+
+    fn sync(&self) -> Result<()> {
+        fs::syncfs(&self.lock).context("cannot write the backup to disk")
+    }
+}
+
+/// The complete versions, oldest first.
+pub(crate) fn list_versions(root: &Node, state: &State) -> Result<Vec<Version>> {
+    let Some(newest) = state.newest else { return Ok(Vec::new()) };
+    let mut versions = vec![newest];
+    if let Some(directory) = root.child(VERSIONS)? {
+        for name in directory.names()? {
+            let version = Version::try_from(name.to_string_lossy().into_owned());
+            versions.push(
+                version.with_context(|| format!("{:?} is not a version", Path::new(VERSIONS).join(name)))?,
+            );
+        }
+    }
+    // A run that is being applied has already created the directory of the newest version.
+    versions.retain(|version| *version <= newest);
+    versions.sort();
+    versions.dedup();
+    Ok(versions)
+}

@@ -1,0 +1,75 @@
+//! `state.json`: what the backup is a copy of, and where the next run continues.
+
+use std::io::Write;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::Version;
+use crate::encoding::Bytes;
+use crate::fs::Node;
+
+pub(super) const FILE: &str = "state.json";
+pub(super) const TEMPORARY: &str = "state.json.new";
+const FORMAT: u32 = 1;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct State {
+    format: u32,
+    /// The absolute path of the source directory.
+    pub source: Bytes,
+    /// Unknown until a run has had a journal.
+    pub cluster: Option<String>,
+    /// The version in the mirror. `None` until the first run has finished.
+    pub newest: Option<Version>,
+    /// `None` if the next run must scan.
+    pub position: Option<Position>,
+    /// The paths that the last run could not copy.
+    pub retry: Vec<Bytes>,
+}
+
+/// The last event of the journal that the mirror reflects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub index: u64,
+    /// The time of that event. Index 0 has no event.
+    pub time_ns: Option<i128>,
+    /// The inode number of the source directory.
+    pub source_inode: u64,
+}
+
+/// The one field that every format has.
+#[derive(Deserialize)]
+struct Header {
+    format: u32,
+}
+
+impl State {
+    pub fn new(source: &Path) -> State {
+        let source = source.into();
+        State { format: FORMAT, source, cluster: None, newest: None, position: None, retry: Vec::new() }
+    }
+
+    pub fn load(directory: &Node) -> Result<Option<State>> {
+        let Some(text) = directory.read(FILE).context("cannot read state.json")? else { return Ok(None) };
+        let damaged = "state.json is damaged, or does not belong to a backup";
+        let Header { format } = serde_json::from_slice(&text).context(damaged)?;
+        ensure!(format == FORMAT, "the backup has format {format}, and this program reads format {FORMAT}");
+        serde_json::from_slice(&text).context(damaged).map(Some)
+    }
+
+    /// Stores the state atomically and durably.
+    pub(super) fn store(&self, directory: &Node) -> Result<()> {
+        let text = serde_json::to_string_pretty(self)?;
+        let store = || {
+            directory.remove(TEMPORARY)?;
+            let mut file = directory.create(TEMPORARY)?;
+            writeln!(file, "{text}")?;
+            file.sync_all()?;
+            directory.rename(TEMPORARY, directory, FILE)?;
+            directory.open()?.sync_all()
+        };
+        store().context("cannot write state.json")
+    }
+}

@@ -1,0 +1,82 @@
+//! Lists the versions of a backup, and restores one.
+
+mod view;
+mod writer;
+
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::Monitor;
+use crate::fs::{Node, split};
+use crate::repository::{Repository, State, Version, list_versions};
+use view::View;
+
+/// What to restore, and where.
+#[derive(Debug, Clone)]
+pub struct RestoreOptions {
+    /// The backup directory.
+    pub backup: PathBuf,
+    /// The path that the restored entry gets. It must be free, or an empty directory if the entry is a directory.
+    pub target: PathBuf,
+    /// Restore the last version at or before this time, instead of the newest.
+    pub at: Option<jiff::Timestamp>,
+    /// The entry to restore, relative to the top of the tree. The empty path is the whole tree.
+    pub path: PathBuf,
+}
+
+/// What a restore did.
+#[derive(Debug, Clone)]
+pub struct RestoreReport {
+    /// The version that was restored.
+    pub version: Version,
+    /// Entries restored.
+    pub restored: u64,
+    /// Entries that could not be restored.
+    pub failed: u64,
+}
+
+/// The versions of a backup, oldest first. It takes no lock.
+///
+/// # Errors
+/// The directory is not a backup, or cannot be read.
+pub fn versions(backup: &Path) -> Result<Vec<Version>> {
+    let root = Node::open_directory(backup)?;
+    let state = State::load(&root)?.with_context(|| format!("{} is not a backup", backup.display()))?;
+    list_versions(&root, &state)
+}
+
+/// Restores a version. It first finishes a backup that was interrupted after its commit.
+///
+/// # Errors
+/// The backup has no such version or path, or the target is in use.
+pub fn restore(options: &RestoreOptions, monitor: &mut dyn Monitor) -> Result<RestoreReport> {
+    let path = relative(&options.path)?;
+    let mut repository = Repository::open(Node::open_directory(&options.backup)?, None)
+        .with_context(|| format!("cannot restore from {}", options.backup.display()))?;
+    repository.finish_committed(monitor)?;
+    let versions = list_versions(&repository.root, &repository.state)?;
+    let oldest = versions.first().context("the first backup has not finished; run it again")?;
+    let wanted = versions.iter().rposition(|version| options.at.is_none_or(|at| version.time() <= at));
+    let wanted = wanted.with_context(|| format!("no version is that old; the oldest is {oldest}"))?;
+    let version = versions[wanted];
+
+    let view = View::load(&repository.root, &versions[wanted..versions.len() - 1])?;
+    let top = view.find(&path)?.with_context(|| format!("version {version} has no {path:?}"))?;
+    let target = std::path::absolute(&options.target)?;
+    let (parent, name) = split(&target)?;
+    let parent = Node::open_directory(parent)?;
+    let is_inside = parent.real_path()?.starts_with(repository.root.real_path()?);
+    ensure!(!is_inside, "{} is inside the backup", target.display());
+    let (restored, failed) = writer::write(&view, &top, &parent, name, monitor)
+        .with_context(|| format!("cannot restore to {}", target.display()))?;
+    Ok(RestoreReport { version, restored, failed })
+}
+
+fn relative(path: &Path) -> Result<PathBuf> {
+    let names = path.components().filter(|part| *part != Component::CurDir).map(|part| match part {
+        Component::Normal(name) => Ok(name),
+        _ => bail!("give {path:?} relative to the directory that was backed up, without `..`"),
+    });
+    names.collect()
+}

@@ -1,0 +1,69 @@
+//! Decides whether a copy in the backup is up to date.
+
+use std::fs::Metadata;
+use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::MetadataExt;
+
+use anyhow::{Context, Result};
+use rustix::io::Errno;
+
+use crate::fs::{Attributes, Node, STAMP_XATTR};
+
+const MAX_STAMP_BYTES: usize = 128;
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Identifies an inode and its state. No program can set the change time, so a preserved `mtime` hides nothing.
+pub(super) fn stamp(meta: &Metadata) -> String {
+    format!("{}{}.{:09}", without_ctime(meta), meta.ctime(), meta.ctime_nsec())
+}
+
+fn without_ctime(meta: &Metadata) -> String {
+    format!("{} {} {}.{:09} ", meta.ino(), meta.len(), meta.mtime(), meta.mtime_nsec())
+}
+
+/// The stamp of a regular file in the backup. It is empty if the file has none.
+fn read(copy: &Node) -> Result<Vec<u8>> {
+    let mut found = [0; MAX_STAMP_BYTES];
+    match rustix::fs::getxattr(copy.handle(), STAMP_XATTR, &mut found[..]) {
+        Ok(length) => Ok(found[..length].to_vec()),
+        Err(Errno::NODATA | Errno::RANGE) => Ok(Vec::new()),
+        Err(error) => Err(error).context("cannot read the stamp of the copy"),
+    }
+}
+
+/// Whether `copy` is up to date. Linux allows no stamp on symbolic links and special files, so they are compared.
+pub(super) fn is_copy_of(source: &Node, copy: &Node) -> Result<bool> {
+    if source.meta.file_type() != copy.meta.file_type() {
+        return Ok(false);
+    }
+    if source.meta.is_file() {
+        return Ok(read(copy)? == stamp(&source.meta).as_bytes());
+    }
+    Ok(source.meta.rdev() == copy.meta.rdev()
+        && (!source.meta.is_symlink() || source.link_target()? == copy.link_target()?)
+        && Attributes::read(source)? == Attributes::read(copy)?)
+}
+
+/// Whether `copy` is a copy of this regular file, which has changed in nothing but its change time. It reads both.
+pub(super) fn has_same_data(source: &Node, copy: &Node) -> Result<bool> {
+    let is_candidate = source.meta.is_file()
+        && copy.meta.is_file()
+        && read(copy)?.starts_with(without_ctime(&source.meta).as_bytes())
+        && Attributes::read(source)? == Attributes::read(copy)?;
+    if !is_candidate {
+        return Ok(false);
+    }
+    let (mut source, mut copy) = (BufReader::with_capacity(BUFFER_BYTES, source.open()?), copy.open()?);
+    let mut found = Vec::new();
+    loop {
+        let expected = source.fill_buf()?;
+        let length = expected.len();
+        found.clear();
+        // At the end of the source, one more byte shows whether the copy ends too.
+        copy.by_ref().take(length.max(1) as u64).read_to_end(&mut found)?;
+        if found != expected || length == 0 {
+            return Ok(found == expected);
+        }
+        source.consume(length);
+    }
+}
