@@ -129,7 +129,7 @@ impl Guard<'_> {
                 self.change_xattr(*ino, name)
             }
             F::RemoveXattr { ino, name } => self.change_xattr(*ino, name),
-            F::SetTrash { ino, .. } | F::BreakLock { ino, .. } => self.own(*ino),
+            F::BreakLock { ino, .. } => self.own(*ino),
 
             F::Lease(request) => self.lease(request),
             F::Lock(wish) | F::TestLock(wish) | F::AwaitLock { wish, .. } => {
@@ -148,7 +148,8 @@ impl Guard<'_> {
             F::TakeEstate { .. } | F::GiveEstate { .. } | F::Follow { .. } | F::FollowOnce { .. } => {
                 allow(false)
             }
-            F::SetQuota { .. } => allow(false),
+            // These could lift what the administrator has set.
+            F::SetQuota { .. } | F::SetTrash { .. } => allow(false),
             F::Open { .. }
             | F::Close { .. }
             | F::CloseAll(_)

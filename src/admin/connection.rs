@@ -17,7 +17,7 @@ use wire::meta::{
     MAX_PATHS, MemberInfo, MetaCall, MetaProtocol, MetaReply, MetaRequest, Name,
 };
 use wire::net::{
-    CallError, Credential, CredentialError, Delivery, Endpoint, MemoryHub, Net, NetConfig, Probed,
+    CallError, Credential, CredentialError, Delivery, Endpoint, MemoryHub, Net, NetConfig, Probed, Role,
 };
 use wire::status::{FsError, Status};
 
@@ -84,7 +84,7 @@ impl Admin {
             (None, Some(dir)) => Admin::of_data_dir(dir),
             (None, None) => Admin::new(
                 &credential(&default_credential().context("say which cluster: --data DIR or --cred FILE")?)?,
-                None,
+                options.join.as_deref(),
             ),
         }
     }
@@ -205,7 +205,7 @@ impl Admin {
     /// There is no such directory, or the namespace does not answer.
     pub async fn directory(&self, path: &Path) -> Result<Ino> {
         let mut dir = Ino::ROOT;
-        for part in path.strip_prefix("/").context("give a path that begins with /")? {
+        for part in path.strip_prefix("/").ok().context("give a path that begins with /")? {
             let lookup = FsRequest::Lookup { parent: dir, name: Name::new(part.as_bytes().to_vec())? };
             dir = match self.namespace(MetaRequest::Fs(lookup)).await {
                 Ok(MetaReply::Fs(FsReply::Attr(attr))) if attr.kind == FileKind::Directory => attr.ino,
@@ -324,6 +324,11 @@ impl Admin {
                 Ok((reply, _)) => return Ok(reply),
                 Err(error @ CallError::Status(Status::Forbidden)) => {
                     return Err(error).context(self.not_permitted());
+                }
+                Err(CallError::Status(Status::Revoked)) if self.net.identity().role == Role::Admin => {
+                    bail!(
+                        "this credential was revoked; give --cred FILE with one from `brickyard credential new-admin`"
+                    )
                 }
                 Err(CallError::Status(status @ Status::Revoked)) => return Err(status.into()),
                 Err(error @ CallError::Status(Status::DiskFailed)) => {

@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use wire::id::{Ino, NodeId};
 use wire::map::{ClusterMap, MAX_REVOKED};
 use wire::meta::{ClusterReply, ClusterRequest, CredentialInfo, CredentialRequest};
-use wire::net::{Credential, Restrictions, Role};
+use wire::net::{Credential, Endpoint, Restrictions, Role};
 
 use crate::admin::connection::{self, Admin};
 use crate::cli::ClusterOptions;
-use crate::roles::member;
+use crate::roles::{addresses, member};
 use crate::term::show::{self, Table};
 
 /// The shortest beginning of an ID that names a credential.
@@ -212,7 +212,7 @@ async fn revoke(options: &RevokeOptions) -> Result<()> {
     let bricks: Vec<String> = bricks.map(|brick| brick.id.to_string()).collect();
     ensure!(
         bricks.is_empty() || options.force,
-        "running bricks use that credential ({}): drain and stop them first, or add --force",
+        "that credential is in use by the running bricks with the numbers {}: drain and stop them first, or add --force",
         bricks.join(", ")
     );
     ensure!(
@@ -235,6 +235,10 @@ async fn renew(file: &Path, join: Option<&str>) -> Result<i64> {
     let renewed = match ask(&admin, CredentialRequest::Renew(credential.public_key()?)).await? {
         ClusterReply::Certificate(certificate) => credential.with_certificate(&certificate)?,
         other => bail!("the namespace answered something else than a certificate: {other:?}"),
+    };
+    let renewed = match join {
+        Some(list) => renewed.with_namespaces(addresses(list)?.into_iter().map(Endpoint::Tls).collect()),
+        None => renewed,
     };
     renewed.save(&file)?;
     std::os::unix::fs::chown(&file, Some(before.uid()), Some(before.gid()))?;

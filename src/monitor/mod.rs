@@ -25,7 +25,7 @@ pub struct StorageOptions {
     #[arg(long, value_name = "DIR", conflicts_with = "cred")]
     data: Option<PathBuf>,
     /// Where the namespace is, if not where the credential says
-    #[arg(long, value_name = "ADDR:PORT,...", requires = "cred")]
+    #[arg(long, value_name = "ADDR:PORT,...", conflicts_with = "data")]
     join: Option<String>,
 }
 

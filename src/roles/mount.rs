@@ -115,8 +115,26 @@ fn run(wanted: Wanted, args: Vec<String>) -> Result<ExitCode> {
     match (wanted.remount, wanted.foreground) {
         (true, _) => change(&wanted),
         (false, true) => stay(wanted),
-        (false, false) => go(&wanted, args),
+        (false, false) => {
+            let credential = unused_token(&wanted);
+            let code = go(&wanted, args)?;
+            if let Some(path) = credential.filter(|_| code == ExitCode::SUCCESS) {
+                eprintln!(
+                    "brickyard: the token is not used, because {} exists; the mount has that credential's rights",
+                    path.display()
+                );
+            }
+            Ok(code)
+        }
     }
+}
+
+/// The credential that takes the place of a given token, whose restrictions then do not apply.
+fn unused_token(wanted: &Wanted) -> Option<PathBuf> {
+    // The mount itself reports a token that it cannot read.
+    let token = wanted.token.as_ref()?.read().ok()?;
+    Some(wanted.credential.clone().unwrap_or_else(|| kept(&token.cluster.to_string())))
+        .filter(|path| path.exists())
 }
 
 fn is_called_by_mount() -> bool {
@@ -305,7 +323,7 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     let host = wanted.host.clone().unwrap_or_else(control::config::hostname);
     let (credential, file) = credential(wanted, &host).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
-    renewal::follow(net.clone(), vec![file])?;
+    renewal::follow(net.clone(), vec![file.clone()])?;
     let restrictions = credential.holder().restrictions;
     let place = wanted.mountpoint.canonicalize().unwrap_or_else(|_| wanted.mountpoint.clone());
     let purpose = format!("mount of {host}: {}", place.display());
@@ -316,8 +334,12 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     config.host = host;
     config.mount = place.display().to_string();
     let client = match tokio::time::timeout_at(until, connect(config, &net)).await {
-        Ok(connected) => connected.context("cannot open a session with the namespace")?,
-        Err(_) => bail!("the namespace has not answered for {} s", wanted.wait.as_secs()),
+        Ok(connected) => connected
+            .with_context(|| format!("cannot open a session with the namespace as {}", file.display()))?,
+        Err(_) => {
+            let asked: Vec<_> = wanted.namespaces.iter().map(ToString::to_string).collect();
+            bail!("the namespace has not answered for {} s at {}", wanted.wait.as_secs(), asked.join(", "))
+        }
     };
     let servers = wanted.servers.clone();
     client.resolve_servers_with(move || {

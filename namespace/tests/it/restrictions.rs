@@ -138,6 +138,7 @@ fn a_client_stays_in_its_directory() {
     world.expect(within, DENIED, [rename(own, "file", other, "b"), rename(other, "file", own, "b")]);
     let quota = FsRequest::SetQuota { of: QuotaOf::Dir(own), limits: Limits::NONE };
     world.expect(within, DENIED, [quota, FsRequest::TakeEstate { dir: own, uid: 1, numbers: 1 }]);
+    world.expect(within, DENIED, [FsRequest::SetTrash { ino: own, rule: TrashRule::Free }]);
     let mut batch = FsRequest::GetInline(vec![outside, inside]);
     assert_eq!((world.admit(within, &mut batch), batch), (Ok(()), FsRequest::GetInline(vec![inside])));
 
@@ -169,6 +170,7 @@ fn a_client_without_root_has_the_rights_of_other_users() {
         [read(secret), write(public), write(staff), FsRequest::GetContent { ino: secret }],
     );
     world.expect(NO_ROOT, DENIED, [mkdir(ROOT), unlink(ROOT, "users"), set_xattr(public, b"user.a")]);
+    world.expect(NO_ROOT, DENIED, [FsRequest::SetTrash { ino: users, rule: TrashRule::Free }]);
     world.expect(NO_ROOT, DENIED, [list(closed), lookup(closed, "hidden"), read(hidden)]);
     let chmod = |ino| set_attr(ino, |changes| changes.mode = Some(0o666));
     world.expect(NO_ROOT, Ok(()), [chmod(users)]);

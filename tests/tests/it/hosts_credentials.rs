@@ -1,5 +1,7 @@
 //! An administrator issues, lists, renews and revokes credentials, and moves the only namespace server.
 
+use std::io::Write;
+
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::fleet::{Fleet, LIMIT};
@@ -46,7 +48,8 @@ fn restricted_tokens_give_restricted_mounts() -> Result<()> {
     let outside =
         node.script(&mount("dir", "/", &["--dir", "/work"])?).run()?.exited_with(&[32])?.error_text();
     ensure!(outside.contains("restricted to a directory"), "{outside}");
-    node.sh(&mount("dir", "/work", &["--dir", "/work"])?)?;
+    let unused = node.script(&mount("dir", "/work", &["--dir", "/work"])?).ok()?.error_text();
+    ensure!(unused.contains("the token is not used"), "{unused}");
     node.sh(
         "cp -a /usr/share/common-licenses /mnt/m/tree; diff -r tree /usr/share/common-licenses; df /mnt/m",
     )?;
@@ -114,10 +117,14 @@ fn credentials_are_renewed_and_revoked_while_the_cluster_runs() -> Result<()> {
             "{role}"
         );
     }
+    let mut log = std::fs::File::create(cluster.mountpoint().join("log"))?;
+    log.write_all(b"before").and_then(|()| log.sync_all())?;
     cluster.admin(&["credential", "revoke", &id_of(&cluster, "client")?[..8]])?.ok()?;
     wait::until_true("the mount is refused", LIMIT, || {
         Ok(std::fs::read(&file).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied))
     })?;
+    ensure!(log.write_all(b"after").is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied));
+    drop(log);
     cluster.mount.signal(rustix::process::Signal::TERM)?;
     cluster.mount.wait_end()?;
     cluster.allow_log("credential was revoked");
@@ -128,7 +135,7 @@ fn credentials_are_renewed_and_revoked_while_the_cluster_runs() -> Result<()> {
     let credential = || cluster.client().run(&brickyard).arg("credential");
     credential().arg("new-admin").arg(&second).arg("--dir").arg(home.join("namespace")).ok()?;
     credential().arg("revoke").arg(cluster.admin_credential()).arg("--cred").arg(&second).ok()?;
-    ensure!(refusal(cluster.admin(&["credential", "list"])?)?.contains("revoked"));
+    ensure!(refusal(cluster.admin(&["credential", "list"])?)?.contains("revoked; give --cred"));
     cluster.finish()
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{Attr, FileState, FsReply, FsRequest, LeaseRequest, RecalledFor, Recalls, WriteMode};
-use wire::status::FsError;
+use wire::status::{FsError, Status};
 
 use super::Files;
 use super::handle::File;
@@ -261,6 +261,9 @@ impl Files {
             file.map_or(Ok(()), File::not_lost)?;
             if !self.is_untrusted(file) {
                 return Ok(());
+            }
+            if self.rpc.session.is_revoked() {
+                return Err(Error::Refused { who: "the namespace".into(), status: Status::Revoked });
             }
             let what = match self.depends_on_lock(file) {
                 true => "the namespace to say that a lock is still held",

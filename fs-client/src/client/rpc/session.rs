@@ -3,6 +3,7 @@
 //! 1. `answered_below` never passes a request whose answer is awaited: one lock covers taking and reading the numbers.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -66,6 +67,7 @@ pub(crate) struct Session {
     trust: Mutex<(Duration, Asked)>,
     /// When steps in estates were told last that were taken: who is at work there is heard by that, though it does not keep the session alive.
     told: Mutex<Asked>,
+    is_revoked: AtomicBool,
     /// It was heard, or another one has taken its place.
     pub(crate) renewed: Notify,
     /// Somebody wants to know now whether it is heard.
@@ -83,6 +85,7 @@ impl Session {
         Self {
             trust: Mutex::new((ttl_of(&grant), asked)),
             told: Mutex::new(asked),
+            is_revoked: AtomicBool::new(false),
             renewed: Notify::new(),
             hurry: Notify::new(),
             current: Mutex::new((grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))))),
@@ -106,7 +109,13 @@ impl Session {
     /// The client's credential is revoked, which has ended the session before its time.
     pub(super) fn revoke(&self) {
         locked(&self.trust).0 = Duration::ZERO;
+        self.is_revoked.store(true, Ordering::SeqCst);
         self.renewed.notify_waiters();
+    }
+
+    /// Whether it will never be renewed or replaced.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::SeqCst)
     }
 
     /// The namespace has answered a call that keeps the session alive and was made then.
