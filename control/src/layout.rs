@@ -16,6 +16,7 @@
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! metrics/                 see `monitor`
+//! nodes/                   0700: see the crate `nodes`
 //! services/                see `services::files`
 //! images/, vms/, clusters/ 1777: see `image`, `vm::create` and `vm::cluster`
 //! machines/, hosts/HOST/vms/  see `vm::state` and `vm::files`
@@ -188,7 +189,10 @@ impl Layout {
     }
 
     /// The uid that has made the control directory: root, or the user who runs `brickyard up`.
-    pub(crate) fn administrator(&self) -> Result<u32> {
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn administrator(&self) -> Result<u32> {
         Ok(std::fs::metadata(self.master()).at("stat", &self.master())?.uid())
     }
 

@@ -7,10 +7,11 @@
 //! - [`services`]: programs kept running on some of a set of hosts. They need no master.
 //! - [`image`]: the image repository. [`vm`]: virtual machines, their networks, clusters and labs.
 //! - [`monitor`]: metrics, their history, and an overview of the scheduler. [`mail`]: sending one message.
+//! - [`maintenance`]: taking hosts out of service and back.
 //! - [`ha`]: the guarded lock on which all failover is built.
 //! - `plan`: the queue's state machine and the planner, without files or clocks.
 //! - `stream`: byte streams between hosts, through files. `qrsh` uses them.
-//! - `store`: the file formats. [`layout`]: the paths. [`config`]: the settings. `watch`: waiting for a change.
+//! - `store`: the file formats. [`layout`]: the paths. [`config`]: the settings. [`watch`]: waiting for a change.
 //!
 //! Not here: anything that knows how the filesystem works. This crate takes a directory; its tests run in a temporary one.
 //!
@@ -30,6 +31,7 @@ pub mod ha;
 pub mod image;
 pub mod layout;
 pub mod mail;
+pub mod maintenance;
 pub mod master;
 pub mod monitor;
 mod pattern;
@@ -43,7 +45,7 @@ pub mod synthetic;
 mod typography;
 mod users;
 pub mod vm;
-mod watch;
+pub mod watch;
 
 pub use config::{AgentConfig, MasterConfig};
 pub use error::{Error, Result};

@@ -34,7 +34,7 @@ const MOUNT_WATCH: &str = ".brickyard.watch";
 
 /// Which changes matter in a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Interest {
+pub enum Interest {
     /// Names that appear. For a directory that the watcher itself empties.
     Arrivals,
     /// Names that appear or vanish, and files that are written.
@@ -43,7 +43,7 @@ pub(crate) enum Interest {
 
 /// What has happened since the last wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Changes<T> {
+pub struct Changes<T> {
     /// Changes may have gone unreported, so everything has to be scanned.
     pub scan: bool,
     /// The changed names, by the tag of their directory.
@@ -187,7 +187,7 @@ impl<T: Ord + Clone> MountWatch<T> {
 
 /// A set of watched directories, each with a tag.
 #[derive(Debug)]
-pub(crate) struct Watch<T> {
+pub struct Watch<T> {
     stop: Stop,
     inotify: Option<OwnedFd>,
     tags: BTreeMap<i32, T>,
@@ -259,7 +259,7 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
         }
     }
 
-    /// Waits for a change, for the stop token, for one of `also` to be readable, or for `timeout` (at most [`POLL`]).
+    /// Waits for a change, for the stop token, for one of `also` to be readable, or for `timeout` (at most 1 s).
     pub fn wait(&mut self, timeout: Duration, also: &[BorrowedFd<'_>]) -> Changes<T> {
         let interval = if self.complete { SCAN_EVERY } else { POLL };
         let own = [self.inotify.as_ref(), self.inbox.as_ref().map(|inbox| &inbox.filled)];

@@ -39,6 +39,8 @@ use std::ffi::OsString;
 use std::io::{BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
 
+pub use qconf::membership;
+
 use crate::error::{Error, Result};
 
 /// A command's entry point. It takes the arguments behind the command's name.

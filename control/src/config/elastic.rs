@@ -1,5 +1,6 @@
 //! The `[[elastic]]` entries of `machines.toml`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use serde::Deserialize;
 
 use super::SLOTS_MAX;
 use super::file::duration;
+use super::hosts::HostSet;
 use super::size::Size;
 use crate::plan::ids::plain_number;
 
@@ -39,6 +41,11 @@ pub(crate) struct Elastic {
     /// The local provider's image and network.
     pub image: Option<String>,
     pub network: Option<String>,
+    /// The group whose nodes are switched on and off.
+    pub group: Option<String>,
+    /// The hosts of that group.
+    #[serde(skip)]
+    pub members: BTreeSet<String>,
 }
 
 impl Default for Elastic {
@@ -58,18 +65,41 @@ impl Default for Elastic {
             stop: None,
             image: None,
             network: None,
+            group: None,
+            members: BTreeSet::new(),
         }
     }
 }
 
 impl Elastic {
-    pub fn node(&self, number: u32) -> String {
-        format!("{}-{number}", self.name)
+    /// The names that its nodes can have, in the order in which they are started.
+    pub fn nodes(&self) -> Box<dyn Iterator<Item = String> + '_> {
+        match self.group {
+            Some(_) => Box::new(self.members.iter().cloned()),
+            None => Box::new((1u32..).map(|number| format!("{}-{number}", self.name))),
+        }
     }
 
     pub fn has_node(&self, host: &str) -> bool {
         let number = || plain_number(host.strip_prefix(&self.name)?.strip_prefix('-')?);
-        number().is_some()
+        if self.group.is_some() { self.members.contains(host) } else { number().is_some() }
+    }
+
+    /// Fills in what follows from its group: the members, and the defaults of `name` and `max`.
+    pub(super) fn resolve(&mut self, groups: &BTreeMap<String, HostSet>) -> Result<(), String> {
+        let Some(group) = self.group.as_deref().map(|group| group.trim_start_matches('@')) else {
+            return Ok(());
+        };
+        let hosts =
+            groups.get(&format!("@{group}")).ok_or_else(|| format!("there is no host group @{group}"))?;
+        self.members = hosts.names.clone();
+        if self.name.is_empty() {
+            self.name = group.to_owned();
+        }
+        if self.max == 0 {
+            self.max = NODES_MAX;
+        }
+        Ok(())
     }
 
     /// Checks the values that refer to nothing else.
@@ -82,11 +112,13 @@ impl Elastic {
             return Err(format!("slots must be from 1 to {SLOTS_MAX}"));
         }
         let can_join = self.network.is_some() && self.credential.is_some() && self.join.is_some();
-        match (&self.start, &self.stop, &self.image) {
-            (Some(_), Some(_), None) => Ok(()),
-            (None, None, Some(_)) if can_join => Ok(()),
-            (None, None, Some(_)) => Err("nodes from an image also need network, credential and join".into()),
-            _ => Err("give either the commands start and stop, or an image".into()),
+        match (&self.start, &self.stop, &self.image, &self.group) {
+            (Some(_), Some(_), None, None) | (None, None, None, Some(_)) => Ok(()),
+            (None, None, Some(_), None) if can_join => Ok(()),
+            (None, None, Some(_), None) => {
+                Err("nodes from an image also need network, credential and join".into())
+            }
+            _ => Err("give either the commands start and stop, or an image, or a group".into()),
         }
     }
 }

@@ -127,6 +127,7 @@ impl Settings {
         if let Some(entry) = file.queues.iter().find(|entry| !is_queue(entry)) {
             return Err(format!("there is no queue {entry:?}"));
         }
+        file.elastic.iter_mut().try_for_each(|elastic| elastic.resolve(&self.host_groups))?;
         for elastic in by_name("elastic queue", file.elastic.clone(), |elastic| &elastic.name)?.values() {
             let check = || match &elastic.network {
                 _ if !self.queues.iter().any(|queue| queue.name == elastic.queue) => {

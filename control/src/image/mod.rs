@@ -37,9 +37,12 @@ use crate::store::disk::{self, Disk, UNFINISHED};
 use crate::store::user_dir::UserDir;
 use crate::users;
 
-pub(crate) const DISK: &str = "disk";
-pub(crate) const KERNEL: &str = "kernel";
-pub(crate) const INITRD: &str = "initrd";
+/// The name of an image's disk, for [`Image::file`].
+pub const DISK: &str = "disk";
+/// The name of its kernel.
+pub const KERNEL: &str = "kernel";
+/// The name of its initramfs.
+pub const INITRD: &str = "initrd";
 const DESCRIPTION: &str = "image.toml";
 /// The format version of `image.toml`.
 const VERSION: u32 = 1;
@@ -156,6 +159,12 @@ impl Image {
         format!("{}:{:.16}", self.dir.uid, blake3::hash(checksums.as_bytes()).to_hex().as_str())
     }
 
+    /// The owner of its directory.
+    #[must_use]
+    pub fn uid(&self) -> u32 {
+        self.dir.uid
+    }
+
     fn parts(&self) -> impl Iterator<Item = (&'static str, &Part)> {
         let Description { disk, kernel, initrd, .. } = &self.description;
         [(DISK, Some(disk)), (KERNEL, kernel.as_ref()), (INITRD, initrd.as_ref())]
@@ -168,7 +177,10 @@ impl Image {
     }
 
     /// Opens one of its files. `None` if the image has no such part.
-    pub(crate) fn file(&self, name: &str) -> Result<Option<File>> {
+    ///
+    /// # Errors
+    /// The file is missing or has the wrong size.
+    pub fn file(&self, name: &str) -> Result<Option<File>> {
         let Some((_, part)) = self.parts().find(|(known, _)| *known == name) else { return Ok(None) };
         let Some(file) = disk::optional(self.dir.file(name))? else {
             return self.damaged(format!("its {name} is missing"));

@@ -32,6 +32,8 @@ pub struct Import {
     pub initrd: Option<PathBuf>,
     /// That kernel's command line.
     pub append: Option<String>,
+    /// What the files were made from, if they are temporary.
+    pub origin: Option<String>,
     /// Only the owner can use the image.
     pub private: bool,
 }
@@ -96,7 +98,8 @@ pub fn import(root: &Path, import: &Import, progress: &mut Progress<'_>) -> Resu
     });
     let (format, virtual_size) =
         checked.map_err(|reason| Error::Format { path: import.disk.clone(), reason })?;
-    let origin = std::path::absolute(&import.disk).at("find", &import.disk)?.display().to_string();
+    let path = std::path::absolute(&import.disk).at("find", &import.disk)?;
+    let origin = import.origin.clone().unwrap_or_else(|| path.display().to_string());
     let append = import.append.clone().or(kernel.as_ref().map(|_| DEFAULT_APPEND.into()));
     let description = Description { append, kernel, initrd, ..describe(origin, format, virtual_size, part) };
     publish(root, staging, &import.name, &description, import.private)

@@ -2,6 +2,7 @@
 //!
 //! | phase | it ends when | next |
 //! |---|---|---|
+//! | none | the agent of a group's node is heard, because somebody has switched it on | up |
 //! | starting | the node's agent is heard | up |
 //! | starting | the provider fails, or `start_timeout` is over | stopping |
 //! | up | the node has had no job for `idle_after`, or is down | stopping |
@@ -134,6 +135,11 @@ impl Master {
     }
 
     fn advance_nodes(&mut self, elastic: &Elastic, now: Instant) {
+        for node in &elastic.members {
+            if !self.nodes.phases.contains_key(node) && self.hosts.is_accepting(node) {
+                self.nodes.enter(node, Phase::Up);
+            }
+        }
         for node in self.nodes.of(elastic, Phase::Starting) {
             let age = now.duration_since(*self.nodes.since.entry(node.clone()).or_insert(now));
             if self.hosts.planned.get(&node).is_some_and(|host| host.up) {
@@ -167,8 +173,7 @@ impl Master {
         let starting = self.nodes.of(elastic, Phase::Starting);
         let all = self.nodes.phases.keys().filter(|node| elastic.has_node(node)).count();
         let count = shortage(self.world(), elastic, &starting, all - starting.len());
-        let unused =
-            (1..).map(|number| elastic.node(number)).filter(|node| !self.nodes.phases.contains_key(node));
+        let unused = elastic.nodes().filter(|node| !self.nodes.phases.contains_key(node));
         let new: Vec<String> = unused.take(count).collect();
         new.iter().for_each(|node| self.nodes.enter(node, Phase::Starting));
         new

@@ -51,6 +51,12 @@ impl Hosts {
         Some(&self.known.get(host)?.status.as_ref()?.metrics)
     }
 
+    /// Whether a host's agent has asked for jobs in this term.
+    pub fn is_accepting(&self, host: &str) -> bool {
+        let known = self.known.get(host).filter(|known| known.heard);
+        known.and_then(|known| known.status.as_ref()).is_some_and(|status| status.accepting)
+    }
+
     /// For how long a host had been silent at the last look.
     pub fn silence(&self, host: &str) -> Duration {
         self.known.get(host).map_or(Duration::ZERO, |known| known.silence.so_far())

@@ -1,4 +1,4 @@
-//! The two providers of elastic nodes: an administrator's commands, and VMs of this cluster.
+//! The providers of elastic nodes: an administrator's commands, VMs of this cluster, and the power of a group's nodes.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -20,6 +20,9 @@ pub(super) enum Task {
 
 /// Starts or stops one node, and waits for the provider.
 pub(super) fn call(root: &Path, elastic: &Elastic, node: &str, task: Task) -> Result<(), String> {
+    if elastic.group.is_some() {
+        return power(root, elastic, node, task);
+    }
     let mount = std::path::absolute(root).ok().and_then(|root| Some(root.parent()?.to_str()?.to_owned()));
     let mut variables = vec![
         ("BRICKYARD_NODE", node.to_owned()),
@@ -44,7 +47,19 @@ fn token(elastic: &Elastic, credential: &Path) -> Result<String, String> {
     let mut command = Command::new("/proc/self/exe");
     command.args(["token", "client", "--ttl", &format!("{}s", elastic.start_timeout.as_secs())]);
     command.args(elastic.join.iter().flat_map(|join| ["--join", join])).arg("--cred");
-    let output = command.arg(credential).stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
+    output_of(command.arg(credential))
+}
+
+/// The crate that knows the nodes depends on this one, so this runs `brickyard node power`.
+fn power(root: &Path, elastic: &Elastic, node: &str, task: Task) -> Result<(), String> {
+    let (state, wait) = (if task == Task::Start { "on" } else { "off" }, elastic.start_timeout.as_secs());
+    let mut command = Command::new("/proc/self/exe");
+    command.args(["node", "power", state, node, "--wait", &format!("{wait}s"), "--root"]);
+    output_of(command.arg(root)).map(drop)
+}
+
+fn output_of(command: &mut Command) -> Result<String, String> {
+    let output = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }

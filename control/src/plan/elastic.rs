@@ -31,9 +31,7 @@ pub(crate) fn shortage(
         available_bytes: elastic.memory.bytes(),
         ..Host::default()
     };
-    let unused = (1..)
-        .map(|number| elastic.node(number))
-        .filter(|n| !world.hosts.contains_key(n) && !starting.contains(n));
+    let unused = elastic.nodes().filter(|n| !world.hosts.contains_key(n) && !starting.contains(n));
     let imagined: BTreeMap<_, _> =
         unused.take(possible).chain(starting.clone()).map(|name| (name, node.clone())).collect();
     let mut hosts = world.hosts.clone();

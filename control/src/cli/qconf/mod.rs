@@ -5,6 +5,7 @@
 mod files;
 mod forms;
 mod kinds;
+pub mod membership;
 mod sheet;
 
 use std::ffi::OsString;
@@ -255,17 +256,11 @@ impl Qconf<'_> {
 
     fn change_members(&mut self, add: bool, entries: &str, lists: &str) -> Result<(), Failure> {
         let (kind, mut files) = (&kinds::ACCESS_LIST, Files::lock(&self.layout, users::FILE)?);
-        let attribute = kind.attribute("entries").map_err(Failure::new)?;
         for name in list(lists) {
-            let mut table = if add {
-                files.entry(kind, &name).unwrap_or_else(|| blank(&name))
-            } else {
-                files.find(kind, &name)?
-            };
-            let text =
-                combine(if add { "-aattr" } else { "-dattr" }, &forms::show(&table, attribute), entries);
-            forms::set(&mut table, attribute, &text).map_err(Failure::new)?;
-            files.put(kind, &name, Some(table));
+            if !add {
+                files.find(kind, &name)?;
+            }
+            membership::change_list(&mut files, kind, &name, "entries", entries, add)?;
         }
         files.commit()?;
         let (verb, to) = if add { ("added", "to") } else { ("deleted", "from") };
