@@ -13,12 +13,12 @@ use wire::handshake::PROTOCOL_VERSION;
 use crate::admin::connection::default_credential;
 use crate::admin::control_directory::advise;
 use crate::admin::{
-    bricks, check, credentials, masters, members, salvage, services, sessions, status, stuck,
+    backup, bricks, check, credentials, masters, members, salvage, services, sessions, status, stuck,
 };
 use crate::roles::{agent, brick, listen_address, master, member, token};
 use crate::term::{errors, logging};
 use crate::user::{clone, ha, quota, trash, watch};
-use crate::{install, machines, monitor, up};
+use crate::{install, machines, monitor, node_admin, up};
 
 /// What `--version` says: programs of the same protocol work together, whatever else is new in one.
 static VERSION: LazyLock<String> =
@@ -137,6 +137,10 @@ enum Command {
     ///
     /// Exit code 0: the copy is complete and durable; 1: it was refused, or the listed entries are missing from it.
     Clone(clone::CloneOptions),
+    /// Back up a directory of a mount, incrementally and with dated versions
+    Backup(backup::BackupOptions),
+    /// Restore files from a backup, or list its versions
+    Restore(backup::RestoreOptions),
     /// Run the scheduler's master, or look after the masters of a cluster
     ///
     /// Run it on two or three machines. One is active, and the others take over when it dies, hangs or is cut off.
@@ -149,11 +153,20 @@ enum Command {
     /// Run a command on one of several machines at a time
     #[command(subcommand)]
     Ha(ha::Order),
-    /// Import, check and export the disk images of virtual machines
+    /// List, install, update and switch the cluster's machines, and run commands on them
+    Node(node_admin::node::Options),
+    /// Boot and install the listed nodes over the network
+    ///
+    /// It runs dnsmasq for DHCP, DNS and TFTP, and serves the images over HTTP. It answers only the MAC addresses of
+    /// `brickyard node list`.
+    BootServer(node_admin::boot_server::Options),
+    /// Give users one account on all nodes
+    User(node_admin::user::Options),
+    /// Build, import, check and export the images of nodes and virtual machines
     Image(machines::image::Options),
     /// Run and control virtual machines
     Vm(machines::vm::Options),
-    /// Run a group of virtual machines that know each other, from one file
+    /// Run a group of virtual machines from one file, or shut the real cluster down
     Cluster(machines::cluster::Options),
     /// Give each student of a course an isolated virtual machine
     Lab(machines::lab::Options),
@@ -252,7 +265,7 @@ pub struct ClusterOptions {
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     pub cred: Option<PathBuf>,
     /// Where the namespace is, if not where the credential says
-    #[arg(long, value_name = "ADDR:PORT,...", requires = "cred")]
+    #[arg(long, value_name = "ADDR:PORT,...", conflicts_with = "data")]
     pub join: Option<String>,
     /// One JSON object instead of text
     #[arg(long)]
@@ -346,6 +359,8 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
         Command::Watch(options) => watch::run(&options),
         Command::Trash(order) => trash::run(&order),
         Command::Clone(options) => clone::run(&options),
+        Command::Backup(options) => backup::run_backup(&options),
+        Command::Restore(options) => backup::run_restore(&options),
         Command::Master(master::Options { order: Some(order), .. }) => masters::run(order).map_err(advise),
         Command::Master(options) => {
             logging::start(&cli.log)?;
@@ -360,6 +375,12 @@ pub fn run(args: Vec<OsString>) -> Result<ExitCode> {
             logging::start(&cli.log)?;
             ha::run(order)
         }
+        Command::Node(options) => node_admin::node::run(options, &cli.log),
+        Command::BootServer(options) => {
+            logging::start(&cli.log)?;
+            node_admin::boot_server::run(options)
+        }
+        Command::User(options) => node_admin::user::run(options),
         Command::Image(options) => machines::image::run(options),
         Command::Vm(options) => machines::vm::run(options),
         Command::Cluster(options) => machines::cluster::run(options),

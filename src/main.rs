@@ -4,6 +4,7 @@
 //! - [`roles`]: the long-running processes of a cluster of several machines; [`up`]: all of them on one machine
 //! - [`admin`]: commands that need the administrator's credential; [`user`]: commands that work through a mount
 //! - [`machines`]: the commands for images and virtual machines
+//! - [`node_admin`]: the commands that install and administer the machines, and their users
 //! - [`monitor`]: the dashboard, health checks, alerts and metrics
 //! - [`install`]: the program's links, units and manual pages
 //! - [`term`]: output, errors, logs and the parsing of sizes and durations
@@ -15,6 +16,7 @@ mod cli;
 mod install;
 mod machines;
 mod monitor;
+mod node_admin;
 mod roles;
 mod up;
 mod user;

@@ -24,6 +24,10 @@ impl ControlOptions {
         Ok(self.root.clone().map_or_else(control::cli::control_directory, Ok)?)
     }
 
+    pub fn is_json(&self) -> bool {
+        self.json
+    }
+
     /// Prints a result as JSON, or by `as_text`.
     pub fn print<T: Serialize>(&self, result: &T, as_text: impl FnOnce(&T)) -> Result<()> {
         if self.json {

@@ -1,5 +1,6 @@
 //! Commands for administrators. All but [`salvage`] talk to a running cluster through a [`connection`].
 
+pub mod backup;
 pub mod bricks;
 pub mod census;
 pub mod check;

@@ -106,7 +106,7 @@ fn is_whole(status: &ClusterStatus, chain: &Chain) -> bool {
 }
 
 /// The first line of a status: how the cluster is.
-fn health(status: &ClusterStatus) -> (&'static str, String) {
+pub fn health(status: &ClusterStatus) -> (&'static str, String) {
     let map = &status.map;
     if let Some(behind) = &status.behind {
         return ("behind", behind_as_text(map.epoch, behind));

@@ -27,12 +27,14 @@ macro_rules! dist {
     };
 }
 
-const UNITS: [(&str, &str); 5] = dist![
+const UNITS: [(&str, &str); 7] = dist![
     "systemd" / "brickyard-namespace.service",
     "systemd" / "brickyard-brick@.service",
     "systemd" / "brickyard-master.service",
     "systemd" / "brickyard-agent.service",
     "systemd" / "brickyard-dashboard.service",
+    "systemd" / "brickyard-node.service",
+    "systemd" / "brickyard-boot-server@.service",
 ];
 /// Files that an administrator copies and edits.
 const EXAMPLES: [(&str, &str); 3] =

@@ -64,6 +64,10 @@ enum Verb {
     },
     /// Delete a cluster with its VMs and their disks
     Delete { name: String },
+    /// Power off all real machines of `brickyard node list`, in the safe order
+    ///
+    /// Running jobs end first. Then the compute nodes stop, then the disk servers, and then the masters.
+    Shutdown(crate::node_admin::shutdown::Options),
 }
 
 /// # Errors
@@ -87,6 +91,7 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
             let name = cluster.map_or_else(|| cluster::with_role(&client, &role), Ok)?;
             Cluster::open(&client, &name)?.scale(&role, count, patience.timeout)?
         }
+        Verb::Shutdown(options) => return crate::node_admin::shutdown::run(&control, &options),
         Verb::Delete { name } => {
             let names = Cluster::open(&client, &name)?.delete()?;
             return super::print_done(&control, "deleted", &names).map(|()| ExitCode::SUCCESS);

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use control::image::{self, Image, Import};
+use nodes::image::{Built, Source};
+use nodes::values::ImageName;
 
 use super::plain;
 use crate::admin::control_directory::ControlOptions;
@@ -25,6 +27,22 @@ pub struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    /// Make the next version of a system image for nodes, with this program in it
+    ///
+    /// It is made from Debian's packages, with this machine's release and package sources, or from a reference system.
+    Build {
+        /// Such as compute; the images are called compute-1, compute-2 and so on
+        name: ImageName,
+        /// Further Debian packages
+        #[arg(long, value_name = "PACKAGE,...", value_delimiter = ',')]
+        include: Vec<String>,
+        /// The kernel's package
+        #[arg(long, value_name = "PACKAGE", default_value = "linux-image-amd64")]
+        kernel: String,
+        /// Copy the system in this root directory instead
+        #[arg(long, value_name = "DIR", conflicts_with_all = ["include", "kernel"])]
+        from: Option<PathBuf>,
+    },
     /// Copy a raw or qcow2 disk into the repository
     Import {
         /// The disk, or - for standard input
@@ -78,7 +96,9 @@ enum Verb {
 }
 
 /// Shows the progress on standard error, and interrupts the work at SIGINT and SIGTERM.
-fn with_progress<T>(work: impl FnOnce(&mut image::Progress<'_>) -> control::Result<T>) -> Result<T> {
+fn with_progress<T, E: Into<anyhow::Error>>(
+    work: impl FnOnce(&mut image::Progress<'_>) -> Result<T, E>,
+) -> Result<T> {
     let (interrupts, is_terminal) = (control::Interrupts::catch()?, std::io::stderr().is_terminal());
     let every = Duration::from_millis(if is_terminal { 200 } else { 2000 });
     let (mut begun, mut shown, mut last) = (Instant::now(), Instant::now(), 0);
@@ -101,7 +121,7 @@ fn with_progress<T>(work: impl FnOnce(&mut image::Progress<'_>) -> control::Resu
     if is_terminal {
         eprint!("\r\x1b[K");
     }
-    Ok(result?)
+    result.map_err(Into::into)
 }
 
 /// # Errors
@@ -118,9 +138,15 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
         control.print(image, |_| println!("{line}"))
     };
     match verb {
+        Verb::Build { name, include, kernel, from } => {
+            let site = crate::node_admin::site(&control)?;
+            let built =
+                Built::from(&from.map_or(Source::Debian { kernel, packages: include }, Source::Directory))?;
+            summary(&with_progress(|progress| built.publish(&site, &name, progress))?, "built")?;
+        }
         Verb::Import { file, name, kernel, initrd, append, private } => {
             let file = if file.as_os_str() == "-" { "/dev/stdin".into() } else { file };
-            let import = Import { name, disk: file, kernel, initrd, append, private };
+            let import = Import { name, disk: file, kernel, initrd, append, origin: None, private };
             summary(&with_progress(|progress| image::import(&root, &import, progress))?, "imported")?;
         }
         Verb::List => {
@@ -147,6 +173,10 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
             summary(&with_progress(|progress| client.save(&vm, &name, !public, progress))?, "saved")?;
         }
         Verb::Delete { name } => {
+            // Nodes boot only the administrator's images, which nobody else can delete.
+            if root.join("nodes").read_dir().is_ok() {
+                nodes::image::check_unassigned(&crate::node_admin::site(&control)?, &name)?;
+            }
             image::delete(&root, &name)?;
             super::print_done(&control, "deleted", &[name])?;
         }

@@ -16,19 +16,19 @@ fn client(control: &ControlOptions) -> anyhow::Result<Client> {
 }
 
 /// Text from a file or a guest, made safe for a terminal.
-fn plain(text: &str) -> String {
+pub fn plain(text: &str) -> String {
     crate::term::show::path(text.as_bytes())
 }
 
-/// Prints what has been done to some VMs.
-fn print_done(control: &ControlOptions, done: &str, names: &[String]) -> anyhow::Result<()> {
+/// Prints what has been done to some VMs or nodes.
+pub fn print_done(control: &ControlOptions, done: &str, names: &[String]) -> anyhow::Result<()> {
     control.print(&serde_json::json!({ done: names }), |_| {
         names.iter().for_each(|name| println!("{name}: {done}"))
     })
 }
 
 /// Prints each field that has a value on a line of its own.
-fn print_fields(fields: impl IntoIterator<Item = (&'static str, Option<String>)>) {
+pub fn print_fields(fields: impl IntoIterator<Item = (&'static str, Option<String>)>) {
     for (name, value) in fields {
         value.inspect(|value| println!("{:9} {}", format!("{name}:"), plain(value)));
     }

@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
+use futures_util::future::select_all;
 use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Whose child this process is.
 #[derive(Debug, Clone, Copy, Args)]
@@ -28,19 +30,25 @@ impl ParentOptions {
 
 /// A stop that SIGTERM and SIGINT set.
 pub fn stop_on_signal() -> Result<control::Stop> {
-    use tokio::signal::unix::{SignalKind, signal};
+    stop_on(&[SignalKind::terminate(), SignalKind::interrupt()])
+}
+
+/// The same for a command that must also clean up when its terminal is lost.
+pub fn stop_on_signal_or_hangup() -> Result<control::Stop> {
+    stop_on(&[SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()])
+}
+
+fn stop_on(kinds: &[SignalKind]) -> Result<control::Stop> {
     let stop = control::Stop::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Registered before this returns, so that no early signal kills the process unasked.
-    let (mut term, mut int) = {
+    let mut signals = {
         let _inside = runtime.enter();
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?)
+        kinds.iter().copied().map(signal).collect::<Result<Vec<_>, _>>()?
     };
     let set = stop.clone();
     std::thread::Builder::new().name("signals".into()).spawn(move || {
-        runtime.block_on(async {
-            tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} }
-        });
+        runtime.block_on(select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))));
         set.set();
     })?;
     Ok(stop)

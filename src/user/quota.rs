@@ -80,7 +80,8 @@ pub struct SetOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit(Option<u64>);
 
-fn size_limit(text: &str) -> Result<Limit, String> {
+/// Parses a size or `none`.
+pub fn size_limit(text: &str) -> Result<Limit, String> {
     if text == "none" { Ok(Limit(None)) } else { sizes::bytes(text).map(|bytes| Limit(Some(bytes))) }
 }
 

@@ -53,7 +53,9 @@ impl Repository {
             (Some(state), _) => state,
             (None, None) => bail!("it is not a backup"),
             (None, Some(state)) => {
-                let is_empty = root.names()?.iter().all(|name| name == state::TEMPORARY);
+                // A new ext4 filesystem has `lost+found`.
+                let is_empty =
+                    root.names()?.iter().all(|name| name == state::TEMPORARY || name == "lost+found");
                 ensure!(is_empty, "it is not empty and not a backup; give a new or empty directory");
                 state.store(&root)?;
                 state

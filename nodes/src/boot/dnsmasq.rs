@@ -1,0 +1,154 @@
+//! The dnsmasq process and its configuration.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal};
+use tempfile::TempDir;
+
+use super::{Config, Subnet, protocol};
+use crate::inventory::{Node, Role};
+use crate::{files, hosts_file};
+
+/// iPXE for BIOS firmware, and for UEFI on x86-64.
+const LOADERS: [&str; 2] = ["undionly.kpxe", "snponly.efi"];
+const START_LIMIT: Duration = Duration::from_secs(30);
+const PID_FILE: &str = "pid";
+
+fn configuration(interface: &str, subnet: Subnet, dir: &Path) -> String {
+    let (dir, server, [bios, uefi]) = (dir.display(), subnet.server(), LOADERS);
+    let (network, mask, script) = (subnet.own.network(), subnet.own.netmask(), protocol::SCRIPT);
+    format!(
+        "interface={interface}
+except-interface=lo
+bind-interfaces
+pid-file={dir}/{PID_FILE}
+log-facility=-
+no-hosts
+addn-hosts={dir}/hosts
+domain-needed
+bogus-priv
+dhcp-range={network},static,{mask},12h
+dhcp-hostsfile={dir}/dhcp-hosts
+dhcp-optsfile={dir}/dhcp-options
+dhcp-ignore=tag:!known
+leasefile-ro
+no-ping
+enable-tftp
+tftp-root={dir}/tftp
+dhcp-userclass=set:ipxe,iPXE
+dhcp-match=set:uefi,option:client-arch,7
+dhcp-match=set:uefi,option:client-arch,9
+dhcp-boot=tag:!ipxe,tag:!uefi,{bios}
+dhcp-boot=tag:!ipxe,tag:uefi,{uefi}
+dhcp-boot=tag:ipxe,http://{server}{script}
+"
+    )
+}
+
+/// The files that dnsmasq reads again at SIGHUP, by their names.
+fn tables(subnet: Subnet, nodes: &[Node]) -> [(&'static str, String); 3] {
+    // dnsmasq would take a name such as `static` for a keyword, so the names are only in `hosts`.
+    let leases = nodes
+        .iter()
+        .filter(|node| subnet.serves(node))
+        .map(|node| format!("{},{}\n", node.mac, node.address));
+    let masters: String = nodes
+        .iter()
+        .filter(|node| node.role == Role::Master)
+        .map(|node| format!(",{}", node.address))
+        .collect();
+    let time = if masters.is_empty() { String::new() } else { format!("option:ntp-server{masters}\n") };
+    let options =
+        format!("option:router,{}\noption:dns-server,{}\n{time}", subnet.gateway, subnet.own.addr());
+    [("hosts", hosts_file::lines(nodes)), ("dhcp-hosts", leases.collect()), ("dhcp-options", options)]
+}
+
+/// dnsmasq gives up root, so everybody must be able to read its files.
+fn open_to_all(dir: &Path) -> std::io::Result<()> {
+    std::fs::set_permissions(dir, Permissions::from_mode(0o755))
+}
+
+/// Writes the tables, and returns whether one has changed.
+fn write_tables(dir: &Path, subnet: Subnet, nodes: &[Node]) -> Result<bool> {
+    let mut has_changed = false;
+    for (name, text) in tables(subnet, nodes) {
+        if files::read(&dir.join(name))?.as_deref() != Some(text.as_bytes()) {
+            files::publish(&dir.join(name), text.as_bytes(), 0o644)?;
+            has_changed = true;
+        }
+    }
+    Ok(has_changed)
+}
+
+/// A running dnsmasq. It is killed when this is dropped.
+#[derive(Debug)]
+pub struct Dnsmasq {
+    child: Child,
+    dir: TempDir,
+    subnet: Subnet,
+}
+
+impl Dnsmasq {
+    pub fn start(config: &Config, subnet: Subnet, nodes: &[Node]) -> Result<Dnsmasq> {
+        // Not in TMPDIR, which is cleaned while a server runs.
+        let dir = tempfile::Builder::new()
+            .prefix("brickyard-boot.")
+            .tempdir_in("/run")
+            .context("cannot write in /run")?;
+        let (tftp, file) = (dir.path().join("tftp"), dir.path().join("dnsmasq.conf"));
+        std::fs::create_dir(&tftp)
+            .and_then(|()| open_to_all(&tftp))
+            .and_then(|()| open_to_all(dir.path()))?;
+        for name in LOADERS {
+            let path = config.ipxe.join(name);
+            let loader = files::read(&path)?
+                .with_context(|| format!("{} is missing: install the package ipxe", path.display()))?;
+            files::publish(&tftp.join(name), &loader, 0o644)?;
+        }
+        write_tables(dir.path(), subnet, nodes)?;
+        files::publish(&file, configuration(&config.interface, subnet, dir.path()).as_bytes(), 0o644)?;
+        let mut command = Command::new("dnsmasq");
+        command.arg("--keep-in-foreground").stdin(Stdio::null()).env_remove("NOTIFY_SOCKET");
+        for path in std::iter::once(&file).chain(&config.dnsmasq_config) {
+            command.arg("-C").arg(path);
+        }
+        let child = command.spawn().context("cannot run dnsmasq: install the package dnsmasq-base")?;
+        let (mut dnsmasq, begun) = (Dnsmasq { child, dir, subnet }, Instant::now());
+        // It writes this file when it has its ports.
+        while !dnsmasq.dir.path().join(PID_FILE).exists() {
+            dnsmasq.check()?;
+            ensure!(begun.elapsed() < START_LIMIT, "dnsmasq has not started");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(dnsmasq)
+    }
+
+    /// Fails if the process has ended.
+    pub fn check(&mut self) -> Result<()> {
+        match self.child.try_wait()? {
+            Some(status) => bail!("dnsmasq has ended with {status}; its own message is above"),
+            None => Ok(()),
+        }
+    }
+
+    pub fn update(&mut self, nodes: &[Node]) -> Result<()> {
+        if write_tables(self.dir.path(), self.subnet, nodes)? {
+            rustix::process::kill_process(Pid::from_child(&self.child), Signal::HUP)
+                .context("cannot signal dnsmasq")?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Dnsmasq {
+    fn drop(&mut self) {
+        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
+            tracing::warn!(%error, "cannot stop dnsmasq");
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The daemon that runs on every node.
+//!
+//! At its start it updates `/etc/hosts` and the accounts, runs the group's post-boot script once for each boot, and
+//! enables the queues that were disabled for a reboot. Then it follows changes and carries out requests.
+
+mod accounts;
+mod actions;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result};
+use control::Stop;
+use control::watch::{Changes, Interest, Watch};
+
+use crate::exec::Exchange;
+use crate::files::{self, Version};
+use crate::inventory::{Group, Inventory, Node};
+use crate::presence::Boot;
+use crate::{Site, hold, hosts_file, program};
+
+/// Where the installer notes the name of the image.
+pub(crate) const IMAGE_FILE: &str = "etc/brickyard/image";
+const BOOT_ID: &str = "proc/sys/kernel/random/boot_id";
+const POST_BOOT_LOG: &str = "var/log/brickyard-post-boot.log";
+const POST_BOOT_LIMIT: Duration = Duration::from_secs(1800);
+
+/// The machine that the daemon looks after.
+#[derive(Debug, Clone)]
+pub struct Machine {
+    /// Its name in the cluster.
+    pub host: String,
+    /// Its root directory.
+    pub sysroot: PathBuf,
+    /// The program that stops its units, reboots it and powers it off.
+    pub systemctl: PathBuf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Dir {
+    Nodes,
+    Users,
+    Commands,
+}
+
+/// A daemon that has done its work at the start.
+#[derive(Debug)]
+pub struct Daemon {
+    site: Site,
+    machine: Machine,
+    stop: Stop,
+    watch: Watch<Dir>,
+    boot: Boot,
+    /// Tells others that the daemon runs.
+    lock: Option<File>,
+    /// When the directories of nodes and users had last changed at the last successful sync.
+    synced: Option<[SystemTime; 2]>,
+}
+
+fn modified(dir: &Path) -> Result<SystemTime> {
+    dir.metadata()
+        .and_then(|found| found.modified())
+        .with_context(|| format!("cannot read {}", dir.display()))
+}
+
+impl Daemon {
+    /// Prepares the machine for jobs.
+    ///
+    /// # Errors
+    /// The filesystem fails.
+    pub fn start(site: Site, machine: Machine, stop: Stop) -> Result<Daemon> {
+        let mut watch = Watch::new(stop.clone());
+        watch.add(&site.nodes(), Dir::Nodes, Interest::Everything);
+        watch.add(&site.users(), Dir::Users, Interest::Everything);
+        watch.add(&site.commands(), Dir::Commands, Interest::Arrivals);
+        let line = |path| anyhow::Ok(files::text(&machine.sysroot.join(path))?.trim().to_owned());
+        let (id, image) = (line(BOOT_ID)?, Some(line(IMAGE_FILE)?).filter(|name| !name.is_empty()));
+        let earlier = files::load::<Boot>(&site.boot(&machine.host))?.filter(|earlier| earlier.id == id);
+        let boot = Boot { version: Version, id, image, ..Boot::default() };
+        let mut daemon = Daemon { site, machine, stop, watch, boot, lock: None, synced: None };
+        daemon.sync();
+        // A restart of the daemon repeats only a script that has failed.
+        if earlier.is_none_or(|earlier| earlier.post_boot_error.is_some()) {
+            daemon.boot.post_boot_error = daemon.post_boot().err().map(|error| format!("{error:#}"));
+        }
+        let (site, host) = (&daemon.site, &daemon.machine.host);
+        match &daemon.boot.post_boot_error {
+            None => hold::release_after_boot(site, host, &daemon.boot.id)?,
+            Some(error) => tracing::error!(error, "the post-boot script has failed"),
+        }
+        files::store(&site.boot(host), &daemon.boot)?;
+        files::remove(&site.report(host))?;
+        daemon.renew_lock()?;
+        Ok(daemon)
+    }
+
+    fn post_boot(&self) -> Result<()> {
+        let Some(node) = Node::load(&self.site, &self.machine.host)? else { return Ok(()) };
+        let Some(script) = Group::post_boot(&self.site, &node.group) else { return Ok(()) };
+        let mut command = Command::new(script);
+        command.env("BRICKYARD_NODE", &*node.name).env("BRICKYARD_GROUP", &*node.group);
+        command.env("BRICKYARD_ROLE", node.role.to_string()).env("BRICKYARD_ROOT", self.site.root());
+        let outcome = program::capture(command, POST_BOOT_LIMIT);
+        let logged =
+            files::publish(&self.machine.sysroot.join(POST_BOOT_LOG), outcome.output.as_bytes(), 0o600);
+        outcome.check().and(logged)
+    }
+
+    /// Takes the lock if it is free. It is free when the mount has lost it, or the previous boot's has run out.
+    fn renew_lock(&mut self) -> Result<()> {
+        self.lock = files::try_lock(&self.site.daemon_lock(&self.machine.host))?.or(self.lock.take());
+        Ok(())
+    }
+
+    fn update_hosts(&self) -> Result<()> {
+        let path = self.machine.sysroot.join("etc/hosts");
+        let old = files::text(&path)?;
+        let new = hosts_file::merge(&old, &Inventory::load(&self.site)?.nodes);
+        if new == old { Ok(()) } else { files::publish(&path, new.as_bytes(), 0o644) }
+    }
+
+    fn times(&self) -> Result<[SystemTime; 2]> {
+        Ok([modified(&self.site.nodes())?, modified(&self.site.users())?])
+    }
+
+    /// Updates `/etc/hosts` and the accounts. A failure is kept for `node list`, and the next scan tries again.
+    fn sync(&mut self) {
+        let outcome = self.times().and_then(|times| {
+            self.update_hosts().and(accounts::sync(&self.site, &self.machine.sysroot)).map(|()| times)
+        });
+        let error = outcome.as_ref().err().map(|error| format!("{error:#}"));
+        if let Some(error) = error.as_ref().filter(|error| Some(*error) != self.boot.sync_error.as_ref()) {
+            tracing::warn!(error, "cannot update the accounts or /etc/hosts");
+        }
+        (self.synced, self.boot.sync_error) = (outcome.ok(), error);
+    }
+
+    fn handle(&mut self, changes: &Changes<Dir>) -> Result<()> {
+        if changes.scan || self.lock.is_none() {
+            self.renew_lock()?;
+        }
+        if changes.touches(&Dir::Commands) {
+            for name in files::names(&self.site.commands())? {
+                actions::begin(Exchange(self.site.commands().join(name)), &self.machine)?;
+            }
+        }
+        let is_reported = [Dir::Nodes, Dir::Users].iter().any(|dir| changes.names.contains_key(dir));
+        if is_reported || (changes.scan && self.synced != Some(self.times()?)) {
+            let before = self.boot.clone();
+            self.sync();
+            if self.boot != before {
+                files::store(&self.site.boot(&self.machine.host), &self.boot)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Serves until the stop token is set. It outlasts failures of the mount.
+    pub fn run(mut self) {
+        let (mut changes, mut last_error) = (Changes { scan: true, ..Changes::default() }, None);
+        while !self.stop.is_set() {
+            let error = self.handle(&changes).err().map(|error| format!("{error:#}"));
+            if let Some(error) = error.as_ref().filter(|error| Some(*error) != last_error.as_ref()) {
+                tracing::warn!(error, "cannot use the control directory");
+            }
+            changes = self.watch.wait(Duration::from_secs(1), &[]);
+            changes.scan |= error.is_some();
+            last_error = error;
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Reading, replacing and locking small files.
+
+use std::fs::{File, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The format version of every file of this crate.
+const VERSION: u32 = 1;
+/// The prefix of a file or directory that is not complete yet.
+pub const UNFINISHED: &str = ".tmp";
+
+/// Turns "not found" into `None`.
+pub fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+/// The bytes of a file, if it exists.
+pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    optional(std::fs::read(path)).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// The text of a file. A missing file is empty.
+pub fn text(path: &Path) -> Result<String> {
+    Ok(String::from_utf8_lossy(&read(path)?.unwrap_or_default()).into_owned())
+}
+
+/// Removes a file, if it exists.
+pub fn remove(path: &Path) -> Result<()> {
+    optional(std::fs::remove_file(path))
+        .map(drop)
+        .with_context(|| format!("cannot remove {}", path.display()))
+}
+
+/// The sorted names in a directory, without the hidden ones.
+pub fn names(dir: &Path) -> Result<Vec<String>> {
+    let entries = std::fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let entries = entries.with_context(|| format!("cannot list {}", dir.display()))?;
+    let mut names: Vec<_> =
+        entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    names.retain(|name| !name.starts_with('.'));
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// The names of the `.toml` files in a directory, without that ending.
+pub fn toml_names(dir: &Path) -> Result<Vec<String>> {
+    Ok(names(dir)?.iter().filter_map(|name| Some(name.strip_suffix(".toml")?.to_owned())).collect())
+}
+
+/// Replaces a file in one step, durably.
+pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
+    let attempt = || -> io::Result<()> {
+        let dir = path.parent().ok_or(ErrorKind::InvalidInput)?;
+        let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(dir)?;
+        file.write_all(bytes)?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(dir)?.sync_all()
+    };
+    attempt().with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// The key `version` of a stored file. A file that somebody has typed can leave it out.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
+pub struct Version;
+
+impl TryFrom<u32> for Version {
+    type Error = anyhow::Error;
+
+    fn try_from(found: u32) -> Result<Version> {
+        ensure!(found == VERSION, "it has format {found}, and this release knows format {VERSION}");
+        Ok(Version)
+    }
+}
+
+impl From<Version> for u32 {
+    fn from(_: Version) -> u32 {
+        VERSION
+    }
+}
+
+/// A TOML file, if it exists.
+pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    match control::config::file::read(path) {
+        Err(control::Error::Io { why, .. }) if why.kind() == ErrorKind::NotFound => Ok(None),
+        text => Ok(Some(control::config::file::parse(&text?, path)?)),
+    }
+}
+
+/// Replaces a TOML file.
+pub fn store(path: &Path, value: &impl Serialize) -> Result<()> {
+    publish(path, toml::to_string(value)?.as_bytes(), 0o600)
+}
+
+fn open_lock(path: &Path) -> Result<File> {
+    let opened = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
+    opened.with_context(|| format!("cannot open {}", path.display()))
+}
+
+/// Waits for a lock, which lasts until the file is closed.
+pub fn lock(path: &Path) -> Result<File> {
+    let file = open_lock(path)?;
+    file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
+    Ok(file)
+}
+
+fn was_granted(outcome: Result<(), TryLockError>, path: &Path) -> Result<bool> {
+    match outcome {
+        Ok(()) => Ok(true),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => {
+            Err(error).with_context(|| format!("cannot lock {}", path.display()))
+        }
+    }
+}
+
+/// Takes a lock, unless somebody has it.
+pub fn try_lock(path: &Path) -> Result<Option<File>> {
+    let file = open_lock(path)?;
+    Ok(was_granted(file.try_lock(), path)?.then_some(file))
+}
+
+/// Whether somebody has the lock. Two callers of this do not disturb each other.
+pub fn is_locked(path: &Path) -> Result<bool> {
+    match optional(File::open(path)).with_context(|| format!("cannot open {}", path.display()))? {
+        Some(file) => Ok(!was_granted(file.try_lock_shared(), path)?),
+        None => Ok(false),
+    }
+}

@@ -1,0 +1,260 @@
+//! The nodes and their groups.
+//!
+//! 1. No two nodes have the same name, MAC address or address, and no group has a node's name.
+//! 2. A change is checked as a whole before any file is written.
+//! 3. The scheduler's files are changed first, so an interrupted change is completed by repeating it.
+
+pub mod csv;
+mod group;
+mod node;
+
+use std::fs::File;
+
+use anyhow::{Context, Result, bail, ensure};
+use control::cli::membership::{self, Move, Place};
+pub use group::Group;
+pub use node::{Node, Role};
+
+use crate::values::{ImageName, Label, check_address};
+use crate::{Site, files, image};
+
+/// The most nodes of one cluster.
+pub const NODES_MAX: usize = 2000;
+
+/// The nodes at one moment.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    /// In the order of their names.
+    pub nodes: Vec<Node>,
+    /// Why some files are left out. They were edited by hand.
+    pub mistakes: Vec<String>,
+}
+
+impl Inventory {
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn load(site: &Site) -> Result<Inventory> {
+        let mut inventory = Inventory::default();
+        for name in files::toml_names(&site.nodes())? {
+            let added =
+                Node::load(site, &name).and_then(|node| node.map_or(Ok(()), |node| inventory.put(node)));
+            match added {
+                Ok(()) => {}
+                // A failure of the mount must not look like a node that is gone.
+                Err(error) if matches!(error.downcast_ref(), Some(control::Error::Io { .. })) => {
+                    return Err(error);
+                }
+                Err(error) => inventory.mistakes.push(format!("the node {name} is ignored: {error:#}")),
+            }
+        }
+        Ok(inventory)
+    }
+
+    /// The node of a name.
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.name.eq_ignore_ascii_case(name))
+    }
+
+    /// # Errors
+    /// There is no such node.
+    pub fn get(&self, name: &str) -> Result<&Node> {
+        self.find(name)
+            .with_context(|| format!("there is no node {name:?}; `brickyard node list` shows the nodes"))
+    }
+
+    /// The nodes that a list means. Its entries are `all`, groups and nodes, with commas between them.
+    ///
+    /// # Errors
+    /// An entry means no node.
+    pub fn select(&self, list: &str) -> Result<Vec<Node>> {
+        let means = |entry: &str, node: &Node| {
+            let entry = entry.trim().trim_start_matches('@');
+            ["all", &node.name, &node.group].iter().any(|name| name.eq_ignore_ascii_case(entry))
+        };
+        if let Some(entry) = list.split(',').find(|entry| !self.nodes.iter().any(|node| means(entry, node))) {
+            bail!("there is no node or group {entry:?}; `brickyard node list` shows the nodes");
+        }
+        Ok(self
+            .nodes
+            .iter()
+            .filter(|node| list.split(',').any(|entry| means(entry, node)))
+            .cloned()
+            .collect())
+    }
+
+    /// Adds a node, or replaces the one of its name.
+    fn put(&mut self, node: Node) -> Result<()> {
+        check_address(node.address)?;
+        ensure!(node.name != node.group, "{} cannot be the name of a node and of a group", node.name);
+        for other in self.nodes.iter().filter(|other| other.name != node.name) {
+            ensure!(other.mac != node.mac, "{} has the MAC address {} already", other.name, node.mac);
+            ensure!(other.address != node.address, "{} has the address {} already", other.name, node.address);
+            ensure!(other.name != node.group, "the group cannot be called {}, because a node is", node.group);
+            ensure!(other.group != node.name, "the node cannot be called {}, because a group is", node.name);
+        }
+        match self.nodes.binary_search_by(|other| other.name.cmp(&node.name)) {
+            Ok(place) => self.nodes[place] = node,
+            Err(_) if self.nodes.len() >= NODES_MAX => bail!("a cluster has at most {NODES_MAX} nodes"),
+            Err(place) => self.nodes.insert(place, node),
+        }
+        Ok(())
+    }
+}
+
+/// A change of the inventory. Others wait until it is committed or dropped.
+#[derive(Debug)]
+pub struct Change<'a> {
+    site: &'a Site,
+    before: Inventory,
+    after: Inventory,
+    _lock: File,
+}
+
+impl<'a> Change<'a> {
+    /// # Errors
+    /// The inventory cannot be read.
+    pub fn begin(site: &'a Site) -> Result<Change<'a>> {
+        let lock = site.lock_for_change()?;
+        let before = Inventory::load(site)?;
+        let after = Inventory { nodes: before.nodes.clone(), mistakes: Vec::new() };
+        Ok(Change { site, before, after, _lock: lock })
+    }
+
+    /// The nodes with the change so far.
+    #[must_use]
+    pub fn inventory(&self) -> &Inventory {
+        &self.after
+    }
+
+    /// Adds or replaces a node. An image without a version becomes its newest version.
+    ///
+    /// # Errors
+    /// The node conflicts with another, or its image is not a system image.
+    pub fn put(&mut self, mut node: Node) -> Result<()> {
+        if node.image != self.after.find(&node.name).and_then(|old| old.image.clone()) {
+            node.image = node.image.map(|name| image::full_name(self.site, &name)).transpose()?;
+        }
+        self.after.put(node)
+    }
+
+    /// Removes a node, if it exists.
+    pub fn remove(&mut self, name: &Label) {
+        self.after.nodes.retain(|node| node.name != *name);
+    }
+
+    /// Writes the change, and returns the number of nodes that it has added, changed or removed.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn commit(self) -> Result<usize> {
+        let Change { site, before, after, .. } = &self;
+        let written: Vec<_> =
+            after.nodes.iter().filter(|node| before.find(&node.name) != Some(node)).collect();
+        let removed: Vec<_> = before.nodes.iter().filter(|node| after.find(&node.name).is_none()).collect();
+        let moves = written.iter().chain(&removed).map(|node| Move {
+            host: &node.name,
+            from: before.find(&node.name).map(place),
+            to: after.find(&node.name).map(place),
+        });
+        let moves: Vec<_> = moves.filter(|one| one.from != one.to).collect();
+        if !moves.is_empty() {
+            membership::move_hosts(site.root(), &moves)?;
+        }
+        for Node { name, .. } in &removed {
+            let traces =
+                [site.report(name), site.boot(name), site.hold(name), site.host_key(name), site.node(name)];
+            traces.iter().try_for_each(|path| files::remove(path))?;
+        }
+        written.iter().try_for_each(|node| node.store(site))?;
+        Ok(written.len() + removed.len())
+    }
+}
+
+fn place(node: &Node) -> Place<'_> {
+    Place { group: &node.group, runs_jobs: node.role == Role::Compute }
+}
+
+/// The image that a node gets at its next network boot: its own, or else its group's.
+///
+/// # Errors
+/// The group's file cannot be read.
+pub fn image_of(site: &Site, node: &Node) -> Result<Option<ImageName>> {
+    match &node.image {
+        Some(own) => Ok(Some(own.clone())),
+        None => Ok(Group::load(site, &node.group)?.image),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::site::tests::site;
+
+    /// The compute node `nN` of the group `batch`.
+    pub(crate) fn node(number: u8) -> Node {
+        let (name, mac) =
+            (format!("n{number}").parse().unwrap(), format!("2:0:0:0:0:{number:x}").parse().unwrap());
+        Node::new(name, mac, [10, 0, 0, number].into(), "batch".parse().unwrap(), Role::Compute)
+    }
+
+    pub(crate) fn add(site: &Site, nodes: impl IntoIterator<Item = Node>) {
+        let mut change = Change::begin(site).unwrap();
+        nodes.into_iter().for_each(|node| change.put(node).unwrap());
+        change.commit().unwrap();
+    }
+
+    fn config(site: &Site, name: &str) -> toml::Table {
+        files::load(&site.root().join("config").join(name)).unwrap().unwrap()
+    }
+
+    #[test]
+    fn a_node_gets_its_host_group_and_its_queue_or_no_slots() {
+        let (_dir, site) = site();
+        let disk = Node { group: "store".parse().unwrap(), role: Role::Disk, ..node(2) };
+        add(&site, [node(1), disk.clone()]);
+        let expected = toml::toml! {
+            host = [{ name = "n2", slots = 0 }]
+            host_group = [{ name = "@batch", hosts = ["n1"] }, { name = "@store", hosts = ["n2"] }]
+        };
+        assert_eq!(config(&site, "hosts.toml"), expected);
+        let queues = config(&site, "queues.toml")["queue"].as_array().unwrap().clone();
+        assert_eq!(
+            queues.iter().map(|queue| queue["name"].as_str().unwrap()).collect::<Vec<_>>(),
+            ["all.q", "batch.q"]
+        );
+        assert_eq!(Inventory::load(&site).unwrap().nodes, [node(1), disk]);
+
+        let mut change = Change::begin(&site).unwrap();
+        change.put(node(2)).unwrap();
+        change.remove(&node(1).name);
+        assert_eq!(change.commit().unwrap(), 2);
+        let hosts = config(&site, "hosts.toml");
+        assert_eq!((hosts.get("host"), &hosts["host_group"][0]["hosts"]), (None, &vec!["n2"].into()));
+        assert_eq!(Inventory::load(&site).unwrap().nodes, [node(2)]);
+    }
+
+    #[test]
+    fn a_wrong_file_costs_only_its_own_node() {
+        let (_dir, site) = site();
+        add(&site, [node(1)]);
+        let text = files::text(&site.node("n1")).unwrap();
+        std::fs::write(site.node("n2"), &text).unwrap();
+        std::fs::write(site.node("n3"), text.replace("batch", "a\\nb")).unwrap();
+        std::fs::write(site.node("n4,x"), &text).unwrap();
+        let inventory = Inventory::load(&site).unwrap();
+        assert_eq!((inventory.nodes, inventory.mistakes.len()), (vec![node(1)], 3));
+    }
+
+    #[test]
+    fn a_list_selects_groups_and_nodes() {
+        let other = Node { group: "gpu".parse().unwrap(), ..node(3) };
+        let inventory = Inventory { nodes: vec![node(1), node(2), other], mistakes: Vec::new() };
+        let count = |list| inventory.select(list).map(|nodes| nodes.len()).ok();
+        assert_eq!(
+            ["all", "@batch", "gpu,N1", "batch,n1", "n1,n9", ""].map(count),
+            [Some(3), Some(2), Some(2), Some(2), None, None]
+        );
+    }
+}

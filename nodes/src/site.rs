@@ -1,0 +1,144 @@
+//! The paths below `.cluster/nodes`.
+
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use control::layout::Layout;
+
+use crate::files;
+
+/// One cluster's directory `.cluster/nodes`. Only the administrator can enter it.
+///
+/// ```text
+/// NAME.toml              a node
+/// groups/GROUP.toml      a group's settings
+/// groups/GROUP.post-boot its post-boot script
+/// users/NAME.toml        an account
+/// authorized_keys        who may log in as root
+/// image-versions         the highest version of each system image
+/// keys/NAME              a node's SSH host key
+/// reports/NAME           the last report of a node's installer
+/// running/NAME           what a node has booted; its daemon locks NAME.lock
+/// held/NAME              the queues that are disabled until the node has rebooted
+/// commands/ID/           a request to some daemons, and their answers
+/// locks/                 one change of the inventory, and one update, at a time
+/// ```
+#[derive(Debug, Clone)]
+pub struct Site {
+    root: PathBuf,
+    cluster: String,
+}
+
+const DIRECTORIES: [&str; 8] = ["groups", "users", "keys", "reports", "running", "held", "commands", "locks"];
+
+impl Site {
+    /// Opens the directory below a control directory, and makes it the first time.
+    ///
+    /// # Errors
+    /// `root` is not a control directory, or the caller is not its administrator.
+    pub fn open(root: &Path) -> Result<Site> {
+        let root = std::path::absolute(root).with_context(|| format!("cannot find {}", root.display()))?;
+        let layout = Layout::new(&root);
+        let (cluster, me) = (layout.cluster_id()?, rustix::process::geteuid());
+        ensure!(me.is_root() || me.as_raw() == layout.administrator()?, "this command needs root");
+        let site = Site { root, cluster };
+        for dir in DIRECTORIES.map(|name| site.nodes().join(name)).iter().filter(|dir| !dir.is_dir()) {
+            let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            made.with_context(|| format!("cannot make {}", dir.display()))?;
+        }
+        Ok(site)
+    }
+
+    /// The control directory.
+    #[must_use]
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub(crate) fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    /// The directory of the homes, beside the control directory.
+    pub(crate) fn homes(&self) -> PathBuf {
+        self.root.with_file_name("home")
+    }
+
+    pub(crate) fn nodes(&self) -> PathBuf {
+        self.root.join("nodes")
+    }
+
+    pub(crate) fn node(&self, name: &str) -> PathBuf {
+        self.nodes().join(format!("{name}.toml"))
+    }
+
+    pub(crate) fn group(&self, name: &str) -> PathBuf {
+        self.nodes().join(format!("groups/{name}.toml"))
+    }
+
+    pub(crate) fn post_boot(&self, group: &str) -> PathBuf {
+        self.nodes().join(format!("groups/{group}.post-boot"))
+    }
+
+    pub(crate) fn users(&self) -> PathBuf {
+        self.nodes().join("users")
+    }
+
+    pub(crate) fn authorized_keys(&self) -> PathBuf {
+        self.nodes().join("authorized_keys")
+    }
+
+    pub(crate) fn image_versions(&self) -> PathBuf {
+        self.nodes().join("image-versions")
+    }
+
+    pub(crate) fn host_key(&self, node: &str) -> PathBuf {
+        self.nodes().join("keys").join(node)
+    }
+
+    pub(crate) fn report(&self, node: &str) -> PathBuf {
+        self.nodes().join("reports").join(node)
+    }
+
+    pub(crate) fn boot(&self, host: &str) -> PathBuf {
+        self.nodes().join("running").join(host)
+    }
+
+    pub(crate) fn daemon_lock(&self, host: &str) -> PathBuf {
+        self.nodes().join(format!("running/{host}.lock"))
+    }
+
+    pub(crate) fn hold(&self, host: &str) -> PathBuf {
+        self.nodes().join("held").join(host)
+    }
+
+    pub(crate) fn commands(&self) -> PathBuf {
+        self.nodes().join("commands")
+    }
+
+    /// Waits until nobody else changes nodes, groups or accounts.
+    pub(crate) fn lock_for_change(&self) -> Result<File> {
+        files::lock(&self.nodes().join("locks/change"))
+    }
+
+    /// Keeps a second update or shutdown from running.
+    pub(crate) fn lock_for_reboots(&self) -> Result<File> {
+        files::try_lock(&self.nodes().join("locks/reboots"))?.context("another update or shutdown is running")
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// A new control directory, `.cluster` in the temporary one.
+    pub(crate) fn site() -> (tempfile::TempDir, Site) {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join(".cluster");
+        control::layout::init(&root).unwrap();
+        (dir, Site::open(&root).unwrap())
+    }
+}

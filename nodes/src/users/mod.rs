@@ -1,0 +1,306 @@
+//! The cluster's accounts. Each node's daemon makes local accounts of them.
+//!
+//! The file of a removed account stays. It tells the daemons to remove theirs, and keeps its uid from being given again.
+
+mod home;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use control::cli::membership;
+use nix::unistd::{Gid, Group, Uid, User};
+use serde::{Deserialize, Serialize};
+
+pub use home::read_keys;
+
+use crate::Site;
+use crate::files::{self, Version};
+use crate::values::{AccountName, FullName, Shell};
+
+/// New numbers begin here, above those that a machine's installer gives to its first local users.
+const FIRST_NUMBER: u32 = 2000;
+/// Numbers outside this range belong to the system.
+const NUMBERS: std::ops::Range<u32> = 1000..60_000;
+/// The default group, which has this number on all common distributions.
+const USERS: (&str, u32) = ("users", 100);
+/// The sources in `nsswitch.conf` that mean a directory service.
+const DIRECTORIES: [&str; 4] = ["sss", "ldap", "winbind", "nis"];
+
+/// A user of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Account {
+    #[serde(default)]
+    version: Version,
+    /// The login name.
+    pub name: AccountName,
+    /// The same on all nodes.
+    pub uid: u32,
+    /// The primary group, and the access list that the user is in.
+    pub group: AccountName,
+    /// That group's number.
+    pub gid: u32,
+    /// The person's name.
+    pub full_name: Option<FullName>,
+    /// The login shell.
+    pub shell: Shell,
+    /// A directory service provides the account, so the daemons leave it alone.
+    #[serde(default)]
+    pub external: bool,
+    /// The account was removed.
+    #[serde(default)]
+    pub removed: bool,
+    /// The groups that the user was in before, with their numbers. Files may still belong to them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    former_groups: BTreeMap<AccountName, u32>,
+}
+
+impl Account {
+    pub(crate) fn load(site: &Site, name: &str) -> Result<Option<Account>> {
+        let account: Option<Account> = files::load(&site.users().join(format!("{name}.toml")))?;
+        if let Some(account) = &account {
+            ensure!(*account.name == *name, "the file of {name} has the name {}", account.name);
+            ensure!(account.uid >= NUMBERS.start, "the file of {name} has the uid of a system account");
+        }
+        Ok(account)
+    }
+
+    /// All groups of the cluster that the user has ever been in.
+    fn groups(&self) -> BTreeMap<AccountName, u32> {
+        let own = (!self.external).then(|| (self.group.clone(), self.gid));
+        self.former_groups.clone().into_iter().chain(own).collect()
+    }
+
+    fn store(&self, site: &Site) -> Result<()> {
+        files::store(&site.users().join(format!("{}.toml", self.name)), self)
+    }
+
+    /// The home directory on this machine.
+    #[must_use]
+    pub fn home(&self, site: &Site) -> PathBuf {
+        site.homes().join(&*self.name)
+    }
+}
+
+/// What the administrator asks for. An account that exists keeps whatever is not given.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// The login name.
+    pub name: AccountName,
+    /// The uid, in place of the next free one.
+    pub uid: Option<u32>,
+    /// The primary group.
+    pub group: Option<AccountName>,
+    /// The person's name.
+    pub full_name: Option<FullName>,
+    /// The login shell.
+    pub shell: Option<Shell>,
+    /// Lines for `authorized_keys`, from [`read_keys`].
+    pub keys: Vec<String>,
+}
+
+/// The directory service that a machine gets its users from.
+pub(crate) fn directory_service(sysroot: &Path) -> Result<Option<&'static str>> {
+    let text = files::text(&sysroot.join("etc/nsswitch.conf"))?;
+    let line = text.lines().find_map(|line| line.trim_start().strip_prefix("passwd:")).unwrap_or_default();
+    let sources: Vec<_> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
+    Ok(DIRECTORIES.into_iter().find(|source| sources.contains(source)))
+}
+
+/// All accounts, the removed ones too.
+///
+/// # Errors
+/// A file is wrong or cannot be read.
+pub fn list(site: &Site) -> Result<Vec<Account>> {
+    files::toml_names(&site.users())?
+        .iter()
+        .filter_map(|name| Account::load(site, name).transpose())
+        .collect()
+}
+
+/// The first number above those in use that this machine does not know either.
+fn next_number(used: impl Iterator<Item = u32>, is_known: impl Fn(u32) -> nix::Result<bool>) -> Result<u32> {
+    let first =
+        used.filter(|number| NUMBERS.contains(number)).map(|number| number + 1).fold(FIRST_NUMBER, u32::max);
+    for number in first..NUMBERS.end {
+        if !is_known(number)? {
+            return Ok(number);
+        }
+    }
+    bail!("no number below {} is free", NUMBERS.end)
+}
+
+/// `known` is the user of that name on this machine.
+fn choose_uid(request: &Request, all: &[Account], known: Option<&User>) -> Result<u32> {
+    let name = &request.name;
+    let existing =
+        all.iter().find(|old| old.name == *name).map(|old| old.uid).or(known.map(|user| user.uid.as_raw()));
+    let uid = match (existing, request.uid) {
+        (Some(uid), Some(asked)) if uid != asked => {
+            bail!("{name} has the uid {uid}, which cannot be changed")
+        }
+        (Some(uid), _) | (None, Some(uid)) => uid,
+        (None, None) => next_number(all.iter().map(|old| old.uid), |uid| {
+            Ok(User::from_uid(Uid::from_raw(uid))?.is_some())
+        })?,
+    };
+    ensure!(
+        uid >= NUMBERS.start && ![65534, 65535, u32::MAX].contains(&uid),
+        "the uid {uid} is a system account's"
+    );
+    let here = User::from_uid(Uid::from_raw(uid))?.map(|user| user.name);
+    let mut holders = all.iter().filter(|old| old.uid == uid).map(|old| old.name.to_string()).chain(here);
+    match holders.find(|holder| *holder != **name) {
+        Some(holder) => bail!("the uid {uid} belongs to {holder}"),
+        None => Ok(uid),
+    }
+}
+
+fn choose_gid(group: &AccountName, all: &[Account]) -> Result<u32> {
+    let used: BTreeMap<_, _> = all.iter().flat_map(Account::groups).collect();
+    if let Some(gid) = used.get(group) {
+        return Ok(*gid);
+    }
+    match Group::from_name(group)?.map(|known| known.gid.as_raw()) {
+        _ if **group == *USERS.0 => Ok(USERS.1),
+        Some(gid) if used.values().any(|used| *used == gid) => {
+            bail!("{group} has the gid {gid} on this machine, which is another group's in the cluster")
+        }
+        Some(gid) if gid >= NUMBERS.start => Ok(gid),
+        Some(_) => bail!("{group} is a system group, whose number can differ from node to node"),
+        None => next_number(used.into_values(), |gid| Ok(Group::from_gid(Gid::from_raw(gid))?.is_some())),
+    }
+}
+
+fn describe(request: &Request, all: &[Account], directory: Option<&str>) -> Result<Account> {
+    let (name, old) = (request.name.clone(), all.iter().find(|old| old.name == request.name));
+    let known = User::from_name(&name).with_context(|| format!("cannot look up {name}"))?;
+    let group =
+        request.group.clone().or(old.map(|old| old.group.clone())).map_or_else(|| USERS.0.parse(), Ok)?;
+    let gid = match (directory, &known) {
+        (None, _) => choose_gid(&group, all)?,
+        (Some(source), None) => {
+            bail!("this machine gets its users from {source}, which has no {name}: add the user there first")
+        }
+        (Some(source), Some(user)) => {
+            ensure!(
+                request.full_name.is_none() && request.shell.is_none(),
+                "{source} has the full name and the shell"
+            );
+            user.gid.as_raw()
+        }
+    };
+    let mut former_groups = old.map(Account::groups).unwrap_or_default();
+    former_groups.remove(&group);
+    Ok(Account {
+        version: Version,
+        uid: choose_uid(request, all, known.as_ref())?,
+        name,
+        group,
+        gid,
+        full_name: request.full_name.clone().or(old.and_then(|old| old.full_name.clone())),
+        shell: request
+            .shell
+            .clone()
+            .or(old.map(|old| old.shell.clone()))
+            .map_or_else(|| "/bin/bash".parse(), Ok)?,
+        external: directory.is_some(),
+        removed: false,
+        former_groups,
+    })
+}
+
+/// Adds an account with its home, its keys and its access list, or completes and changes one that exists.
+///
+/// # Errors
+/// The name or the uid is another account's, the home is another user's, or a file cannot be written.
+pub fn add(site: &Site, request: &Request) -> Result<Account> {
+    let _lock = site.lock_for_change()?;
+    let all = list(site)?;
+    let account = describe(request, &all, directory_service(Path::new("/"))?)?;
+    home::check_owner(&account.home(site), &account)?;
+    if let Some(old) = all.iter().find(|old| old.name == account.name && old.group != account.group) {
+        membership::set_access(site.root(), &old.name, &old.group, false)?;
+    }
+    // The uid is recorded before anything belongs to it.
+    account.store(site)?;
+    home::make(&account.home(site), &account)?;
+    home::add_keys(&account.home(site), &account, &request.keys)?;
+    membership::set_access(site.root(), &account.name, &account.group, true)?;
+    Ok(account)
+}
+
+/// Removes an account from all nodes and from its access list. Its home stays.
+///
+/// # Errors
+/// There is no such account, or a file cannot be written.
+pub fn remove(site: &Site, name: &AccountName) -> Result<Account> {
+    let _lock = site.lock_for_change()?;
+    let found = Account::load(site, name)?.filter(|account| !account.removed);
+    let mut account =
+        found.with_context(|| format!("there is no user {name}; `brickyard user list` shows the users"))?;
+    membership::set_access(site.root(), name, &account.group, false)?;
+    account.removed = true;
+    account.store(site).map(|()| account)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn request(name: &str) -> Request {
+        Request {
+            name: name.parse().unwrap(),
+            uid: None,
+            group: None,
+            full_name: None,
+            shell: None,
+            keys: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_uid_is_never_given_twice_and_never_changes() {
+        let first = Account { removed: true, ..describe(&request("by-first"), &[], None).unwrap() };
+        let (uid, all) = (first.uid, [first]);
+        assert!(describe(&request("by-second"), &all, None).unwrap().uid > uid);
+        assert_eq!(describe(&request("by-first"), &all, None).unwrap().uid, uid);
+        let refused = [
+            Request { uid: Some(uid), ..request("by-second") },
+            Request { uid: Some(uid + 1), ..request("by-first") },
+            Request { uid: Some(0), ..request("by-second") },
+            Request { group: Some("root".parse().unwrap()), ..request("by-second") },
+            request("root"),
+        ];
+        for request in refused {
+            assert!(describe(&request, &all, None).is_err(), "{request:?}");
+        }
+    }
+
+    #[test]
+    fn a_group_keeps_its_gid_when_its_last_member_leaves() {
+        let member = |name, group: &str, all: &[Account]| {
+            describe(&Request { group: Some(group.parse().unwrap()), ..request(name) }, all, None).unwrap()
+        };
+        let before = member("by-first", "by-secret", &[]);
+        let after = [member("by-first", "users", std::slice::from_ref(&before))];
+        assert_ne!(member("by-second", "by-students", &after).gid, before.gid);
+        assert_eq!(member("by-second", "by-secret", &after).gid, before.gid);
+    }
+
+    #[test]
+    fn a_directory_service_keeps_its_users() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("etc")).unwrap();
+        for (text, source) in
+            [("passwd: files systemd # sss\n", None), ("#passwd: files\npasswd:\tfiles sss\n", Some("sss"))]
+        {
+            std::fs::write(dir.path().join("etc/nsswitch.conf"), text).unwrap();
+            assert_eq!(directory_service(dir.path()).unwrap(), source);
+        }
+        let error = describe(&request("by-first"), &[], Some("sss")).unwrap_err();
+        assert!(error.to_string().contains("add the user there first"));
+    }
+}
