@@ -18,6 +18,7 @@
 //! it proves the tests), `BRICKYARD_TEST_KEEP=1` (leave the directories of a failed test),
 //! `BRICKYARD_SEED`, `BRICKYARD_CRASH_ROUNDS`, `BRICKYARD_STREAM_MIB`, `BRICKYARD_FSX_OPS`.
 
+pub mod bare;
 pub mod browser;
 pub mod cluster;
 pub mod disks;

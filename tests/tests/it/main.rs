@@ -4,6 +4,7 @@
 //! local directory too (`BRICKYARD_TEST_DIR`), which proves the tests; the others need the product.
 
 mod acls;
+mod backup;
 mod bad_input;
 mod benchmark;
 mod clones;
@@ -42,9 +43,11 @@ mod hosts_members;
 mod hosts_misuse;
 mod hosts_mounting;
 mod hosts_names;
+mod hosts_nodes;
 mod hosts_page;
 mod hosts_page_cache;
 mod hosts_prometheus;
+mod hosts_pxe;
 mod hosts_resync;
 mod hosts_services;
 mod hosts_shared;
