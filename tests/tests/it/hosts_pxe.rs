@@ -76,10 +76,11 @@ fn life_of_a_node(
     let kept = admin.sh("brickyard node exec n1 'head -c 1000000 /dev/urandom >/srv/brickyard/kept; touch /etc/old; md5sum </srv/brickyard/kept'")?;
 
     admin.script(&build).limit(2 * BOOT_LIMIT).ok()?;
-    admin.patiently(&format!(
+    let update = format!(
         "brickyard node group batch --image system; brickyard node update batch {}",
         fleet.credential()
-    ))?;
+    );
+    admin.script(&update).limit(2 * BOOT_LIMIT).ok()?;
     ensure!(job(admin, "cat /etc/brickyard/image /run/prepared; test ! -e /etc/old")? == "system-2\nbatch");
     ensure!(admin.sh("brickyard node exec n1 'md5sum </srv/brickyard/kept'")? == kept);
 
