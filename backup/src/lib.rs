@@ -2,7 +2,7 @@
 //!
 //! [`backup`] has two phases. The first compares the source with the mirror, stages new files and writes a plan. It
 //! changes no version. The second applies the plan, and can be repeated after a crash. The applied plan is also the
-//! record from which [`restore`] reconstructs the previous version.
+//! record from which [`restore()`] reconstructs the previous version.
 //!
 //! `docs/admin/backup.md` describes the format and the limits.
 
