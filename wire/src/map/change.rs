@@ -1,6 +1,6 @@
 //! The difference between two cluster maps, which the namespace sends instead of the whole map.
 //!
-//! 1. A change applies only to the map that it was computed from. Epoch and reign identify that map, also after a
+//! 1. A change applies only to the map that it was computed from. Epoch and leader nonce identify that map, also after a
 //!    rollback of the namespace (`a_change_fits_only_its_own_map`).
 
 use serde::{Deserialize, Serialize};
