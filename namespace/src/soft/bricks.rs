@@ -261,12 +261,14 @@ impl Bricks {
             let seen = self.seen.entry(info.id).or_default();
             if !info.alive {
                 seen.missed.get_or_insert(now);
-                // The map may say that it is back before that is noted here.
                 seen.deadline = None;
                 continue;
             }
             seen.missed = None;
-            if now >= *seen.deadline.get_or_insert(now + self.grace) {
+            let deadline = *seen.deadline.get_or_insert(now + self.grace);
+            // The map shows a registration before `registered` replaces the deadline of the previous life.
+            let arrival = self.pending.get(&info.id).filter(|(boot, _)| *boot == info.boot);
+            if now >= arrival.map_or(deadline, |(_, at)| deadline.max(*at + self.dead_after)) {
                 dead.push((info.id, info.boot));
             }
         }
@@ -384,6 +386,21 @@ mod tests {
         bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1));
         assert!(bricks.hung_up(&map).is_empty());
         assert!(bricks.dead(&map, start + GRACE * 2).is_empty());
+    }
+
+    /// The brick registers again before any check has seen it dead in the map.
+    #[test]
+    fn a_registration_does_not_inherit_an_expired_deadline() {
+        for boot in [BootId(1), BootId(2)] {
+            let (mut bricks, mut map, start) = (Bricks::new(DEAD, GRACE), map(), Instant::now());
+            let (brick, now) = (BrickId(0), start + DEAD);
+            bricks.heard(brick, BootId(1), MapEpoch(1), BrickReport::default(), start);
+            assert_eq!(bricks.dead(&map, now), [(brick, BootId(1))]);
+            bricks.arrived(brick, boot, now);
+            map.bricks.get_mut(&brick).unwrap().boot = boot;
+            assert_eq!(bricks.dead(&map, now + ms(1)), []);
+            assert!(bricks.dead(&map, now + DEAD).contains(&(brick, boot)));
+        }
     }
 
     /// Invariant 1.
