@@ -190,8 +190,12 @@ impl Files {
             }
             let files = self.clone();
             self.rpc.runtime.spawn(async move {
-                if let Err(error) = files.rpc.operations.run("recall", ino, files.recall(ino, grant, by)).await {
-                    tracing::warn!(inode = %ino, %error, "could not release a write lease; the namespace will ask again");
+                match files.rpc.operations.run("recall", ino, files.recall(ino, grant, by)).await {
+                    // The end of the session releases the lease.
+                    Ok(()) | Err(Error::Stopping) => {}
+                    Err(error) => {
+                        tracing::warn!(inode = %ino, %error, "could not release a write lease; the namespace will ask again");
+                    }
                 }
                 locked(&files.recalls).remove(&(ino, grant));
             });
