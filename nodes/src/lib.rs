@@ -30,6 +30,7 @@ mod program;
 pub mod shutdown;
 mod site;
 mod storage;
+pub mod subnets;
 pub mod update;
 pub mod users;
 pub mod values;

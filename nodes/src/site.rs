@@ -22,6 +22,7 @@ use crate::files;
 /// reports/NAME           the last report of a node's installer
 /// running/NAME           what a node has booted; its daemon locks NAME.lock
 /// held/NAME              the queues that are disabled until the node has rebooted
+/// subnets/NETWORK        a subnet on which a boot server has run
 /// commands/ID/           a request to some daemons, and their answers
 /// locks/                 one change of the inventory, and one update, at a time
 /// ```
@@ -31,7 +32,8 @@ pub struct Site {
     cluster: String,
 }
 
-const DIRECTORIES: [&str; 8] = ["groups", "users", "keys", "reports", "running", "held", "commands", "locks"];
+const DIRECTORIES: [&str; 9] =
+    ["groups", "users", "keys", "reports", "running", "held", "subnets", "commands", "locks"];
 
 impl Site {
     /// Opens the directory below a control directory, and makes it the first time.
@@ -112,6 +114,10 @@ impl Site {
 
     pub(crate) fn hold(&self, host: &str) -> PathBuf {
         self.nodes().join("held").join(host)
+    }
+
+    pub(crate) fn subnets(&self) -> PathBuf {
+        self.nodes().join("subnets")
     }
 
     pub(crate) fn commands(&self) -> PathBuf {

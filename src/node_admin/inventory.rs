@@ -5,10 +5,10 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use nodes::Site;
 use nodes::inventory::{self, Change, Inventory, Node, Role};
 use nodes::presence::{self, Stage};
 use nodes::values::{Bmc, DiskName, ImageName, Label, Mac};
+use nodes::{Site, subnets};
 use serde::Serialize;
 use serde_json::json;
 
@@ -89,6 +89,14 @@ pub struct SetOptions {
     no_wipe: bool,
 }
 
+/// Stores a change, and warns of nodes that cannot boot. A refusal would stop those who add nodes before their boot server.
+fn commit(site: &Site, change: Change<'_>) -> Result<usize> {
+    let warnings = subnets::warnings(site, &change.inventory().nodes)?;
+    let changed = change.commit()?;
+    warnings.iter().for_each(|warning| eprintln!("brickyard: warning: {warning}"));
+    Ok(changed)
+}
+
 pub fn add(
     control: &ControlOptions,
     AddOptions { name, mac, address, group, role, extras }: AddOptions,
@@ -102,7 +110,7 @@ pub fn add(
     let mut node = Node::new(name.clone(), mac, address, group, role);
     extras.apply(&mut node);
     change.put(node)?;
-    change.commit()?;
+    commit(&site, change)?;
     print_done(control, "added", &[name.to_string()])
 }
 
@@ -122,7 +130,7 @@ pub fn set(control: &ControlOptions, options: SetOptions) -> Result<()> {
     };
     extras.apply(&mut node);
     change.put(node)?;
-    print_done(control, if change.commit()? > 0 { "changed" } else { "unchanged" }, &[name.to_string()])
+    print_done(control, if commit(&site, change)? > 0 { "changed" } else { "unchanged" }, &[name.to_string()])
 }
 
 pub fn remove(control: &ControlOptions, name: &Label) -> Result<()> {
@@ -138,7 +146,7 @@ pub fn import(control: &ControlOptions, file: &Path) -> Result<()> {
     let site = site(control)?;
     let mut change = Change::begin(&site)?;
     let rows = inventory::csv::import(&mut change, file)?;
-    let changed = change.commit()?;
+    let changed = commit(&site, change)?;
     let line = format!(
         "{}: {changed} added or changed, {} unchanged",
         counted(rows, "node", "nodes"),

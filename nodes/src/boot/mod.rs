@@ -19,7 +19,7 @@ use control::watch::{Interest, Watch};
 use ipnet::Ipv4Net;
 
 use crate::inventory::{Inventory, Node};
-use crate::{Site, Storage, network};
+use crate::{Site, Storage, network, subnets};
 use dnsmasq::Dnsmasq;
 
 /// How to run a boot server.
@@ -71,8 +71,7 @@ impl Subnet {
 
     /// Whether a node gets its address from this server.
     fn serves(&self, node: &Node) -> bool {
-        self.own.contains(&node.address)
-            && ![self.own.network(), self.own.broadcast()].contains(&node.address)
+        subnets::has_host(self.own, node.address)
     }
 
     fn address_of(&self, node: &Node) -> Result<Ipv4Net> {
@@ -129,6 +128,7 @@ pub fn run(
     let nodes = shared.reload(&mut logged)?;
     let _http = http::serve(shared.clone())?;
     let mut dnsmasq = Dnsmasq::start(config, shared.subnet, &nodes)?;
+    subnets::record(&shared.site, shared.subnet.own)?;
     ready(shared.subnet.server());
     while !stop.is_set() {
         dnsmasq.check()?;

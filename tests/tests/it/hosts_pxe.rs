@@ -175,5 +175,12 @@ fn only_listed_machines_get_answers_and_only_root_gets_secrets() -> Result<()> {
     ensure!(admin.refusal("brickyard node set n1 --image system-7")?.contains("nodes boot only root's"));
     daemon.process.stop()?;
     server.stop()?;
+
+    let added =
+        admin.sh("brickyard node add n2 --mac 52:54:00:00:00:99 --address 192.0.2.9 --group batch 2>&1")?;
+    ensure!(
+        added.contains("no boot server answers n2: 192.0.2.9") && !added.contains("answers n1"),
+        "{added}"
+    );
     fleet.finish()
 }
