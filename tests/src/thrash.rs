@@ -5,7 +5,7 @@
 //! link, a full disk, flipped blocks, the leader of three members of the namespace killed, and a brick drained while
 //! another one and the leader are killed. Afterwards everything is healed, and then it must hold that
 //!
-//! 1. no program has ever seen a wrong byte, or an error but "no space left" while a disk was full;
+//! 1. no program has ever seen a wrong byte or an error, except for an unsynced write that a full disk has refused;
 //! 2. everything that was acknowledged by fsync, and every committed transaction, is there;
 //! 3. every chain gets all its copies back, and `brickyard check --data-too` finds them identical.
 
@@ -23,6 +23,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 
 use crate::disks::{self, Filler};
+use crate::logs::Log;
 use crate::run::{Run, need};
 use crate::seed::{self, Rng};
 use crate::{HostCluster, Shape, kernel, suites, wait};
@@ -206,7 +207,7 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
     // Somebody may be at work in the sources themselves.
     let source = cluster.workshop().path().join("source");
     Run::new("cp").arg("-r").arg(env!("CARGO_MANIFEST_DIR")).arg(&source).ok()?;
-    let programs = start_programs(&scene, &promises, seed, source);
+    let programs = start_programs(&scene, &promises, seed, source, cluster.mount.log().clone());
     let mut report = Report::default();
     let fought = fight(&mut cluster, &scene, &programs, &mut report, (duration, seed), without);
     scene.stop.store(true, Ordering::Relaxed);
@@ -239,7 +240,13 @@ struct Program {
     thread: JoinHandle<Result<()>>,
 }
 
-fn start_programs(scene: &Arc<Scene>, promises: &Promises, seed: u64, source: PathBuf) -> Vec<Program> {
+fn start_programs(
+    scene: &Arc<Scene>,
+    promises: &Promises,
+    seed: u64,
+    source: PathBuf,
+    mount_log: Log,
+) -> Vec<Program> {
     let program = |name, round: Box<dyn FnMut(u64) -> Result<()> + Send>| {
         let rounds = Arc::new(AtomicU64::new(0));
         let (scene, count) = (scene.clone(), rounds.clone());
@@ -252,7 +259,7 @@ fn start_programs(scene: &Arc<Scene>, promises: &Promises, seed: u64, source: Pa
     let promises = promises.clone();
     let mut rng = Rng::new(seed ^ 0x0070_726f_6d69_7365);
     vec![
-        program("fsx", Box::new(move |round| fsx_round(&fsx, seed.wrapping_add(round)))),
+        program("fsx", Box::new(move |round| fsx_round(&fsx, seed.wrapping_add(round), &mount_log))),
         program("fio", Box::new(move |round| fio_round(&fio, seed.wrapping_add(round)))),
         program("tar and diff", Box::new(move |_| tree_round(&source, &tree))),
         program("sqlite", Box::new(move |round| sqlite_round(&sqlite, round))),
@@ -293,9 +300,20 @@ fn end_programs(programs: Vec<Program>, report: &mut Report) -> Result<()> {
     outcome
 }
 
-fn fsx_round(dir: &Path, seed: u64) -> Result<()> {
+/// A cached write that finds no space is reported by the next write, `fsync` or `close`. fsx can read the range before that.
+fn fsx_round(dir: &Path, seed: u64, mount_log: &Log) -> Result<()> {
+    if dir.exists() {
+        std::fs::remove_dir_all(dir)?;
+    }
     std::fs::create_dir_all(dir)?;
-    suites::fsx(dir, 1_000, seed)
+    let Err(error) = suites::fsx(dir, 1_000, seed) else { return Ok(()) };
+    let Some(file) = std::fs::read_dir(dir)?.next() else { return Err(error) };
+    let inode = format!("inode={} ", file?.metadata()?.ino());
+    let is_loss = |line: &String| line.contains("written data is lost") && line.contains(&inode);
+    Err(match mount_log.lines().into_iter().find(is_loss) {
+        Some(loss) => error.context(loss),
+        None => error,
+    })
 }
 
 fn fio_round(dir: &Path, seed: u64) -> Result<()> {
