@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -283,8 +283,8 @@ fn whoever_is_back_first_serves() -> Result<()> {
 fn what_was_cut_does_not_come_back() -> Result<()> {
     const WHOLE: usize = 12 << 20;
     let mut cluster = HostCluster::start(Shape { bricks: 4, replicas: 2 })?;
-    let stop = AtomicBool::new(false);
-    let work = |number: u64| -> Result<u64> {
+    let (stop, rounds_done) = (AtomicBool::new(false), [0; 4].map(AtomicU64::new));
+    let work = |number: u64| -> Result<()> {
         let file = File::options()
             .read(true)
             .write(true)
@@ -311,14 +311,20 @@ fn what_was_cut_does_not_come_back() -> Result<()> {
             let wrong = read.iter().zip(&model).position(|(read, written)| read != written);
             ensure!(wrong.is_none(), "file {number}, round {rounds}, cut at {cut}: byte {wrong:?} is wrong");
             rounds += 1;
+            rounds_done[number as usize].store(rounds, Ordering::Relaxed);
         }
-        Ok(rounds)
+        Ok(())
     };
     let namespace = cluster.namespace.host().clone();
-    let rounds: Vec<u64> = std::thread::scope(|scope| -> Result<_> {
+    std::thread::scope(|scope| {
         let workers: Vec<_> = (0..4).map(|number| scope.spawn(move || work(number))).collect();
         let faults = || -> Result<()> {
-            for brick in 0..4 {
+            // The faults go on until every worker has cut its file a few times, or has failed.
+            let is_enough = || {
+                rounds_done.iter().all(|rounds| rounds.load(Ordering::Relaxed) > 5)
+                    || workers.iter().any(|worker| worker.is_finished())
+            };
+            for brick in (0..).take_while(|fault| *fault < 4 || !is_enough()).map(|fault| fault % 4) {
                 let host = cluster.bricks[brick].host();
                 host.part_from(&namespace)?;
                 wait::until_true("the brick is given up", LIMIT, || {
@@ -331,12 +337,11 @@ fn what_was_cut_does_not_come_back() -> Result<()> {
         };
         let done = faults();
         stop.store(true, Ordering::Relaxed);
-        let joined =
-            workers.into_iter().map(|w| w.join().map_err(|_| anyhow::anyhow!("a worker panicked"))?);
-        let rounds = joined.collect::<Result<Vec<_>>>()?;
-        done.map(|()| rounds)
+        workers
+            .into_iter()
+            .try_for_each(|w| w.join().map_err(|_| anyhow::anyhow!("a worker panicked"))?)?;
+        done
     })?;
-    ensure!(rounds.iter().all(|rounds| *rounds > 5), "{rounds:?}");
     cluster.check(true)?;
     cluster.allow_log("");
     cluster.finish()

@@ -13,6 +13,8 @@ use brickyard_tests::{HostCluster, Run, Shape, seed, status, uncached, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const FILE_BYTES: u64 = 128 << 20;
+/// On a slow machine an outage lasts long enough to end the brick's connections, and the new ones need TLS handshakes.
+const HANDSHAKE_BYTES: u64 = 30_000;
 
 /// A file that is written to here and there, in steps of one size. A quarter of them at most: copying chunks whole would show.
 struct Scattered {
@@ -192,7 +194,8 @@ fn records_in_files(
     then(&mut cluster.bricks[0])?;
     let moved = on_the_link_until_whole(&cluster)?;
     eprintln!("{changed} bytes changed, {moved} bytes moved");
-    ensure!((changed..=2 * changed).contains(&moved), "{changed} bytes changed, {moved} bytes moved");
+    let expected = changed..=2 * changed + HANDSHAKE_BYTES;
+    ensure!(expected.contains(&moved), "{changed} bytes changed, {moved} bytes moved");
     cluster.check(true)?;
     cluster.allow_log("");
     cluster.finish()
