@@ -36,6 +36,7 @@ pub mod machine;
 pub mod metrics;
 mod netlink;
 pub mod netns;
+pub mod page;
 pub mod place;
 pub mod promise;
 pub mod register;

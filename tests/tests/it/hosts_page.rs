@@ -1,69 +1,22 @@
 //! The administrators' page is true: its commands are run as they stand there.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::cluster::{Workshop, binary};
 use brickyard_tests::machine::Machine;
 use brickyard_tests::netns::World;
+use brickyard_tests::page::{Step, steps};
 use brickyard_tests::{seed, status, wait};
 
 const LIMIT: Duration = Duration::from_secs(90);
-
-/// Something to do, from the page.
-#[derive(Debug, PartialEq)]
-enum Step {
-    /// A line of a fenced block: on which machine, what.
-    Run(String, String),
-    /// The reader saves a fenced block on a machine under a path.
-    Save(String, String, String),
-    /// The reader copies a file to other machines.
-    Copy(String, Vec<String>),
-    /// The reader puts an empty disk there.
-    Empty(String, String),
-    /// The reader copies a new program to these machines.
-    Program(Vec<String>),
-    /// What the page promises has come true.
-    Healthy,
-}
-
-/// The steps of a page in `docs/admin`.
-fn steps(name: &str) -> Result<Vec<Step>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/admin").join(name);
-    let page = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let mut steps = Vec::new();
-    let mut lines = page.lines();
-    while let Some(line) = lines.next() {
-        if let Some(info) = line.strip_prefix("```") {
-            let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-            match info.split(' ').collect::<Vec<_>>()[..] {
-                ["sh", ref machines @ ..] => steps.extend(machines.iter().flat_map(|machine| {
-                    block.iter().map(|line| Step::Run((*machine).to_owned(), (*line).to_owned()))
-                })),
-                [_, machine, path] => steps.push(Step::Save(machine.into(), path.into(), block.join("\n"))),
-                _ => {}
-            }
-        } else if let Some(comment) = line.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->")) {
-            let words: Vec<String> = comment.split(' ').map(str::to_owned).collect();
-            steps.push(match words.as_slice() {
-                [verb, file, to @ ..] if verb == "copy" => Step::Copy(file.clone(), to.to_vec()),
-                [verb, machine, dir] if verb == "empty" => Step::Empty(machine.clone(), dir.clone()),
-                [verb, machines @ ..] if verb == "program" => Step::Program(machines.to_vec()),
-                [verb] if verb == "healthy" => Step::Healthy,
-                _ => bail!("a remark that is not understood: {line}"),
-            });
-        }
-    }
-    Ok(steps)
-}
 
 /// Set-up in six commands, adding a server, replacing a disk, an upgrade, two more members: done on eight machines, with a file that must
 /// survive all of it.
 #[test]
 fn the_admin_page_is_true() -> Result<()> {
-    let steps = [steps("install.md")?, steps("upgrades.md")?, steps("namespace.md")?];
+    let steps = [steps("admin/install.md")?, steps("admin/upgrades.md")?, steps("admin/namespace.md")?];
     for (steps, commands) in steps.iter().zip([15, 9, 6]) {
         ensure!(steps.iter().filter(|step| matches!(step, Step::Run(..))).count() >= commands, "{steps:?}");
     }
@@ -105,7 +58,7 @@ fn the_admin_page_is_true() -> Result<()> {
                     stored = true;
                 }
             }
-            Step::Save(..) => bail!("these pages have no file to save"),
+            other @ (Step::Save(..) | Step::Output(_)) => bail!("not expected on these pages: {other:?}"),
             Step::Copy(file, to) => {
                 let from = machine("master1")?.file(&file)?;
                 for name in to {
@@ -155,7 +108,7 @@ fn the_failover_page_is_true() -> Result<()> {
         machines.insert(name.to_owned(), machine);
     }
     let mut transcript = String::new();
-    for step in steps("failover.md")? {
+    for step in steps("admin/failover.md")? {
         match step {
             Step::Run(name, line) => {
                 transcript += &machines.get_mut(&name).context("no such machine")?.shell(&line)?;
