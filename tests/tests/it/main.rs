@@ -76,6 +76,7 @@ mod sparse;
 mod suites;
 mod trash;
 mod trees;
+mod tutorial;
 mod unprivileged;
 mod vms;
 mod vms_by_hand;
