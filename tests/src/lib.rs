@@ -30,7 +30,6 @@ pub mod hosts;
 pub mod inbox;
 pub mod janitor;
 pub mod kernel;
-pub mod links;
 pub mod logs;
 pub mod machine;
 pub mod metrics;
@@ -53,6 +52,7 @@ pub mod thrash;
 pub mod tree;
 pub mod uncached;
 pub mod wait;
+pub mod watch;
 pub mod workload;
 
 pub use cluster::{Cluster, Options};

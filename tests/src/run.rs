@@ -1,7 +1,6 @@
 //! Commands with a deadline.
 
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -144,11 +143,11 @@ impl Run {
     pub fn run(mut self) -> Result<Done> {
         let line = format!("{:?}", self.command);
         // Output goes to files, not pipes: a grandchild that outlives its parent cannot hold us.
-        let mut input = scratch_file()?;
+        let mut input = tempfile::tempfile()?;
         input.write_all(&self.stdin)?;
         input.rewind()?;
-        let mut out = scratch_file()?;
-        let mut err = scratch_file()?;
+        let mut out = tempfile::tempfile()?;
+        let mut err = tempfile::tempfile()?;
         self.command.stdin(input).stdout(out.try_clone()?).stderr(err.try_clone()?).process_group(0);
         let start = Instant::now();
         let mut group = Group(self.command.spawn().with_context(|| format!("cannot start {line}"))?);
@@ -196,23 +195,6 @@ impl Drop for Group {
             let _ = self.0.wait();
         }
     }
-}
-
-/// An unnamed file in the temporary directory.
-fn scratch_file() -> Result<File> {
-    scratch_file_in(&std::env::temp_dir())
-}
-
-/// An unnamed file in a directory.
-pub(crate) fn scratch_file_in(dir: &Path) -> Result<File> {
-    use std::os::unix::fs::OpenOptionsExt;
-    let flags = rustix::fs::OFlags::TMPFILE.bits() as i32;
-    File::options()
-        .read(true)
-        .write(true)
-        .custom_flags(flags)
-        .open(dir)
-        .with_context(|| format!("no temporary file in {}", dir.display()))
 }
 
 /// Fails with the package to install unless every program named is on the search path.

@@ -11,8 +11,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::run::scratch_file_in;
-
 /// From the end of one look to the next.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A look takes some milliseconds; one that takes longer than this is noted.
@@ -48,7 +46,7 @@ pub fn watch(dir: &Path) -> Result<()> {
     if NOTES.get().is_some() {
         return Ok(());
     }
-    let file = scratch_file_in(dir)?;
+    let file = tempfile::tempfile_in(dir)?;
     if NOTES.set(Mutex::new(Notes { last: Instant::now(), still: Vec::new() })).is_ok() {
         std::thread::spawn(move || look(&file));
     }

@@ -7,11 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use brickyard_tests::watch::Watch;
 use brickyard_tests::{HostCluster, Shape, figure, still, wait};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::watch::Watch;
 
 const LIMIT: Duration = Duration::from_secs(120);
 

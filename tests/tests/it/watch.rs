@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::run::NOBODY;
+use brickyard_tests::watch::Watch;
 use brickyard_tests::{Cluster, Options, Run, figure, still, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -341,56 +342,6 @@ fn a_mount_ends_in_spite_of_watchers() -> Result<()> {
     cluster.finish()
 }
 
-/// `brickyard watch` on its way, with the lines that it says.
-pub(crate) struct Watch {
-    child: Child,
-    lines: std::sync::mpsc::Receiver<String>,
-}
-
-impl Watch {
-    pub(crate) fn start(dir: &Path, more: &[&str]) -> Result<Watch> {
-        let mut command = Command::new(binary()?);
-        command.arg("watch").args(more).arg(dir).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn()?;
-        let stdout = child.stdout.take().context("no output")?;
-        let (sender, lines) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                // Whoever listened may be gone.
-                let _ = sender.send(line);
-            }
-        });
-        Ok(Watch { child, lines })
-    }
-
-    pub(crate) fn next(&self) -> Result<Value> {
-        Ok(serde_json::from_str(&self.lines.recv_timeout(LIMIT)?)?)
-    }
-
-    /// Whether it has said something by now; that is taken.
-    pub(crate) fn try_next(&self) -> Result<bool> {
-        Ok(self.lines.recv_timeout(Duration::from_millis(200)).is_ok())
-    }
-
-    /// Ends it by a signal; what it had said and nobody had taken.
-    pub(crate) fn end(mut self, signal: Signal) -> Result<Vec<Value>> {
-        kill_process(Pid::from_raw(self.child.id() as i32).context("no process")?, signal)?;
-        let begun = Instant::now();
-        let status = self.child.wait()?;
-        ensure!(status.code() == Some(0), "{signal:?}: {status}");
-        let took = still::waited(begun);
-        figure::timed("exit of `brickyard watch` after a signal", took)?;
-        self.lines.iter().map(|line| Ok(serde_json::from_str(&line)?)).collect()
-    }
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 /// The command begins where it is told to, and ends well by signals, by its reader's end and with its directory; what can't be
 /// watched is refused in one line.
 #[test]
@@ -456,8 +407,7 @@ fn a_watch_ends_well() -> Result<()> {
         lines.push(watch.next()?);
     }
     ensure!(lines.len() == 5, "{lines:?}");
-    let mut watch = watch;
-    ensure!(watch.child.wait()?.code() == Some(0));
+    ensure!(watch.wait()?.code() == Some(0));
     cluster.finish()
 }
 

@@ -33,13 +33,12 @@ use brickyard_tests::kernel::{own_files, write_and_close};
 use brickyard_tests::netns::Host;
 use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::watch::Watch;
 use brickyard_tests::{HostCluster, Run, Shape, figure, still, wait};
 use namespace::store::Read;
 use namespace::store::db::{Db, Durability};
 use namespace::store::hold::Hold;
 use rustix::process::Signal;
-
-use crate::watch::Watch;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MOUNTS: usize = 3;

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::cluster::binary;
 use brickyard_tests::{Cluster, Options, Run, run};
 
 /// `brickyard-bench --quick` measures everything on both sides and leaves nothing behind.
 #[test]
 fn the_benchmark_measures_both_sides() -> Result<()> {
     run::need(&[("fio", "fio")])?;
-    let program = binary()?.with_file_name("brickyard-bench");
-    ensure!(program.is_file(), "{} is missing: cargo build --bins", program.display());
+    let program = env!("CARGO_BIN_EXE_brickyard-bench");
     let cluster = Cluster::start(Options::default())?;
     let local = cluster.workshop().dir("local")?;
     let json = cluster.workshop().path().join("figures.json");
@@ -27,11 +25,7 @@ fn the_benchmark_measures_both_sides() -> Result<()> {
         ensure!(row["local"]["median"].as_f64().is_some_and(|figure| figure > 0.0), "{name}: {row}");
     }
     ensure!(std::fs::read_dir(&local)?.next().is_none(), "something was left in {}", local.display());
-    let same = Run::new(binary()?.with_file_name("brickyard-bench"))
-        .arg("--mount")
-        .arg(&local)
-        .arg("--local")
-        .arg(&local);
+    let same = Run::new(program).arg("--mount").arg(&local).arg("--local").arg(&local);
     ensure!(!same.run()?.status.success(), "one directory was compared with itself");
     eprintln!("{}", done.text());
     cluster.check()?;

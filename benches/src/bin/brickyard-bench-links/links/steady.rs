@@ -181,7 +181,7 @@ struct Stream {
 
 impl Stream {
     fn open(path: &Path, way: Way) -> Result<Stream> {
-        let flags = if way == Way::Direct { libc::O_DIRECT } else { 0 };
+        let flags = if way == Way::Direct { rustix::fs::OFlags::DIRECT.bits() as i32 } else { 0 };
         let file = File::options().read(true).custom_flags(flags).open(path);
         let file = file.with_context(|| format!("cannot open {}", path.display()))?;
         Ok(Stream { bytes: file.metadata()?.len(), file, asked: AtomicU64::new(0) })

@@ -1,6 +1,6 @@
 //! What Brickyard makes of its links, beside what iperf3 gets on the same links in the same run.
 //!
-//! Hosts are network namespaces whose links have a limit (see [`crate::netns`]). Both sides take turns, a round
+//! Hosts are network namespaces whose links have a limit (see [`brickyard_tests::netns`]). Both sides take turns, a round
 //! each, and medians are told.
 
 use std::ffi::OsString;
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::cluster::binary;
-use crate::hosts::{HostCluster, Process, Shape};
-use crate::netns::Host;
-use crate::run::{Run, need};
-use crate::seed;
-use crate::wait::{self, together};
+use brickyard_tests::cluster::binary;
+use brickyard_tests::hosts::{HostCluster, Process, Shape};
+use brickyard_tests::netns::Host;
+use brickyard_tests::run::{Run, need};
+use brickyard_tests::seed;
+use brickyard_tests::wait::{self, together};
 
 mod processors;
 mod steady;

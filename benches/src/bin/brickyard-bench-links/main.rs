@@ -1,11 +1,14 @@
-//! `brickyard-bench-links [--mbit N] [--packet-kib N] [--mib N] [--rounds N] [--readers N] [--only writer|readers]`: see [`brickyard_tests::links`]. Needs root.
+//! `brickyard-bench-links [--mbit N] [--packet-kib N] [--mib N] [--rounds N] [--readers N] [--only writer|readers]`: see [`links`]. Needs root.
+
+mod links;
 
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use brickyard_tests::janitor;
-use brickyard_tests::links::{self, Plan, Waits};
 use brickyard_tests::netns::USUAL_PACKET_KIB;
+
+use links::{Plan, Waits};
 
 /// For readers on fast links. With the usual packets, iperf3 alone takes about half of two cores to fill six links of 1 Gbit/s.
 const LARGE_PACKET_KIB: u32 = 256;
