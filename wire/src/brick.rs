@@ -1,8 +1,10 @@
-//! What can be asked of a brick, and what it answers.
+//! The requests that a brick serves, and its replies. Data travels in the payload, beside the header.
 //!
-//! Writes go to the head of a chain, which orders them and passes them on. An acknowledged
-//! write is in the memory of every in-sync member (*unstable*); [`BrickRequest::Commit`] makes
-//! it durable on the brick asked (NFS version 3's idea). Payloads travel beside the header.
+//! A client sends a write to the head of a chain, which orders it and forwards it. An acknowledged write is
+//! *unstable*: every in-sync replica has it in memory. [`BrickRequest::Commit`] makes it durable on one brick, as in
+//! NFS version 3.
+//!
+//! In the comment of a request, `->` names the variant of [`BrickReply`] that answers it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,193 +15,198 @@ use crate::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, Ino
 use crate::net::{CallError, Protocol};
 use crate::status::Status;
 
-/// A chain as its caller knows it.
+/// A chain at the epoch that the caller knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainRef {
-    /// Which.
+    /// The chain.
     pub id: ChainId,
-    /// At which epoch; another one is refused.
+    /// Its epoch. A brick that knows another epoch rejects the request.
     pub epoch: ChainEpoch,
 }
 
-/// Who changes something: checked against the block list and known again on a retry.
+/// Identifies a write. A brick uses it to reject ended sessions and to recognise a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WriterId {
-    /// The session.
+    /// The writer's session.
     pub session: SessionId,
-    /// Number of the call in it.
+    /// The request's sequence number in that session.
     pub seq: CallSeq,
 }
 
-/// One call. The bricks' addresses and everything else come from the map.
+/// The header of a request to a brick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrickCall {
-    /// Which brick of the process that answers.
+    /// The target brick. One process may serve several.
     pub brick: BrickId,
-    /// Epoch of the caller's map. A brick with an older one fetches before it serves.
+    /// The epoch of the caller's map. A brick with an older map fetches a new one before it serves the request.
     pub map: MapEpoch,
-    /// What is asked.
+    /// The operation.
     pub request: BrickRequest,
 }
 
-/// A change of a chunk's bytes.
+/// A modification of a chunk's bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// The call's payload goes to `offset`.
+    /// Writes the request's payload at `offset`.
     Write {
-        /// Where in the chunk, in bytes.
+        /// The offset in the chunk, in bytes.
         offset: u32,
     },
-    /// `len` bytes from `offset` become zeros, and whole blocks of them free.
+    /// Zeroes a range, and frees the whole blocks in it.
     Punch {
-        /// Where in the chunk, in bytes.
+        /// The offset in the chunk, in bytes.
         offset: u32,
-        /// How much, in bytes.
+        /// The length, in bytes.
         len: u32,
     },
-    /// A range of the chunk gets the content of the same range in another chunk of the chain, and shares its blocks. The
-    /// rest of the chunk stays. Where the source has a hole or does not exist, the range becomes a hole.
+    /// Replaces a range with the same range of another chunk in the chain, and shares that chunk's blocks. The range
+    /// becomes a hole where the source has a hole or does not exist.
     Clone {
         /// The source.
         from: ChunkKey,
-        /// Where in both chunks, in bytes: a multiple of a block.
+        /// The offset in both chunks, in bytes. It is a multiple of the block size.
         offset: u32,
-        /// How much, in bytes: a multiple of a block, up to the whole chunk.
+        /// The length, in bytes. It is a multiple of the block size, and at most the chunk size.
         len: u32,
     },
 }
 
-/// The payload of a write that goes along the chain ahead of its change.
+/// Identifies a payload that travels down the chain ahead of its write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Feed {
-    /// Who began to pass it on, and in which life.
+    /// The head that started the pipeline, and its incarnation.
     pub head: (BrickId, BootId),
-    /// Given once in that life.
+    /// A number that is unique in that incarnation.
     pub number: u64,
-    /// Of the whole payload, in bytes.
+    /// The length of the whole payload, in bytes.
     pub len: u32,
 }
 
-/// A chunk, for comparison.
+/// The state of one copy of a chunk. Replicas compare their copies by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkSummary {
-    /// Which.
+    /// The chunk.
     pub key: ChunkKey,
-    /// The chain it was written through.
+    /// The chain through which it was written.
     pub chain: ChainId,
     /// Its version on this brick.
     pub version: ChunkVersion,
-    /// End of its furthest byte, in bytes.
+    /// The offset after its last byte.
     pub len: u32,
     /// Bytes allocated for it.
     pub allocated_bytes: u32,
-    /// Of its content: copies with equal bytes have equal digests whatever blocks hold them.
-    /// Tells copies apart that reached the same version with different bytes in a crash.
+    /// A digest of the content, independent of the blocks that hold it. It distinguishes copies that a crash has left
+    /// with the same version and different bytes.
     pub digest: u64,
-    /// Who made the last change, if it was not taken over whole from another member.
+    /// The last writer. `None` if the chunk was copied whole from another replica.
     pub writer: Option<WriterId>,
 }
 
-/// A run of bytes that may hold data; what is in no extent is zeros.
+/// A range of a chunk that may hold data. Bytes outside all extents are zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// Where in the chunk, in bytes.
+    /// The offset in the chunk, in bytes.
     pub offset: u32,
-    /// How much, in bytes.
+    /// The length, in bytes.
     pub len: u32,
 }
 
 impl Extent {
-    /// The first byte behind it; at most `u32::MAX`.
+    /// The offset after the last byte, capped at `u32::MAX`.
     pub fn end(&self) -> u32 {
         self.offset.saturating_add(self.len)
     }
 }
 
-/// A part of a chunk in which two copies differ; what no part covers stays as the member has it. The member switches over once the last part
-/// is there and the whole has the digest named; it refuses if it does not hold `base`.
+/// One part of the difference between two copies of a chunk. The replica keeps the bytes that no part covers.
+///
+/// The replica switches to the new content once it has the last part and the result has the expected digest. It rejects
+/// the patch if its copy is not `base`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PatchPart {
-    /// What the chunk is to be then.
+    /// The state of the chunk after the patch.
     pub to: ChunkSummary,
-    /// Version and digest that the member holds; version 0: no such chunk.
+    /// The version and digest of the replica's copy. Version 0 means that it has none.
     pub base: (ChunkVersion, u64),
-    /// What its bytes replace: in order, all within a MiB. Parts come in order, and share no block.
+    /// The ranges that this part replaces, in order and within one MiB. Parts arrive in order and share no block.
     pub ranges: Vec<Extent>,
-    /// With the first part, and earlier ones are forgotten: where the head's copy has blocks, be they of zeros. The rest is holes.
+    /// Set in the first part, which discards all earlier parts. It lists the allocated ranges of the head's copy,
+    /// including blocks of zeros. The rest of the chunk is holes.
     pub first: Option<Vec<Extent>>,
-    /// Last part: switch over.
+    /// Whether this is the last part.
     pub last: bool,
-    /// Blocks of this part, in order, that nobody can read any more. It is one range then, from a block on.
+    /// The blocks of this part that no replica can read, in order. If there are any, the part is a single range that
+    /// starts at a block boundary.
     pub lost: Vec<LostBlock>,
 }
 
-/// Keys that a [`BrickRequest::Survey`] asks about: from behind the span before it.
+/// A range of keys in a [`BrickRequest::CompareSpans`]. It starts after the previous span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
-    /// The last of them.
+    /// The last key of the range.
     pub last: ChunkKey,
-    /// What is to be told of the chunks that have one.
+    /// How much the reply says about the chunks in the range.
     pub wanted: Wanted,
 }
 
-/// What is to be told of a [`Span`].
+/// How much a reply says about a [`Span`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wanted {
-    /// It lies between those that are asked about.
+    /// Nothing: the span is a gap between two others.
     Nothing,
     /// One digest of all its chunks.
     Digest,
-    /// Each of them.
+    /// A summary of each chunk.
     Chunks,
 }
 
-/// The first bytes of BLAKE3 over a salt and then inode, index, version, length and digest of each chunk, all as 8 bytes, little endian.
+/// The first 8 bytes of a BLAKE3 hash. Its input is a salt, and then the inode, index, version, length and digest of
+/// each chunk, each as 8 little-endian bytes.
 pub type SpanDigest = [u8; 8];
 
-/// Files in one [`BrickRequest::Trim`], at most.
+/// The most files in one [`BrickRequest::Truncate`].
 pub const MOST_CUTS: usize = 32;
 
-/// What is to stay of a file.
+/// The size to which a brick truncates its chunks of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
     /// The file.
     pub ino: Ino,
     /// Its chunk size, in bytes.
     pub chunk_bytes: u32,
-    /// Bytes that stay.
+    /// Its new size, in bytes.
     pub size: u64,
 }
 
-/// What a [`Cut`] has taken from one brick.
+/// The result of a [`Truncation`] on one brick.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trimmed {
-    /// Bytes that became free in chunks of which this brick is the head: all bricks together tell them of one copy.
+    /// Bytes freed in the chunks of which this brick is the head. The sum over all bricks thus counts one copy.
     pub freed_bytes: u64,
-    /// Chunks that had something beyond.
+    /// The number of chunks that had data past the new size.
     pub cut_chunks: u64,
 }
 
-/// Which order to trim comes later. One that its sender has given up may be on its way still, or wait in a brick, when a later one has been
-/// answered and the file is written again.
+/// Orders the truncations of a file. A request that has timed out may still be in transit or queued in a brick after a
+/// later one has completed and the file has been rewritten.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TrimOrder {
-    /// Grows from leader to leader of the namespace.
+    /// Increases with each leader of the namespace.
     pub term: u64,
-    /// Grows from order to order of one leader.
+    /// Increases with each request of one leader.
     pub number: u64,
 }
 
-/// What a brick that has lost the namespace can be asked.
+/// The reads that a brick serves while it has no contact with the namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LookBack {
     /// As [`BrickRequest::Read`].
     Read {
         /// The chunk.
         key: ChunkKey,
-        /// Where, in bytes.
+        /// The offset in the chunk, in bytes.
         offset: u32,
-        /// How much, in bytes.
+        /// The length, in bytes.
         len: u32,
     },
     /// As [`BrickRequest::Extents`].
@@ -211,271 +218,275 @@ pub enum LookBack {
     ListFile {
         /// The file.
         ino: Ino,
-        /// Index of the first chunk wanted.
+        /// The index of the first chunk to list.
         from: u64,
-        /// Most wanted; at most 4,096 are given.
+        /// The most chunks to list. The brick caps it at 4,096.
         max: u32,
     },
 }
 
-/// What can be asked.
+/// The operations of a brick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum BrickRequest {
-    /// `len` bytes from `offset`, at most [`crate::chunk::MAX_IO_BYTES`]. The payload of the
-    /// answer ends where data ends: the rest up to `len` is zeros. -> `Read`
+    /// Reads at most [`crate::chunk::MAX_IO_BYTES`]. The reply's payload ends where the data ends, and the rest of the
+    /// range is zeros. -> `Read`
     Read {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Where, in bytes.
+        /// The offset in the chunk, in bytes.
         offset: u32,
-        /// How much, in bytes.
+        /// The length, in bytes.
         len: u32,
     },
-    /// To the head: changes a chunk on all in-sync members. -> `Changed`
+    /// Client to head: modifies a chunk on all in-sync replicas. -> `Written`
     Change {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Who.
+        /// The identity of this write.
         writer: WriterId,
-        /// The session waits for no call below this number any more: one that comes late
-        /// changes nothing.
+        /// The session no longer waits for requests below this number. Such a request has no effect if it arrives late.
         answered_below: CallSeq,
-        /// What.
+        /// The modification.
         change: Change,
     },
-    /// Makes everything this brick has acknowledged durable. -> `Committed`
+    /// Makes every write that this brick has acknowledged durable. -> `Committed`
     Commit,
-    /// Where a chunk holds data. -> `Extents`
+    /// Lists the ranges of a chunk that hold data. -> `Extents`
     Extents {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
     },
-    /// Head to member: the change that makes version `base` into `to`. -> `Changed`,
-    /// or [`Status::Behind`] if the member does not hold `base`.
+    /// Head to replica: applies the write that turns version `base` into version `to`. -> `Written`, or
+    /// [`Status::Behind`] if the replica does not have `base`
     Forward {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Who.
+        /// The identity of the client's write.
         writer: WriterId,
-        /// Version it builds on; 0: the chunk does not exist.
+        /// The version before the write. 0 means that the chunk does not exist.
         base: ChunkVersion,
-        /// Version it makes: the next one; of a new chunk one that none before it had which the head knows of.
+        /// The version after the write, normally the next one. A new chunk gets a version that, as far as the head
+        /// knows, no earlier chunk with this key had.
         to: ChunkVersion,
-        /// What.
+        /// The modification.
         change: Change,
-        /// The payload does not come with this call: it was fed. -> `NotFed` if the member does not have it
+        /// Set if the payload was sent ahead by [`BrickRequest::Pipeline`]. A replica that lacks it answers
+        /// `PayloadMissing`.
         fed: Option<Feed>,
     },
-    /// Between members: the chunk is gone at the head. -> `Done`
+    /// Between replicas: removes a chunk that the head no longer has. -> `Done`
     Drop {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Version that is to be dropped; a newer one stays.
+        /// The version to remove. The replica keeps a newer one.
         version: ChunkVersion,
     },
-    /// Between members: as `Read`, served by a member in any state, for repair and sync. -> `Read`
+    /// Between replicas: as `Read`, for repair and resync. A replica serves it in any state. -> `Read`
     ReadCopy {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Where, in bytes.
+        /// The offset in the chunk, in bytes.
         offset: u32,
-        /// How much, in bytes.
+        /// The length, in bytes.
         len: u32,
     },
-    /// From the namespace: nothing of these files beyond their `size` is to exist on this brick; with size 0 no chunk at all. Durable when
-    /// answered. Repeating it does no harm. -> `Trimmed`, unless one of them is to be asked for again
+    /// Namespace to brick: frees all data of these files past their new sizes. Size 0 removes every chunk. The request
+    /// is idempotent, and its effect is durable before the reply. -> `Truncated`, with an error for each file to retry
     Trim {
-        /// [`MOST_CUTS`] at most. A brick that was away owes one for every file that was removed meanwhile, and a call for each would cost its
-        /// link more than many a change.
+        /// At most [`MAX_TRUNCATIONS`] files. A brick that was down has a pending truncation for every file that was
+        /// removed meanwhile, and one request for each would cost more traffic than many writes.
         cuts: Vec<Cut>,
-        /// An earlier order than one that was heard of a file is not carried out any more, but answered "busy".
+        /// The brick answers [`Status::Busy`] for a file if it has already seen a later truncation of it.
         order: TrimOrder,
     },
-    /// Chunks in order of key, of one chain or all. -> `Chunks`
+    /// Lists chunks in key order. -> `Chunks`
     List {
-        /// Only of this chain.
+        /// The chain to list, or `None` for all chains.
         chain: Option<ChainId>,
-        /// The last one seen.
+        /// The last key of the previous page.
         after: Option<ChunkKey>,
-        /// Most wanted; at most 4,096 are given.
+        /// The most chunks to list. The brick caps it at 4,096.
         max: u32,
     },
-    /// Reads every block of a chunk against its checksum, tells how many are bad, and has them put right from
-    /// another member if there is one. -> `Verified`
+    /// Verifies the checksum of every block of a chunk and reports how many are corrupt. The brick repairs them from
+    /// another replica if there is one. -> `Verified`
     Verify {
         /// The chunk.
         key: ChunkKey,
     },
-    /// To a member that serves reads: the chunks of one file that exist in a chain, in order of index. What
-    /// is not among them is a hole. -> `Chunks`
+    /// To a replica that serves reads: lists a file's chunks in one chain, by index. A missing chunk is a hole.
+    /// -> `Chunks`
     ListFile {
         /// The chain.
         chain: ChainRef,
         /// The file.
         ino: Ino,
-        /// Index of the first chunk wanted.
+        /// The index of the first chunk to list.
         from: u64,
-        /// Most wanted; at most 4,096 are given.
+        /// The most chunks to list. The brick caps it at 4,096.
         max: u32,
     },
-    /// Member to head: which versions of these chunks does the head stand by? -> `Settled`
+    /// Replica to head: asks which version of each chunk is on all replicas. -> `Versions`
     Settled {
         /// The chain.
         chain: ChainRef,
         /// The chunks.
         keys: Vec<ChunkKey>,
-        /// Wait for changes under way; otherwise a chunk being changed counts as unsettled.
+        /// Whether the head waits for in-flight writes. If not, it reports no version for a chunk that has one.
         wait: bool,
     },
-    /// Member to head: make my copy of this chunk equal to yours. -> `Done`
+    /// Replica to head: asks the head to make the replica's copy of a chunk equal to its own. -> `Done`
     Level {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// The member.
+        /// The replica that asks.
         member: BrickId,
     },
-    /// Between members: digests of the 64 KiB pieces of a chunk. -> `Pieces`
+    /// Between replicas: asks for the digests of the 64 KiB pieces of a chunk. -> `Pieces`
     Pieces {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
     },
-    /// Head to member: what its copies lack, of one chunk or of several. The payload has the bytes of all parts. -> `Patched`
+    /// Head to replica: sends the data that the replica lacks, for one or more chunks. The payload holds the bytes of
+    /// all parts. -> `Patched`
     Patch {
         /// The chain.
         chain: ChainRef,
-        /// They are taken one after the other, each by itself.
+        /// The replica applies the parts in order. Each succeeds or fails on its own.
         #[serde(with = "crate::deflated")]
         parts: Vec<PatchPart>,
     },
-    /// How far the scrubber is; with `begin` it starts a round now, unless one is under way.
-    /// -> `Scrub`
+    /// Reports the scrubber's progress. -> `Scrub`
     Scrub {
-        /// Begin now, at the pace of a round that is asked for.
+        /// Starts a round now, at the rate of a requested round, unless one is running.
         begin: bool,
     },
-    /// As [`BrickRequest::ReadCopy`], of a copy with blocks that nobody can read. -> `Left`
+    /// As [`BrickRequest::ReadCopy`], for a copy with blocks that no replica can read. -> `Damaged`
     ReadLeft {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// In bytes, a multiple of a block.
+        /// The offset in the chunk, in bytes. It is a multiple of the block size.
         offset: u32,
-        /// In bytes.
+        /// The length, in bytes.
         len: u32,
     },
-    /// Whether it can be reached. Asks nothing of the disk. -> `Done`, with the payload that came
+    /// Tests whether the brick is reachable. It does not touch the disk. -> `Done`, which echoes the payload
     Ping,
-    /// From a client that can't reach a brick: the brick that is asked hands this on to that one, with the payload. Only what clients
-    /// may ask, and no relay. -> what that one answers
+    /// Forwards a request and its payload to a brick that the client cannot reach. The inner request must be one that
+    /// clients may send, and not another relay. -> the reply of that brick
     Relay {
-        /// Who is to answer.
+        /// The target brick.
         to: BrickId,
-        /// What: the postcard of a [`BrickRequest`]. Not the request itself, which could have any number of relays within each other.
+        /// A [`BrickRequest`], encoded with postcard. A nested type would allow unbounded recursion in the decoder.
         request: Bytes,
     },
-    /// From a client that finds nobody who leads the namespace, to a brick that has lost it, too: what the chain had when the brick heard
-    /// of it last. -> as the request it stands for; [`Status::Busy`] from a brick that is in touch
+    /// Reads what the chain held when this brick last had contact with the namespace. A client sends it when it finds
+    /// no leader. -> the reply to the inner read, or [`Status::Busy`] if the brick has contact with the namespace
     LookBack {
-        /// The chain, at the epoch that the caller knows or a later one.
+        /// The chain. The brick may know a later epoch than the caller.
         chain: ChainRef,
-        /// What.
+        /// The read.
         look: LookBack,
     },
-    /// To the next serving member: the payload is a segment of a write that the head may still be receiving. To be kept for the
-    /// [`BrickRequest::Forward`] that names it, and passed on. Changes nothing. -> `Fed`
+    /// To the next serving replica: the payload is a segment of a write that the head may still be receiving. The
+    /// replica forwards it, and buffers it for the [`BrickRequest::Forward`] that names it. No chunk changes.
+    /// -> `Pipelined`
     Feed {
         /// The chain.
         chain: ChainRef,
-        /// What it is a segment of.
+        /// The payload to which the segment belongs.
         feed: Feed,
-        /// Where in that, in bytes.
+        /// The segment's offset in that payload, in bytes.
         offset: u32,
     },
-    /// To a member, from a brick that has left the chain and is about to free its copy of a chunk: blocks that the member can't read are put right
-    /// from the payload, which may be empty. -> `Verified`, of the whole chunk after that
+    /// To a replica, from a brick that has left the chain and is about to free its copy of a chunk. The replica repairs
+    /// its corrupt blocks from the payload, which may be empty. -> `Verified`, for the whole chunk after the repair
     Mend {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Where the payload lies in it, in bytes; a multiple of a block.
+        /// The payload's offset in the chunk, in bytes. It is a multiple of the block size.
         offset: u32,
     },
-    /// Between members, to find out what differs within [pieces](BrickRequest::Pieces), or within what was written. -> `Done`; the payload has, for each unit of each range,
-    /// the first 4 bytes of its keyed BLAKE3. Beyond the end of the chunk are zeros.
+    /// Between replicas: narrows down the differences within [pieces](BrickRequest::Pieces) or dirty ranges. Bytes past
+    /// the end of the chunk count as zeros. -> `Done`, whose payload has the first 4 bytes of the keyed BLAKE3 hash of
+    /// each unit of each range
     Digests {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// As those of a [`PatchPart`].
+        /// The ranges to hash, with the same rules as [`PatchPart::ranges`].
         ranges: Vec<Extent>,
-        /// 4096, 512, 128 or 32.
+        /// The size of a unit: 4096, 512, 128 or 32.
         unit_bytes: u32,
         /// The key of BLAKE3.
         salt: [u8; 32],
     },
-    /// To the head, from a member that is about to send a [`BrickRequest::Drop`] with this version: if the chunk is made anew, it is to have a
-    /// higher one. Answered when no change of the chunk is under way. -> `Done`
+    /// To the head, from a replica that is about to send a [`BrickRequest::Drop`] with this version. If the head
+    /// recreates the chunk, it must use a higher version. It replies once the chunk has no in-flight write. -> `Done`
     Spent {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Below 2^63.
+        /// The version to reserve. It is below 2^63.
         version: ChunkVersion,
     },
-    /// Between members: what the one that is asked holds of a chain, told in no more detail than it takes to find what differs.
-    /// -> `Surveyed`; or, if it holds too many in these spans, `Chunks` with the first of all that come after `after`
+    /// Between replicas: one round of set reconciliation. The receiver describes its chunks of a chain in just enough
+    /// detail to find the differences. -> `Spans`, or `Chunks` with the first page after `after` if the spans hold too
+    /// many chunks
     Survey {
         /// The chain.
         chain: ChainId,
         /// The key before the first span.
         after: Option<ChunkKey>,
-        /// In order.
+        /// The spans, in key order.
         #[serde(with = "crate::deflated")]
         spans: Vec<Span>,
-        /// Of the [digests](SpanDigest).
+        /// The salt of the [digests](SpanDigest).
         salt: SpanDigest,
     },
-    /// As [`BrickRequest::List`] of all chains, for who only wants to know which files have chunks here, and how far. -> `Files`
+    /// As [`BrickRequest::List`] for all chains, but returns only the last chunk of each file. -> `Files`
     Files {
-        /// The last chunk seen.
+        /// The last key of the previous page.
         after: Option<ChunkKey>,
-        /// Most chunks to be looked at; at most 4,096 are.
+        /// The most chunks to scan. The brick caps it at 4,096.
         max: u32,
     },
-    /// From a new head, about a chunk that the member lacks: whether it has removed that a moment ago. -> `Buried`
+    /// From a new head: asks whether the replica has recently removed a chunk that it lacks. -> `Tombstone`
     IsBuried {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
-        /// Of the head's copy.
+        /// The version of the head's copy.
         version: ChunkVersion,
     },
 }
 
 impl BrickRequest {
-    /// The same for a brick that has lost the namespace, if it can be asked that.
+    /// This request as a [`BrickRequest::StaleRead`], if it has such a form.
     pub fn to_look_back(&self) -> Option<BrickRequest> {
         let (chain, look) = match *self {
             BrickRequest::Read { chain, key, offset, len } => (chain, LookBack::Read { key, offset, len }),
@@ -488,10 +499,10 @@ impl BrickRequest {
         Some(BrickRequest::LookBack { chain, look })
     }
 
-    /// The request to hand this one on.
+    /// Wraps this request in a [`BrickRequest::Relay`] for the brick `to`.
     ///
     /// # Errors
-    /// [`CallError::Malformed`].
+    /// [`CallError::Malformed`] if the request cannot be encoded.
     pub fn to_be_relayed(&self, to: BrickId) -> Result<BrickRequest, CallError> {
         let encoded = postcard::to_stdvec(self);
         let malformed = |e: postcard::Error| CallError::Malformed { what: "request", detail: e.to_string() };
@@ -499,129 +510,131 @@ impl BrickRequest {
     }
 }
 
-/// A block of which only the checksum is left: a copy of it fails that checksum as the original does, and is put
-/// right if ever somebody has bytes that fit.
+/// A block of which only the checksum survives. A copy of it fails that checksum as the original does, and can still be
+/// repaired if matching bytes turn up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostBlock {
     /// Its number in the chunk.
     pub block: u32,
-    /// Of its 4 KiB: the low half of their XXH3.
+    /// The low half of the XXH3 hash of its 4 KiB.
     pub checksum: u32,
 }
 
-/// How far a brick's scrubber is.
+/// The progress of a brick's scrubber.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ScrubReport {
-    /// A round is under way.
+    /// Whether a round is running.
     pub running: bool,
     /// Bytes read in this round, or in the last one.
     pub done_bytes: u64,
-    /// Bytes there are to read, as known when it began.
+    /// Bytes to read, as known at the start of the round.
     pub total_bytes: u64,
-    /// Chunks of which a block was bad, in this round or the last one.
+    /// Chunks with a corrupt block, in this round or the last one.
     pub bad_chunks: u64,
-    /// Blocks that no member could put right, in this round or the last one.
+    /// Blocks that no replica could repair, in this round or the last one.
     pub lost_blocks: u64,
-    /// Rounds that came to their end since the brick came up.
+    /// Rounds completed since the brick started.
     pub rounds: u64,
 }
 
-/// What is answered.
+/// The replies to [`BrickRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrickReply {
-    /// Nothing to tell.
+    /// The request succeeded.
     Done,
     /// The payload is the data.
     Read {
-        /// Version it was read at; 0: there is no such chunk.
+        /// The version that was read. 0 means that the chunk does not exist.
         version: ChunkVersion,
     },
-    /// All in-sync members have the change, in memory.
+    /// All in-sync replicas have the write in memory.
     Changed {
-        /// Version of the chunk now.
+        /// The chunk's new version.
         version: ChunkVersion,
-        /// Change of the bytes allocated, for one copy.
+        /// The change in the bytes allocated for one replica.
         allocated_delta_bytes: i64,
-        /// Who has it, and in which life: to be committed there.
+        /// The replicas that have the write, with their incarnations. The client must commit it on them.
         members: Vec<(BrickId, BootId)>,
     },
-    /// Everything acknowledged by this brick in this life until the call is durable.
+    /// Every write that this incarnation acknowledged before the request is durable.
     Committed {
-        /// Which life. Writes acknowledged in another one may be lost.
+        /// The incarnation. Writes that another one acknowledged may be lost.
         boot: BootId,
     },
-    /// Where data may be.
+    /// The ranges of a chunk that may hold data.
     Extents {
-        /// End of the furthest byte, in bytes.
+        /// The offset after the chunk's last byte.
         len: u32,
-        /// In order, not touching.
+        /// The ranges, in order. No two are adjacent.
         extents: Vec<Extent>,
     },
-    /// What became of each cut, in the order asked.
+    /// The result of each truncation, in the order of the request.
     Trimmed(Vec<Result<Trimmed, Status>>),
-    /// Chunks.
+    /// A page of chunks.
     Chunks {
-        /// In order of key.
+        /// The chunks, in key order.
         chunks: Vec<ChunkSummary>,
-        /// None comes after.
+        /// Whether this is the last page.
         end: bool,
     },
-    /// A chunk was read whole.
+    /// The result of verifying a whole chunk.
     Verified {
-        /// BLAKE3 of its content up to its length, holes as zeros.
+        /// The BLAKE3 hash of its content up to its length. Holes count as zeros.
         hash: [u8; 32],
         /// Blocks whose checksum does not match.
         corrupt_blocks: u32,
     },
-    /// For each chunk asked about, the version all members have; `None`: not known now.
+    /// The version of each chunk that all replicas have.
     Settled {
-        /// In the order asked; 0: there is no such chunk.
+        /// The versions, in the order of the request. 0 means that the chunk does not exist, and `None` that the head
+        /// does not know yet.
         versions: Vec<Option<ChunkVersion>>,
     },
-    /// Pieces of a chunk.
+    /// The digests of a chunk's pieces.
     Pieces {
         /// The chunk, if it exists.
         chunk: Option<ChunkSummary>,
-        /// BLAKE3 of each 64 KiB up to its end, the last one as if followed by zeros; none if it has blocks that nobody can read.
+        /// The BLAKE3 hash of each 64 KiB, with the last piece padded with zeros. `None` if the chunk has blocks that
+        /// no replica can read.
         digests: Option<Vec<[u8; 32]>>,
-        /// Where it has blocks.
+        /// Its allocated ranges.
         extents: Vec<Extent>,
     },
-    /// The scrubber.
+    /// The scrubber's progress.
     Scrub(ScrubReport),
-    /// The payload is what is left of the data, with zeros where it is lost.
+    /// The payload is the readable data, with zeros in place of lost blocks.
     Left {
-        /// Version it was read at.
+        /// The version that was read.
         version: ChunkVersion,
-        /// Blocks that nobody can read, in order.
+        /// The blocks that no replica can read, in order.
         lost: Vec<LostBlock>,
     },
-    /// A segment was taken.
+    /// The segment is buffered.
     Fed {
-        /// By how many members in a row, from the one that was asked on.
+        /// The number of consecutive replicas that have it, starting with the receiver.
         members: u8,
     },
-    /// Nothing was done: the change has to bring its payload.
+    /// The replica lacks the pipelined payload and did nothing. The head must resend the write with its payload.
     NotFed,
-    /// What became of the first parts, one at least. The others were not looked at, for want of time or of room.
+    /// The results of the first parts, at least one. The replica skipped the others for lack of time or space.
     Patched(Vec<Result<(), Status>>),
-    /// What was wanted of the spans.
+    /// The description of the spans.
     Surveyed {
-        /// In the order asked.
+        /// The requested digests, in the order of the request.
         digests: Vec<SpanDigest>,
-        /// In order of key, without their writers.
+        /// The requested chunks, in key order and without their writers.
         #[serde(with = "crate::deflated")]
         chunks: Vec<ChunkSummary>,
     },
     /// Files that have chunks.
     Files {
-        /// Of those that were looked at.
+        /// The last chunk of each file among the scanned chunks.
         #[serde(with = "crate::deflated")]
         lasts: LastChunks,
-        /// None comes after.
+        /// Whether this is the last page.
         end: bool,
     },
-    /// Whether the chunk is known to have been removed, at that version or a later one.
+    /// Whether the replica remembers removing the chunk, at that version or a later one.
     Buried(bool),
 }
 

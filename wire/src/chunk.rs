@@ -1,4 +1,4 @@
-//! Chunks: the pieces a file is made of.
+//! Chunks, the fixed-size parts of a file: their keys and size limits.
 
 use std::fmt;
 
@@ -8,32 +8,33 @@ use crate::id::Ino;
 
 /// Bytes covered by one checksum and the unit of allocation on a brick.
 pub const BLOCK_BYTES: u32 = 4096;
-/// Most payload of one read or write call, in bytes.
+/// The largest payload of one read or write request, in bytes.
 pub const MAX_IO_BYTES: u32 = 1 << 20;
-/// Smallest chunk a directory can ask for, in bytes.
+/// The smallest chunk size that a directory can set, in bytes.
 pub const MIN_CHUNK_BYTES: u32 = 1 << 20;
-/// Largest chunk a directory can ask for, in bytes.
+/// The largest chunk size that a directory can set, in bytes.
 pub const MAX_CHUNK_BYTES: u32 = 64 << 20;
-/// Chunk size of files for which nobody asked for another, in bytes.
+/// The default chunk size, in bytes.
 pub const DEFAULT_CHUNK_BYTES: u32 = 4 << 20;
 /// Largest size of a file, in bytes: offsets are signed 64-bit numbers in POSIX.
 pub const MAX_FILE_BYTES: u64 = i64::MAX as u64;
 
-/// Names a chunk for good: inode numbers are never reused.
+/// Identifies a chunk permanently, because inode numbers are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkKey {
     /// The file.
     pub ino: Ino,
-    /// Which piece of it, from 0.
+    /// The chunk's position in the file, from 0.
     pub index: u64,
 }
 
-/// Of each file among some chunks the last one, in two bytes as a rule: how far its inode is from the one before, and its index.
+/// The last chunk of each file in a list of chunks. An entry is the distance from the previous inode number and the
+/// chunk's index, which usually encodes to two bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastChunks(Vec<(u64, u64)>);
 
 impl LastChunks {
-    /// Of keys that are in order.
+    /// Takes the last chunk of each file from sorted keys.
     pub fn of(keys: &[ChunkKey]) -> LastChunks {
         let lasts = keys.chunk_by(|a, b| a.ino == b.ino).filter_map(<[_]>::last);
         let step = |before: &mut u64, key: &ChunkKey| {
@@ -42,7 +43,7 @@ impl LastChunks {
         LastChunks(lasts.scan(0, step).collect())
     }
 
-    /// In order.
+    /// The keys, in order.
     pub fn keys(&self) -> impl Iterator<Item = ChunkKey> {
         self.0.iter().scan(0u64, |ino, &(step, index)| {
             *ino = ino.wrapping_add(step);
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_told_of_in_two_bytes() {
+    fn small_file_encodes_to_two_bytes() {
         let key = |(ino, index)| ChunkKey { ino: Ino(ino), index };
         let lasts = LastChunks::of(&[(300, 0), (300, 7), (301, 0), (400, 2), (400, 3)].map(key));
         assert_eq!(lasts.keys().collect::<Vec<_>>(), [(300, 7), (301, 0), (400, 3)].map(key));

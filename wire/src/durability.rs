@@ -1,81 +1,81 @@
-//! Whether an acknowledged change is durable, judged from what its holders say when they commit.
+//! Decides whether an acknowledged write is durable, from the commit replies of the replicas that hold it.
 //!
-//! A change is acknowledged when every serving member of its chain has it in memory. A member
-//! that commits in the same life has it on disk then, provided that nothing took it away again
-//! meanwhile: a member that left its chain is brought up to date before it serves again, also by
-//! one that itself has lost the change with its memory. So the same life is not enough
-//! (`a_member_that_was_brought_up_to_date_does_not_vouch`). What is enough:
+//! A write is acknowledged once every serving replica has it in memory. A commit in the same incarnation puts it on
+//! that replica's disk, unless a resync has removed it meanwhile. A replica that leaves its chain is resynced before it
+//! serves again, possibly from a peer that lost the write in a restart. An unchanged incarnation is therefore not
+//! enough (`resynced_replica_proves_nothing`). A write is durable in either of two cases:
 //!
-//! 1. *All* who took the change commit in the lives in which they took it: nobody lost memory,
-//!    so nobody without the change could ever serve.
-//! 2. Or one of them that served then commits so and serves no more than two epochs after the acknowledgement, by a
-//!    map in which all others who took it and are in sync commit so, too: to leave, to be brought
-//!    up to date and to serve again takes three epochs, so it has served without a break until
-//!    there, and whoever serves later has it from those. One that was being brought up to date does
-//!    not vouch, since it may be given something older before it serves; but it has to commit as
-//!    well, since it may serve before long (`only_those_who_served_vouch`).
+//! 1. *All* holders commit in the incarnations in which they applied the write. None of them has lost its memory, so no
+//!    replica without the write can ever have served.
+//! 2. One holder that was serving at the write commits in the same incarnation, and is serving at most two epochs after
+//!    the acknowledgement. All other holders that are in sync in that map also commit in the same incarnations. Leaving,
+//!    resyncing and serving again takes three epochs, so that holder has served without a break, and every later replica
+//!    gets the write from these holders (`continuously_serving_replica_proves_durability`).
 //!
-//! Everything else is sent again, which is never wrong.
+//! A holder that was syncing at the write proves nothing, because it may receive older data before it serves. It must
+//! still commit, because it may serve soon (`syncing_replica_proves_nothing`).
+//!
+//! In every other case the client replays the write, which is always safe.
 
 use std::sync::Arc;
 
 use crate::id::{BootId, BrickId, ChainEpoch, ChainId};
 use crate::map::{Chain, MemberState};
 
-/// One that took a change over.
+/// A replica that applied a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder {
     /// The brick.
     pub brick: BrickId,
-    /// In which life.
+    /// The incarnation in which it applied the write.
     pub boot: BootId,
-    /// It served then, and was not being brought up to date.
+    /// Whether it was serving at that time, and not syncing.
     pub served: bool,
 }
 
-/// Who acknowledged a change.
+/// The replicas that acknowledged a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holders {
-    /// The chain it belongs to.
+    /// The chain of the write.
     pub chain: ChainId,
-    /// Epoch of the chain in which it was.
+    /// The chain's epoch at the write.
     pub epoch: ChainEpoch,
-    /// All that took it over.
+    /// Every replica that applied the write.
     pub members: Arc<[Holder]>,
 }
 
-/// What a round of commits says of a change.
+/// What a round of commits proves about a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is durable.
+    /// The write is durable.
     Durable,
-    /// A member that has to be heard did not answer.
+    /// A replica whose commit is needed did not answer.
     Unknown,
-    /// It may be lost: it has to be sent again.
+    /// The write may be lost, and the client must replay it.
     Again,
 }
 
-/// Epochs of a chain in which nobody can leave it and serve again in the same life.
+/// Within this many epochs of a chain, no replica can leave it and serve again in the same incarnation.
 const UNBROKEN_EPOCHS: u64 = 2;
 
 impl Holders {
-    /// Of a change that these took over in `chain`, as it was then.
-    pub fn of(chain: &Chain, took: &[(BrickId, BootId)]) -> Holders {
+    /// The holders of a write that the replicas in `applied` acknowledged. `chain` is the chain at that time.
+    pub fn of(chain: &Chain, applied: &[(BrickId, BootId)]) -> Holders {
         let holder = |&(brick, boot): &(BrickId, BootId)| {
             let served = chain.state_of(brick) == Some(MemberState::Serving);
             Holder { brick, boot, served }
         };
-        Holders { chain: chain.id, epoch: chain.epoch, members: took.iter().map(holder).collect() }
+        Holders { chain: chain.id, epoch: chain.epoch, members: applied.iter().map(holder).collect() }
     }
 
-    /// Judges by `chain`, of a map not older than the acknowledgement, and by the life in which
-    /// each holder said that it has committed; `None` of one that did not say so.
+    /// Decides whether the write is durable. `chain` must come from a map that is not older than the acknowledgement.
+    /// `committed` returns the incarnation in which a brick confirmed its commit, or `None` if it did not confirm.
     pub fn judge(&self, chain: Option<&Chain>, committed: impl Fn(BrickId) -> Option<BootId>) -> Verdict {
         let unbroken = chain.is_some_and(|chain| chain.epoch.0 <= self.epoch.0 + UNBROKEN_EPOCHS);
         let (mut witnesses, mut absent, mut unknown) = (0, 0, false);
         for &Holder { brick, boot, served } in self.members.iter() {
             let state = chain.and_then(|chain| chain.state_of(brick));
-            // The last one to serve comes back as it is, and the others follow it.
+            // A last-serving replica returns with its data unchanged, and the others resync from it.
             let in_sync = matches!(
                 state,
                 Some(
@@ -117,8 +117,7 @@ mod tests {
         Chain { id: ChainId(1), epoch: ChainEpoch(epoch), members }
     }
 
-    /// Taken over in epoch 5 by A and B, in their lives 10 and 20; what a later chain and later
-    /// commits say.
+    /// Judges a write that A and B applied in epoch 5, in their incarnations 10 and 20.
     fn judge(later: &Chain, committed: &[(BrickId, u64)]) -> Verdict {
         let then = chain(5, &[(A, Serving), (B, Serving)]);
         let holders = Holders::of(&then, &[(A, BootId(10)), (B, BootId(20))]);
@@ -126,9 +125,9 @@ mod tests {
         holders.judge(Some(later), of)
     }
 
-    /// Both committed, or one did while the other is away.
+    /// Both replicas commit, or one commits while the other is down.
     #[test]
-    fn who_served_on_vouches() {
+    fn continuously_serving_replica_proves_durability() {
         let both = chain(5, &[(A, Serving), (B, Serving)]);
         assert_eq!(judge(&both, &[(A, 10), (B, 20)]), Verdict::Durable);
         assert_eq!(judge(&both, &[(B, 20)]), Verdict::Unknown);
@@ -137,27 +136,27 @@ mod tests {
         assert_eq!(judge(&one, &[(B, 20)]), Verdict::Durable);
         assert_eq!(judge(&one, &[]), Verdict::Unknown);
         assert_eq!(judge(&one, &[(A, 11), (B, 21)]), Verdict::Again);
-        // A restarted brick is away and being brought up to date: the other one served all the time.
+        // A has left the chain and is resyncing. B has served throughout.
         let back = chain(7, &[(B, Serving), (A, Syncing)]);
         assert_eq!(judge(&back, &[(B, 20), (A, 10)]), Verdict::Durable);
         assert_eq!(judge(&chain(8, &[(B, Serving), (A, Offline)]), &[(B, 20)]), Verdict::Again);
         let last = chain(7, &[(B, LastServing), (A, Offline)]);
         assert_eq!(judge(&last, &[]), Verdict::Unknown);
-        // All are as they were, wherever they stand by now.
+        // No holder has restarted, so their current states do not matter.
         assert_eq!(judge(&chain(9, &[(C, Serving)]), &[(A, 10), (B, 20)]), Verdict::Durable);
-        let nobody = Holders { chain: ChainId(1), epoch: ChainEpoch(5), members: Arc::new([]) };
-        assert_eq!(nobody.judge(Some(&both), |_| None), Verdict::Again);
+        let no_holders = Holders { chain: ChainId(1), epoch: ChainEpoch(5), members: Arc::new([]) };
+        assert_eq!(no_holders.judge(Some(&both), |_| None), Verdict::Again);
     }
 
-    /// B took the change over while it was being brought up to date; A, which alone served, lost it
-    /// with its memory, gave B what it was left with, and left: nobody vouches for the change.
+    /// B applies the write while it is syncing. A, the only serving replica, loses the write in a restart, resyncs B
+    /// from its older data and leaves.
     #[test]
-    fn only_those_who_served_vouch() {
+    fn syncing_replica_proves_nothing() {
         let then = chain(5, &[(A, Serving), (B, Syncing)]);
         let holders = Holders::of(&then, &[(A, BootId(10)), (B, BootId(20))]);
         let after = chain(7, &[(B, Serving)]);
         assert_eq!(holders.judge(Some(&after), |brick| (brick == B).then_some(BootId(20))), Verdict::Again);
-        // It has to commit all the same.
+        // The syncing replica must still commit.
         let meanwhile = |brick| (brick == A).then_some(BootId(10));
         assert_eq!(holders.judge(Some(&then), meanwhile), Verdict::Unknown);
         assert_eq!(
@@ -166,16 +165,15 @@ mod tests {
         );
     }
 
-    /// A had the change in memory only and lost it; it came back as the one that serves; B, which
-    /// was away a moment, was given what A was left with; then A went. B lives on as it did when
-    /// it took the change over, and does not have it.
+    /// A loses the unstable write in a restart and returns as the serving replica. B is briefly down and is resynced
+    /// from A, and then A fails. B has the same incarnation as at the write, but no longer has the write.
     #[test]
-    fn a_member_that_was_brought_up_to_date_does_not_vouch() {
+    fn resynced_replica_proves_nothing() {
         let after = chain(9, &[(B, Serving), (A, Offline)]);
         assert_eq!(judge(&after, &[(B, 20)]), Verdict::Again);
         let replaced = chain(9, &[(C, Serving), (B, Serving)]);
         assert_eq!(judge(&replaced, &[(B, 20)]), Verdict::Again);
-        // Nor while it is being brought up to date.
+        // The same holds during the resync.
         for state in [Syncing, Waiting] {
             let meanwhile = chain(6, &[(C, Serving), (B, state), (A, Offline)]);
             assert_eq!(judge(&meanwhile, &[(B, 20)]), Verdict::Again);

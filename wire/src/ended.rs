@@ -1,9 +1,9 @@
-//! Sessions that are over and may change nothing any more.
+//! The set of ended sessions, whose writes the bricks reject.
 //!
-//! Numbers of sessions are given in order and never twice, so what is over is kept as ranges
-//! of them: there are at most as many ranges as sessions that live, and one, however many have
-//! come and gone. Nothing is ever taken out, so no brick can let a call of an old session pass
-//! since the list was pruned (`ended_sessions_stay_ended`).
+//! Session ids are assigned in order and never reused, so the set is stored as ranges. It has at most one more range
+//! than there are live sessions.
+//!
+//! 1. The set is never pruned, so a brick never accepts a request of an old session (`ended_sessions_stay_ended`).
 
 use std::collections::BTreeMap;
 
@@ -11,18 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MapEpoch, SessionId};
 
-/// A range's end.
+/// The end of a range of sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Until {
     last: SessionId,
-    /// Epoch of the map from which on all of the range is over.
+    /// The map epoch from which every session in the range has ended.
     since: MapEpoch,
 }
 
-/// See the module's head.
+/// A set of ended sessions, stored as ranges of ids.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EndedSessions {
-    /// By the first session of each. They do not touch.
+    /// The ranges by their first session. No two overlap or are adjacent.
     ranges: BTreeMap<SessionId, Until>,
 }
 
@@ -32,81 +32,81 @@ impl EndedSessions {
         (until.last >= session).then_some(until)
     }
 
-    /// Whether the session is over.
+    /// Whether the session has ended.
     pub fn contains_key(&self, session: &SessionId) -> bool {
         self.find(*session).is_some()
     }
 
-    /// A map epoch from which on the session is over by every map; who is given what it had must
-    /// only use bricks that know this epoch or a later one.
+    /// An epoch from which every map blocks the session. A client that takes over the session's locks or leases must
+    /// use only bricks that know this epoch or a later one.
     pub fn since(&self, session: SessionId) -> Option<MapEpoch> {
         self.find(session).map(|until| until.since)
     }
 
-    /// All that are over, in order: the first and the last session of each range, and since which epoch.
+    /// The ranges in order: the first session, the last session, and the epoch from which they are blocked.
     pub fn each(&self) -> impl Iterator<Item = (SessionId, SessionId, MapEpoch)> + '_ {
         self.ranges.iter().map(|(first, until)| (*first, until.last, until.since))
     }
 
-    /// The latest epoch from which on a session is over.
+    /// The highest epoch of any range.
     pub fn newest(&self) -> Option<MapEpoch> {
         self.ranges.values().map(|until| until.since).max()
     }
 
-    /// The session is over from this map epoch on.
+    /// Records that the session has ended from this map epoch on.
     pub fn insert(&mut self, session: SessionId, epoch: MapEpoch) {
         if self.contains_key(&session) {
             return;
         }
         let (mut first, mut until) = (session, Until { last: session, since: epoch });
-        if let Some((before, its)) = self.ranges.range(..session).next_back()
-            && its.last.0.checked_add(1) == Some(session.0)
+        if let Some((before, neighbour)) = self.ranges.range(..session).next_back()
+            && neighbour.last.0.checked_add(1) == Some(session.0)
         {
             first = *before;
-            until.since = until.since.max(its.since);
+            until.since = until.since.max(neighbour.since);
         }
         if let Some(next) = session.0.checked_add(1).map(SessionId)
-            && let Some(its) = self.ranges.remove(&next)
+            && let Some(neighbour) = self.ranges.remove(&next)
         {
-            until.last = its.last;
-            until.since = until.since.max(its.since);
+            until.last = neighbour.last;
+            until.since = until.since.max(neighbour.since);
         }
         self.ranges.insert(first, until);
     }
 
-    /// All sessions from `first` to `last` are over from this map epoch on.
+    /// Records that the sessions from `first` to `last`, inclusive, have ended from this map epoch on.
     pub fn insert_all(&mut self, first: SessionId, last: SessionId, epoch: MapEpoch) {
         if first > last {
             return;
         }
         let (mut first, mut until) = (first, Until { last, since: epoch });
-        // What it touches becomes one with it.
-        let touches = |from: &SessionId, its: &Until, first: SessionId, last: SessionId| {
-            its.last.0.saturating_add(1) >= first.0 && from.0 <= last.0.saturating_add(1)
+        // The new range absorbs every range that overlaps it or is adjacent to it.
+        let touches = |from: &SessionId, other: &Until, first: SessionId, last: SessionId| {
+            other.last.0.saturating_add(1) >= first.0 && from.0 <= last.0.saturating_add(1)
         };
         let joined: Vec<SessionId> = self
             .ranges
             .iter()
-            .filter(|(from, its)| touches(from, its, first, last))
+            .filter(|(from, other)| touches(from, other, first, last))
             .map(|(from, _)| *from)
             .collect();
         for from in joined {
-            let Some(its) = self.ranges.remove(&from) else { continue };
+            let Some(other) = self.ranges.remove(&from) else { continue };
             first = first.min(from);
-            until.last = until.last.max(its.last);
-            until.since = until.since.max(its.since);
+            until.last = until.last.max(other.last);
+            until.since = until.since.max(other.since);
         }
         self.ranges.insert(first, until);
     }
 
-    /// All that another list has is over, too.
+    /// Adds all sessions of another set.
     pub fn extend(&mut self, other: &EndedSessions) {
         for (first, until) in &other.ranges {
             self.insert_all(*first, until.last, until.since);
         }
     }
 
-    /// How many ranges there are.
+    /// The number of ranges.
     pub fn ranges(&self) -> usize {
         self.ranges.len()
     }
@@ -119,8 +119,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     proptest! {
-        /// Against a plain list: what was ended stays ended, since no earlier than it was, and
-        /// there is no range too many.
+        /// Compares with a plain map. A session's epoch never decreases, and adjacent ranges are merged.
         #[test]
         fn ended_sessions_stay_ended(ends in prop::collection::vec(0u64..40, 0..60)) {
             let (mut ended, mut model) = (EndedSessions::default(), BTreeMap::new());
@@ -142,9 +141,8 @@ mod tests {
     }
 
     proptest! {
-        /// Ranges are what their sessions one by one are.
         #[test]
-        fn ranges_end_as_their_sessions(ranges in prop::collection::vec((0u64..40, 0u64..6), 0..12)) {
+        fn inserting_a_range_equals_inserting_each_session(ranges in prop::collection::vec((0u64..40, 0u64..6), 0..12)) {
             let (mut ended, mut one_by_one) = (EndedSessions::default(), EndedSessions::default());
             for (first, more) in &ranges {
                 ended.insert_all(SessionId(*first), SessionId(first + more), MapEpoch(7));
@@ -163,9 +161,8 @@ mod tests {
         }
     }
 
-    /// The largest number is no special case.
     #[test]
-    fn the_last_number_ends_too() {
+    fn largest_session_id_does_not_overflow() {
         let mut ended = EndedSessions::default();
         for session in [u64::MAX, u64::MAX - 2, u64::MAX - 1] {
             ended.insert(SessionId(session), MapEpoch(1));

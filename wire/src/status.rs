@@ -1,7 +1,7 @@
-//! What a service answers when it did not do what was asked.
+//! The errors that a service returns in place of a reply.
 //!
-//! A status is a number that tells the caller what to *do*; texts for people are made
-//! where people are. Adding one: only at the end, since the numbers travel.
+//! A status travels as a number, and its [`Advice`] says how the caller reacts. The receiver produces the text. The
+//! position of a variant is its number, so a new variant goes at the end.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,22 +11,22 @@ use crate::net::Endpoint;
 /// What the caller should do about a [`Status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Advice {
-    /// Nothing was done; the same call may succeed in a moment.
+    /// The request had no effect. The same request may succeed shortly.
     Retry,
-    /// The caller's map is old: fetch the map named here or a later one, then call again.
+    /// The caller's map is outdated. Fetch a newer one, at least of the epoch in the status, and retry.
     RefreshMap,
-    /// The caller's session is gone: open a new one.
+    /// The caller's session has ended. Open a new one.
     NewSession,
-    /// The answer is final: tell the user.
+    /// The error is final. Report it to the user.
     GiveUp,
-    /// This copy of the data is bad: ask another member.
+    /// This copy of the data is unreadable. Ask another replica.
     TryOtherCopy,
 }
 
-/// Why a call was not carried out. Variants are what a caller does differently.
+/// Why a request failed. Two causes are separate variants if a caller treats them differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Status {
-    /// A rule of the filesystem said no.
+    /// The request violates a rule of the filesystem.
     #[error("{0}")]
     Fs(FsError),
     /// The service cannot serve right now (starting, recovering, overloaded).
@@ -35,84 +35,80 @@ pub enum Status {
     /// The caller used an older chain or map than this service knows.
     #[error("the caller's map is older than epoch {0}")]
     OldMap(MapEpoch),
-    /// This brick knows an older map than the caller does and has asked for a newer one.
+    /// The brick's map is older than the caller's. The brick has requested a newer one.
     #[error("the brick's map is older than the caller's")]
     MapBehind,
-    /// The chain changed since the caller looked; its epoch is this now.
+    /// The chain's epoch differs from the caller's. This is the current one.
     #[error("the chain is at epoch {0}")]
     ChainChanged(ChainEpoch),
-    /// This brick is not the member the call is for (not head, not serving).
-    #[error("wrong member of the chain")]
+    /// The brick has the wrong role in the chain for this request: it is not the head, or it is not serving.
+    #[error("wrong replica of the chain")]
     WrongMember,
     /// The session is unknown, expired or blocked.
     #[error("the session is gone")]
     SessionGone,
-    /// The bytes on this copy fail their checksum and could not be repaired from another.
+    /// This copy fails its checksum, and no other replica could repair it.
     #[error("checksum mismatch")]
     Corrupt,
-    /// The receiver of a forwarded change does not hold the version it builds on.
+    /// The receiver of a forwarded write lacks the base version. It has this version.
     #[error("the copy is at version {0}")]
     Behind(ChunkVersion),
     /// The brick's disk failed (read or write error, read-only, directory gone).
     #[error("disk failure")]
     DiskFailed,
-    /// The request could not be understood.
+    /// The request could not be decoded, or is invalid.
     #[error("malformed request")]
     Malformed,
     /// The caller's role may not do this.
     #[error("not permitted for this role")]
     Forbidden,
-    /// A mount that has the cluster for itself is there, or is asked for where others are.
+    /// An exclusive mount exists, or the caller asked for one while other mounts exist.
     #[error(
-        "a mount that has the cluster for itself goes with no other one; unmount the others, or start \
-         'brickyard up' with --shared"
+        "an exclusive mount cannot coexist with other mounts; unmount the others, or start 'brickyard up' with --shared"
     )]
     NotAlone,
-    /// This member of the namespace does not lead; nothing was done. The one that does is here, as
-    /// far as this one knows.
-    #[error("this member of the namespace does not lead")]
+    /// This namespace server is not the leader, and did nothing. The field is the leader's address, if the server knows
+    /// it.
+    #[error("this namespace server is not the leader")]
     NotLeader(Option<Endpoint>),
-    /// This member of the namespace led and hears no majority of the others: nothing can be
-    /// changed until most of them are back.
-    #[error("most members of the namespace cannot be reached: nothing can be changed until they are back")]
+    /// This namespace server was the leader and has lost its quorum. No mutation succeeds until the quorum is back.
+    #[error("most namespace servers cannot be reached: nothing can be changed until they are back")]
     NoMajority,
-    /// Another process is heard as this brick, at another address: this directory may be a copy of its.
-    #[error(
-        "another process is heard as this brick: stop that one, or remove this directory if it is a copy of its"
-    )]
+    /// A process at another address sends heartbeats as this brick. The caller's directory may be a copy of that
+    /// process's directory.
+    #[error("another process is running as this brick: stop it, or remove this directory if it is a copy")]
     Rival,
-    /// This disk is not the one that the cluster knows by the brick's number: another one has taken its place, or it is
-    /// another brick's.
+    /// The cluster has another disk under this brick number. This disk was replaced, or belongs to another brick.
     #[error(
-        "the cluster knows another disk by this number: this one was replaced, or is another brick's; `brickyard salvage` gets \
-         files off it, and emptied it can join anew"
+        "the cluster has another disk under this brick number: this disk was replaced, or belongs to another brick. \
+         Extract its files with `brickyard salvage`, or empty it and join again"
     )]
     OtherDisk,
-    /// The disk of a brick does not know the brick's last life, or lacks records that it had.
+    /// The brick's disk was rolled back: it lacks the brick's last incarnation, or journal records that it once had.
     #[error(
-        "this disk was set back to an earlier state, by a snapshot, an image or an old copy, or has lost what was written to it last: it \
-         lacks what was acknowledged since. \
-         'brickyard salvage' gets files off it; to be a brick again, empty the directory and prepare it with --replace, so that it is \
-         brought up to date"
+        "this disk was rolled back by a snapshot, an image or an old copy, or has lost its last writes, so it lacks \
+         acknowledged data. Extract its files with `brickyard salvage`. To use it as a brick again, empty the \
+         directory and prepare it with --replace, which resyncs it"
     )]
     SetBack,
-    /// This disk would take the place of the only one with all data of some chain, which was not given up.
+    /// This disk would replace the only complete replica of some chain, and the administrator has not accepted the loss.
     #[error(
-        "nobody but the disk that this one is to replace has all data of some chains now: bring that disk back; or, to give that data \
-         up, empty this directory and prepare it again with --replace and --lose-data ('brickyard up': start it with --replace)"
+        "the disk that this one replaces is the only complete replica of some chains: bring that disk back. To \
+         discard its data instead, empty this directory and prepare it again with --replace and --lose-data \
+         ('brickyard up': start it with --replace)"
     )]
     OnlyDisk,
-    /// The state of the namespace is older than what bricks have seen of it: nothing is done by it before all that was done since
-    /// is known again.
+    /// The namespace was rolled back: bricks have seen a newer state. It serves nothing until it has learned from them
+    /// what happened since.
     #[error(
-        "the namespace's state is older than what bricks have seen: it was set back, and waits to hear what the bricks know; \
-         `brickyard status` says of which ones, and what to do"
+        "the namespace's state is older than what bricks have seen: it was rolled back, and waits for the bricks to \
+         report; `brickyard status` lists them and says what to do"
     )]
     NamespaceBehind,
-    /// The namespace can't reach a brick at the address that it gives: nobody else would, perhaps.
+    /// The namespace cannot reach the brick at its advertised address, so clients probably cannot either.
     #[error(
-        "the namespace can't reach it at the address that it gives: check --listen, and firewalls and MTUs in between; it is let in as soon as \
-         it can be reached"
+        "the namespace can't reach it at its advertised address: check --listen, and the firewalls and MTUs on the \
+         path; the brick is admitted as soon as it is reachable"
     )]
     Unreached,
     /// The administrator has revoked the caller's credential.
@@ -124,7 +120,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// What to do about it.
+    /// How the caller should react.
     pub fn advice(self) -> Advice {
         match self {
             Status::Busy
@@ -151,8 +147,7 @@ impl Status {
     }
 }
 
-/// Rules of a POSIX filesystem, as the namespace and the bricks know them. The client turns
-/// them into numbers of its operating system; nobody else knows those.
+/// The errors of a POSIX filesystem, independent of the operating system. Only the client maps them to errno values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FsError {
     /// No such entry.
@@ -170,10 +165,10 @@ pub enum FsError {
     /// The directory has entries.
     #[error("directory not empty")]
     NotEmpty,
-    /// The inode is gone for good (an old number).
+    /// The inode has been deleted.
     #[error("stale inode")]
     Stale,
-    /// An argument makes no sense (renaming into itself, bad mode).
+    /// An argument is invalid, such as a bad mode or a rename of a directory into itself.
     #[error("invalid argument")]
     Invalid,
     /// A name is longer than 255 bytes.
@@ -182,10 +177,10 @@ pub enum FsError {
     /// Too many hard links.
     #[error("too many links")]
     TooManyLinks,
-    /// No room left on the bricks of the chain.
+    /// The bricks of the chain have no free space.
     #[error("no space left")]
     NoSpace,
-    /// The file would be larger than a file can be.
+    /// The file would exceed the maximum file size.
     #[error("file too large")]
     TooLarge,
     /// The operation is not permitted (link of a directory, immutable).
@@ -200,17 +195,17 @@ pub enum FsError {
     /// Not supported by this filesystem.
     #[error("not supported")]
     NotSupported,
-    /// The file system is read-only now.
+    /// The filesystem is currently read-only.
     #[error("read-only")]
     ReadOnly,
-    /// There are as many locks on the file as there may be.
+    /// The file has the maximum number of locks.
     #[error("too many locks")]
     NoLocks,
-    /// The holder of the lock waits for who asks for it.
-    #[error("waiting would never end")]
+    /// The holder of the lock is waiting for the requester.
+    #[error("waiting would deadlock")]
     Deadlock,
-    /// The quota of a directory or of a user is used up.
-    #[error("quota used up")]
+    /// The quota of a directory or of a user is exhausted.
+    #[error("quota exceeded")]
     QuotaExceeded,
     /// Another client is executing the file.
     #[error("text file busy")]

@@ -1,25 +1,24 @@
-//! Times that both ends count on. Above all when a brick counts as dead, in one place for those who declare it and those who must have
-//! stopped by then.
+//! Timeouts on which both sides of a connection rely, above all those of the bricks' failure detection.
 //!
-//! 1. A brick stops serving by itself before the namespace gives it up: `fence_after`, counted
-//!    from when the last answered heartbeat was *sent*, is less than `dead_after`, counted from
-//!    when one was last *received* (`fencing_comes_before_death`). Both ends use clocks that only
-//!    go forward. A namespace refuses the heartbeats of a brick that says another `fence_after`.
-//! 2. A lost heartbeat or two kill nobody: `heartbeat` fits into `fence_after` three times.
+//! 1. A brick fences itself before the namespace declares it dead: `fence_after` is less than `dead_after`
+//!    (`fencing_comes_before_death`). The brick counts from when it *sent* its last acknowledged heartbeat, and the
+//!    namespace from when it last *received* one. Both use monotonic clocks. The namespace rejects the heartbeats of a
+//!    brick whose `fence_after` is too long.
+//! 2. A brick survives two lost heartbeats: `fence_after` is at least three times `heartbeat` (the same test).
 
 use std::time::Duration;
 
-/// That a descriptor was the last one of its file is heard within this time after it was closed, also on a busy machine.
+/// After the last descriptor of an open file is closed, the kernel's release arrives within this time, even under load.
 pub const RELEASED_WITHIN: Duration = Duration::from_millis(250);
 
-/// How life and death of bricks are timed.
+/// The timeouts of the bricks' failure detection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BrickTiming {
-    /// A brick tells that it lives this often.
+    /// The interval between a brick's heartbeats.
     pub heartbeat: Duration,
-    /// It serves nothing when the last answered heartbeat was sent this long ago.
+    /// A brick stops serving this long after it sent its last acknowledged heartbeat.
     pub fence_after: Duration,
-    /// It is declared dead when none was received for this long.
+    /// The namespace declares a brick dead after this long without a heartbeat.
     pub dead_after: Duration,
 }
 
@@ -35,22 +34,22 @@ impl Default for BrickTiming {
 }
 
 impl BrickTiming {
-    /// Whether the relations of the module's head hold.
+    /// Checks that fencing precedes death, and that `fence_after` covers three heartbeats.
     ///
     /// # Errors
-    /// The one that does not, in words.
+    /// A description of the violated rule.
     pub fn check(&self) -> Result<(), String> {
         if self.fence_after >= self.dead_after {
             return Err(format!(
-                "bricks would serve for {} ms after their last heartbeat and be declared dead after {} ms: \
-                 the first must be less",
+                "bricks must fence themselves before they are declared dead, but they fence after {} ms and are \
+                 declared dead after {} ms",
                 self.fence_after.as_millis(),
                 self.dead_after.as_millis()
             ));
         }
         if self.heartbeat * 3 > self.fence_after {
             return Err(format!(
-                "heartbeats every {} ms do not fit three times into the {} ms after which bricks stop serving",
+                "the heartbeat interval of {} ms is more than a third of the {} ms after which bricks fence themselves",
                 self.heartbeat.as_millis(),
                 self.fence_after.as_millis()
             ));
@@ -63,7 +62,6 @@ impl BrickTiming {
 mod tests {
     use super::*;
 
-    /// Invariants 1 and 2, and that breaking either is said.
     #[test]
     fn fencing_comes_before_death() {
         let good = BrickTiming::default();

@@ -204,7 +204,7 @@ fn bricks_that_joined_after_the_backup_are_known_again() -> Result<()> {
     let old = spawn(&mut cluster, &[0, 1])?;
     waits_for(&cluster, &[2, 3])?;
     let refused = cluster.admin(&["brick", "drain", "0"])?.run()?;
-    ensure!(!refused.status.success() && refused.error_text().contains("was set back"), "{refused:?}");
+    ensure!(!refused.status.success() && refused.error_text().contains("was rolled back"), "{refused:?}");
     let new = spawn(&mut cluster, &[2, 3])?;
     ready(old.into_iter().chain(new).collect())?;
     cluster.start_mount()?;

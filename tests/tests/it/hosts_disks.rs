@@ -101,7 +101,7 @@ fn a_replacement_is_judged_again_when_it_comes_up() -> Result<()> {
         &mut cluster,
         "new",
         &dir,
-        "nobody but the disk that this one is to replace has all data",
+        "the disk that this one replaces is the only complete replica",
     )?;
     status_tells(&cluster, 0, &["the new disk at ", "bring that one back", "--replace 0 --lose-data"])?;
     new.kill9()?;

@@ -366,7 +366,7 @@ fn a_copy_of_a_brick_is_not_let_in() -> Result<()> {
     cluster.wait_whole(LIMIT)?;
     let bytes = write(2)?;
     let epochs = cluster.status()?["map_epoch"].clone();
-    let stray = not_let_in(&mut cluster, "copy", &copy, "another process is heard as this brick")?;
+    let stray = not_let_in(&mut cluster, "copy", &copy, "another process is running as this brick")?;
     let until = std::time::Instant::now() + Duration::from_secs(4);
     while std::time::Instant::now() < until {
         ensure!(uncached::read(&file)? == bytes, "reads wrong beside a copy");
@@ -403,7 +403,7 @@ fn a_disk_that_was_set_back_is_not_let_in() -> Result<()> {
     cluster.bricks[0].stop()?;
     std::fs::rename(&dir, &real)?;
     std::fs::rename(&old, &dir)?;
-    let set_back = "this disk was set back to an earlier state";
+    let set_back = "this disk was rolled back";
     let mut brick = not_let_in(&mut cluster, "set back", &dir, set_back)?;
     brick.kill9()?;
     cluster.namespace.stop()?;
@@ -449,7 +449,7 @@ fn a_disk_that_was_set_back_within_a_life_is_not_let_in() -> Result<()> {
         Ok(cluster.status()?["bricks"][0]["chunks"] == 3)
     })?;
     cluster.bricks[0].stop()?;
-    let set_back = "this disk was set back to an earlier state";
+    let set_back = "this disk was rolled back";
     let mut brick = not_let_in(&mut cluster, "set back", &old, set_back)?;
     brick.kill9()?;
     cluster.namespace.stop()?;
@@ -504,7 +504,7 @@ fn a_disk_that_was_set_back_to_its_beginning_is_not_let_in() -> Result<()> {
     cluster.bricks[0].stop()?;
     std::fs::rename(&dir, &real)?;
     std::fs::rename(&old, &dir)?;
-    let mut empty = not_let_in(&mut cluster, "empty", &dir, "this disk was set back to an earlier state")?;
+    let mut empty = not_let_in(&mut cluster, "empty", &dir, "this disk was rolled back")?;
     empty.kill9()?;
     std::fs::remove_dir_all(&dir)?;
     std::fs::rename(&real, &dir)?;

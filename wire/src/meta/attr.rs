@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::Ino;
 use crate::layout::FileLayout;
 
-/// A point in time: seconds since 1970 (before it: negative) and nanoseconds after that second.
+/// A point in time: seconds since 1970, negative before it, and nanoseconds after that second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Timestamp {
     /// Seconds since 1970.
@@ -17,12 +17,12 @@ pub struct Timestamp {
 }
 
 impl Timestamp {
-    /// This machine's clock.
+    /// The current time of the local clock.
     pub fn now() -> Self {
         SystemTime::now().into()
     }
 
-    /// The representable point before it.
+    /// One nanosecond earlier.
     pub fn before(self) -> Self {
         match self.nanos.checked_sub(1) {
             Some(nanos) => Self { secs: self.secs, nanos },
@@ -30,7 +30,7 @@ impl Timestamp {
         }
     }
 
-    /// The next representable point: what makes times of one inode strictly increase.
+    /// One nanosecond later. It keeps the timestamps of an inode strictly increasing.
     pub fn next(self) -> Self {
         if self.nanos < 999_999_999 {
             Self { secs: self.secs, nanos: self.nanos + 1 }
@@ -68,13 +68,13 @@ impl From<Timestamp> for SystemTime {
 /// A time to set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetTime {
-    /// The namespace's present.
+    /// The current time of the namespace's clock.
     Now,
-    /// This one.
+    /// The given time.
     To(Timestamp),
 }
 
-/// What an inode is.
+/// The type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FileKind {
     /// A regular file.
@@ -93,40 +93,40 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// Everything `stat` tells, and where the bytes are.
+/// The fields of `stat`, and the location of the file's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attr {
     /// The inode.
     pub ino: Ino,
-    /// What it is.
+    /// Its type.
     pub kind: FileKind,
     /// Permission bits, with set-user-id, set-group-id and sticky: `0o7777` at most.
     pub mode: u16,
-    /// Names it has (of a directory: 2 and one for each subdirectory).
+    /// The link count. A directory has 2, plus one for each subdirectory.
     pub nlink: u32,
     /// Owner.
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Device number, of devices.
+    /// The device number, if it is a device.
     pub rdev: u32,
-    /// Bytes of a file; length of a link's target; of a directory the number of its entries.
+    /// The length of a file or of a symbolic link's target in bytes, or the number of entries in a directory.
     pub size: u64,
-    /// Bytes allocated for one copy: counted as written, so a hint where writers died.
+    /// Bytes allocated for one replica. Writers report it, so it is only an estimate after a writer has crashed.
     pub allocated_bytes: u64,
-    /// Last access, as set; reading does not change it.
+    /// The access time, as last set. Reads do not update it.
     pub atime: Timestamp,
-    /// Last change of content; strictly increasing but for explicit setting.
+    /// The time of the last modification of the data. It increases strictly, unless it is set explicitly.
     pub mtime: Timestamp,
-    /// Last change of anything; strictly increasing.
+    /// The time of the last change of the data or attributes. It increases strictly.
     pub ctime: Timestamp,
-    /// Creation.
+    /// The creation time.
     pub btime: Timestamp,
-    /// Where the bytes are, of files.
+    /// How a regular file's chunks map to chains.
     pub layout: FileLayout,
-    /// How many extended attributes there are, so that nobody asks for them in vain.
+    /// The number of extended attributes. If it is 0, a client need not ask for any.
     pub xattrs: u32,
-    /// The namespace keeps the content itself, and bricks have none of it: the file is small.
+    /// Whether the file has inline data: it is small, and the namespace stores its data in place of the bricks.
     pub kept: bool,
 }
 
@@ -134,7 +134,7 @@ pub struct Attr {
 mod tests {
     use super::*;
 
-    /// Times before 1970 and far away survive both conversions.
+    /// Includes times before 1970 and far in the future.
     #[test]
     fn times_round_trip() {
         for (secs, nanos) in [(0, 0), (1, 999_999_999), (-1, 1), (-2_000_000_000, 500), (1 << 40, 7)] {

@@ -1,4 +1,4 @@
-//! Reading the whole namespace to verify it.
+//! The requests of `brickyard check`, which verifies and repairs the namespace.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -7,104 +7,105 @@ use crate::id::Ino;
 use crate::layout::FileLayout;
 use crate::meta::FileKind;
 
-/// What a check across namespace and bricks needs of an inode.
+/// The fields of an inode that a check compares with the chunks on the bricks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeSummary {
     /// The inode.
     pub ino: Ino,
-    /// What it is.
+    /// Its type.
     pub kind: FileKind,
-    /// Bytes.
+    /// Its size, in bytes.
     pub size: u64,
-    /// Bytes of it that were written, as far as its record tells: less where a writer died, more where it was cut to a hole.
+    /// Its allocated bytes, as recorded. The value can be too low after a writer's crash, and too high after the
+    /// truncation of a sparse file.
     pub allocated_bytes: u64,
-    /// Where they are.
+    /// How its chunks map to chains.
     pub layout: FileLayout,
-    /// Somebody has it open for writing: chunks beyond `size` are no mistake.
+    /// Whether a client has it open for writing. Chunks past `size` are then expected.
     pub open_for_write: bool,
-    /// Chunks of it are being freed or cut: leftovers are no mistake.
+    /// Whether it has a pending truncation or removal. Leftover chunks are then expected.
     pub trimming: bool,
 }
 
-/// Calls of a check.
+/// The requests of a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckRequest {
-    /// Verifies the namespace's own records against each other (names and inodes, link
-    /// counts, listings, orphans), from one moment's state. -> `Problems`
+    /// Cross-checks the namespace's records in one snapshot: entries, inodes, link counts, listings and orphans.
+    /// -> `Problems`
     Namespace,
-    /// Inodes after this one in order of number, files only, those being freed too. -> `Inodes`
+    /// Lists regular files by inode number, including those that are being freed. -> `Inodes`
     Files {
-        /// The last one seen.
+        /// The last inode of the previous page.
         after: Ino,
-        /// Most wanted.
+        /// The most inodes to list.
         max: u32,
     },
-    /// As `Namespace`, and tells how much may be mended. -> `Surveyed`
+    /// As `Namespace`, and also counts the repairable inconsistencies. -> `Scanned`
     Survey,
-    /// The same of the state of the member that is asked, whoever leads. -> `Surveyed`
+    /// As `Scan`, on the receiving server's own state, even if it is not the leader. -> `Scanned`
     OwnSurvey,
-    /// Mends what may be mended of what is found now, the first things first. -> `Repaired`
+    /// Scans again and repairs the repairable inconsistencies, in order of priority. -> `Repaired`
     Repair,
-    /// Waits some more for the reply to a request that was answered with [`CheckReply::Running`]. Only the same server
-    /// knows the number.
+    /// Continues to wait for a request that was answered with [`CheckReply::Running`]. Only the server that gave the
+    /// number knows it.
     Await(u64),
 }
 
-/// Answers to [`CheckRequest`].
+/// The replies to [`CheckRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckReply {
-    /// What is wrong, in words; empty when all is right. At most 1,000 are told.
+    /// The result of a check.
     Problems {
-        /// Inodes looked at.
+        /// The number of inodes checked.
         inodes: u64,
-        /// Directory entries looked at.
+        /// The number of directory entries checked.
         entries: u64,
-        /// What is wrong.
+        /// Descriptions of at most 1,000 inconsistencies. It is empty if there are none.
         problems: Vec<String>,
     },
-    /// Files.
+    /// A page of files.
     Inodes {
-        /// In order of number.
+        /// The files, by inode number.
         inodes: Vec<InodeSummary>,
-        /// None comes after.
+        /// Whether this is the last page.
         end: bool,
     },
-    /// As `Problems`.
+    /// As `Problems`, with the number of possible repairs.
     Surveyed {
-        /// Inodes looked at.
+        /// The number of inodes checked.
         inodes: u64,
-        /// Directory entries looked at.
+        /// The number of directory entries checked.
         entries: u64,
-        /// What is wrong, at most 1,000.
+        /// Descriptions of at most 1,000 inconsistencies.
         problems: Vec<String>,
-        /// Things that [`CheckRequest::Repair`] may mend.
+        /// The number of inconsistencies that [`CheckRequest::Repair`] can repair.
         mendable: u64,
     },
-    /// What was mended.
+    /// The result of a repair.
     Repaired {
-        /// In order, at most [`MAX_REPAIRS`].
+        /// The first [`MAX_REPAIRS`] repairs, in order.
         repairs: Vec<Repair>,
-        /// How many are not told.
+        /// The number of repairs that the list omits.
         untold: u64,
-        /// There may be more: ask again.
+        /// Whether more may remain. The caller should then repeat the request.
         more: bool,
-        /// A mount has the cluster for itself: its kernel may go on showing what it knows.
+        /// Whether the cluster has an exclusive mount. Its kernel may keep showing the cached, unrepaired state.
         sole: bool,
     },
-    /// The request takes longer than one call. The server abandons it unless the caller sends [`CheckRequest::Await`]
-    /// with this number.
+    /// The operation outlasts one request. The server abandons it unless the caller sends [`CheckRequest::Await`] with
+    /// this number.
     Running(u64),
 }
 
-/// Repairs told in one answer.
+/// The most repairs in one reply.
 pub const MAX_REPAIRS: usize = 1024;
 
-/// Something that was mended.
+/// A completed repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
-    /// What, in words.
+    /// A description for the administrator.
     pub what: String,
-    /// Where, from the root of the filesystem on, where that is known.
+    /// The affected path from the root of the filesystem, if it is known.
     pub path: Option<Bytes>,
 }
 
@@ -112,9 +113,8 @@ pub struct Repair {
 mod tests {
     use super::*;
 
-    /// Calls of a check and their answers, byte for byte.
     #[test]
-    fn checks_are_golden() {
+    fn encoding_is_stable() {
         let requests = [
             (CheckRequest::Namespace, "00"),
             (CheckRequest::Files { after: Ino(300), max: 7 }, "01ac0207"),

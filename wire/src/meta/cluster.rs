@@ -1,4 +1,4 @@
-//! Sessions, the map, and what bricks tell the namespace.
+//! The operations on sessions, the map, bricks and namespace servers.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -23,74 +23,72 @@ use crate::meta::{
 use crate::net::Endpoint;
 use crate::status::Status;
 
-/// Inodes whose paths are asked for at a time.
+/// The most inodes in one [`ClusterRequest::Paths`].
 pub const MAX_PATHS: usize = 1024;
 
-/// What a brick says of itself when it comes up.
+/// The identity and address with which a brick registers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrickRegistration {
-    /// Its number.
+    /// The brick.
     pub brick: BrickId,
-    /// What its directory holds.
+    /// The id of the store in its directory.
     pub store: StoreId,
-    /// This life.
+    /// Its current incarnation.
     pub boot: BootId,
-    /// Who serves it.
+    /// The node that serves it.
     pub node: NodeId,
-    /// The machine it is in.
+    /// The name of its host.
     pub host: String,
-    /// Where it answers.
+    /// Its address.
     pub endpoint: Endpoint,
 }
 
-/// What a brick says of itself with each heartbeat.
+/// The state that a brick reports in each heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BrickReport {
-    /// Bytes it could hold.
+    /// Its capacity, in bytes.
     pub total_bytes: u64,
-    /// Bytes it could still take.
+    /// Its free space, in bytes.
     pub free_bytes: u64,
-    /// Size of its disk, or of its part of one that it shares; 0 where nobody knows. Others may have taken some of it.
+    /// The size of its disk, or of its share of a shared disk, or 0 if unknown. Other programs may use part of it.
     pub disk_bytes: u64,
-    /// For how long its disk has left something unanswered, and answered nothing else, in milliseconds.
+    /// How long its disk has had a request outstanding without completing any, in milliseconds.
     pub silent_ms: u32,
-    /// Chunks it holds.
+    /// The number of its chunks.
     pub chunks: u64,
-    /// Blocks found bad since it came up.
+    /// Corrupt blocks found since it started.
     pub corrupt_blocks: u64,
-    /// Blocks put right from another member since it came up.
+    /// Blocks repaired from another replica since it started.
     pub repaired_blocks: u64,
-    /// Blocks that were found bad, and that no member could put right.
+    /// Corrupt blocks that no replica could repair.
     pub lost_blocks: u64,
-    /// Why it serves no more, for people, if so: it can't read or write its disk, or has no room to.
+    /// Why it has stopped serving, for the administrator: its disk has failed or is full.
     pub failed: Option<String>,
-    /// It stops serving this long after it sent the last heartbeat that was answered, in
-    /// milliseconds; 0 where nobody says. Checked by the namespace, see [`crate::timing`].
+    /// It stops serving this long after it sent its last acknowledged heartbeat, in milliseconds, or 0 if unspecified.
+    /// The namespace checks the value, see [`crate::timing`].
     pub fence_after_ms: u32,
-    /// Bytes of the copies that this brick, as head, brings up to date, with those it has done
-    /// since it began; 0 while none is to be.
+    /// Bytes in the resyncs that it runs as head, including those finished since it began. 0 while it runs none.
     pub sync_total_bytes: u64,
-    /// How many of those it has compared and, where they differed, sent.
+    /// How many of those bytes it has compared, and sent if they differed.
     pub sync_done_bytes: u64,
-    /// For how long it has been at it, in milliseconds.
+    /// How long those resyncs have run, in milliseconds.
     pub sync_ms: u64,
-    /// Bytes the present round of the scrubber has read.
+    /// Bytes that the current scrub round has read.
     pub scrub_done_bytes: u64,
-    /// Bytes it will have read at the end of the round; 0 while none is under way.
+    /// Bytes that the round will read in total. 0 while no round is running.
     pub scrub_total_bytes: u64,
-    /// Rounds of the scrubber that ended since it came up.
+    /// Scrub rounds completed since it started.
     pub scrub_rounds: u64,
-    /// Number of the last record of its journal that is on stable storage, which only grows; 0 where nobody counts.
+    /// The number of its last durable journal record, or 0 if it keeps no count. It never decreases.
     pub records: u64,
 }
 
-/// A brick with less than this part of its disk free is full,
+/// A brick is full if less than one part in this many of its disk is free.
 const FULL_PART: u64 = 100;
-/// or with less than so many bytes.
+/// A brick is also full if it has fewer free bytes than this.
 const FULL_BYTES: u64 = 16 << 20;
 
-/// Whether a disk of that size can hardly take anything any more: members that join a brick on it wait for room.
-/// One whose size is not known is not full.
+/// Whether a disk is nearly out of space. A new replica on it waits for free space. A disk of unknown size is not full.
 pub fn is_full(total_bytes: u64, free_bytes: u64) -> bool {
     total_bytes > 0 && free_bytes < (total_bytes / FULL_PART).max(FULL_BYTES)
 }
@@ -102,41 +100,40 @@ impl BrickReport {
     }
 }
 
-/// A brick that is about to come up for the first time: it gets its number before its
-/// directory is made.
+/// A brick that has not started yet. It gets its id before its directory is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewBrick {
-    /// What its directory holds or will hold: adding the same store again gives the same
-    /// number. All zeros where the directory is not made yet; then every call adds a brick.
+    /// The id of its store. Adding the same store again returns the same brick id. It is all zeros if the directory
+    /// does not exist yet, and every request then adds a brick.
     pub store: StoreId,
-    /// Who will serve it.
+    /// The node that will serve it.
     pub node: NodeId,
-    /// The machine it is in.
+    /// The name of its host.
     pub host: String,
-    /// Where it will answer.
+    /// Its address.
     pub endpoint: Endpoint,
 }
 
-/// What the administrator wants of the bricks, beside what the map says.
+/// The administrator's settings and orders for the bricks, which the map does not hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wishes {
-    /// Bricks of a new cluster that must have come up before chains are made of them; 0: as
-    /// many as there are copies, on different machines.
+    /// How many bricks of a new cluster must register before the namespace forms chains. 0 means one for each replica,
+    /// on different hosts.
     pub birth_bricks: u32,
-    /// Number of the next brick; never given twice.
+    /// The id of the next brick. Ids are never reused.
     pub next_brick: u32,
-    /// Bricks to be emptied.
+    /// The bricks to drain.
     pub draining: BTreeSet<BrickId>,
-    /// Members are being moved until all bricks have their share.
+    /// Whether the namespace moves replicas until each brick has its share.
     pub rebalancing: bool,
-    /// The chains of a brick that is dead for longer get other members, in milliseconds.
+    /// How long a brick may be dead before its chains get other replicas, in milliseconds.
     pub repair_after_ms: u64,
-    /// Copies one brick takes part in making at a time, besides those of chains it was in.
+    /// The most new replicas that one brick helps to fill at a time. Resyncs of chains that it was in do not count.
     pub syncs_a_brick: u32,
 }
 
 impl Wishes {
-    /// Nothing is wanted beyond the defaults: repair after 5 minutes, two copies at a time.
+    /// The defaults: repair after 5 minutes, and two new replicas at a time for each brick.
     pub fn new(birth_bricks: u32) -> Self {
         Self {
             birth_bricks,
@@ -149,589 +146,585 @@ impl Wishes {
     }
 }
 
-/// A change of the settings; what is `None` stays.
+/// New settings. `None` leaves a setting unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SettingsChange {
-    /// See [`Wishes::repair_after_ms`].
+    /// See [`DesiredState::repair_after_ms`].
     pub repair_after_ms: Option<u64>,
-    /// See [`Wishes::syncs_a_brick`]; 1 to 64.
+    /// See [`DesiredState::syncs_per_brick`]. The range is 1 to 64.
     pub syncs_a_brick: Option<u32>,
 }
 
-/// Why an order about bricks was not carried out. Nothing was changed.
+/// Why the namespace rejected a command about a brick. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BrickRefusal {
-    /// No brick has this number.
+    /// No brick has this id.
     Unknown,
-    /// It is a member of these chains.
+    /// The brick is a replica of these chains.
     HoldsChains(Vec<ChainId>),
-    /// It is alive; only dead bricks are removed by force.
+    /// The brick is alive. Only a dead brick can be removed by force.
     Alive,
-    /// Nobody else holds everything of these chains: removing it would lose their data.
+    /// The brick is the only complete replica of these chains. Removing it would lose their data.
     OnlyCopy(Vec<ChainId>),
-    /// So many bricks would be left, fewer than there are copies.
+    /// Fewer bricks would remain than a chain has replicas.
     TooFewBricks {
-        /// Bricks that would be left.
+        /// The number of bricks that would remain.
         left: u32,
-        /// Copies wanted.
+        /// The replication factor.
         replicas: u8,
     },
-    /// It lives, and has not handed over so many chunks of chains that it has left; `None`: it has not told yet how many.
+    /// The brick is alive, and has yet to hand off this many chunks of chains that it has left. `None` if it has not
+    /// reported the number yet.
     Leftovers(Option<u64>),
 }
 
-/// Who else changes the files of a mount.
+/// Whether a mount shares the cluster with other mounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sharing {
-    /// Nobody: it is the only mount of its cluster, so what its kernel knows of names, attributes
-    /// and pages is always right, and kept. No other session begins beside it.
+    /// An exclusive mount: no other session can start. The kernel's cached entries, attributes and pages are always
+    /// valid, so the kernel keeps them.
     Sole,
-    /// Other mounts: the kernel asks for names and attributes each time, and drops its pages at
-    /// each opening and when the modification time it is told is a new one.
+    /// A shared mount. The kernel asks the client for entries and attributes each time. It drops a file's pages at each
+    /// open, and when it sees a new modification time.
     Shared,
 }
 
-/// How soon a mount that is not heard may lose what it has to somebody who needs it.
+/// How soon an unresponsive client can lose its locks and leases to another client that needs them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum SessionClass {
-    /// Late enough for pauses of a loaded machine and of the net.
+    /// Late enough to tolerate stalls of a loaded host or of the network.
     #[default]
     Standard,
-    /// Soon: for services that another machine takes over.
+    /// Soon, for services that fail over to another host.
     Ha,
 }
 
-/// A session, as given.
+/// A newly opened session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionGrant {
-    /// Its number.
+    /// Its id.
     pub session: SessionId,
-    /// It ends when not renewed for this long, in milliseconds.
+    /// It expires after this long without a renewal, in milliseconds.
     pub ttl_ms: u32,
-    /// Renew this often, in milliseconds.
+    /// The interval between renewals, in milliseconds.
     pub renew_ms: u32,
-    /// The map.
+    /// The current map.
     pub map: ClusterMap,
 }
 
-/// A session, for people.
+/// A session, for listings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionStatus {
-    /// Its number.
+    /// Its id.
     pub session: SessionId,
-    /// The machine.
+    /// The client's host name.
     pub host: String,
-    /// Where it is mounted there.
+    /// The mount point on that host.
     pub mount: String,
-    /// Since when.
+    /// The time at which it was opened.
     pub since: Timestamp,
-    /// How soon it may lose what it has.
+    /// Its class.
     pub class: SessionClass,
-    /// Time since it was last heard of, in milliseconds.
+    /// The time since its last heartbeat, in milliseconds.
     pub heard_ms: u64,
-    /// Whether it was heard of lately enough, for its class, to keep what it has.
+    /// Whether that heartbeat is recent enough for its class to keep its locks and leases.
     pub lives: bool,
 }
 
-/// Everything `brickyard status` shows.
+/// Everything that `brickyard status` shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
     /// The map.
     pub map: ClusterMap,
-    /// Last report of each brick.
+    /// The last report of each brick.
     pub bricks: Vec<(BrickId, BrickReport)>,
     /// Open sessions.
     pub sessions: Vec<SessionStatus>,
-    /// Inodes that exist.
+    /// The number of inodes.
     pub inodes: u64,
-    /// Inodes without a name that somebody has open or that wait to be freed.
+    /// The number of inodes without a link, which are still open or wait to be freed.
     pub orphans: u64,
-    /// Files whose chunks are still to be freed or cut on some brick.
+    /// The number of files with a pending truncation or removal on some brick.
     pub trims: u64,
-    /// What is wanted of the bricks.
+    /// The administrator's settings and orders for the bricks.
     pub wishes: Wishes,
-    /// Bricks not heard of, and for how long this service has missed them, in milliseconds.
+    /// Bricks that send no heartbeats, and how long this leader has missed them, in milliseconds.
     pub missed_ms: Vec<(BrickId, u64)>,
-    /// Bricks kept out for a while since they keep dying, and for how long yet, in milliseconds.
+    /// Bricks that are kept out because they fail repeatedly, and the remaining time, in milliseconds.
     pub held_ms: Vec<(BrickId, u64)>,
-    /// Chains that lack a member which is to stay, and for which no brick can be had now.
+    /// Chains that lack a permanent replica and currently have no candidate for one.
     pub stuck: Vec<(ChainId, Stuck)>,
-    /// Pairs of living bricks that can't reach each other, the lower number first, and since when, in milliseconds.
+    /// Pairs of live bricks that cannot reach each other, lower id first, and for how long, in milliseconds.
     pub apart_ms: Vec<([BrickId; 2], u64)>,
-    /// Living bricks that neither this service nor others can reach, and since when, in milliseconds.
+    /// Live bricks that neither the leader nor other bricks can reach, and for how long, in milliseconds.
     pub unreached_ms: Vec<(BrickId, u64)>,
-    /// Who came under the number of a brick of late and was not let in.
+    /// Recently rejected registrations.
     pub refused: Vec<RefusedBrick>,
-    /// Chains of bricks that are not alive for which nobody can be had in the place of that brick, were it given up now.
+    /// Dead bricks, each with a chain that would find no replacement if the brick were evicted now.
     pub irreplaceable: Vec<(BrickId, ChainId, Stuck)>,
-    /// Bricks have seen what this state does not know: nothing is done by it.
+    /// Set while the namespace is rolled back. It serves nothing meanwhile.
     pub behind: Option<Behind>,
-    /// Numbers of inodes that may have been given by states that were lost, first and last. What bricks have of those that are not
-    /// there is kept.
+    /// Inclusive ranges of inode numbers that a state lost in a rollback may have assigned. The bricks keep their chunks
+    /// of unknown inodes in these ranges.
     pub lost_inodes: Vec<(Ino, Ino)>,
-    /// Bricks that live by the map, and that this service has not heard yet in that life: it has just started, or leads since a moment.
+    /// Bricks that the map lists as alive, but whose current incarnation has sent this leader no heartbeat yet. This
+    /// happens just after a start or an election.
     pub unheard: BTreeSet<BrickId>,
-    /// The members of the namespace, by the one that leads.
+    /// The namespace servers, as the leader sees them.
     pub members: Vec<MemberInfo>,
-    /// The store of the namespace's state could not be read or written since this member started: what it said first.
+    /// The first error of this server's state store since the server started.
     pub damage: Option<String>,
 }
 
-/// What is known while the state of the namespace is older than what bricks have seen of it.
+/// A detected rollback: bricks have seen a newer state than the namespace has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Behind {
-    /// Epoch of the newest map that a brick has seen.
+    /// The epoch of the newest map that a brick has seen.
     pub newest: MapEpoch,
-    /// Which brick.
+    /// The brick that has seen it.
     pub by: BrickId,
-    /// Bricks that may have seen a newer one, and have not said yet.
+    /// Bricks that may have seen a newer map and have not reported yet.
     pub waits_for: BTreeSet<BrickId>,
 }
 
-/// Which map somebody has, or had last.
+/// Identifies the newest map that a brick has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapMemory {
     /// Its epoch.
     pub epoch: MapEpoch,
-    /// What tells it from another one of the same epoch.
+    /// Its fingerprint, which distinguishes it from another map with the same epoch.
     pub mark: MapMark,
 }
 
-/// Why a newer map that bricks have seen was not adopted. Nothing was changed.
+/// Why the namespace did not adopt the bricks' newest map. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdoptRefusal {
-    /// The state is not older than what any brick says it has seen.
+    /// No brick has reported a newer map than the namespace has.
     NotBehind,
-    /// These bricks may have seen a newer one.
+    /// These bricks may have seen a newer map.
     WaitsFor(BTreeSet<BrickId>),
 }
 
-/// A process that says it is a brick, and is not let in.
+/// A process whose registration as a brick was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedBrick {
-    /// The number it says.
+    /// The brick id that it claims.
     pub brick: BrickId,
-    /// Why: [`Status::Rival`], [`Status::OtherDisk`], [`Status::SetBack`], [`Status::OnlyDisk`] or
+    /// One of [`Status::Rival`], [`Status::OtherDisk`], [`Status::SetBack`], [`Status::OnlyDisk`] and
     /// [`Status::Unreached`].
     pub why: Status,
-    /// The machine it is in.
+    /// The name of its host.
     pub host: String,
-    /// Where it would answer.
+    /// Its advertised address.
     pub endpoint: Endpoint,
-    /// Time since it asked last, in milliseconds.
+    /// The time since its last attempt, in milliseconds.
     pub heard_ms: u64,
 }
 
-/// Why a chain finds no further member. It is looked for all the time, so each of these ends by
-/// itself when its cause does.
+/// Why a chain gets no new replica. The namespace keeps trying, so the obstacle clears as soon as its cause does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stuck {
-    /// Nobody serves it, so there is nothing to copy from.
+    /// No replica serves the chain, so there is no source to copy from.
     Unserved,
-    /// All other bricks are members already, are to be emptied, or are lost.
+    /// Every other brick is already a replica, is draining, or is lost.
     NoBrick,
-    /// There are other bricks, and none has room for it.
+    /// There are candidates, but none has enough free space.
     NoRoom {
-        /// What the one with most room could still take, in bytes.
+        /// The most free space of any candidate, in bytes.
         most_bytes: u64,
-        /// What it would have to, in bytes.
+        /// The space that the replica needs, in bytes.
         needed_bytes: u64,
     },
-    /// Those with room are not up.
+    /// The candidates with enough free space are down.
     Away,
 }
 
-/// Which attempt to open a session this is.
+/// Orders a process's attempts to open a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Drawn by the process that makes it.
+    /// A random id of the process.
     pub life: BootId,
-    /// Grows within that process.
+    /// Increases with each attempt of that process.
     pub number: u64,
 }
 
 impl Attempt {
-    /// The next one of this process.
+    /// The next attempt of this process.
     pub fn next() -> Attempt {
-        static LIFE: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
-        static MADE: AtomicU64 = AtomicU64::new(0);
-        Attempt { life: BootId(*LIFE), number: MADE.fetch_add(1, Ordering::Relaxed) }
+        static INCARNATION: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
+        static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
+        Attempt { life: BootId(*INCARNATION), number: ATTEMPTS.fetch_add(1, Ordering::Relaxed) }
     }
 }
 
-/// Calls about the cluster itself.
+/// The operations on sessions, the map, bricks and namespace servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum ClusterRequest {
-    /// Starts a session. `client` names the mount for good; its earlier session, if any, is
-    /// ended by this. -> `Session`
+    /// Opens a session, and ends any earlier session of the same client. -> `Session`
     OpenSession {
-        /// The mount's own name, the same after a restart.
+        /// The mount's permanent id, which survives a restart.
         client: NodeId,
-        /// The machine.
+        /// The client's host name.
         host: String,
-        /// Where it is mounted there.
+        /// The mount point on that host.
         mount: String,
-        /// Whether others may have sessions beside it. Refused with
-        /// [`crate::status::Status::NotAlone`] where that contradicts a session that lives.
+        /// Whether other sessions may coexist. A conflict with a live session fails with [`Status::NotAlone`].
         sharing: Sharing,
-        /// How soon it may lose what it has.
+        /// The session's class.
         class: SessionClass,
-        /// One that comes after a later one is refused: it would end the session that is in use.
+        /// The namespace rejects an attempt that arrives after a later one, because it would end the session in use.
         attempt: Attempt,
     },
-    /// Keeps the session of the call alive. What it has open is told when the answer to the last renewal asked for it; the call has a number
-    /// then, which was taken before the list was made. -> `Renewed`
+    /// Keeps the caller's session alive. -> `Renewed`
     Renew {
-        /// Map epoch in the answer to the last renewal: a list for an earlier leader is not complete.
+        /// The map epoch in the last renewal's reply. A list that was made for an earlier leader is incomplete.
         map: MapEpoch,
-        /// All inodes it has open, when asked for.
+        /// All open inodes, if the last renewal's reply asked for them. The request then has a sequence number, which
+        /// the client took before it made the list.
         open: Option<Vec<(Ino, Access)>>,
     },
-    /// Ends the session of the call, cleanly: nothing is unreported. -> `Done`
+    /// Ends the caller's session. The client has flushed everything. -> `Done`
     CloseSession,
-    /// The map, once it is newer than `after`, or after `wait_ms` (at most 30,000) whatever it
-    /// is then; at once if a lock, a write lease or a delegation of the call's session is recalled. -> `Map`, `MapChanges`, `Recalls` or
-    /// `Wanted`
+    /// Long poll for a map that is newer than `after`. It returns the current map after `wait_ms`. It returns at once
+    /// if a lock, write lease or delegation of the caller's session is recalled.
+    /// -> `Map`, `MapChanges`, `LockRecalls` or `LeaseRecalls`
     GetMap {
-        /// Epoch the caller has.
+        /// The epoch of the caller's map.
         after: MapEpoch,
-        /// How long to wait for a newer one.
+        /// The timeout, in milliseconds. The namespace caps it at 30,000.
         wait_ms: u32,
     },
-    /// A brick has come up, and says what its disk knows: which lives, which map it has seen last, and how much was committed.
-    /// -> `Map`, or `Behind`
+    /// Registers a brick that has started. The history from its disk lets the namespace detect a rollback of either
+    /// side. -> `Map` or `RolledBack`
     ComeUp {
-        /// Who.
+        /// The brick's identity and address.
         brick: BrickRegistration,
-        /// The lives, the present one last; empty where the disk says nothing of them.
+        /// Its incarnations, with the current one last. It is empty if the disk has no record of them.
         lives: Vec<BootId>,
-        /// The newest map it has had in any life; none where its disk says nothing of that.
+        /// The newest map of any incarnation, if the disk has a record of it.
         saw: Option<MapMemory>,
         /// See [`BrickReport::records`].
         records: u64,
     },
-    /// A brick is alive. -> `Heartbeat`
+    /// A brick's heartbeat. -> `Heartbeat` or `Piggybacked`
     Heartbeat {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Which life of it.
+        /// Its incarnation.
         boot: BootId,
-        /// Map epoch it has; 0: none in this life.
+        /// The epoch of its map, or 0 if this incarnation has no map yet.
         map: MapEpoch,
-        /// What tells that map from another one of the same epoch; none where it has none.
+        /// The fingerprint of that map, if it has one.
         mark: Option<MapMark>,
-        /// How it is.
+        /// Its state.
         report: BrickReport,
     },
-    /// The head of a chain has brought a syncing member up to date. -> `Map`
+    /// The head of a chain has resynced a syncing replica. -> `Map`
     SyncDone {
         /// The chain.
         chain: ChainId,
-        /// As the head knows it.
+        /// The chain's epoch, as the head knows it.
         epoch: ChainEpoch,
-        /// The member that may serve now.
+        /// The replica that may now serve.
         brick: BrickId,
     },
-    /// -> `Status`
+    /// Reads the state of the cluster. -> `Status`
     Status,
-    /// Adds bricks to the map and makes chains of them, at the cluster's birth. Bricks known
-    /// already are left as they are. -> `Map`
+    /// Adds the first bricks of a new cluster and forms chains from them. Known bricks stay unchanged. -> `Map`
     AddBricks(Vec<BrickRegistration>),
-    /// Makes a join token. The secret stays with the caller; only its hash is told. -> `Done`
+    /// Creates a join token. The caller keeps the secret and sends only its hash. -> `Done`
     MakeToken {
-        /// What the token is known by.
+        /// The hash that identifies the token.
         hash: TokenHash,
-        /// What its users become; never an administrator.
+        /// The role of the credentials that are issued for it. It is never the administrator's.
         role: Role,
-        /// For how long, in seconds; at most a year.
+        /// Its lifetime in seconds, at most a year.
         ttl_s: u32,
         /// How often it may be used.
         uses: u32,
     },
-    /// A new brick wants a number. It is in the map from then on, and in chains when it has
-    /// come up and there are enough. -> `Added`
+    /// Assigns an id to a new brick and adds it to the map. The brick joins chains once it has registered and there are
+    /// enough bricks. -> `Added`
     AddBrick(NewBrick),
-    /// A brick stops in good order: it serves nothing any more and everything it acknowledged
-    /// is durable or about to be. -> `Done`
+    /// Announces a brick's clean shutdown. It has stopped serving, and its acknowledged writes are durable or about to
+    /// be. -> `Done`
     Farewell {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Which life of it.
+        /// Its incarnation.
         boot: BootId,
     },
-    /// Somebody found a brick's address refusing connections: the namespace should look for
-    /// itself. -> `Done`
+    /// Reports that a brick's address refuses connections. The namespace then probes the brick itself. -> `Done`
     Suspect {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// The life the caller's map names.
+        /// Its incarnation in the caller's map.
         boot: BootId,
     },
-    /// Empties a brick, or takes that back. -> `Done` or `Refused`
+    /// Starts or cancels the drain of a brick. -> `Done` or `Rejected`
     DrainBrick {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Whether to.
+        /// `true` starts the drain, and `false` cancels it.
         drain: bool,
     },
-    /// Forgets a brick that is in no chain; by force one that is dead and whose chains have
-    /// another serving member. -> `Done` or `Refused`
+    /// Removes a brick that is in no chain. -> `Done` or `Rejected`
     RemoveBrick {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Take it out of its chains, too.
+        /// Also removes it from its chains. The brick must be dead, and each chain must have another serving replica.
         force: bool,
     },
-    /// Moves members until all bricks have their share, or stops doing so. -> `Done`
+    /// Starts or stops moving replicas until each brick has its share. -> `Done`
     Rebalance {
-        /// Whether to.
+        /// `true` starts the rebalance, and `false` stops it.
         on: bool,
     },
     /// Changes settings. -> `Done`
     Configure(SettingsChange),
-    /// Who the members of the namespace are, as the one that is asked knows. -> `Members`
+    /// Lists the namespace servers, as the receiver knows them. -> `Servers`
     Members,
-    /// Takes a member in that runs and waits for it. -> `Done` when it counts, or `MemberRefused`
+    /// Adds a running server that waits to join. -> `Done` once it votes, or `ServerRejected`
     AddMember {
-        /// The number it has given itself.
+        /// The id that the server has chosen.
         id: u64,
-        /// Where it is.
+        /// Its address.
         endpoint: Endpoint,
     },
-    /// Takes a member out for good. -> `Done` or `MemberRefused`
+    /// Removes a server permanently. -> `Done` or `ServerRejected`
     RemoveMember {
-        /// Which.
+        /// The server.
         id: u64,
     },
-    /// Has another member lead. -> `Done` or `MemberRefused`
+    /// Makes another server the leader. -> `Done` or `ServerRejected`
     Lead {
-        /// Which.
+        /// The new leader.
         id: u64,
     },
-    /// What certifies those who join, for a new member, which will certify others. -> `Authority`
+    /// Fetches the certificate authority for a new server, which will issue certificates too. -> `Authority`
     Authority,
-    /// Paths of inodes, at most [`MAX_PATHS`]. -> `Paths`
+    /// Finds the paths of at most [`MAX_PATHS`] inodes. -> `Paths`
     Paths(Vec<Ino>),
-    /// The head of a chain can't reach another member. Told again while it lasts. -> `Done`
+    /// The head of a chain cannot reach another replica. It repeats the report while that lasts. -> `Done`
     Unreachable {
-        /// Who says so, in which life.
+        /// The reporting brick and its incarnation.
         by: (BrickId, BootId),
-        /// Who does not answer there, in the life its map names.
+        /// The unreachable brick, and its incarnation in the reporter's map.
         brick: (BrickId, BootId),
     },
-    /// What a brick holds of its chains. -> `Done`
+    /// Reports how much a brick stores for each chain. -> `Done`
     Holdings {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Which life of it.
+        /// Its incarnation.
         boot: BootId,
-        /// Bytes allocated for each chain of which it holds anything.
+        /// The allocated bytes of each chain for which it stores data.
         bytes: Vec<(ChainId, u64)>,
     },
-    /// A new disk is to take the place of a brick's, which is lost. -> `Done` or `Refused`, where nobody else has all of its
-    /// data; that is judged again when the new disk comes up.
+    /// Replaces a brick's lost disk with a new one. The namespace repeats its check when the new disk registers.
+    /// -> `Done`, or `Rejected` if the old disk is the only complete replica of a chain
     ReplaceBrick {
-        /// Whose.
+        /// The brick.
         brick: BrickId,
-        /// What the new one holds.
+        /// The id of the store on the new disk.
         store: StoreId,
-        /// What nobody else has may be lost; of this disk that is remembered until it comes up.
+        /// Accepts the loss of data that only the old disk has. The namespace remembers it until the new disk registers.
         lose_data: bool,
     },
-    /// What the change journal holds, after its limits were changed as said. -> `Journal`
+    /// Changes the limits of the change journal, and reads its state. -> `Journal`
     Journal(JournalChange),
-    /// A brick wants the map that follows its own, which it names, at once or after `wait_ms` (at most 30,000) whatever it is
-    /// then. -> `Map`, `MapChanges` or `Behind`
+    /// A brick's long poll for the map that follows its own. It returns the current map after `wait_ms`.
+    /// -> `Map`, `MapChanges` or `RolledBack`
     NextMap {
-        /// Who.
+        /// The brick.
         brick: BrickId,
-        /// The newest map it has had.
+        /// The newest map that it has seen.
         saw: MapMemory,
-        /// How long to wait for a newer one.
+        /// The timeout, in milliseconds. The namespace caps it at 30,000.
         wait_ms: u32,
     },
-    /// The newest map a brick has had, when an answer [`ClusterReply::Behind`] asked for it. -> `Behind`, or `Done` where it is
-    /// nothing new
+    /// Sends a brick's newest map after [`ClusterReply::RolledBack`] asked for it. -> `RolledBack`, or `Done` if the
+    /// map is not new to the namespace
     Saw {
-        /// Which brick.
+        /// The brick.
         brick: BrickId,
         /// The map.
         map: Box<ClusterMap>,
     },
-    /// Adopts the newest map that bricks have seen, though some that may know of a newer one have not said. -> `Adopted` or
-    /// `AdoptRefused`
+    /// Adopts the newest map that bricks have reported, although other bricks may know a newer one. -> `Adopted` or
+    /// `AdoptRejected`
     Adopt {
-        /// Bricks that are not waited for.
+        /// The bricks not to wait for.
         without: BTreeSet<BrickId>,
     },
-    /// Gives up what bricks have of files whose names are lost. -> `Done`
+    /// Frees the chunks of files whose inodes were lost. -> `Done`
     FreeLost,
-    /// Who waits for locks. -> `LockWaiters`
+    /// Lists the blocked lock requests. -> `LockWaiters`
     LockWaiters,
-    /// A brick whose disk was set back is to be let in with what that has, the next time it asks. -> `Done`, or `Refused`
+    /// Admits a rolled-back brick with its current data at its next registration. -> `Done` or `Rejected`
     TakeBack(BrickId),
-    /// Ends the session of a mount, though it is not over by itself. -> `Done`
+    /// Evicts a client by ending its session. -> `Done`
     EndSession(SessionId),
-    /// What came of a call that the answer to a heartbeat had in it, see [`ClusterReply::Errands`]. -> `Done`
+    /// A brick's reply to a request in [`ClusterReply::Piggybacked`]. -> `Done`
     Carried {
-        /// The call's number.
+        /// The number of the request.
         number: u64,
-        /// What it was answered with.
+        /// The reply.
         answer: Result<BrickReply, Status>,
     },
-    /// Whether the member of the namespace that is asked leads, or hears who does. -> `Hears`
+    /// Asks whether the receiving server is the leader or has contact with one. -> `QuorumStatus`
     Hears {
-        /// The newest map that the caller has.
+        /// The epoch of the caller's newest map.
         map: MapEpoch,
     },
     /// Lists, revokes and renews credentials.
     Credentials(CredentialRequest),
-    /// The entries of the change journal that follow an index, of all directories. -> `JournalPage`
+    /// Reads the change events of all directories after an index. -> `JournalPage`
     ReadJournal(JournalIndex),
 }
 
-/// A member of the namespace.
+/// A namespace server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// Its number, which it has for good.
+    /// Its permanent id.
     pub id: u64,
-    /// Where it is.
+    /// Its address.
     pub endpoint: Endpoint,
-    /// Whether it counts for majorities; one that does not is being brought up to date.
+    /// Whether it counts for the quorum. A server that does not is still catching up.
     pub votes: bool,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leads: bool,
-    /// Last entry of the log it has, as far as the leader knows.
+    /// The index of its last log entry, as far as the leader knows.
     pub has: Option<u64>,
-    /// It does not answer the one that leads, who is asked; none where it does, and where another one is asked.
+    /// Set if it does not answer the leader. Only a reply from the leader sets it.
     pub away: Option<Away>,
 }
 
-/// For how long a member of the namespace has not answered the one that leads.
+/// How long a namespace server has been out of contact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Away {
-    /// In milliseconds.
+    /// The duration, in milliseconds.
     pub ms: u64,
-    /// It may be longer: it has never answered since the other one leads.
+    /// The duration is a lower bound: the server has never answered the current leader.
     pub at_least: bool,
 }
 
-/// Why an order about members was not carried out. Nothing was changed.
+/// Why the namespace rejected a command about its servers. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRefusal {
-    /// No member that votes has this number.
+    /// No voting server has this id.
     Unknown,
-    /// It leads: another one has to, first.
+    /// The server is the leader. Leadership must be transferred first.
     Leads,
-    /// This member has the number or the address already, and not both.
+    /// This existing server has the same id or the same address, but not both.
     Contradicts(MemberInfo),
-    /// This namespace runs alone, as `brickyard up` has it, and takes no members.
+    /// The namespace runs without Raft, as under `brickyard up`, and accepts no further servers.
     Alone,
-    /// It did not come up to date, or others did not answer, in time: the same order may be given again.
+    /// The server did not catch up in time, or other servers did not answer. The command may be repeated.
     TimedOut,
-    /// Those that would be left and answer are no majority of those that would be left: nothing could be read or changed any more.
+    /// Too few of the remaining servers answer to form a quorum, so the namespace would stop serving.
     LeavesNoMajority {
-        /// Of those that would be left, these do not answer.
+        /// The remaining servers that do not answer.
         silent: Vec<MemberInfo>,
-        /// How many would be left.
+        /// The number of remaining servers.
         left: u32,
     },
-    /// It does not answer, and so can't lead.
+    /// The server does not answer, so it cannot become the leader.
     Away(MemberInfo),
-    /// It lacks so many entries of the log, which it did not get in time, and so can't lead yet.
+    /// The server did not catch up with the log in time, so it cannot become the leader yet.
     Lags {
-        /// Which.
+        /// The server.
         member: MemberInfo,
-        /// What it lacks.
+        /// The number of log entries that it lacks.
         entries: u64,
     },
 }
 
-/// Answers to [`ClusterRequest`].
+/// The replies to [`ClusterRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterReply {
-    /// Nothing to tell.
+    /// The request succeeded.
     Done,
-    /// A session.
+    /// The new session.
     Session(SessionGrant),
-    /// A renewal.
+    /// The session was renewed.
     Renewed {
-        /// Newest map epoch.
+        /// The newest map epoch.
         map: MapEpoch,
-        /// The namespace does not know what this session has open (it has restarted): tell.
+        /// The namespace has restarted and does not know the session's open files. The next renewal must list them.
         tell_open: bool,
         /// No brick that takes new files is close to full, so a `close` need not wait to report `ENOSPC`.
         has_room: bool,
     },
     /// The map.
     Map(ClusterMap),
-    /// A heartbeat was taken.
+    /// The heartbeat was accepted.
     Heartbeat {
-        /// Newest map epoch.
+        /// The newest map epoch.
         map: MapEpoch,
-        /// The brick is unknown in this life: register again.
+        /// The namespace does not know this incarnation. The brick must register again.
         register: bool,
     },
-    /// For people.
+    /// The state of the cluster.
     Status(Box<ClusterStatus>),
-    /// The call is for another cluster.
+    /// The request is for another cluster.
     OtherCluster(ClusterId),
-    /// The number of a new brick.
+    /// The id of the new brick.
     Added(BrickId),
-    /// An order about bricks was not carried out.
+    /// A command about a brick was rejected.
     Refused(BrickRefusal),
-    /// The members of the namespace.
+    /// The namespace servers.
     Members(Vec<MemberInfo>),
-    /// An order about members was not carried out.
+    /// A command about a namespace server was rejected.
     MemberRefused(MemberRefusal),
-    /// Certificate and key of the cluster's authority.
+    /// The certificate and key of the cluster's certificate authority.
     Authority(AuthorityText),
-    /// Paths of the first of the inodes asked for, as many as fit into an answer and one at least: from the
-    /// root of the filesystem on, beginning with `/`. `None`: it is gone, or none of its names is known.
+    /// The absolute paths of the first requested inodes: as many as fit in a reply, and at least one. `None` if the
+    /// inode is deleted or none of its links is known.
     Paths(Vec<Option<Bytes>>),
-    /// What the change journal holds, and what it may.
+    /// The range and the limits of the change journal.
     Journal(Journal),
-    /// The state of the namespace is older than what bricks have seen of it: the brick is not let in now.
+    /// The namespace was rolled back, and does not admit the brick yet.
     Behind {
-        /// The brick has seen a newer map than is known here: tell.
+        /// The brick has seen a newer map than the namespace knows, and must send it.
         tell_map: bool,
     },
-    /// The newest map that bricks have seen was adopted; the epoch of that one.
+    /// The namespace adopted the bricks' newest map, which has this epoch.
     Adopted(MapEpoch),
-    /// It was not.
+    /// The namespace did not adopt a map.
     AdoptRefused(AdoptRefusal),
-    /// The map, for a session with open files that are to give up their locks.
+    /// The map, for a session that must release locks.
     Recalls {
         /// The map.
         map: ClusterMap,
-        /// Those files. Answered until they have.
+        /// The open files whose locks are recalled. Each poll returns them until the locks are released.
         recalls: Vec<Recall>,
     },
-    /// Who waits for locks, longest first.
+    /// The blocked lock requests, oldest first.
     LockWaiters(Vec<LockWaiter>),
-    /// A heartbeat was taken, of a brick that the namespace can't reach itself and has something to ask: the brick tells what came of
-    /// each.
+    /// The heartbeat was accepted, and the namespace has requests for a brick that it cannot connect to. The brick
+    /// answers each with [`ClusterRequest::PiggybackedReply`].
     Errands {
-        /// Newest map epoch.
+        /// The newest map epoch.
         map: MapEpoch,
-        /// Numbers and calls.
+        /// The requests, each with its number.
         calls: Vec<(u64, BrickRequest)>,
     },
-    /// Other clients wait for something that the session holds.
+    /// Other clients wait for leases or delegations that the session holds.
     Wanted {
-        /// Its write leases.
+        /// The recalled write leases, and the glimpses.
         files: Recalls,
-        /// Its directory delegations, see [`FsRequest::TakeEstate`](crate::meta::FsRequest::TakeEstate).
+        /// The recalled delegations, see [`FsRequest::TakeDelegation`](crate::meta::FsRequest::TakeDelegation).
         estates: Vec<Ino>,
     },
-    /// Whether a member of the namespace hears others.
+    /// Whether a namespace server has contact with a quorum.
     Hears {
-        /// For how long it has heard neither a majority nor another one that leads; none where it does, or has until a moment ago.
+        /// How long it has had contact with neither a quorum nor a leader. `None` if it has contact, or just lost it.
         cut_off: Option<Away>,
-        /// The last entry of the log that it has carried out; none where it can't be asked for what it has.
+        /// The index of its last applied log entry. `None` if it cannot serve stale reads.
         has: Option<u64>,
-        /// Of one that is cut off, if it is newer than the caller's.
+        /// Its map, if it is partitioned and the map is newer than the caller's.
         map: Option<Box<ClusterMap>>,
     },
     /// The changes since the caller's map, oldest first. See [`ClusterMap::with_changes`].
@@ -744,7 +737,7 @@ pub enum ClusterReply {
     JournalPage(JournalPage),
 }
 
-/// Certificate and key of the cluster's authority: not to be shown.
+/// The certificate and key of the cluster's certificate authority. `Debug` hides them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityText(pub String);
 
@@ -758,9 +751,8 @@ impl std::fmt::Debug for AuthorityText {
 mod tests {
     use super::*;
 
-    /// What bricks say of the maps they have seen, byte for byte.
     #[test]
-    fn memories_are_golden() {
+    fn rollback_requests_have_stable_encodings() {
         let saw = MapMemory { epoch: MapEpoch(300), mark: MapMark(7) };
         let brick = BrickRegistration {
             brick: BrickId(3),
@@ -770,11 +762,11 @@ mod tests {
             host: "h".into(),
             endpoint: Endpoint::Memory(7),
         };
-        let come_up = ClusterRequest::ComeUp { brick, lives: vec![BootId(9)], saw: Some(saw), records: 5 };
+        let register = ClusterRequest::ComeUp { brick, lives: vec![BootId(9)], saw: Some(saw), records: 5 };
         let map = Box::new(ClusterMap::new(ClusterId([1; 16]), 2));
         let golden: [(ClusterRequest, String); 5] = [
             (
-                come_up,
+                register,
                 format!("0403{}09{}0168020701090 1ac020705", "01".repeat(16), "02".repeat(16))
                     .replace(' ', ""),
             ),
@@ -793,13 +785,13 @@ mod tests {
         }
     }
 
-    /// By a part where disks are large, by bytes where they are small.
+    /// The threshold is a fraction of a large disk, and a number of bytes on a small one.
     #[test]
-    fn a_full_disk_has_little_left() {
+    fn disk_is_full_below_either_threshold() {
         let gib = 1 << 30;
         assert!(!is_full(100 * gib, gib) && is_full(100 * gib, gib - 1));
         assert!(!is_full(gib, FULL_BYTES) && is_full(gib, FULL_BYTES - 1));
-        assert!(!BrickReport::default().is_full(), "nothing is known of it");
+        assert!(!BrickReport::default().is_full(), "a disk of unknown size is not full");
         assert!(BrickReport { total_bytes: 1, ..BrickReport::default() }.is_full());
     }
 }

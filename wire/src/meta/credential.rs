@@ -13,19 +13,19 @@ pub const MAX_CREDENTIALS: usize = 1024;
 /// A credential that the namespace has issued or seen. The namespace stores this record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialInfo {
-    /// Its holder. A renewal keeps it.
+    /// Its holder. A renewal keeps this id.
     pub node: NodeId,
     /// Its role.
     pub role: Role,
-    /// What a client with it may not do.
+    /// The restrictions of a client's credential.
     pub restrictions: Restrictions,
-    /// The end of its newest certificate, in seconds since 1970.
+    /// The expiry of its newest certificate, in seconds since 1970.
     pub expires_s: i64,
-    /// The machine that used it first, by that machine's own word.
+    /// The host name that its first user reported.
     pub host: String,
 }
 
-/// What can be asked about credentials.
+/// The operations on credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CredentialRequest {
     /// The next page of credentials, ordered by node. An empty page is the last one. -> `Credentials`
@@ -33,19 +33,19 @@ pub enum CredentialRequest {
         /// The last node of the previous page.
         after: Option<NodeId>,
     },
-    /// Refuses every certificate of a node from now on, and ends its sessions. -> `Done`
+    /// Rejects every certificate of a node from now on, and ends its sessions. -> `Done`
     Revoke(NodeId),
     /// Certifies a key with the caller's own node, role and restrictions. -> `Certificate`
     Renew(PublicKey),
-    /// Makes a join token for clients with restrictions. -> `Done`
+    /// Creates a join token for restricted clients. -> `Done`
     MakeToken {
-        /// What the token is known by.
+        /// The hash that identifies the token.
         hash: TokenHash,
         /// Its lifetime, in seconds.
         ttl_s: u32,
         /// How often it may be used.
         uses: u32,
-        /// The restrictions of the credentials that it gives.
+        /// The restrictions of the credentials that are issued for it.
         restrictions: Restrictions,
     },
 }

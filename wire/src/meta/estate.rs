@@ -1,5 +1,5 @@
-//! Estates: a directory belongs to one mount for a while, with all that is made in it. What the mount does there it tells a little later, many
-//! things at a time (`docs/internals/caching.md`).
+//! Directory write delegations. For a while, one client has sole access to a directory and to everything that it
+//! creates there. It applies operations locally and flushes them later in batches (`docs/internals/caching.md`).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -7,186 +7,188 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Ino, SessionId};
 use crate::meta::{AttrChanges, FileKind, MAX_NAME_BYTES, Name, NewInode, Timestamp};
 
-/// Most steps of one call.
+/// The most steps in one flush.
 pub const MAX_STEPS: usize = 1024;
-/// Most steps that a mount has not told yet: so much may be made there before anybody looks at limits.
+/// The most unflushed steps of a client. It can create this many inodes before the namespace checks quotas.
 pub const MAX_UNTOLD: usize = 4096;
-/// Most numbers for new inodes that a call gives.
+/// The most inode numbers that one request reserves.
 pub const MAX_NUMBERS: u32 = 8192;
-/// A directory with more names belongs to nobody: who takes it reads them all.
+/// A directory with more entries is not delegated, because the holder has to read them all.
 pub const MAX_ESTATE_NAMES: u64 = 4096;
 
-/// Something that was done in an estate.
+/// A delegated operation, with the time and the session in which the client applied it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// When, by the namespace's clock as the mount knows it.
+    /// The time, by the client's estimate of the namespace's clock.
     pub at: Timestamp,
-    /// In which session. In another one it undoes nothing that others have done since.
+    /// The session. A step that is flushed in a later session never undoes what other clients have done since.
     pub session: SessionId,
-    /// What.
+    /// The operation.
     pub deed: Deed,
 }
 
-/// What was done. Each names the inode that it was done to: what is done already is not done again.
+/// An operation that a client applied under a delegation. Each names its inode, so the namespace can recognise one that
+/// it has already applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deed {
-    /// A regular file was made.
+    /// Created a regular file.
     Create {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The new entry.
         name: Name,
-        /// The file: one of the numbers that this mount was given.
+        /// The new file. The number is one that the client has reserved.
         ino: Ino,
-        /// Attributes.
+        /// Its initial attributes.
         new: NewInode,
-        /// It is open for writing in this session.
+        /// Whether the session has it open for writing.
         is_open: bool,
     },
-    /// A directory was made.
+    /// Created a directory.
     Mkdir {
-        /// Directory that it is in.
+        /// The parent directory.
         parent: Ino,
-        /// Name in it.
+        /// The new entry.
         name: Name,
-        /// The new one.
+        /// The new directory.
         ino: Ino,
-        /// Attributes.
+        /// Its initial attributes.
         new: NewInode,
     },
-    /// A symbolic link was made.
+    /// Created a symbolic link.
     Symlink {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The new entry.
         name: Name,
         /// The link.
         ino: Ino,
-        /// Where it points.
+        /// Its target.
         target: Bytes,
-        /// Attributes.
+        /// Its initial attributes.
         new: NewInode,
     },
-    /// A name that is not a directory's was removed.
+    /// Removed an entry that is not a directory.
     Unlink {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The removed entry.
         name: Name,
-        /// What it stood for.
+        /// The inode to which the entry referred.
         ino: Ino,
     },
-    /// An empty directory was removed.
+    /// Removed an empty directory.
     Rmdir {
-        /// Directory that it was in.
+        /// The parent directory.
         parent: Ino,
-        /// Name in it.
+        /// The removed entry.
         name: Name,
-        /// The one that was removed.
+        /// The removed directory.
         ino: Ino,
     },
-    /// Something got another name, over a file that had it, if there was one.
+    /// Renamed an entry, replacing any file with the new name.
     Rename {
-        /// Directory the name was in.
+        /// The source directory.
         parent: Ino,
-        /// The name.
+        /// The old name.
         name: Name,
-        /// What has it.
+        /// The renamed inode.
         ino: Ino,
-        /// Directory it went to.
+        /// The target directory.
         new_parent: Ino,
-        /// Name there.
+        /// The new name.
         new_name: Name,
     },
-    /// Attributes were changed; not the size.
+    /// Changed attributes other than the size.
     SetAttr {
         /// The inode.
         ino: Ino,
-        /// What.
+        /// The changes.
         changes: AttrChanges,
     },
-    /// This session has a file open for writing no more, and nothing was written to it but by steps before.
+    /// Closed a file that the session had open for writing. Earlier steps contain all writes to it.
     Close {
         /// The file.
         ino: Ino,
     },
-    /// What is not a directory got one more name.
+    /// Added a hard link.
     Link {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The new entry.
         name: Name,
-        /// What has it.
+        /// The linked inode. It is not a directory.
         ino: Ino,
     },
-    /// A pipe or a socket was made.
+    /// Created a named pipe or a socket.
     Mknod {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The new entry.
         name: Name,
-        /// The new one.
+        /// The new inode.
         ino: Ino,
-        /// Attributes.
+        /// Its initial attributes.
         new: NewInode,
-        /// Which of them.
+        /// Its type.
         kind: FileKind,
     },
-    /// All that is in a small file was written, for the namespace to keep.
+    /// Wrote the whole data of a small file, to be stored inline.
     Write {
-        /// The file: nobody else has found it.
+        /// The file. No other client has looked it up.
         ino: Ino,
-        /// The content; at most [`crate::meta::MAX_KEPT_BYTES`], and not empty.
+        /// The data: 1 to [`crate::meta::MAX_INLINE_BYTES`] bytes.
         content: Bytes,
-        /// The file's `ctime` before. In another session it is to be that still.
+        /// The file's `ctime` before the write. In a later session, the step applies only if the file still has it.
         of: Timestamp,
-        /// Time of the last write, later than `of`: its `mtime` and `ctime` from then on.
+        /// The time of the last write, which is later than `base_ctime`. It becomes the file's `mtime` and `ctime`.
         mtime: Timestamp,
     },
 }
 
 impl Deed {
-    /// About how many bytes it takes, at most.
+    /// An approximate upper bound of its encoded size, in bytes.
     pub fn bytes(&self) -> usize {
-        const REST: usize = 100;
-        REST + match self {
-            Deed::Create { name, .. }
-            | Deed::Mkdir { name, .. }
-            | Deed::Unlink { name, .. }
-            | Deed::Rmdir { name, .. }
-            | Deed::Link { name, .. }
-            | Deed::Mknod { name, .. } => name.as_bytes().len(),
-            Deed::Symlink { name, target, .. } => name.as_bytes().len() + target.len(),
-            Deed::Rename { name, new_name, .. } => name.as_bytes().len() + new_name.as_bytes().len(),
-            Deed::Write { content, .. } => content.len(),
-            Deed::SetAttr { .. } | Deed::Close { .. } => 0,
-        }
+        const FIXED_BYTES: usize = 100;
+        FIXED_BYTES
+            + match self {
+                Deed::Create { name, .. }
+                | Deed::Mkdir { name, .. }
+                | Deed::Unlink { name, .. }
+                | Deed::Rmdir { name, .. }
+                | Deed::Link { name, .. }
+                | Deed::Mknod { name, .. } => name.as_bytes().len(),
+                Deed::Symlink { name, target, .. } => name.as_bytes().len() + target.len(),
+                Deed::Rename { name, new_name, .. } => name.as_bytes().len() + new_name.as_bytes().len(),
+                Deed::Write { content, .. } => content.len(),
+                Deed::SetAttr { .. } | Deed::Close { .. } => 0,
+            }
     }
 
-    /// What is done in its place where it comes late and is refused, if it gives a name: the inode is called `.lost-INODE-NAME` there, as much of
-    /// that as a name may be long, and keeps the names that it has.
+    /// The fallback for an operation that adds an entry, arrives in a later session and is rejected. It adds the entry
+    /// as `.lost-INODE-NAME`, shortened to the maximum length of a name. The inode keeps its other links.
     pub fn set_aside(&self) -> Option<Deed> {
-        let mut deed = match self.clone() {
+        let mut op = match self.clone() {
             Deed::Rename { ino, new_parent: parent, new_name: name, .. } => Deed::Link { parent, name, ino },
             Deed::Create { parent, name, ino, new, .. } => {
                 Deed::Create { parent, name, ino, new, is_open: false }
             }
-            deed => deed,
+            op => op,
         };
         let (Deed::Create { name, ino, .. }
         | Deed::Mkdir { name, ino, .. }
         | Deed::Symlink { name, ino, .. }
-        | Deed::Link { name, ino, .. }) = &mut deed
+        | Deed::Link { name, ino, .. }) = &mut op
         else {
             return None;
         };
-        let mut aside = [format!(".lost-{}-", ino.0).as_bytes(), name.as_bytes()].concat();
-        aside.truncate(MAX_NAME_BYTES);
-        *name = Name::new(aside).ok()?;
-        Some(deed)
+        let mut lost_name = [format!(".lost-{}-", ino.0).as_bytes(), name.as_bytes()].concat();
+        lost_name.truncate(MAX_NAME_BYTES);
+        *name = Name::new(lost_name).ok()?;
+        Some(op)
     }
 
-    /// Inodes that it is about.
+    /// The directories that it changes, and then its inode.
     pub fn inodes(&self) -> impl Iterator<Item = Ino> + use<> {
         let (ino, parents) = match self {
             Deed::Create { parent, ino, .. }
@@ -210,9 +212,9 @@ mod tests {
     use crate::id::BootId;
     use crate::meta::FsRequest;
 
-    /// Calls that tell steps are in the namespace's log: their bytes never change.
+    /// The namespace's log stores these requests.
     #[test]
-    fn the_layout_is_golden() {
+    fn encoding_is_stable() {
         let step = Step {
             at: Timestamp { secs: 1, nanos: 5 },
             session: SessionId(6),

@@ -3,10 +3,10 @@
 //! A client buffers or replays writes to a file only while it holds the file's write lease. It releases the lease only
 //! after the bricks have committed those writes and the namespace has stored the size and mtime.
 //!
-//! 1. An exclusive lease has one holder (`an_exclusive_lease_excludes_all_others`).
+//! 1. An exclusive lease has one holder (`exclusive_lease_excludes_all_others`).
 //! 2. Every grant raises the data version (`every_grant_raises_the_data_version`).
-//! 3. A client that lost an exclusive lease resumes it only if nobody else has had a grant since
-//!    (`a_lease_is_resumed_only_if_nobody_else_had_it`).
+//! 3. A client that lost an exclusive lease resumes it only if no other client has had a grant since
+//!    (`lease_is_not_resumed_after_another_grant`).
 
 use std::collections::BTreeMap;
 
@@ -116,7 +116,7 @@ pub struct FileState {
     pub inline: Option<Bytes>,
     /// The flags of `chattr`.
     pub flags: FileFlags,
-    /// A quota of the file is used up. Only replies to writers say so.
+    /// A quota of the file is exhausted. Only replies to writers set it.
     pub is_full: bool,
     /// This cluster map blocks every earlier holder that was evicted.
     pub map: MapEpoch,
@@ -142,7 +142,7 @@ pub struct Written {
 }
 
 impl Written {
-    /// Shows writes in attributes that do not include them yet.
+    /// Applies the writes to attributes that do not include them yet.
     pub fn apply_to(&self, attr: &mut Attr) {
         attr.size = attr.size.max(self.end);
         attr.mtime = self.mtime;
@@ -154,8 +154,8 @@ impl Written {
 /// A change of where a file's data is stored. It needs the exclusive lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Storage {
-    /// The namespace stores all data of an empty or inline file: 1 to [`MAX_KEPT_BYTES`](super::MAX_KEPT_BYTES) bytes.
-    /// It may decline with `NotKept`.
+    /// The namespace stores all data of an empty or inline file: 1 to [`MAX_INLINE_BYTES`](super::MAX_INLINE_BYTES)
+    /// bytes. It may decline with `NotInline`.
     Inline(Bytes),
     /// The holder is about to copy the inline data to the bricks.
     Moving,
@@ -173,7 +173,7 @@ pub struct Flush {
     pub ino: Ino,
     /// The grant under which the client wrote.
     pub grant: DataVersion,
-    /// Where the data is from now on.
+    /// The new location of the data, if it changes.
     pub storage: Option<Storage>,
     /// Writes since the last flush. They need not be durable yet.
     pub written: Option<Written>,
@@ -194,14 +194,14 @@ pub enum LeaseRequest {
     Open {
         /// The file.
         ino: Ino,
-        /// What it is opened for.
+        /// The access mode.
         access: Access,
     },
-    /// Names files that the client has opened without asking, and files that it has closed. -> `Done`
+    /// Reports files that the client has opened without a request, and files that it has closed. -> `Done`
     Opens {
-        /// These are open.
+        /// The newly opened files.
         opened: Vec<(Ino, Access)>,
-        /// These are not.
+        /// The closed files.
         closed: Vec<(Ino, Access)>,
     },
     /// Recalls the write leases of other sessions, so that the bricks have every write that has returned. -> `File`
@@ -219,11 +219,11 @@ pub enum LeaseRequest {
         /// See [`FileLease::grant`].
         resume: Option<DataVersion>,
     },
-    /// -> `File`, `NotKept`, or `Superseded` if the session does not hold that grant
+    /// Flushes attributes. -> `File`, `NotInline`, or `Superseded` if the session does not hold that grant
     Flush(Box<Flush>),
     /// Releases grants that have nothing to flush. A grant that the session does not hold is ignored. -> `Done`
     Release(Vec<(Ino, DataVersion)>),
-    /// Answers [`Recalls::glimpses`]. -> `Done`
+    /// Answers [`LeaseRecalls::glimpses`]. -> `Done`
     Glimpsed(Vec<(u64, Option<Written>)>),
 }
 
@@ -243,7 +243,7 @@ impl LeaseRequest {
     }
 }
 
-/// Who wants a write lease back.
+/// The reason for the recall of a write lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RecalledFor {
     /// A reader, or a change of attributes.
@@ -252,17 +252,17 @@ pub enum RecalledFor {
     Writer,
 }
 
-/// What the leader asks of a holder of write leases. It asks again every second until it has an answer.
+/// The leader's requests to a holder of write leases. The leader repeats them every second until the holder answers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Recalls {
     /// Grants to release.
     pub leases: Vec<(Ino, DataVersion, RecalledFor)>,
-    /// Files whose unflushed size and mtime another client's `stat` waits for, each with the number of the question.
+    /// Files whose unflushed size and mtime another client's `stat` waits for, each with the id of the glimpse.
     pub glimpses: Vec<(u64, Ino)>,
 }
 
 impl Recalls {
-    /// Whether nothing is asked.
+    /// Whether there are no recalls and no glimpses.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty() && self.glimpses.is_empty()
     }
@@ -278,7 +278,7 @@ mod tests {
     const C: SessionId = SessionId(3);
 
     #[test]
-    fn an_exclusive_lease_excludes_all_others() {
+    fn exclusive_lease_excludes_all_others() {
         for (held, wanted, is_granted) in [
             (Exclusive, Exclusive, false),
             (Exclusive, Shared, false),
@@ -301,11 +301,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_resumed_only_if_nobody_else_had_it() {
+    fn lease_is_not_resumed_after_another_grant() {
         let mut lease = FileLease::default();
         let lost = lease.grant(A, Exclusive, None).ok();
         for session in [B, C] {
-            // The client never hears of the grant to B, and asks with the first one again.
+            // The reply with the grant to B is lost, so the client resumes the first grant again.
             lease.grants.clear();
             assert!(lease.grant(session, Exclusive, lost).is_ok());
         }

@@ -45,7 +45,7 @@ mod tests {
 
     /// The namespace stores these bytes.
     #[test]
-    fn the_values_are_golden() {
+    fn encoding_is_stable() {
         assert_eq!(FileFlags::decode(&[1]), Some(FileFlags { immutable: true, append_only: false }));
         assert_eq!(FileFlags::decode(&[2]), Some(FileFlags { immutable: false, append_only: true }));
         assert_eq!([&[4][..], &[], &[1, 0]].map(FileFlags::decode), [None; 3]);

@@ -1,4 +1,4 @@
-//! The verbs of a POSIX filesystem.
+//! The operations of a POSIX filesystem.
 
 use std::ops::Range;
 
@@ -16,14 +16,14 @@ use crate::meta::{
 };
 use crate::status::FsError;
 
-/// What a handle is for.
+/// The access mode of an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Access {
-    /// Reading: keeps the inode alive while it is open.
+    /// Reading. The inode stays alive while it is open.
     Read,
-    /// Writing too.
+    /// Reading and writing.
     Write,
-    /// Executing: no other session gets the write lease.
+    /// Executing. No other session gets the write lease.
     Execute,
 }
 
@@ -36,7 +36,8 @@ pub enum RenameMode {
     NoReplace,
     /// Swap the two.
     Exchange,
-    /// Replace it, and leave a whiteout in the old place: a character device of number 0, which an overlay takes for "removed".
+    /// Replace it, and leave a whiteout at the source. That is a character device with number 0, which overlayfs reads
+    /// as a deleted entry.
     Whiteout,
     /// Fail as `NoReplace` does, and otherwise leave a whiteout as `Whiteout` does.
     NoReplaceWhiteout,
@@ -53,20 +54,20 @@ pub enum XattrMode {
     Replace,
 }
 
-/// What a new inode starts with.
+/// The initial attributes of a new inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewInode {
-    /// Permission bits asked for.
+    /// The requested permission bits.
     pub mode: u16,
-    /// Permission bits that are taken away, unless the directory has a default access control list.
+    /// The permission bits to clear, unless the directory has a default access control list.
     pub umask: u16,
     /// Owner.
     pub uid: u32,
-    /// Group the creator acts with; a set-group-id parent overrides it.
+    /// The creator's group. A set-group-id parent directory overrides it.
     pub gid: u32,
 }
 
-/// What `setattr` changes; `None` leaves as is. `ctime` always becomes now.
+/// The changes of a `setattr`. `None` leaves an attribute unchanged. `ctime` always becomes the current time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AttrChanges {
     /// Permission bits.
@@ -75,29 +76,29 @@ pub struct AttrChanges {
     pub uid: Option<u32>,
     /// Group.
     pub gid: Option<u32>,
-    /// Bytes of a file. Shrinking frees the rest on the bricks before the call returns.
+    /// The size of a file, in bytes. After a shrink, the bricks free the rest before the operation returns.
     pub size: Option<u64>,
-    /// Last access.
+    /// The access time.
     pub atime: Option<SetTime>,
-    /// Last change.
+    /// The modification time.
     pub mtime: Option<SetTime>,
 }
 
 /// The attribute flush of protocol 1, see [`FsRequest::is_retired`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteReport {
-    /// End of the furthest byte written; the size becomes the larger of this and itself.
+    /// The size becomes at least this.
     pub end: u64,
-    /// Time of the last write.
+    /// The time of the last write.
     pub mtime: Timestamp,
-    /// Change of the bytes allocated, for one copy.
+    /// The change in the bytes allocated for one replica.
     pub allocated_delta_bytes: i64,
-    /// The file's `ctime` as it was known where it was written, when the first of these writes went to the bricks.
+    /// The file's `ctime` as the client knew it when it sent the first of these writes to the bricks.
     pub knew: Timestamp,
 }
 
 impl WriteReport {
-    /// Nothing was written.
+    /// A flush without writes.
     pub const NOTHING: WriteReport = WriteReport {
         end: 0,
         mtime: Timestamp { secs: i64::MIN, nanos: 0 },
@@ -106,12 +107,12 @@ impl WriteReport {
     };
 }
 
-/// A `setattr` that is told together with the writes before it.
+/// A `setattr` that the client flushes together with the writes before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LateChanges {
-    /// What it changes.
+    /// The changes.
     pub changes: AttrChanges,
-    /// When it was made: `ctime` becomes this.
+    /// The time of the `setattr`. It becomes the `ctime`.
     pub at: Timestamp,
 }
 
@@ -122,44 +123,44 @@ pub struct DirEntry {
     pub name: Name,
     /// The inode.
     pub ino: Ino,
-    /// What it is.
+    /// The inode's type.
     pub kind: FileKind,
-    /// Listing goes on after this.
+    /// The position from which a listing continues after this entry.
     pub cookie: DirCookie,
-    /// Attributes, if they were asked for.
+    /// The attributes, if they were requested.
     pub attr: Option<Attr>,
 }
 
-/// Space and inodes of the whole filesystem; space of one copy (raw space by replicas). Bricks of one process that share a disk
-/// count it once.
+/// The capacity and usage of the filesystem. Space is the raw space divided by the replication factor. A disk that
+/// several bricks of one process share counts once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StatFs {
     /// Size of the filesystem in bytes.
     pub total_bytes: u64,
-    /// Bytes left where data can go.
+    /// Free bytes on the bricks that accept data.
     pub free_bytes: u64,
     /// Inodes in use.
     pub inodes: u64,
 }
 
-/// Calls on names and inodes. Owners and modes are taken as given: whether the caller may do
-/// it is decided by the kernel that asks (`default_permissions`).
+/// The operations on directory entries and inodes. The namespace does not check owners and modes. The client's kernel
+/// does (`default_permissions`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum FsRequest {
-    /// The inode of a name. -> `Attr`
+    /// Looks up a directory entry. -> `Attr`
     Lookup {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The name of the entry.
         name: Name,
     },
-    /// The parent of a directory (`..`). -> `Attr`
+    /// Looks up the parent of a directory (`..`). -> `Attr`
     LookupParent {
         /// A directory.
         ino: Ino,
     },
-    /// -> `Attr`
+    /// Reads an inode's attributes. -> `Attr`
     GetAttr {
         /// The inode.
         ino: Ino,
@@ -168,141 +169,140 @@ pub enum FsRequest {
     SetAttr {
         /// The inode.
         ino: Ino,
-        /// What to change.
+        /// The changes.
         changes: AttrChanges,
     },
-    /// Makes a regular file and opens it in this session. With [`Access::Write`] the session gets the write lease, under
-    /// data version 0, and `exclusive` must be set. Without `exclusive`, an existing regular file is opened. -> `Created`
+    /// Creates a regular file and opens it in this session. With [`Access::Write`] the session gets the write lease,
+    /// under data version 0, and `exclusive` must be set. Without `exclusive`, an existing regular file is opened.
+    /// -> `Created`
     Create {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The name of the entry.
         name: Name,
-        /// Attributes if it is new.
+        /// The initial attributes, if the file is new.
         new: NewInode,
-        /// O_EXCL.
+        /// `O_EXCL`.
         exclusive: bool,
-        /// What the handle is for.
+        /// The access mode.
         access: Access,
     },
-    /// -> `Attr` of the new directory
+    /// Creates a directory. -> `Attr` of the new directory
     Mkdir {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The name of the entry.
         name: Name,
         /// Attributes.
         new: NewInode,
     },
-    /// A regular file (not opened), pipe, socket or device. -> `Attr`
+    /// Creates a regular file, named pipe, socket or device, without opening it. -> `Attr`
     Mknod {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The name of the entry.
         name: Name,
         /// Attributes.
         new: NewInode,
-        /// Which; not a directory and not a link.
+        /// The type. It is neither a directory nor a symbolic link.
         kind: FileKind,
-        /// Device number of devices.
+        /// The device number, if it is a device.
         rdev: u32,
     },
-    /// -> `Attr` of the link
+    /// Creates a symbolic link. -> `Attr` of the link
     Symlink {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The name of the entry.
         name: Name,
-        /// Where it points; bytes.
+        /// The link's target.
         target: Bytes,
-        /// Attributes (mode is ignored: 0777).
+        /// The initial attributes. The mode is ignored and becomes 0777.
         new: NewInode,
     },
-    /// -> `Target`
+    /// Reads the target of a symbolic link. -> `Target`
     Readlink {
         /// A symbolic link.
         ino: Ino,
     },
-    /// One more name for an inode. -> `Attr`
+    /// Adds a hard link. -> `Attr`
     Link {
-        /// The inode; not a directory.
+        /// The inode. It is not a directory.
         ino: Ino,
-        /// Directory of the new name.
+        /// The directory of the new entry.
         parent: Ino,
-        /// New name.
+        /// The new entry.
         name: Name,
     },
-    /// Removes a name that is not a directory's. An inode without names lives on
-    /// while a session has it open. -> `Done`
+    /// Removes an entry that is not a directory. An inode without links survives while a session has it open. -> `Done`
     Unlink {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The name of the entry.
         name: Name,
     },
     /// Removes an empty directory. -> `Done`
     Rmdir {
-        /// Directory.
+        /// The directory.
         parent: Ino,
-        /// Name in it.
+        /// The name of the entry.
         name: Name,
     },
-    /// -> `Done`
+    /// Renames an entry. -> `Done`
     Rename {
-        /// Directory the name is in.
+        /// The source directory.
         parent: Ino,
-        /// The name.
+        /// The old name.
         name: Name,
-        /// Directory it goes to.
+        /// The target directory.
         new_parent: Ino,
-        /// Name there.
+        /// The new name.
         new_name: Name,
-        /// What if that exists.
+        /// How to treat an existing target.
         mode: RenameMode,
     },
-    /// Entries after `after` in stable order (cookie 0: from the start), without `.` and `..`,
-    /// whose cookies are the reader's. -> `Entries`
+    /// Lists a directory in a stable order. The client adds `.` and `..`, and chooses their cookies. -> `Entries`
     ReadDir {
         /// The directory.
         ino: Ino,
-        /// Cookie of the last entry seen.
+        /// The cookie of the last entry of the previous page, or 0 for the first page.
         after: DirCookie,
-        /// Most entries wanted; at most [`crate::meta::MAX_DIR_ENTRIES`] are given.
+        /// The most entries to list. The namespace caps it at [`crate::meta::MAX_DIR_ENTRIES`].
         max: u32,
-        /// Attributes of each too.
+        /// Whether to include the attributes of each entry.
         with_attrs: bool,
     },
-    /// -> `Value`
+    /// Reads an extended attribute. -> `Value`
     GetXattr {
         /// The inode.
         ino: Ino,
-        /// Full name with its prefix.
+        /// The full name, including its prefix.
         name: Bytes,
     },
-    /// -> `Done`
+    /// Sets an extended attribute. -> `Done`
     SetXattr {
         /// The inode.
         ino: Ino,
-        /// Full name with its prefix.
+        /// The full name, including its prefix.
         name: Bytes,
         /// Value.
         value: Bytes,
-        /// What if it exists or does not.
+        /// How to treat an existing or missing attribute.
         mode: XattrMode,
     },
-    /// -> `Names`
+    /// Lists the names of an inode's extended attributes. -> `Names`
     ListXattr {
         /// The inode.
         ino: Ino,
     },
-    /// -> `Done`
+    /// Removes an extended attribute. -> `Done`
     RemoveXattr {
         /// The inode.
         ino: Ino,
-        /// Full name with its prefix.
+        /// The full name, including its prefix.
         name: Bytes,
     },
-    /// -> `StatFs`
+    /// Reads the capacity and usage of the filesystem. -> `StatFs`
     StatFs,
     /// Retired.
     #[allow(missing_docs)]
@@ -313,96 +313,96 @@ pub enum FsRequest {
     /// Retired.
     #[allow(missing_docs)]
     ReportWrite { ino: Ino, report: WriteReport, then: Option<LateChanges>, closes: bool },
-    /// Takes a lock, if no other owner's is in the way; what the owner held there becomes this. Of `flock` what the owner
-    /// held goes first, and is gone if another one's is in the way. -> `Locked` or `LockedBy`
+    /// Takes a lock unless another owner's lock conflicts. It replaces the owner's own locks in that range. A `flock`
+    /// releases the owner's old lock first, so a conflict leaves the owner with none. -> `Locked` or `LockedBy`
     Lock(LockWish),
-    /// Gives up what an owner holds of a range. -> `Done`
+    /// Releases an owner's locks in a range. -> `Done`
     Unlock {
         /// The file.
         ino: Ino,
-        /// Which kind.
+        /// The kind of lock.
         kind: LockKind,
-        /// Whose.
+        /// The owner within the session.
         owner: LockOwner,
-        /// Which bytes.
+        /// The byte range.
         range: LockRange,
     },
-    /// Gives up all locks that were taken through an open file. -> `Done`
+    /// Releases all locks that were taken through an open file. -> `Done`
     DropLocks {
         /// The file.
         ino: Ino,
         /// The open file.
         handle: LockHandle,
     },
-    /// A lock that is in the way of this one. -> `LockedBy`
+    /// Finds a lock that conflicts with this one. -> `LockedBy`
     TestLock(LockWish),
-    /// Waits until a lock could be taken, or for so long: `Lock` may succeed then, unless others were faster. An owner
-    /// that waits for another one that waits for it is told [`FsError::Deadlock`].
-    /// -> `LockedBy`
+    /// Waits until the lock is free or the timeout expires. `Lock` may then succeed, unless another owner is faster.
+    /// Fails with [`FsError::Deadlock`] if the holder is waiting for the requester. -> `LockedBy`
     AwaitLock {
         /// The lock.
         wish: LockWish,
-        /// How long, in milliseconds; at most 30,000. 0: it waits no more, and leaves the line.
+        /// The timeout in milliseconds, at most 30,000. With 0, the owner leaves the wait queue.
         wait_ms: u32,
     },
-    /// All locks on a file. -> `Locks`
+    /// Lists all locks on a file. -> `Locks`
     ListLocks {
         /// The file.
         ino: Ino,
     },
-    /// Makes a regular file without a name and opens it for writing in this session; `Link` gives it one. -> `Created`
+    /// Creates a regular file without a link and opens it for writing in this session. `Link` can name it later.
+    /// -> `Created`
     CreateUnnamed {
-        /// The directory it is made as if in.
+        /// The directory from which it inherits, as if it were created there.
         parent: Ino,
         /// Attributes.
         new: NewInode,
     },
-    /// What changed in a directory: entries of the journal after an index, once there are some or time is over.
-    /// -> `Changes`
+    /// Long poll for a directory's change events after an index. -> `Changes`
     Watch {
         /// The directory.
         dir: Ino,
-        /// The last one that was told, in this or in any directory; `None`: only where the journal ends now is told, at once.
+        /// The last index that the caller has seen, in any directory. `None` returns the journal's current end at once.
         after: Option<JournalIndex>,
-        /// Most entries wanted; the namespace may give fewer.
+        /// The most events to return. The namespace may return fewer.
         most: u32,
-        /// How long to wait for the first one, in milliseconds; at most 30,000.
+        /// How long to wait for the first event, in milliseconds, at most 30,000.
         wait_ms: u32,
     },
-    /// Breaks a lock: the open file that it was taken through gives up all its locks on the file, whether its program wants to
-    /// or not, and is lost to it; answered once it has. A mount that does not do so in time loses its session.
+    /// Breaks a lock. The open file that took it loses all its locks on the file, and becomes unusable for its program.
+    /// The reply follows the release. A client that does not release in time loses its session. Fails with
     /// [`FsError::NoAttribute`] if no lock has this generation. -> `Done`
     BreakLock {
         /// The file.
         ino: Ino,
-        /// Which lock.
+        /// The generation of the lock.
         generation: LockGeneration,
     },
-    /// Says what becomes of files that lose their last name in a directory and below it. [`FsError::Exists`] if
-    /// something else has the name of its trash. -> `Done`
+    /// Sets the trash rule of a directory tree. Fails with [`FsError::Exists`] if another entry has the name of the
+    /// trash. -> `Done`
     SetTrash {
         /// The directory.
         ino: Ino,
-        /// What becomes of them.
+        /// The rule.
         rule: TrashRule,
     },
-    /// Directories that say something of that. -> `Trashes`
+    /// Lists the directories that have a trash rule. -> `Trashes`
     ListTrashes {
-        /// Only this one.
+        /// Limits the list to this directory.
         of: Option<Ino>,
     },
-    /// What a directory holds in all or a user has, and what it may be. -> `Quotas` with one
+    /// Reads the usage and the limits of a directory tree or a user. -> `Quotas` with one entry
     GetQuota(QuotaOf),
-    /// Sets how much that may be. What is there already stays. -> `Done`
+    /// Sets the limits of a quota. Existing data stays, even if it exceeds them. -> `Done`
     SetQuota {
-        /// Whose.
+        /// The subject.
         of: QuotaOf,
-        /// How much.
+        /// The new limits.
         limits: Limits,
     },
-    /// All directories that have limits, and all users who have something or have limits. -> `Quotas`, [`crate::meta::MAX_QUOTAS`] at most
+    /// Lists the directories that have limits, and the users who have usage or limits. -> `Quotas`, with at most
+    /// [`crate::meta::MAX_QUOTAS`] entries
     ListQuotas,
-    /// As `StatFs`, of what there is for an inode: where a directory that it is in has a limit, that is the size. -> `StatFs`
+    /// As `StatFs`, for one inode. If a directory above it has a quota, the limit is the size. -> `StatFs`
     Room {
         /// The inode.
         ino: Ino,
@@ -417,7 +417,7 @@ pub enum FsRequest {
         then: Option<LateChanges>,
         closes: bool,
     },
-    /// The content of a file that the namespace keeps. -> `Content`, or `Attr` if bricks have it
+    /// Reads a file's inline data. -> `InlineFile`, or `Attr` if the data is on the bricks
     GetContent {
         /// The file.
         ino: Ino,
@@ -428,13 +428,13 @@ pub enum FsRequest {
     /// Retired.
     #[allow(missing_docs)]
     DropContent { ino: Ino, of: Timestamp },
-    /// Waits until a lease of this session is recalled, or for so long. -> `Recalled`
+    /// Long poll for recalls of this session's read leases. -> `Recalled`
     AwaitRecall {
-        /// Of the last answer; 0: nothing was recalled yet.
+        /// The leader nonce of the last reply, or 0 before the first recall.
         reign: u64,
-        /// What was recalled up to this number is forgotten.
+        /// The client has dropped everything that was recalled up to this number.
         done: u64,
-        /// How long, in milliseconds; at most 5,000.
+        /// The timeout in milliseconds, at most 5,000.
         wait_ms: u32,
     },
     /// Retired.
@@ -445,42 +445,43 @@ pub enum FsRequest {
     /// Retired.
     #[allow(missing_docs)]
     GiveEnd { ino: Ino, turn: u64 },
-    /// Asks for a directory: from then on nobody but this session changes or sees anything there, nor in what is made in it, until it gives it up.
-    /// -> `Estate`, or `Attr`: it can't have it now
+    /// Requests the write delegation of a directory. Until its release, no other session reads or changes the directory
+    /// or anything that is created in it. -> `Delegation`, or `Attr` if the namespace declines
     TakeEstate {
         /// The directory.
         dir: Ino,
-        /// Who is about to make something there.
+        /// The user who is about to create an entry.
         uid: u32,
-        /// How many numbers for new inodes are wanted, at most [`crate::meta::MAX_NUMBERS`].
+        /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
         numbers: u32,
     },
-    /// A directory is everybody's again: all that was done there was told. -> `Done`
+    /// Releases a delegation. The client has flushed all its operations. -> `Done`
     GiveEstate {
         /// The directory.
         dir: Ino,
     },
-    /// As `FollowOnce`, without numbers of steps, which is what earlier versions said. -> `Followed`
+    /// As `FlushDelegated`, without sequence numbers. Earlier versions sent this form. -> `Flushed`
     Follow {
-        /// What it has done.
+        /// The operations, in order.
         steps: Vec<Step>,
-        /// How many numbers for new inodes are wanted, at most [`crate::meta::MAX_NUMBERS`].
+        /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
         numbers: u32,
     },
-    /// What this mount has done in its estates, in order; at most [`crate::meta::MAX_STEPS`]. What was taken already, in whatever session, is not
-    /// taken again. -> `Followed`
+    /// Flushes the operations that the client has applied under its delegations. The namespace skips the steps that it
+    /// has already applied, in any session. -> `Flushed`
     FollowOnce {
-        /// The mount's life: its steps are numbered from 1.
+        /// The client's incarnation. Each incarnation numbers its steps from 1.
         life: BootId,
-        /// The number of the first of these.
+        /// The sequence number of the first step.
         first: u64,
-        /// What it has done.
+        /// The operations in order, at most [`crate::meta::MAX_FLUSH_STEPS`].
         steps: Vec<Step>,
-        /// How many numbers for new inodes are wanted, at most [`crate::meta::MAX_NUMBERS`].
+        /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
         numbers: u32,
     },
-    /// A descriptor of an open file with locks is closed, perhaps the last one: who meets them in the next
-    /// [moment](crate::timing::RELEASED_WITHIN) is answered when that is known. -> `Done`
+    /// Reports the close of a descriptor, possibly the last one, of an open file that has locks. For the next
+    /// [`RELEASED_WITHIN`](crate::timing::RELEASED_WITHIN), a conflicting request waits to see whether the locks are
+    /// released. -> `Done`
     MayDropLocks {
         /// The open file.
         handle: LockHandle,
@@ -495,136 +496,137 @@ pub enum FsRequest {
     Lease(LeaseRequest),
     /// A listing for a client that caches it. -> `Page`
     List(List),
-    /// The data of those files that have inline data, for at most [`crate::meta::MAX_INLINE_BATCH`] files. -> `Inline`
+    /// Reads the inline data of at most [`crate::meta::MAX_INLINE_BATCH`] files. It skips files without any. -> `Inline`
     GetInline(Vec<Ino>),
 }
 
-/// Numbers for inodes that are to be made, in this order.
+/// Consecutive inode numbers that are reserved for a client. It must use them in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbers {
-    /// The first one.
+    /// The first number.
     pub first: Ino,
-    /// How many.
+    /// How many numbers there are.
     pub count: u32,
 }
 
-/// Answers to [`FsRequest`]. The namespace stores the answers to changes, so those keep their shapes and positions.
+/// The replies to [`FsRequest`]. The namespace stores the replies to mutations, so their fields and positions are fixed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FsReply {
-    /// Nothing to tell.
+    /// The request succeeded.
     Done,
     /// Attributes.
     Attr(Attr),
-    /// Attributes of a file made or found by `Create`.
+    /// The file that `Create` created or opened.
     Created {
         /// Attributes.
         attr: Attr,
-        /// It is new.
+        /// Whether the file is new.
         new: bool,
     },
-    /// Where a link points.
+    /// The target of a symbolic link.
     Target(Bytes),
-    /// A part of a listing.
+    /// A page of a listing.
     Entries {
-        /// In order.
+        /// The entries, in order.
         entries: Vec<DirEntry>,
-        /// Nothing comes after the last one.
+        /// Whether this is the last page.
         end: bool,
     },
     /// Value of an extended attribute.
     Value(Bytes),
     /// Names of extended attributes.
     Names(Vec<Bytes>),
-    /// Space.
+    /// Capacity and usage.
     StatFs(StatFs),
-    /// A lock was taken.
+    /// The lock was granted.
     Locked {
         /// Its generation.
         generation: LockGeneration,
-        /// By this map whoever lost it before is blocked: what is asked of bricks under the lock has to be asked by this one or
-        /// a later one.
+        /// This map blocks every evicted earlier holder. Requests to bricks under the lock must use it or a later map.
         map: MapEpoch,
     },
-    /// One that is in the way, or none.
+    /// A conflicting lock, if there is one.
     LockedBy(Option<LockHeld>),
     /// All locks on a file.
     Locks {
-        /// By kind and in order of their first bytes.
+        /// The locks, sorted by kind and first byte.
         locks: Vec<(LockKind, LockHeld)>,
-        /// Those who hold them.
+        /// The host and mount point of each holder.
         places: Vec<LockPlace>,
     },
-    /// What changed in a directory.
+    /// A directory's change events.
     Changes(Changes),
     /// The answer to a retired request.
     #[allow(missing_docs)]
     BeenCut { attr: Attr, size: u64 },
-    /// Directories that say what becomes of files.
+    /// The directories that have a trash rule.
     Trashes(Vec<TrashSetting>),
     /// The answer to a retired request.
     Full(Attr),
     /// Usage and limits.
     Quotas(Vec<Quota>),
-    /// Content that the namespace keeps.
+    /// A file with inline data.
     Content {
         /// Attributes.
         attr: Attr,
-        /// What the file begins with; zeros follow up to its size.
+        /// The start of the file. Zeros follow up to its size.
         content: Bytes,
-        /// Who puts it on bricks.
+        /// The session that is moving the data to the bricks.
         taken_by: Option<SessionId>,
-        /// By this map whoever had taken it before is blocked.
+        /// This map blocks every evicted session that began such a move earlier.
         map: MapEpoch,
     },
-    /// Nothing was done: the content is for bricks. Attributes as they are.
+    /// The namespace declined to store the data inline, and did nothing. These are the current attributes.
     NotKept(Attr),
-    /// What this session may know no longer.
+    /// Read leases that the session must drop.
     Recalled {
-        /// Who leads: numbers are its own.
+        /// The leader nonce. Each leader numbers its recalls separately.
         reign: u64,
-        /// To be said when it is forgotten.
+        /// The number with which the client acknowledges this recall.
         number: u64,
-        /// Inodes, and names in them.
+        /// The recalled inodes. The recall of a directory includes its entries.
         inodes: Vec<Ino>,
     },
     /// The state of a regular file.
     File(Box<FileState>),
-    /// A directory belongs to this session from now on.
+    /// The session now holds the delegation.
     Estate {
-        /// Its attributes.
+        /// The directory's attributes.
         attr: Attr,
         /// The namespace's clock.
         at: Timestamp,
-        /// For what is made there.
+        /// The inode numbers that are reserved for the client.
         numbers: Numbers,
-        /// Nobody else may make anything there without asking: there are limits for users.
+        /// Set if user quotas exist. Only this user may then create entries without a request to the namespace.
         only_for: Option<u32>,
     },
-    /// The namespace knows what was done in estates.
+    /// The namespace has processed the flushed operations.
     Followed {
-        /// Its clock.
+        /// The namespace's clock.
         at: Timestamp,
-        /// For what is made next.
+        /// The inode numbers that are reserved for the client.
         numbers: Numbers,
-        /// Where the bytes of the files go that were made and are open.
+        /// The layouts of the created files that are still open.
         layouts: Vec<(Ino, FileLayout)>,
-        /// Steps that could not be taken, since the session was over in between and others were there.
+        /// The steps that failed, by their position in the request. The session had ended meanwhile, and other clients
+        /// had made conflicting changes.
         failures: Vec<(u32, FsError)>,
-        /// Somebody who made something is near a limit: from now on it is to be asked each time.
+        /// A user or directory in this flush is close to a quota. The client must release its delegations, so that the
+        /// namespace checks each further operation.
         is_scarce: bool,
     },
-    /// The grant in the request is not the session's any more. Nothing was done.
+    /// The session no longer holds the grant in the request. Nothing was done.
     Superseded,
     /// The answer to a retired request.
     Noted(MapEpoch),
-    /// A page of a listing.
+    /// A page of a listing, with read leases.
     Page(Box<Page>),
     /// The inline data of several files.
     Inline(Vec<InlineData>),
 }
 
 impl FsReply {
-    /// The attributes of the one inode that the answer is about.
+    /// The attributes of the one inode that the reply describes.
     pub fn attr(&self) -> Option<&Attr> {
         match self {
             FsReply::Attr(attr) | FsReply::Created { attr, .. } => Some(attr),
@@ -635,8 +637,8 @@ impl FsReply {
 }
 
 impl FsRequest {
-    /// Whether only protocol 1 had it, because it bypasses the write lease. The namespace refuses such a request from a
-    /// client. It still applies one that it finds in its log.
+    /// Whether only protocol 1 had this request, because it bypasses the write lease. The namespace rejects it from a
+    /// client, but still applies it from its log.
     pub fn is_retired(&self) -> bool {
         use FsRequest::*;
         match self {
@@ -649,7 +651,7 @@ impl FsRequest {
         }
     }
 
-    /// Whether it only asks for what is in the namespace's state: also a member that hears no other one can say what that was.
+    /// Whether the request only reads the replicated state, so that a partitioned server can answer it.
     pub fn looks_back(&self) -> bool {
         use FsRequest::*;
         matches!(
@@ -672,8 +674,8 @@ impl FsRequest {
         )
     }
 
-    /// Whether it changes the state (and so goes through the log and is done exactly once).
-    /// Opening for reading is remembered in memory only and told again by the session.
+    /// Whether the request changes the replicated state. It then goes through the log and is applied exactly once.
+    /// An open for reading is no mutation: only the leader's memory records it, and the client reports it to a new leader.
     pub fn is_change(&self) -> bool {
         use FsRequest::*;
         match self {
@@ -734,7 +736,7 @@ impl FsRequest {
         }
     }
 
-    /// Directories in which it changes names.
+    /// The directories whose entries the request changes.
     pub fn changed_dirs(&self) -> impl Iterator<Item = Ino> + use<> {
         use FsRequest::*;
         let (one, other) = match self {
@@ -753,7 +755,7 @@ impl FsRequest {
         one.into_iter().chain(other)
     }
 
-    /// The inode that it looks at or changes, beside names.
+    /// The inode that the request reads or changes, apart from changes of directory entries.
     pub fn inode(&self) -> Option<Ino> {
         use FsRequest::*;
         match self {
@@ -775,7 +777,7 @@ impl FsRequest {
             | Room { ino }
             | GetContent { ino } => Some(*ino),
             Lease(request) => request.inode(),
-            Lock(wish) | TestLock(wish) | AwaitLock { wish, .. } => Some(wish.ino),
+            Lock(lock) | TestLock(lock) | Self::AwaitLock { wish: lock, .. } => Some(lock.ino),
             Watch { dir, .. } => Some(*dir),
             List(list) => Some(list.dir),
             GetQuota(QuotaOf::Dir(ino)) | SetQuota { of: QuotaOf::Dir(ino), .. } => Some(*ino),

@@ -1,17 +1,17 @@
-//! Leases: a mount answers from what it was told of an inode or a name, until it is told that something has changed there.
+//! Read leases. A client serves an inode or a directory entry from its cache until the namespace recalls the lease.
 //!
 //! ```text
-//! mount A                      namespace                      mount B
-//!    | Lookup, with a [`Keeper`]  |                               |
-//!    |--------------------------->|                               |
-//!    |<-- attributes, [`Leased`] -|                               |
-//!    |                            |<------- Mkdir in there -------|
-//!    |<-- Recalled (AwaitRecall) -|  done, but nobody is told yet |
-//!    |--- AwaitRecall again ----->|                               |
-//!    |                            |----------- answer ----------->|
+//! client A                           namespace                    client B
+//!    |-- Lookup + ReadLeaseRequest ----->|                            |
+//!    |<- Attr + ReadLeaseGrant ----------|                            |
+//!    |                                   |<- Mkdir in that directory -|
+//!    |<- Recalled (to AwaitRecall) ------| applied, reply held back   |
+//!    |-- next AwaitRecall -------------->|                            |
+//!    |                                   |-- reply ------------------>|
 //! ```
 //!
-//! They travel beside the calls about files, as payload: whoever asks without one keeps nothing, and is told as if there were no leases.
+//! Lease requests and grants travel in the payload of filesystem requests and replies. A client that sends no lease
+//! request gets no lease and caches nothing.
 
 use std::time::Duration;
 
@@ -23,34 +23,35 @@ use crate::id::Ino;
 use crate::meta::{Attr, FileVersions};
 use crate::status::Status;
 
-/// How long a mount may use what it was told, from when it asked the last question that was answered under the lease.
+/// How long a client may use its cache, counted from when it sent the last request that granted or renewed the lease.
 pub const LEASE: Duration = Duration::from_millis(300);
-/// How long the namespace counts on that, from its answer: clocks may differ in speed by a tenth.
+/// How long the leader honours a lease, counted from its reply. The margin allows clock rates to differ by a tenth.
 pub const LEASE_COUNTED: Duration = Duration::from_millis(330);
-/// For so long after its leases have lapsed, a client can resume them: the leader goes on recalling, without waiting for it.
+/// How long after their expiry a client can resume its leases. The leader keeps sending it recalls meanwhile, but does
+/// not wait for them.
 pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
 
-/// Beside a request: the caller keeps what it is told.
+/// The payload of a request whose reply the client wants to cache.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Keeper {
-    /// How often the caller had forgotten something when it asked. What it gives back are leases on answers to questions that it had asked by
-    /// then: the request may come late, or twice, when it has newer ones.
+    /// The client's count of cache invalidations when it sent the request. `released` covers only leases that it had
+    /// requested by then, because this request may arrive late or twice, after newer grants.
     pub asked: u64,
-    /// Inodes that the request may change. The caller uses nothing that it knows of them, nor keeps what it is told, until it has the
-    /// answer.
+    /// The inodes that the request may change. The client neither uses nor fills their cache entries until it has the
+    /// reply.
     pub given_back: Vec<Ino>,
 }
 
-/// Beside an answer: the caller has a lease on what it speaks of.
+/// The payload of a reply that grants read leases on the inodes that it describes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Leased {
-    /// Who leads, and how often leases began there anew after some were over: what was told under others is over, whatever the caller's
-    /// clock says, which stands still where a machine is suspended.
+    /// The leader nonce, and a counter that rises when the client's leases start again after an expiry. Leases of
+    /// another generation have expired whatever the client's clock says, because that clock stops during a suspend.
     pub row: (u64, u64),
-    /// Inodes that were given back, as they are after the change, and the one that it made.
+    /// The attributes of the released inodes after the mutation, and of the inode that it created.
     pub inodes: Vec<Attr>,
-    /// Directories in which nothing else has changed since they were given back: the names that the caller knew there are those of now, but for
-    /// what it has changed itself.
+    /// The released directories that only this request has changed since. The client's cached entries in them are still
+    /// valid, apart from its own change.
     pub undisturbed: Vec<Ino>,
     /// The versions of the regular files that are leased. No other session holds their write leases.
     pub versions: Vec<(Ino, FileVersions)>,
@@ -63,15 +64,15 @@ impl Leased {
     }
 }
 
-/// What goes beside a request or an answer.
+/// A lease message that travels in the payload of a request or reply.
 pub trait Beside: Serialize + DeserializeOwned {
-    /// As it travels.
+    /// Encodes the message.
     fn to_payload(&self) -> Bytes {
-        // Nothing beside it is always right, if slower.
+        // An empty payload is always correct. It only disables caching.
         postcard::to_stdvec(self).map(Bytes::from).unwrap_or_default()
     }
 
-    /// As it came; nothing if there was nothing.
+    /// Decodes a message. An empty payload gives `None`.
     ///
     /// # Errors
     /// [`Status::Malformed`].
@@ -92,10 +93,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_goes_beside_comes_back() {
-        assert!(!Leased::default().to_payload().is_empty(), "it says more than nothing");
-        let keeper = Keeper { asked: 3, given_back: vec![Ino(1), Ino(1 << 40)] };
-        assert_eq!(Keeper::of_payload(&keeper.to_payload()).unwrap(), Some(keeper));
+    fn lease_payloads_round_trip() {
+        assert!(!Leased::default().to_payload().is_empty(), "an empty grant must differ from no grant");
+        let request = Keeper { asked: 3, given_back: vec![Ino(1), Ino(1 << 40)] };
+        assert_eq!(Keeper::of_payload(&request.to_payload()).unwrap(), Some(request));
         assert_eq!(Keeper::of_payload(&[]).unwrap(), None);
         assert_eq!(Keeper::of_payload(&[9, 9]), Err(Status::Malformed));
     }

@@ -1,41 +1,41 @@
-//! Locks on files, shared by all mounts.
+//! File locks, which apply across all mounts.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
 use crate::meta::Timestamp;
 
-/// The two kinds of locks; as on a local filesystem, neither knows of the other.
+/// The two kinds of locks. As on a local filesystem, they do not conflict with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockKind {
-    /// Of `flock`: the whole file, held by an open file.
+    /// A `flock` lock. It covers the whole file and belongs to an open file.
     Flock,
-    /// Of `fcntl` and `lockf`: ranges of bytes, held by a process (POSIX) or an open file (OFD).
+    /// A `fcntl` or `lockf` lock. It covers a byte range and belongs to a process (POSIX) or an open file (OFD).
     Range,
 }
 
-/// What a lock excludes.
+/// Whether a lock is shared or exclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockMode {
-    /// Exclusive locks of others.
+    /// Conflicts with the exclusive locks of other owners.
     Shared,
-    /// All locks of others.
+    /// Conflicts with all locks of other owners.
     Exclusive,
 }
 
 impl LockMode {
-    /// Whether two locks of different owners exclude each other where they overlap.
+    /// Whether overlapping locks of different owners conflict.
     pub fn excludes(self, other: LockMode) -> bool {
         self == LockMode::Exclusive || other == LockMode::Exclusive
     }
 }
 
-/// Bytes `start` to `end`, both included; up to `u64::MAX`: however long the file becomes.
+/// An inclusive byte range. An `end` of `u64::MAX` extends to the end of the file, however long it grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LockRange {
-    /// First byte.
+    /// The first byte.
     pub start: u64,
-    /// Last byte; not before `start`.
+    /// The last byte. It is not less than `start`.
     pub end: u64,
 }
 
@@ -43,79 +43,79 @@ impl LockRange {
     /// The whole file.
     pub const ALL: LockRange = LockRange { start: 0, end: u64::MAX };
 
-    /// Whether they have a byte in common.
+    /// Whether the ranges have a byte in common.
     pub fn overlaps(self, other: LockRange) -> bool {
         self.start <= other.end && other.start <= self.end
     }
 }
 
-/// A lock that is wanted.
+/// A request for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockWish {
     /// The file.
     pub ino: Ino,
-    /// Which kind.
+    /// The kind of lock.
     pub kind: LockKind,
-    /// For whom.
+    /// The owner within the session.
     pub owner: LockOwner,
-    /// Through which open file.
+    /// The open file through which the lock is requested.
     pub handle: LockHandle,
-    /// Which bytes; all of them for `flock`.
+    /// The byte range. For `flock` it is the whole file.
     pub range: LockRange,
-    /// What it is to exclude.
+    /// Shared or exclusive.
     pub mode: LockMode,
-    /// Process that asks, for people and `F_GETLK`.
+    /// The requesting process, for listings and `F_GETLK`.
     pub pid: u32,
 }
 
-/// A lock that is held.
+/// A granted lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockHeld {
-    /// By which mount.
+    /// The holder's session.
     pub session: SessionId,
-    /// By whom there.
+    /// The owner within the session.
     pub owner: LockOwner,
-    /// Taken through which open file.
+    /// The open file through which the lock was taken.
     pub handle: LockHandle,
-    /// Which bytes.
+    /// The byte range.
     pub range: LockRange,
-    /// What it excludes.
+    /// Shared or exclusive.
     pub mode: LockMode,
-    /// Process that asked for it, in its machine.
+    /// The requesting process, on the holder's host.
     pub pid: u32,
-    /// Which grant it is of.
+    /// The number of the grant, which serves as a fencing token.
     pub generation: LockGeneration,
-    /// Since when.
+    /// The time of the grant.
     pub since: Timestamp,
 }
 
-/// A mount that holds locks, for people.
+/// The host and mount point of a session that holds locks, for listings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockPlace {
-    /// Its session.
+    /// The session.
     pub session: SessionId,
-    /// The machine.
+    /// The host name.
     pub host: String,
-    /// Where it is mounted there.
+    /// The mount point on that host.
     pub mount: String,
 }
 
-/// Somebody who waits for a lock, for people.
+/// A blocked lock request, for listings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockWaiter {
-    /// From which mount.
+    /// The waiter's session.
     pub session: SessionId,
-    /// For what.
+    /// The requested lock.
     pub wish: LockWish,
-    /// For how long, in milliseconds, as far as the member that leads knows.
+    /// How long it has waited at the current leader, in milliseconds.
     pub waits_ms: u64,
-    /// What is in the way: held, or of generation 0 where it is another one's who waits for longer.
+    /// The conflicting lock. Generation 0 stands for the request of an earlier waiter, which is not granted yet.
     pub by: Option<LockHeld>,
-    /// How long that is held, in milliseconds, by the clock of whoever leads.
+    /// How long the conflicting lock has been held, in milliseconds by the leader's clock.
     pub held_ms: u64,
 }
 
-/// An open file that is to give up its locks, since one of them was broken.
+/// An open file that must release all its locks, because one of them was broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Recall {
     /// The file.

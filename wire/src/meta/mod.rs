@@ -1,7 +1,9 @@
-//! What can be asked of the namespace, and what it answers.
+//! The requests that the namespace serves, and its replies.
 //!
-//! Calls that change something carry their session and a growing number: a retry with the
-//! same number returns the first result. New variants go to the end of their enum.
+//! A mutation carries its session and a sequence number. A retry with the same number returns the first result. The
+//! position of a variant is its encoding, so a new variant goes at the end of its enum.
+//!
+//! In the comment of a request, `->` names the variant of the reply that answers it.
 
 mod attr;
 mod check;
@@ -57,62 +59,61 @@ pub const MAX_SYMLINK_BYTES: usize = 4095;
 pub const MAX_XATTR_VALUE_BYTES: usize = 65536;
 /// Longest list of names of extended attributes of an inode, in bytes (Linux's own limit).
 pub const MAX_XATTR_LIST_BYTES: usize = 65536;
-/// The attribute that is an inode's access control list, in the kernel's format.
+/// The extended attribute that holds an inode's access control list, in the kernel's format.
 pub const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
-/// The attribute that is the list which a directory gives to what is made in it.
+/// The extended attribute that holds a directory's default access control list, which new entries inherit.
 pub const ACL_DEFAULT: &[u8] = b"system.posix_acl_default";
-/// What names of attributes begin with that are not stored with a file, but tell of it or are orders.
+/// The prefix of virtual extended attributes. They are not stored: reading one queries, and setting one is a command.
 pub const OWN_XATTRS: &[u8] = b"user.brickyard.";
-/// Most hard links to a file.
+/// The most hard links to a file.
 pub const MAX_LINKS: u32 = 65000;
-/// Most quotas of one answer.
+/// The most quotas in one reply.
 pub const MAX_QUOTAS: usize = 10_000;
-/// Longest content that the namespace keeps itself, in bytes.
+/// The most inline data of one file, in bytes.
 pub const MAX_KEPT_BYTES: usize = 4096;
-/// Most entries of one listing reply.
+/// The most directory entries in one reply.
 pub const MAX_DIR_ENTRIES: u32 = 1024;
 
-/// One call.
+/// The header of a request to the namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaCall {
-    /// Who asks; `None` before there is a session, and for calls that need none.
+    /// The caller's session. `None` before it has one, and for requests that need none.
     pub session: Option<SessionId>,
-    /// Number of the call in its session. Only looked at for calls that change something, or say what is open.
+    /// The request's sequence number in the session. It matters only for mutations and for reports of open files.
     pub seq: CallSeq,
-    /// The caller has the answers of all its calls below this number, so the namespace
-    /// may forget them.
+    /// The caller has the replies to all its requests below this number, so the namespace may discard them.
     pub answered_below: CallSeq,
-    /// What is asked.
+    /// The operation.
     pub request: MetaRequest,
 }
 
-/// What can be asked, by subject.
+/// The operations of the namespace, by topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetaRequest {
-    /// Names, attributes, files.
+    /// Directory entries, attributes and files.
     Fs(FsRequest),
     /// Sessions, the map, bricks.
     Cluster(ClusterRequest),
-    /// Reading everything, to verify it.
+    /// Consistency checks.
     Check(CheckRequest),
-    /// From member to member of the namespace: what is asked is in the payload, and no matter of
-    /// anybody else. -> `Peer`
+    /// A message between namespace servers. It is in the payload, in a format that is private to them. -> `Peer`
     Peer,
-    /// From a mount that finds nobody who leads, to a member that hears nobody either: what it has, as of when it heard the others last.
-    /// Only of what [`FsRequest::looks_back`] says. -> `Fs`, or [`NotLeader`](crate::status::Status::NotLeader) where it hears others
+    /// Reads a server's state as of its last contact with the others. A client sends it when it finds no leader. The
+    /// request must [allow stale reads](FsRequest::allows_stale_read). -> `Fs`, or
+    /// [`NotLeader`](crate::status::Status::NotLeader) if the server has contact with the others
     LookBack(FsRequest),
 }
 
-/// The answers, by subject.
+/// The replies to [`MetaRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetaReply {
-    /// To [`MetaRequest::Fs`] and [`MetaRequest::LookBack`].
+    /// To [`MetaRequest::Fs`] and [`MetaRequest::StaleRead`].
     Fs(FsReply),
     /// To [`MetaRequest::Cluster`].
     Cluster(ClusterReply),
     /// To [`MetaRequest::Check`].
     Check(CheckReply),
-    /// To [`MetaRequest::Peer`]: in the payload.
+    /// To [`MetaRequest::Peer`]. The reply is in the payload.
     Peer,
 }
 

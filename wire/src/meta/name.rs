@@ -1,4 +1,4 @@
-//! Names of directory entries: bytes, not text.
+//! Names of directory entries. A name is a byte string, and need not be UTF-8.
 
 use std::fmt;
 
@@ -8,27 +8,27 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// Longest name, in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
 
-/// Why bytes are not a name.
+/// Why a byte string is not a valid name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Empty, `.`, `..`, or with `/` or NUL inside.
-    #[error("not a name")]
+    /// It is empty, `.` or `..`, or contains `/` or NUL.
+    #[error("invalid file name")]
     Invalid,
-    /// Over [`MAX_NAME_BYTES`].
+    /// It is longer than [`MAX_NAME_BYTES`].
     #[error("name longer than 255 bytes")]
     TooLong,
 }
 
-/// A name of a directory entry: 1 to 255 bytes without `/` and NUL, not `.` and not `..`.
-/// Checked where it enters, on the wire too.
+/// The name of a directory entry: 1 to 255 bytes without `/` and NUL, and neither `.` nor `..`. Deserialisation
+/// validates it too.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Name(Bytes);
 
 impl Name {
-    /// Takes bytes as a name.
+    /// Validates a name.
     ///
     /// # Errors
-    /// If they cannot be one.
+    /// The bytes are not a valid name.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, NameError> {
         let bytes = bytes.into();
         if bytes.len() > MAX_NAME_BYTES {
@@ -70,9 +70,8 @@ impl<'de> Deserialize<'de> for Name {
 mod tests {
     use super::*;
 
-    /// Any bytes but the forbidden ones are a name, also when they come over the wire.
     #[test]
-    fn names_are_bytes() {
+    fn names_are_validated_when_built_and_decoded() {
         for good in [&b"a"[..], b"\xff\xfe", b"...", b"a b\n", &[b'x'; 255]] {
             let name = Name::new(good.to_vec()).unwrap();
             let sent = postcard::to_stdvec(&name).unwrap();

@@ -1,12 +1,12 @@
-//! The trash: what becomes of files that lose their last name, and what they are called there.
+//! The trash: the rules for files whose last link is removed, and their names in the trash.
 //!
 //! ```text
-//! DIR/.trash/2026-12-19/path/below/DIR/name       lost its name on that day (UTC)
-//! DIR/.trash/2026-12-19/path/below/DIR/name.~2~   the second one of that name
+//! DIR/.trash/2026-12-19/path/below/DIR/name       removed on that day (UTC)
+//! DIR/.trash/2026-12-19/path/below/DIR/name.~2~   the second removed file with that name
 //! ```
 //!
-//! 1. What something was called follows from what it is called in the trash (`names_lead_back`).
-//! 2. Days are called so that the order of names is the order of days (`days_are_dates`).
+//! 1. A file's name in the trash determines its original name (`original_name_is_recoverable`).
+//! 2. The names of days sort in chronological order (`day_names_sort_chronologically`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,58 +19,58 @@ use serde::{Deserialize, Serialize};
 use super::Name;
 use crate::id::Ino;
 
-/// What the trash of a directory is called in it.
+/// The name of a directory's trash.
 pub const TRASH_NAME: &[u8] = b".trash";
-/// Files that lived for less than this, in seconds, are not kept where nobody says otherwise: temporary files of compilers, editors and databases.
+/// The default minimum age, in seconds. It keeps the temporary files of compilers, editors and databases out of the trash.
 pub const TRASH_MIN_AGE_S: u32 = 60;
 
 const DAY_S: u32 = 86_400;
-/// Units of times, the largest first.
+/// The units of durations, largest first.
 const UNITS: [(char, u32); 4] = [('d', DAY_S), ('h', 3600), ('m', 60), ('s', 1)];
-/// What is between a time to keep files for and the least age.
+/// The keyword between the retention time and the minimum age in a rule's text.
 const MIN_AGE: &str = "min-age";
 
-/// What becomes of files that lose their last name in a directory and below it.
+/// What happens to a file in a directory tree when its last link is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrashRule {
-    /// What the nearest directory above says that says something. Where none does, they are freed.
+    /// Inherits the rule of the nearest ancestor that has one. Without such an ancestor, the file is freed.
     AsAbove,
-    /// They are freed.
+    /// The file is freed.
     Free,
-    /// They are moved to the directory's trash.
+    /// The file moves to the directory's trash.
     Keep {
-        /// How long they stay there at least, in seconds.
+        /// The minimum retention time, in seconds.
         for_s: u32,
-        /// Those that lived for less than this, in seconds, are freed all the same.
+        /// The minimum age, in seconds. A younger file is freed at once.
         min_age_s: u32,
     },
 }
 
-/// A directory that says what becomes of files.
+/// A directory that has a trash rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashSetting {
-    /// Which.
+    /// The directory.
     pub dir: Ino,
-    /// Its path from the root of the filesystem, which has an empty one.
+    /// Its path from the root of the filesystem. The root's path is empty.
     pub path: Bytes,
-    /// What it says.
+    /// Its rule.
     pub rule: TrashRule,
 }
 
-/// Why a text is no rule.
+/// The text is not a valid [`TrashRule`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no rule of a trash: give a time such as 30d, off, or inherit")]
+#[error("invalid trash rule: give a duration such as 30d, off, or inherit")]
 pub struct NoRule;
 
-/// A time as text, in the largest unit that says it exactly.
-fn span(seconds: u32) -> String {
+/// Formats a duration in the largest unit that represents it exactly.
+fn format_seconds(seconds: u32) -> String {
     let unit = UNITS.iter().find(|(_, unit)| seconds.is_multiple_of(*unit) && seconds > 0);
     let (name, unit) = unit.copied().unwrap_or(('s', 1));
     format!("{}{name}", seconds / unit)
 }
 
 /// Parses a duration of whole seconds.
-fn seconds(text: &str) -> Result<u32, NoRule> {
+fn parse_seconds(text: &str) -> Result<u32, NoRule> {
     let duration = humantime::parse_duration(text).ok().filter(|duration| duration.subsec_nanos() == 0);
     duration.and_then(|duration| duration.as_secs().try_into().ok()).ok_or(NoRule)
 }
@@ -80,9 +80,9 @@ impl fmt::Display for TrashRule {
         match *self {
             TrashRule::AsAbove => f.write_str("inherit"),
             TrashRule::Free => f.write_str("off"),
-            TrashRule::Keep { for_s, min_age_s: TRASH_MIN_AGE_S } => f.write_str(&span(for_s)),
+            TrashRule::Keep { for_s, min_age_s: TRASH_MIN_AGE_S } => f.write_str(&format_seconds(for_s)),
             TrashRule::Keep { for_s, min_age_s } => {
-                write!(f, "{} {MIN_AGE} {}", span(for_s), span(min_age_s))
+                write!(f, "{} {MIN_AGE} {}", format_seconds(for_s), format_seconds(min_age_s))
             }
         }
     }
@@ -96,15 +96,15 @@ impl FromStr for TrashRule {
         let (for_s, min_age_s) = match words[..] {
             ["inherit"] => return Ok(TrashRule::AsAbove),
             ["off" | "0"] => return Ok(TrashRule::Free),
-            [time] => (seconds(time)?, TRASH_MIN_AGE_S),
-            [time, MIN_AGE, least] => (seconds(time)?, seconds(least)?),
+            [time] => (parse_seconds(time)?, TRASH_MIN_AGE_S),
+            [time, MIN_AGE, min_age] => (parse_seconds(time)?, parse_seconds(min_age)?),
             _ => return Err(NoRule),
         };
         Ok(if for_s == 0 { TrashRule::Free } else { TrashRule::Keep { for_s, min_age_s } })
     }
 }
 
-/// A name without the number that it got in the trash, if it ends with one.
+/// Strips the suffix `.~N~` from a name, if it has one.
 fn without_number(name: &[u8]) -> Option<&[u8]> {
     let digits = name.strip_suffix(b"~")?;
     let end = digits.iter().rposition(|byte| !byte.is_ascii_digit())?;
@@ -112,38 +112,38 @@ fn without_number(name: &[u8]) -> Option<&[u8]> {
     (end + 1 < digits.len() && !rest.is_empty()).then_some(rest)
 }
 
-/// What the first, second, ... thing of a name is called in a directory of the trash; `None` if that would be too long.
+/// The name in the trash of the `number`th file called `name`, counted from 1. `None` if it would be too long.
 pub fn numbered(name: &Name, number: u32) -> Option<Name> {
     let is_plain = without_number(name.as_bytes()).is_none();
     if number == 1 && is_plain {
         return Some(name.clone());
     }
-    let called = [name.as_bytes(), format!(".~{number}~").as_bytes()].concat();
-    // Something has to have room. It is taken for a second one then.
-    Name::new(called).ok().or_else(|| (number == 1).then(|| name.clone()))
+    let suffixed = [name.as_bytes(), format!(".~{number}~").as_bytes()].concat();
+    // The first file must always get a name. If the suffix does not fit, the name's own suffix is later misread as one.
+    Name::new(suffixed).ok().or_else(|| (number == 1).then(|| name.clone()))
 }
 
-/// What something was called that is called so in a directory of the trash.
-pub fn original(called: &[u8]) -> &[u8] {
-    without_number(called).unwrap_or(called)
+/// The original name of an entry in the trash.
+pub fn original(name: &[u8]) -> &[u8] {
+    without_number(name).unwrap_or(name)
 }
 
-/// A day by UTC: days since 1970. Shown as `2026-12-19`.
+/// A day in UTC, counted from 1970. It is displayed as `2026-12-19`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Day(i64);
 
 impl Day {
-    /// The day of a moment, in seconds since 1970.
+    /// The day that contains a time, given in seconds since 1970.
     pub fn of(secs: i64) -> Self {
         Self(secs.div_euclid(i64::from(DAY_S)))
     }
 
-    /// The day that a directory of the trash is for, by its name; `None` if it is for none.
+    /// Parses the name of a day's directory in the trash.
     pub fn called(name: &[u8]) -> Option<Self> {
         std::str::from_utf8(original(name)).ok()?.parse().ok()
     }
 
-    /// When it is over, in seconds since 1970.
+    /// The end of the day, in seconds since 1970.
     pub fn end_s(self) -> i64 {
         self.0.saturating_add(1).saturating_mul(i64::from(DAY_S))
     }
@@ -169,9 +169,9 @@ impl FromStr for Day {
     }
 }
 
-/// Why a text is no day.
+/// The text is not a valid [`Day`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no day: give one such as 2026-12-19")]
+#[error("invalid date: give one such as 2026-12-19")]
 pub struct NoDay;
 
 #[cfg(test)]
@@ -186,9 +186,8 @@ mod tests {
         Name::new(text.to_vec()).unwrap()
     }
 
-    /// The bytes of what is asked and answered.
     #[test]
-    fn the_layout_is_golden() {
+    fn encoding_is_stable() {
         let keep = TrashRule::Keep { for_s: 300, min_age_s: 60 };
         let set = |rule| postcard::to_stdvec(&FsRequest::SetTrash { ino: Ino(9), rule }).unwrap();
         assert_eq!(set(TrashRule::AsAbove), [31, 9, 0]);
@@ -196,13 +195,12 @@ mod tests {
         assert_eq!(set(keep), [31, 9, 2, 0xac, 2, 60]);
         let of = |of| postcard::to_stdvec(&FsRequest::ListTrashes { of }).unwrap();
         assert_eq!((of(None), of(Some(Ino(9)))), (vec![32, 0], vec![32, 1, 9]));
-        let told = FsReply::Trashes(vec![TrashSetting { dir: Ino(9), path: "/a".into(), rule: keep }]);
-        assert_eq!(postcard::to_stdvec(&told).unwrap(), [13, 1, 9, 2, b'/', b'a', 2, 0xac, 2, 60]);
+        let reply = FsReply::Trashes(vec![TrashSetting { dir: Ino(9), path: "/a".into(), rule: keep }]);
+        assert_eq!(postcard::to_stdvec(&reply).unwrap(), [13, 1, 9, 2, b'/', b'a', 2, 0xac, 2, 60]);
     }
 
-    /// Rules are read as they are written, and nonsense is none.
     #[test]
-    fn rules_are_text() {
+    fn rules_round_trip_through_text() {
         for (text, rule) in [
             ("inherit", TrashRule::AsAbove),
             ("off", TrashRule::Free),
@@ -230,9 +228,8 @@ mod tests {
         }
     }
 
-    /// Days have the names that people know, and nothing else is a day.
     #[test]
-    fn days_are_dates() {
+    fn only_canonical_dates_parse_as_days() {
         for (secs, text) in [
             (0, "1970-01-01"),
             (951_782_400, "2000-02-29"),
@@ -254,24 +251,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn names_lead_back(text in "[a.~1-3]{1,9}", number in 1u32..30) {
+        fn original_name_is_recoverable(text in "[a.~1-3]{1,9}", number in 1u32..30) {
             prop_assume!(!matches!(&text[..], "." | ".."));
-            let called = numbered(&name(text.as_bytes()), number).unwrap();
-            prop_assert_eq!(original(called.as_bytes()), text.as_bytes());
-            prop_assert!(number > 1 || called.as_bytes() == text.as_bytes() || text.ends_with('~'));
+            let in_trash = numbered(&name(text.as_bytes()), number).unwrap();
+            prop_assert_eq!(original(in_trash.as_bytes()), text.as_bytes());
+            prop_assert!(number > 1 || in_trash.as_bytes() == text.as_bytes() || text.ends_with('~'));
         }
 
         #[test]
-        fn days_follow_each_other(day in -700_000i64..2_900_000) {
+        fn day_names_sort_chronologically(day in -700_000i64..2_900_000) {
             let text = Day(day).to_string();
             prop_assert_eq!(text.parse(), Ok(Day(day)));
             prop_assert!(text < Day(day + 1).to_string());
         }
     }
 
-    /// What is too long for a number is told so, and the first one always has a name.
     #[test]
-    fn long_names_have_no_numbers() {
+    fn only_the_first_of_a_long_name_fits() {
         let long = name(&[b'x'; 252]);
         assert_eq!((numbered(&long, 1), numbered(&long, 2)), (Some(long.clone()), None));
         let odd = name(&[&[b'x'; 250][..], b".~2~"].concat());

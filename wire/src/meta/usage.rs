@@ -1,67 +1,67 @@
-//! What directories hold in all and users have, and how much that may be.
+//! Usage and quotas of directory trees and users.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
 
-/// What is used: of a directory by all that is in it at any depth, of a user by all that is his.
+/// The usage of a directory tree, or of all inodes that a user owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// Bytes allocated for one copy, as `du` adds them up.
+    /// Bytes allocated for one replica, as `du` counts them.
     pub bytes: u64,
-    /// Everything that is no directory. What has several names counts once, where its newest one is.
+    /// Inodes other than directories. An inode with several links counts once, under its newest link.
     pub files: u64,
-    /// Directories; of a directory those in it, without itself.
+    /// Directories. The root of a tree does not count itself.
     pub dirs: u64,
 }
 
 impl Usage {
-    /// Inodes: what a limit of files is about.
+    /// Files and directories together. [`Limits::files`] applies to this number.
     pub fn inodes(&self) -> u64 {
         self.files.saturating_add(self.dirs)
     }
 }
 
-/// How much may be used; `None`: as much as there is.
+/// The limits of a quota. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Limits {
-    /// Bytes allocated for one copy.
+    /// Bytes allocated for one replica.
     pub bytes: Option<u64>,
     /// Files and directories together.
     pub files: Option<u64>,
 }
 
 impl Limits {
-    /// None at all.
+    /// No limits.
     pub const NONE: Limits = Limits { bytes: None, files: None };
 
-    /// Whether nothing more may be stored: not one byte, and no file.
+    /// Whether the byte limit is reached. Neither data nor new files may then be stored.
     pub fn is_reached(&self, usage: &Usage) -> bool {
-        self.bytes.is_some_and(|most| usage.bytes >= most)
+        self.bytes.is_some_and(|limit| usage.bytes >= limit)
     }
 }
 
-/// What a quota is of.
+/// The subject of a quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum QuotaOf {
-    /// A directory with all that is in it.
+    /// A directory tree.
     Dir(Ino),
-    /// A user, by number.
+    /// A user, by uid.
     User(u32),
-    /// Every user who has no limits of his own; not root.
+    /// The default for each user who has no limits of their own, except root.
     EachUser,
 }
 
-/// Usage, and what it may be.
+/// The usage and the limits of one subject.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
-    /// Whose.
+    /// The subject.
     pub of: QuotaOf,
-    /// Of directories the path from the root of the filesystem, where it is known.
+    /// A directory's path from the root of the filesystem, if it is known.
     pub path: Option<Bytes>,
-    /// What is used now.
+    /// The current usage.
     pub usage: Usage,
-    /// What may be.
+    /// The limits.
     pub limits: Limits,
 }

@@ -1,44 +1,44 @@
-//! Changes of directories, as the journal of the namespace has them.
+//! The events of the namespace's change journal, which watches read.
 //!
-//! 1. The bytes never change (`the_layout_is_golden`): they are on disk, too.
+//! 1. The encoding never changes, because the namespace also stores it on disk (`encoding_is_stable`).
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Ino, JournalIndex};
 use crate::meta::{FileKind, Name, Timestamp};
 
-/// The name in every directory of a mount that tells what changes there: no other thing can be called so.
+/// The virtual file in every directory that streams the directory's change events. The name is reserved.
 pub const WATCH_NAME: &[u8] = b".brickyard.watch";
 
-/// What happened to a name of a directory, or to what it stands for. New ones go to the end.
+/// The kind of a change event. A new variant goes at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum What {
-    /// A regular file was made.
+    /// A regular file was created.
     Create,
-    /// A directory was made.
+    /// A directory was created.
     Mkdir,
-    /// A pipe, socket or device was made.
+    /// A named pipe, socket or device was created.
     Mknod,
-    /// A symbolic link was made.
+    /// A symbolic link was created.
     Symlink,
-    /// One more name for an inode that has others, or never had one.
+    /// A hard link was added to an inode, which may have had none before.
     Link,
-    /// The name was removed.
+    /// The entry was removed.
     Unlink,
-    /// The name was removed, and was a directory's.
+    /// The entry was removed, and it was a directory.
     Rmdir,
-    /// The name is gone: what it stood for has this one now.
+    /// The entry was the source of a rename.
     RenameFrom {
-        /// The directory it went to; it may be the same one.
+        /// The target directory, which may be the same one.
         dir: Ino,
-        /// Its name there.
+        /// The new name.
         name: Name,
     },
-    /// The name stands for what had this one before; what it stood for until then has lost it.
+    /// The entry was the target of a rename. Any inode that it referred to before has lost this link.
     RenameTo {
-        /// The directory it came from; it may be the same one.
+        /// The source directory, which may be the same one.
         dir: Ino,
-        /// Its name there.
+        /// The old name.
         name: Name,
     },
     /// Owner, mode or times were set.
@@ -47,79 +47,79 @@ pub enum What {
     Truncate,
     /// An extended attribute or an access control list was set or removed.
     SetXattr,
-    /// It was written to, and the namespace was told: by `fsync`, `close`, or some seconds later.
+    /// A client flushed the attributes of a written file: at `fsync`, at `close`, or some seconds after the write.
     Write,
 }
 
-/// An entry of the change journal.
+/// A change event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// When, by the clock of the member that led. A later entry may have an earlier time.
+    /// The time, by the clock of the leader at that time. A later event may have an earlier time.
     pub at: Timestamp,
-    /// The name in the directory.
+    /// The directory entry.
     pub name: Name,
-    /// What it stands for, or stood for until then.
+    /// The inode to which the entry refers, or referred until this event.
     pub ino: Ino,
-    /// What that is.
+    /// The inode's type.
     pub kind: FileKind,
-    /// What happened.
+    /// The kind of event.
     pub what: What,
 }
 
-/// Entries of one directory.
+/// A page of one directory's change events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
-    /// In order. Empty if time was over, or `lost`.
+    /// The events, in order. It is empty after a timeout, and if `lost` is set.
     pub changes: Vec<(JournalIndex, Change)>,
-    /// Everything in the directory up to here was told: what comes next is after it.
+    /// The page covers the directory's events up to this index. The next request continues after it.
     pub until: JournalIndex,
-    /// Entries after the one asked from are not kept any more, or it was never given: what changed in
-    /// between nobody knows, and `until` is where the journal ends now.
+    /// Events may be missing: the journal has dropped some after the requested index, or never assigned that index.
+    /// `until` is then the current end of the journal.
     pub lost: bool,
-    /// The directory was removed: nothing follows after these.
+    /// The directory was deleted, so no further events follow.
     pub gone: bool,
 }
 
 /// Consecutive entries of the whole journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalPage {
-    /// What the journal holds now.
+    /// The journal's current range and limits.
     pub journal: Journal,
-    /// The entries, each with its directory. There are none unless [`Journal::reaches`] the index that was asked for.
+    /// The entries, each with its directory. There are none unless the journal [covers](Journal::covers) the index.
     pub entries: Vec<(Ino, Change)>,
 }
 
-/// What the change journal holds, and what it may.
+/// The range and the limits of the change journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
-    /// The oldest entry that is kept, if there is any.
+    /// The index of the oldest retained entry, if there is any.
     pub first: JournalIndex,
-    /// What the next entry gets.
+    /// The index of the next entry.
     pub next: JournalIndex,
-    /// Entries beyond this number are dropped, the oldest first.
+    /// The most entries to retain. The oldest are dropped first.
     pub most_entries: u64,
-    /// Entries older than this are dropped, in seconds.
+    /// The age at which entries are dropped, in seconds.
     pub most_age_s: u64,
 }
 
 impl Journal {
-    /// The newest entry, or 0 where none was ever made.
+    /// The index of the newest entry, or 0 if there has never been one.
     pub fn newest(&self) -> JournalIndex {
         JournalIndex(self.next.0.saturating_sub(1))
     }
 
-    /// Whether all entries after this one are kept.
+    /// Whether the journal retains all entries after this index.
     pub fn reaches(&self, after: JournalIndex) -> bool {
         after.0.saturating_add(1) >= self.first.0 && after < self.next
     }
 }
 
-/// Limits of the change journal that change; `None` leaves as is.
+/// New limits for the change journal. `None` leaves a limit unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JournalChange {
-    /// See [`Journal::most_entries`].
+    /// See [`Journal::max_entries`].
     pub most_entries: Option<u64>,
-    /// See [`Journal::most_age_s`].
+    /// See [`Journal::max_age_s`].
     pub most_age_s: Option<u64>,
 }
 
@@ -134,8 +134,8 @@ mod tests {
         let bytes = postcard::to_stdvec(value).unwrap();
         assert_eq!(bytes, expected, "{value:?}");
         assert_eq!(&postcard::from_bytes::<T>(&bytes).unwrap(), value);
-        for cut in 0..bytes.len() {
-            assert!(postcard::from_bytes::<T>(&bytes[..cut]).is_err());
+        for len in 0..bytes.len() {
+            assert!(postcard::from_bytes::<T>(&bytes[..len]).is_err());
         }
     }
 
@@ -144,9 +144,8 @@ mod tests {
         Change { at: Timestamp { secs: 1, nanos: 5 }, name, ino: Ino(300), kind: FileKind::File, what }
     }
 
-    /// The bytes of entries, of what asks for them and of what answers.
     #[test]
-    fn the_layout_is_golden() {
+    fn encoding_is_stable() {
         let name = Name::new(&b"c"[..]).unwrap();
         let kinds = [
             What::Create,
@@ -172,33 +171,33 @@ mod tests {
         }
         let (first, next) = (JournalIndex(1), JournalIndex(300));
         golden(&Journal { first, next, most_entries: 2, most_age_s: 3 }, &[1, 0xac, 2, 2, 3]);
-        let asked = FsRequest::Watch { dir: Ino(9), after: Some(JournalIndex(7)), most: 2, wait_ms: 300 };
-        golden(&asked, &[29, 9, 1, 7, 2, 0xac, 2]);
+        let request = FsRequest::Watch { dir: Ino(9), after: Some(JournalIndex(7)), most: 2, wait_ms: 300 };
+        golden(&request, &[29, 9, 1, 7, 2, 0xac, 2]);
         let changes = vec![(JournalIndex(8), change(What::Unlink))];
-        let told = Changes { changes, until: JournalIndex(9), lost: false, gone: true };
-        golden(&FsReply::Changes(told), &[11, 1, 8, 2, 5, 2, b'a', b'b', 0xac, 2, 0, 5, 9, 0, 1]);
+        let page = Changes { changes, until: JournalIndex(9), lost: false, gone: true };
+        golden(&FsReply::Changes(page), &[11, 1, 8, 2, 5, 2, b'a', b'b', 0xac, 2, 0, 5, 9, 0, 1]);
         let limits = JournalChange { most_entries: Some(2), most_age_s: None };
         golden(&ClusterRequest::Journal(limits), &[26, 1, 2, 0]);
         let journal = Journal { first, next, most_entries: 2, most_age_s: 3 };
         golden(&ClusterReply::Journal(journal), &[13, 1, 0xac, 2, 2, 3]);
     }
 
-    /// From which index on everything is kept: also when nothing is, and never beyond the end.
+    /// An empty journal covers only its newest index. No journal covers an index past its end.
     #[test]
-    fn a_journal_reaches_from_its_first_entry_on() {
+    fn journal_covers_indexes_from_its_first_entry() {
         let journal = |first, next| Journal {
             first: JournalIndex(first),
             next: JournalIndex(next),
             most_entries: 1,
             most_age_s: 1,
         };
-        let reached = |first, next| {
+        let covered = |first, next| {
             (0..7).filter(|after| journal(first, next).reaches(JournalIndex(*after))).collect::<Vec<_>>()
         };
-        assert_eq!(reached(1, 1), [0]);
-        assert_eq!(reached(1, 4), [0, 1, 2, 3]);
-        assert_eq!(reached(3, 5), [2, 3, 4]);
-        assert_eq!(reached(5, 5), [4]);
+        assert_eq!(covered(1, 1), [0]);
+        assert_eq!(covered(1, 4), [0, 1, 2, 3]);
+        assert_eq!(covered(3, 5), [2, 3, 4]);
+        assert_eq!(covered(5, 5), [4]);
         assert_eq!(journal(2, 2).newest(), JournalIndex(1));
         assert!(!journal(1, u64::MAX).reaches(JournalIndex(u64::MAX)));
     }
