@@ -9,14 +9,14 @@ mod attr;
 mod check;
 mod cluster;
 mod credential;
-mod estate;
+mod delegation;
 mod file_lease;
 mod flags;
 mod fs;
-mod lease;
 mod listing;
 mod lock;
 mod name;
+mod read_lease;
 pub mod trash;
 mod usage;
 mod watch;
@@ -35,7 +35,7 @@ pub use cluster::{
     RefusedBrick, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
-pub use estate::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
+pub use delegation::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
 pub use file_lease::{
     Denial, FileLease, FileState, FileVersions, Flush, LeaseRequest, MAX_LEASE_BATCH, RecalledFor, Recalls,
     Storage, WriteMode, Written,
@@ -45,10 +45,10 @@ pub use fs::{
     Access, AttrChanges, DirEntry, FsReply, FsRequest, LateChanges, NewInode, Numbers, RenameMode, StatFs,
     WriteReport, XattrMode,
 };
-pub use lease::{Beside, Keeper, LEASE, LEASE_COUNTED, LEASE_RESUMABLE, Leased};
 pub use listing::{InlineData, List, MAX_INLINE_BATCH, Page, PageStart};
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockWaiter, LockWish, Recall};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
+pub use read_lease::{Beside, Keeper, LEASE, LEASE_COUNTED, LEASE_RESUMABLE, Leased};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};
 pub use usage::{Limits, Quota, QuotaOf, Usage};
 pub use watch::{Change, Changes, Journal, JournalChange, JournalPage, WATCH_NAME, What};

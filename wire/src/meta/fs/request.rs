@@ -1,147 +1,15 @@
-//! The operations of a POSIX filesystem.
+//! The filesystem requests, and their classification.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::id::{
-    BootId, DirCookie, Ino, JournalIndex, LockGeneration, LockHandle, LockOwner, MapEpoch, SessionId,
-};
-use crate::layout::FileLayout;
+use crate::id::{BootId, DirCookie, Ino, JournalIndex, LockGeneration, LockHandle, LockOwner, SessionId};
 use crate::meta::{
-    Attr, Changes, FileKind, FileState, InlineData, LeaseRequest, Limits, List, LockHeld, LockKind,
-    LockPlace, LockRange, LockWish, Name, Page, Quota, QuotaOf, SetTime, Step, Timestamp, TrashRule,
-    TrashSetting,
+    Access, AttrChanges, FileKind, LateChanges, LeaseRequest, Limits, List, LockKind, LockRange, LockWish,
+    Name, NewInode, QuotaOf, RenameMode, Step, Timestamp, TrashRule, WriteReport, XattrMode,
 };
-use crate::status::FsError;
-
-/// The access mode of an open file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Access {
-    /// Reading. The inode stays alive while it is open.
-    Read,
-    /// Reading and writing.
-    Write,
-    /// Executing. No other session gets the write lease.
-    Execute,
-}
-
-/// How `rename` treats an existing target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum RenameMode {
-    /// Replace it.
-    Replace,
-    /// Fail with [`crate::status::FsError::Exists`].
-    NoReplace,
-    /// Swap the two.
-    Exchange,
-    /// Replace it, and leave a whiteout at the source. That is a character device with number 0, which overlayfs reads
-    /// as a deleted entry.
-    Whiteout,
-    /// Fail as `NoReplace` does, and otherwise leave a whiteout as `Whiteout` does.
-    NoReplaceWhiteout,
-}
-
-/// How `setxattr` treats an existing attribute.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum XattrMode {
-    /// Create or replace.
-    Any,
-    /// Fail if it exists.
-    Create,
-    /// Fail if it does not.
-    Replace,
-}
-
-/// The initial attributes of a new inode.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewInode {
-    /// The requested permission bits.
-    pub mode: u16,
-    /// The permission bits to clear, unless the directory has a default access control list.
-    pub umask: u16,
-    /// Owner.
-    pub uid: u32,
-    /// The creator's group. A set-group-id parent directory overrides it.
-    pub gid: u32,
-}
-
-/// The changes of a `setattr`. `None` leaves an attribute unchanged. `ctime` always becomes the current time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct AttrChanges {
-    /// Permission bits.
-    pub mode: Option<u16>,
-    /// Owner.
-    pub uid: Option<u32>,
-    /// Group.
-    pub gid: Option<u32>,
-    /// The size of a file, in bytes. After a shrink, the bricks free the rest before the operation returns.
-    pub size: Option<u64>,
-    /// The access time.
-    pub atime: Option<SetTime>,
-    /// The modification time.
-    pub mtime: Option<SetTime>,
-}
-
-/// The attribute flush of protocol 1, see [`FsRequest::is_retired`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteReport {
-    /// The size becomes at least this.
-    pub end: u64,
-    /// The time of the last write.
-    pub mtime: Timestamp,
-    /// The change in the bytes allocated for one replica.
-    pub allocated_delta_bytes: i64,
-    /// The file's `ctime` as the client knew it when it sent the first of these writes to the bricks.
-    pub knew: Timestamp,
-}
-
-impl WriteReport {
-    /// A flush without writes.
-    pub const NOTHING: WriteReport = WriteReport {
-        end: 0,
-        mtime: Timestamp { secs: i64::MIN, nanos: 0 },
-        allocated_delta_bytes: 0,
-        knew: Timestamp { secs: i64::MAX, nanos: 0 },
-    };
-}
-
-/// A `setattr` that the client flushes together with the writes before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LateChanges {
-    /// The changes.
-    pub changes: AttrChanges,
-    /// The time of the `setattr`. It becomes the `ctime`.
-    pub at: Timestamp,
-}
-
-/// An entry of a listing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DirEntry {
-    /// The name.
-    pub name: Name,
-    /// The inode.
-    pub ino: Ino,
-    /// The inode's type.
-    pub kind: FileKind,
-    /// The position from which a listing continues after this entry.
-    pub cookie: DirCookie,
-    /// The attributes, if they were requested.
-    pub attr: Option<Attr>,
-}
-
-/// The capacity and usage of the filesystem. Space is the raw space divided by the replication factor. A disk that
-/// several bricks of one process share counts once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct StatFs {
-    /// Size of the filesystem in bytes.
-    pub total_bytes: u64,
-    /// Free bytes on the bricks that accept data.
-    pub free_bytes: u64,
-    /// Inodes in use.
-    pub inodes: u64,
-}
 
 /// The operations on directory entries and inodes. The namespace does not check owners and modes. The client's kernel
 /// does (`default_permissions`).
@@ -337,7 +205,8 @@ pub enum FsRequest {
     /// Finds a lock that conflicts with this one. -> `LockedBy`
     TestLock(LockWish),
     /// Waits until the lock is free or the timeout expires. `Lock` may then succeed, unless another owner is faster.
-    /// Fails with [`FsError::Deadlock`] if the holder is waiting for the requester. -> `LockedBy`
+    /// Fails with [`Deadlock`](crate::status::FsError::Deadlock) if the holder is waiting for the requester.
+    /// -> `LockedBy`
     AwaitLock {
         /// The lock.
         wish: LockWish,
@@ -370,15 +239,15 @@ pub enum FsRequest {
     },
     /// Breaks a lock. The open file that took it loses all its locks on the file, and becomes unusable for its program.
     /// The reply follows the release. A client that does not release in time loses its session. Fails with
-    /// [`FsError::NoAttribute`] if no lock has this generation. -> `Done`
+    /// [`NoAttribute`](crate::status::FsError::NoAttribute) if no lock has this generation. -> `Done`
     BreakLock {
         /// The file.
         ino: Ino,
         /// The generation of the lock.
         generation: LockGeneration,
     },
-    /// Sets the trash rule of a directory tree. Fails with [`FsError::Exists`] if another entry has the name of the
-    /// trash. -> `Done`
+    /// Sets the trash rule of a directory tree. Fails with [`Exists`](crate::status::FsError::Exists) if another entry
+    /// has the name of the trash. -> `Done`
     SetTrash {
         /// The directory.
         ino: Ino,
@@ -498,142 +367,6 @@ pub enum FsRequest {
     List(List),
     /// Reads the inline data of at most [`crate::meta::MAX_INLINE_BATCH`] files. It skips files without any. -> `Inline`
     GetInline(Vec<Ino>),
-}
-
-/// Consecutive inode numbers that are reserved for a client. It must use them in order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Numbers {
-    /// The first number.
-    pub first: Ino,
-    /// How many numbers there are.
-    pub count: u32,
-}
-
-/// The replies to [`FsRequest`]. The namespace stores the replies to mutations, so their fields and positions are fixed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FsReply {
-    /// The request succeeded.
-    Done,
-    /// Attributes.
-    Attr(Attr),
-    /// The file that `Create` created or opened.
-    Created {
-        /// Attributes.
-        attr: Attr,
-        /// Whether the file is new.
-        new: bool,
-    },
-    /// The target of a symbolic link.
-    Target(Bytes),
-    /// A page of a listing.
-    Entries {
-        /// The entries, in order.
-        entries: Vec<DirEntry>,
-        /// Whether this is the last page.
-        end: bool,
-    },
-    /// Value of an extended attribute.
-    Value(Bytes),
-    /// Names of extended attributes.
-    Names(Vec<Bytes>),
-    /// Capacity and usage.
-    StatFs(StatFs),
-    /// The lock was granted.
-    Locked {
-        /// Its generation.
-        generation: LockGeneration,
-        /// This map blocks every evicted earlier holder. Requests to bricks under the lock must use it or a later map.
-        map: MapEpoch,
-    },
-    /// A conflicting lock, if there is one.
-    LockedBy(Option<LockHeld>),
-    /// All locks on a file.
-    Locks {
-        /// The locks, sorted by kind and first byte.
-        locks: Vec<(LockKind, LockHeld)>,
-        /// The host and mount point of each holder.
-        places: Vec<LockPlace>,
-    },
-    /// A directory's change events.
-    Changes(Changes),
-    /// The answer to a retired request.
-    #[allow(missing_docs)]
-    BeenCut { attr: Attr, size: u64 },
-    /// The directories that have a trash rule.
-    Trashes(Vec<TrashSetting>),
-    /// The answer to a retired request.
-    Full(Attr),
-    /// Usage and limits.
-    Quotas(Vec<Quota>),
-    /// A file with inline data.
-    Content {
-        /// Attributes.
-        attr: Attr,
-        /// The start of the file. Zeros follow up to its size.
-        content: Bytes,
-        /// The session that is moving the data to the bricks.
-        taken_by: Option<SessionId>,
-        /// This map blocks every evicted session that began such a move earlier.
-        map: MapEpoch,
-    },
-    /// The namespace declined to store the data inline, and did nothing. These are the current attributes.
-    NotKept(Attr),
-    /// Read leases that the session must drop.
-    Recalled {
-        /// The leader nonce. Each leader numbers its recalls separately.
-        reign: u64,
-        /// The number with which the client acknowledges this recall.
-        number: u64,
-        /// The recalled inodes. The recall of a directory includes its entries.
-        inodes: Vec<Ino>,
-    },
-    /// The state of a regular file.
-    File(Box<FileState>),
-    /// The session now holds the delegation.
-    Estate {
-        /// The directory's attributes.
-        attr: Attr,
-        /// The namespace's clock.
-        at: Timestamp,
-        /// The inode numbers that are reserved for the client.
-        numbers: Numbers,
-        /// Set if user quotas exist. Only this user may then create entries without a request to the namespace.
-        only_for: Option<u32>,
-    },
-    /// The namespace has processed the flushed operations.
-    Followed {
-        /// The namespace's clock.
-        at: Timestamp,
-        /// The inode numbers that are reserved for the client.
-        numbers: Numbers,
-        /// The layouts of the created files that are still open.
-        layouts: Vec<(Ino, FileLayout)>,
-        /// The steps that failed, by their position in the request. The session had ended meanwhile, and other clients
-        /// had made conflicting changes.
-        failures: Vec<(u32, FsError)>,
-        /// A user or directory in this flush is close to a quota. The client must release its delegations, so that the
-        /// namespace checks each further operation.
-        is_scarce: bool,
-    },
-    /// The session no longer holds the grant in the request. Nothing was done.
-    Superseded,
-    /// The answer to a retired request.
-    Noted(MapEpoch),
-    /// A page of a listing, with read leases.
-    Page(Box<Page>),
-    /// The inline data of several files.
-    Inline(Vec<InlineData>),
-}
-
-impl FsReply {
-    /// The attributes of the one inode that the reply describes.
-    pub fn attr(&self) -> Option<&Attr> {
-        match self {
-            FsReply::Attr(attr) | FsReply::Created { attr, .. } => Some(attr),
-            FsReply::File(file) => Some(&file.attr),
-            _ => None,
-        }
-    }
 }
 
 impl FsRequest {

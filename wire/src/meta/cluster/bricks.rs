@@ -1,0 +1,194 @@
+//! What bricks report to the namespace, and what the administrator orders for them.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{BootId, BrickId, ChainId, MapEpoch, NodeId, StoreId};
+use crate::mark::MapMark;
+use crate::net::Endpoint;
+
+/// The identity and address with which a brick registers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrickRegistration {
+    /// The brick.
+    pub brick: BrickId,
+    /// The id of the store in its directory.
+    pub store: StoreId,
+    /// Its current incarnation.
+    pub boot: BootId,
+    /// The node that serves it.
+    pub node: NodeId,
+    /// The name of its host.
+    pub host: String,
+    /// Its address.
+    pub endpoint: Endpoint,
+}
+
+/// The state that a brick reports in each heartbeat.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct BrickReport {
+    /// Its capacity, in bytes.
+    pub total_bytes: u64,
+    /// Its free space, in bytes.
+    pub free_bytes: u64,
+    /// The size of its disk, or of its share of a shared disk, or 0 if unknown. Other programs may use part of it.
+    pub disk_bytes: u64,
+    /// How long its disk has had a request outstanding without completing any, in milliseconds.
+    pub silent_ms: u32,
+    /// The number of its chunks.
+    pub chunks: u64,
+    /// Corrupt blocks found since it started.
+    pub corrupt_blocks: u64,
+    /// Blocks repaired from another replica since it started.
+    pub repaired_blocks: u64,
+    /// Corrupt blocks that no replica could repair.
+    pub lost_blocks: u64,
+    /// Why it has stopped serving, for the administrator: its disk has failed or is full.
+    pub failed: Option<String>,
+    /// It stops serving this long after it sent its last acknowledged heartbeat, in milliseconds, or 0 if unspecified.
+    /// The namespace checks the value, see [`crate::timing`].
+    pub fence_after_ms: u32,
+    /// Bytes in the resyncs that it runs as head, including those finished since it began. 0 while it runs none.
+    pub sync_total_bytes: u64,
+    /// How many of those bytes it has compared, and sent if they differed.
+    pub sync_done_bytes: u64,
+    /// How long those resyncs have run, in milliseconds.
+    pub sync_ms: u64,
+    /// Bytes that the current scrub round has read.
+    pub scrub_done_bytes: u64,
+    /// Bytes that the round will read in total. 0 while no round is running.
+    pub scrub_total_bytes: u64,
+    /// Scrub rounds completed since it started.
+    pub scrub_rounds: u64,
+    /// The number of its last durable journal record, or 0 if it keeps no count. It never decreases.
+    pub records: u64,
+}
+
+impl BrickReport {
+    /// See [`is_full`].
+    pub fn is_full(&self) -> bool {
+        is_full(self.total_bytes.max(self.disk_bytes), self.free_bytes)
+    }
+}
+
+/// A brick is full if less than one part in this many of its disk is free.
+const FULL_PART: u64 = 100;
+/// A brick is also full if it has fewer free bytes than this.
+const FULL_BYTES: u64 = 16 << 20;
+
+/// Whether a disk is nearly out of space. A new replica on it waits for free space. A disk of unknown size is not full.
+pub fn is_full(total_bytes: u64, free_bytes: u64) -> bool {
+    total_bytes > 0 && free_bytes < (total_bytes / FULL_PART).max(FULL_BYTES)
+}
+
+/// A brick that has not started yet. It gets its id before its directory is created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewBrick {
+    /// The id of its store. Adding the same store again returns the same brick id. It is all zeros if the directory
+    /// does not exist yet, and every request then adds a brick.
+    pub store: StoreId,
+    /// The node that will serve it.
+    pub node: NodeId,
+    /// The name of its host.
+    pub host: String,
+    /// Its address.
+    pub endpoint: Endpoint,
+}
+
+/// Identifies the newest map that a brick has seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapMemory {
+    /// Its epoch.
+    pub epoch: MapEpoch,
+    /// Its fingerprint, which distinguishes it from another map with the same epoch.
+    pub mark: MapMark,
+}
+
+/// The administrator's settings and orders for the bricks, which the map does not hold.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wishes {
+    /// How many bricks of a new cluster must register before the namespace forms chains. 0 means one for each replica,
+    /// on different hosts.
+    pub birth_bricks: u32,
+    /// The id of the next brick. Ids are never reused.
+    pub next_brick: u32,
+    /// The bricks to drain.
+    pub draining: BTreeSet<BrickId>,
+    /// Whether the namespace moves replicas until each brick has its share.
+    pub rebalancing: bool,
+    /// How long a brick may be dead before its chains get other replicas, in milliseconds.
+    pub repair_after_ms: u64,
+    /// The most new replicas that one brick helps to fill at a time. Resyncs of chains that it was in do not count.
+    pub syncs_a_brick: u32,
+}
+
+impl Wishes {
+    /// The defaults: repair after 5 minutes, and two new replicas at a time for each brick.
+    pub fn new(birth_bricks: u32) -> Self {
+        Self {
+            birth_bricks,
+            next_brick: 0,
+            draining: BTreeSet::new(),
+            rebalancing: false,
+            repair_after_ms: 300_000,
+            syncs_a_brick: 2,
+        }
+    }
+}
+
+/// New settings. `None` leaves a setting unchanged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SettingsChange {
+    /// See [`DesiredState::repair_after_ms`].
+    pub repair_after_ms: Option<u64>,
+    /// See [`DesiredState::syncs_per_brick`]. The range is 1 to 64.
+    pub syncs_a_brick: Option<u32>,
+}
+
+/// Why the namespace rejected a command about a brick. Nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BrickRefusal {
+    /// No brick has this id.
+    Unknown,
+    /// The brick is a replica of these chains.
+    HoldsChains(Vec<ChainId>),
+    /// The brick is alive. Only a dead brick can be removed by force.
+    Alive,
+    /// The brick is the only complete replica of these chains. Removing it would lose their data.
+    OnlyCopy(Vec<ChainId>),
+    /// Fewer bricks would remain than a chain has replicas.
+    TooFewBricks {
+        /// The number of bricks that would remain.
+        left: u32,
+        /// The replication factor.
+        replicas: u8,
+    },
+    /// The brick is alive, and has yet to hand off this many chunks of chains that it has left. `None` if it has not
+    /// reported the number yet.
+    Leftovers(Option<u64>),
+}
+
+/// Why the namespace did not adopt the bricks' newest map. Nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdoptRefusal {
+    /// No brick has reported a newer map than the namespace has.
+    NotBehind,
+    /// These bricks may have seen a newer map.
+    WaitsFor(BTreeSet<BrickId>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The threshold is a fraction of a large disk, and a number of bytes on a small one.
+    #[test]
+    fn disk_is_full_below_either_threshold() {
+        let gib = 1 << 30;
+        assert!(!is_full(100 * gib, gib) && is_full(100 * gib, gib - 1));
+        assert!(!is_full(gib, FULL_BYTES) && is_full(gib, FULL_BYTES - 1));
+        assert!(!BrickReport::default().is_full(), "a disk of unknown size is not full");
+        assert!(BrickReport { total_bytes: 1, ..BrickReport::default() }.is_full());
+    }
+}

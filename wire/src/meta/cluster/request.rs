@@ -1,0 +1,290 @@
+//! The requests about the cluster.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::brick::BrickReply;
+use crate::handshake::Role;
+use crate::id::{
+    BootId, BrickId, ChainEpoch, ChainId, Ino, JournalIndex, MapEpoch, NodeId, SessionId, StoreId,
+};
+use crate::join::TokenHash;
+use crate::map::ClusterMap;
+use crate::mark::MapMark;
+use crate::meta::{
+    Access, Attempt, BrickRegistration, BrickReport, CredentialRequest, JournalChange, MapMemory, NewBrick,
+    SessionClass, SettingsChange, Sharing,
+};
+use crate::net::Endpoint;
+use crate::status::Status;
+
+/// The most inodes in one [`ClusterRequest::Paths`].
+pub const MAX_PATHS: usize = 1024;
+
+/// The operations on sessions, the map, bricks and namespace servers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum ClusterRequest {
+    /// Opens a session, and ends any earlier session of the same client. -> `Session`
+    OpenSession {
+        /// The mount's permanent id, which survives a restart.
+        client: NodeId,
+        /// The client's host name.
+        host: String,
+        /// The mount point on that host.
+        mount: String,
+        /// Whether other sessions may coexist. A conflict with a live session fails with [`Status::NotAlone`].
+        sharing: Sharing,
+        /// The session's class.
+        class: SessionClass,
+        /// The namespace rejects an attempt that arrives after a later one, because it would end the session in use.
+        attempt: Attempt,
+    },
+    /// Keeps the caller's session alive. -> `Renewed`
+    Renew {
+        /// The map epoch in the last renewal's reply. A list that was made for an earlier leader is incomplete.
+        map: MapEpoch,
+        /// All open inodes, if the last renewal's reply asked for them. The request then has a sequence number, which
+        /// the client took before it made the list.
+        open: Option<Vec<(Ino, Access)>>,
+    },
+    /// Ends the caller's session. The client has flushed everything. -> `Done`
+    CloseSession,
+    /// Long poll for a map that is newer than `after`. It returns the current map after `wait_ms`. It returns at once
+    /// if a lock, write lease or delegation of the caller's session is recalled.
+    /// -> `Map`, `MapChanges`, `LockRecalls` or `LeaseRecalls`
+    GetMap {
+        /// The epoch of the caller's map.
+        after: MapEpoch,
+        /// The timeout, in milliseconds. The namespace caps it at 30,000.
+        wait_ms: u32,
+    },
+    /// Registers a brick that has started. The history from its disk lets the namespace detect a rollback of either
+    /// side. -> `Map` or `RolledBack`
+    ComeUp {
+        /// The brick's identity and address.
+        brick: BrickRegistration,
+        /// Its incarnations, with the current one last. It is empty if the disk has no record of them.
+        lives: Vec<BootId>,
+        /// The newest map of any incarnation, if the disk has a record of it.
+        saw: Option<MapMemory>,
+        /// See [`BrickReport::records`].
+        records: u64,
+    },
+    /// A brick's heartbeat. -> `Heartbeat` or `Piggybacked`
+    Heartbeat {
+        /// The brick.
+        brick: BrickId,
+        /// Its incarnation.
+        boot: BootId,
+        /// The epoch of its map, or 0 if this incarnation has no map yet.
+        map: MapEpoch,
+        /// The fingerprint of that map, if it has one.
+        mark: Option<MapMark>,
+        /// Its state.
+        report: BrickReport,
+    },
+    /// The head of a chain has resynced a syncing replica. -> `Map`
+    SyncDone {
+        /// The chain.
+        chain: ChainId,
+        /// The chain's epoch, as the head knows it.
+        epoch: ChainEpoch,
+        /// The replica that may now serve.
+        brick: BrickId,
+    },
+    /// Reads the state of the cluster. -> `Status`
+    Status,
+    /// Adds the first bricks of a new cluster and forms chains from them. Known bricks stay unchanged. -> `Map`
+    AddBricks(Vec<BrickRegistration>),
+    /// Creates a join token. The caller keeps the secret and sends only its hash. -> `Done`
+    MakeToken {
+        /// The hash that identifies the token.
+        hash: TokenHash,
+        /// The role of the credentials that are issued for it. It is never the administrator's.
+        role: Role,
+        /// Its lifetime in seconds, at most a year.
+        ttl_s: u32,
+        /// How often it may be used.
+        uses: u32,
+    },
+    /// Assigns an id to a new brick and adds it to the map. The brick joins chains once it has registered and there are
+    /// enough bricks. -> `Added`
+    AddBrick(NewBrick),
+    /// Announces a brick's clean shutdown. It has stopped serving, and its acknowledged writes are durable or about to
+    /// be. -> `Done`
+    Farewell {
+        /// The brick.
+        brick: BrickId,
+        /// Its incarnation.
+        boot: BootId,
+    },
+    /// Reports that a brick's address refuses connections. The namespace then probes the brick itself. -> `Done`
+    Suspect {
+        /// The brick.
+        brick: BrickId,
+        /// Its incarnation in the caller's map.
+        boot: BootId,
+    },
+    /// Starts or cancels the drain of a brick. -> `Done` or `Rejected`
+    DrainBrick {
+        /// The brick.
+        brick: BrickId,
+        /// `true` starts the drain, and `false` cancels it.
+        drain: bool,
+    },
+    /// Removes a brick that is in no chain. -> `Done` or `Rejected`
+    RemoveBrick {
+        /// The brick.
+        brick: BrickId,
+        /// Also removes it from its chains. The brick must be dead, and each chain must have another serving replica.
+        force: bool,
+    },
+    /// Starts or stops moving replicas until each brick has its share. -> `Done`
+    Rebalance {
+        /// `true` starts the rebalance, and `false` stops it.
+        on: bool,
+    },
+    /// Changes settings. -> `Done`
+    Configure(SettingsChange),
+    /// Lists the namespace servers, as the receiver knows them. -> `Servers`
+    Members,
+    /// Adds a running server that waits to join. -> `Done` once it votes, or `ServerRejected`
+    AddMember {
+        /// The id that the server has chosen.
+        id: u64,
+        /// Its address.
+        endpoint: Endpoint,
+    },
+    /// Removes a server permanently. -> `Done` or `ServerRejected`
+    RemoveMember {
+        /// The server.
+        id: u64,
+    },
+    /// Makes another server the leader. -> `Done` or `ServerRejected`
+    Lead {
+        /// The new leader.
+        id: u64,
+    },
+    /// Fetches the certificate authority for a new server, which will issue certificates too. -> `Authority`
+    Authority,
+    /// Finds the paths of at most [`MAX_PATHS`] inodes. -> `Paths`
+    Paths(Vec<Ino>),
+    /// The head of a chain cannot reach another replica. It repeats the report while that lasts. -> `Done`
+    Unreachable {
+        /// The reporting brick and its incarnation.
+        by: (BrickId, BootId),
+        /// The unreachable brick, and its incarnation in the reporter's map.
+        brick: (BrickId, BootId),
+    },
+    /// Reports how much a brick stores for each chain. -> `Done`
+    Holdings {
+        /// The brick.
+        brick: BrickId,
+        /// Its incarnation.
+        boot: BootId,
+        /// The allocated bytes of each chain for which it stores data.
+        bytes: Vec<(ChainId, u64)>,
+    },
+    /// Replaces a brick's lost disk with a new one. The namespace repeats its check when the new disk registers.
+    /// -> `Done`, or `Rejected` if the old disk is the only complete replica of a chain
+    ReplaceBrick {
+        /// The brick.
+        brick: BrickId,
+        /// The id of the store on the new disk.
+        store: StoreId,
+        /// Accepts the loss of data that only the old disk has. The namespace remembers it until the new disk registers.
+        lose_data: bool,
+    },
+    /// Changes the limits of the change journal, and reads its state. -> `Journal`
+    Journal(JournalChange),
+    /// A brick's long poll for the map that follows its own. It returns the current map after `wait_ms`.
+    /// -> `Map`, `MapChanges` or `RolledBack`
+    NextMap {
+        /// The brick.
+        brick: BrickId,
+        /// The newest map that it has seen.
+        saw: MapMemory,
+        /// The timeout, in milliseconds. The namespace caps it at 30,000.
+        wait_ms: u32,
+    },
+    /// Sends a brick's newest map after a `RolledBack` reply asked for it. -> `RolledBack`, or `Done` if the map is not
+    /// new to the namespace
+    Saw {
+        /// The brick.
+        brick: BrickId,
+        /// The map.
+        map: Box<ClusterMap>,
+    },
+    /// Adopts the newest map that bricks have reported, although other bricks may know a newer one. -> `Adopted` or
+    /// `AdoptRejected`
+    Adopt {
+        /// The bricks not to wait for.
+        without: BTreeSet<BrickId>,
+    },
+    /// Frees the chunks of files whose inodes were lost. -> `Done`
+    FreeLost,
+    /// Lists the blocked lock requests. -> `LockWaiters`
+    LockWaiters,
+    /// Admits a rolled-back brick with its current data at its next registration. -> `Done` or `Rejected`
+    TakeBack(BrickId),
+    /// Evicts a client by ending its session. -> `Done`
+    EndSession(SessionId),
+    /// A brick's reply to a request in [`Piggybacked`](super::ClusterReply::Piggybacked). -> `Done`
+    Carried {
+        /// The number of the request.
+        number: u64,
+        /// The reply.
+        answer: Result<BrickReply, Status>,
+    },
+    /// Asks whether the receiving server is the leader or has contact with one. -> `QuorumStatus`
+    Hears {
+        /// The epoch of the caller's newest map.
+        map: MapEpoch,
+    },
+    /// Lists, revokes and renews credentials.
+    Credentials(CredentialRequest),
+    /// Reads the change events of all directories after an index. -> `JournalPage`
+    ReadJournal(JournalIndex),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::ClusterId;
+
+    #[test]
+    fn rollback_requests_have_stable_encodings() {
+        let saw = MapMemory { epoch: MapEpoch(300), mark: MapMark(7) };
+        let brick = BrickRegistration {
+            brick: BrickId(3),
+            store: StoreId([1; 16]),
+            boot: BootId(9),
+            node: NodeId([2; 16]),
+            host: "h".into(),
+            endpoint: Endpoint::Memory(7),
+        };
+        let register = ClusterRequest::ComeUp { brick, lives: vec![BootId(9)], saw: Some(saw), records: 5 };
+        let map = Box::new(ClusterMap::new(ClusterId([1; 16]), 2));
+        let golden: [(ClusterRequest, String); 5] = [
+            (
+                register,
+                format!("0403{}09{}0168020701090 1ac020705", "01".repeat(16), "02".repeat(16))
+                    .replace(' ', ""),
+            ),
+            (ClusterRequest::NextMap { brick: BrickId(3), saw, wait_ms: 5 }, "1b03ac020705".to_owned()),
+            (
+                ClusterRequest::Saw { brick: BrickId(3), map },
+                format!("1c03{}0102000000 000000000000", "01".repeat(16)).replace(' ', ""),
+            ),
+            (ClusterRequest::Adopt { without: BTreeSet::from([BrickId(5)]) }, "1d0105".to_owned()),
+            (ClusterRequest::FreeLost, "1e".to_owned()),
+        ];
+        for (request, hex) in golden {
+            let bytes = postcard::to_allocvec(&request).unwrap_or_default();
+            assert_eq!(bytes.iter().map(|b| format!("{b:02x}")).collect::<String>(), hex, "{request:?}");
+            assert_eq!(postcard::from_bytes(&bytes), Ok(request));
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! The state of the cluster, as `brickyard status` shows it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{BrickId, ChainId, Ino, MapEpoch, SessionId};
+use crate::map::ClusterMap;
+use crate::meta::{BrickReport, MemberInfo, SessionClass, Timestamp, Wishes};
+use crate::net::Endpoint;
+use crate::status::Status;
+
+/// Everything that `brickyard status` shows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The map.
+    pub map: ClusterMap,
+    /// The last report of each brick.
+    pub bricks: Vec<(BrickId, BrickReport)>,
+    /// Open sessions.
+    pub sessions: Vec<SessionStatus>,
+    /// The number of inodes.
+    pub inodes: u64,
+    /// The number of inodes without a link, which are still open or wait to be freed.
+    pub orphans: u64,
+    /// The number of files with a pending truncation or removal on some brick.
+    pub trims: u64,
+    /// The administrator's settings and orders for the bricks.
+    pub wishes: Wishes,
+    /// Bricks that send no heartbeats, and how long this leader has missed them, in milliseconds.
+    pub missed_ms: Vec<(BrickId, u64)>,
+    /// Bricks that are kept out because they fail repeatedly, and the remaining time, in milliseconds.
+    pub held_ms: Vec<(BrickId, u64)>,
+    /// Chains that lack a permanent replica and currently have no candidate for one.
+    pub stuck: Vec<(ChainId, Stuck)>,
+    /// Pairs of live bricks that cannot reach each other, lower id first, and for how long, in milliseconds.
+    pub apart_ms: Vec<([BrickId; 2], u64)>,
+    /// Live bricks that neither the leader nor other bricks can reach, and for how long, in milliseconds.
+    pub unreached_ms: Vec<(BrickId, u64)>,
+    /// Recently rejected registrations.
+    pub refused: Vec<RefusedBrick>,
+    /// Dead bricks, each with a chain that would find no replacement if the brick were evicted now.
+    pub irreplaceable: Vec<(BrickId, ChainId, Stuck)>,
+    /// Set while the namespace is rolled back. It serves nothing meanwhile.
+    pub behind: Option<Behind>,
+    /// Inclusive ranges of inode numbers that a state lost in a rollback may have assigned. The bricks keep their chunks
+    /// of unknown inodes in these ranges.
+    pub lost_inodes: Vec<(Ino, Ino)>,
+    /// Bricks that the map lists as alive, but whose current incarnation has sent this leader no heartbeat yet. This
+    /// happens just after a start or an election.
+    pub unheard: BTreeSet<BrickId>,
+    /// The namespace servers, as the leader sees them.
+    pub members: Vec<MemberInfo>,
+    /// The first error of this server's state store since the server started.
+    pub damage: Option<String>,
+}
+
+/// A session, for listings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionStatus {
+    /// Its id.
+    pub session: SessionId,
+    /// The client's host name.
+    pub host: String,
+    /// The mount point on that host.
+    pub mount: String,
+    /// The time at which it was opened.
+    pub since: Timestamp,
+    /// Its class.
+    pub class: SessionClass,
+    /// The time since its last heartbeat, in milliseconds.
+    pub heard_ms: u64,
+    /// Whether that heartbeat is recent enough for its class to keep its locks and leases.
+    pub lives: bool,
+}
+
+/// A detected rollback: bricks have seen a newer state than the namespace has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Behind {
+    /// The epoch of the newest map that a brick has seen.
+    pub newest: MapEpoch,
+    /// The brick that has seen it.
+    pub by: BrickId,
+    /// Bricks that may have seen a newer map and have not reported yet.
+    pub waits_for: BTreeSet<BrickId>,
+}
+
+/// A process whose registration as a brick was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedBrick {
+    /// The brick id that it claims.
+    pub brick: BrickId,
+    /// One of [`Status::Rival`], [`Status::OtherDisk`], [`Status::SetBack`], [`Status::OnlyDisk`] and
+    /// [`Status::Unreached`].
+    pub why: Status,
+    /// The name of its host.
+    pub host: String,
+    /// Its advertised address.
+    pub endpoint: Endpoint,
+    /// The time since its last attempt, in milliseconds.
+    pub heard_ms: u64,
+}
+
+/// Why a chain gets no new replica. The namespace keeps trying, so the obstacle clears as soon as its cause does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stuck {
+    /// No replica serves the chain, so there is no source to copy from.
+    Unserved,
+    /// Every other brick is already a replica, is draining, or is lost.
+    NoBrick,
+    /// There are candidates, but none has enough free space.
+    NoRoom {
+        /// The most free space of any candidate, in bytes.
+        most_bytes: u64,
+        /// The space that the replica needs, in bytes.
+        needed_bytes: u64,
+    },
+    /// The candidates with enough free space are down.
+    Away,
+}
