@@ -21,7 +21,8 @@ use crate::id::Ino;
 
 /// The name of a directory's trash.
 pub const TRASH_NAME: &[u8] = b".trash";
-/// The default minimum age, in seconds. It keeps the temporary files of compilers, editors and databases out of the trash.
+/// The default minimum age, in seconds. It keeps the temporary files of compilers, editors and databases out of
+/// the trash.
 pub const TRASH_MIN_AGE_S: u32 = 60;
 
 const DAY_S: u32 = 86_400;

@@ -408,7 +408,8 @@ impl FsRequest {
     }
 
     /// Whether the request changes the replicated state. It then goes through the log and is applied exactly once.
-    /// An open for reading is no mutation: only the leader's memory records it, and the client reports it to a new leader.
+    /// An open for reading is no mutation: only the leader's memory records it, and the client reports it again to
+    /// a new leader.
     pub fn is_change(&self) -> bool {
         use FsRequest::*;
         match self {
