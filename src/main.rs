@@ -1,32 +1,21 @@
 //! The entry point: picks the command from the program's name and arguments, runs it and returns its exit code.
 //!
-//! - [`cli`]: every subcommand and flag
-//! - [`roles`]: the long-running processes of a cluster of several machines; [`up`]: all of them on one machine
-//! - [`admin`]: commands that need the administrator's credential; [`user`]: commands that work through a mount
-//! - [`machines`]: the commands for images and virtual machines
-//! - [`node_admin`]: the commands that install and administer the machines, and their users
-//! - [`monitor`]: the dashboard, health checks, alerts and metrics
-//! - [`install`]: the program's links, units and manual pages
-//! - [`term`]: output, errors, logs and the parsing of sizes and durations
+//! - [`roles`]: the servers and mounts of a cluster, each in its own process
+//! - [`up`]: all of them on one machine
+//!
+//! The crate `cli` has the arguments and all other commands. Optimised code is slow to compile, so little belongs here.
 
-#[macro_use]
-mod term;
-mod admin;
-mod cli;
-mod install;
-mod machines;
-mod monitor;
-mod node_admin;
 mod roles;
 mod up;
-mod user;
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::ExitCode;
 
-use term::errors;
+use cli::roles::{Launch, mount};
+use cli::term::errors;
+use cli::term::logging::LogOptions;
 
 /// glibc's allocator takes about a sixth of the processor time of metadata work.
 #[global_allocator]
@@ -42,6 +31,21 @@ fn name_process(name: &OsStr) {
     }
 }
 
+fn launch(command: Launch, log: &LogOptions) -> anyhow::Result<ExitCode> {
+    match command {
+        Launch::Up(options) => up::run(options, log),
+        Launch::Init(options) => roles::member::init(&options),
+        Launch::Namespace(options) => roles::member::run(&options),
+        Launch::NamespaceAdd(options) => roles::member::add(&options),
+        Launch::NamespaceMove(options) => roles::member::moving::run(&options),
+        Launch::Brick(options) => roles::brick::run(options),
+        Launch::Master(options) => roles::master::run(options),
+        Launch::Agent(options) => roles::agent::run(options, log),
+        Launch::Supervisor(options) => roles::agent::supervise(options),
+        Launch::VmSupervisor(options) => roles::agent::supervise_vm(options),
+    }
+}
+
 fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();
     let name = args.first().and_then(|path| Path::new(path).file_name()).unwrap_or_default().to_owned();
@@ -52,10 +56,10 @@ fn main() -> ExitCode {
     if let Some(tool) = args.get(1).and_then(control::cli::called) {
         return tool(args.split_off(2));
     }
-    if roles::mount::NAMES.iter().any(|known| name == *known) {
+    if mount::NAMES.iter().any(|known| name == *known) {
         return roles::mount::main(args.split_off(1));
     }
-    if name == roles::mount::umount::PROGRAM {
+    if name == mount::UMOUNT_PROGRAM {
         return roles::mount::umount::main(args.split_off(1));
     }
     if args.get(1).is_some_and(|a| a == roles::mount::keeper::NAME) {
@@ -73,7 +77,7 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|a| a == control::vm::host::runner::NAME) {
         return control::vm::host::runner::main(args.split_off(2));
     }
-    match cli::run(args) {
+    match cli::run(args, launch) {
         Ok(code) => code,
         Err(error) => {
             errors::say(&error);

@@ -2,101 +2,39 @@
 
 mod serve;
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brick_server::store::dir;
-use clap::{Args, Subcommand};
+use cli::admin::bricks;
+use cli::connect::address::{addresses, is_ours, reachable};
+use cli::connect::connection::Admin;
+use cli::connect::joining;
+use cli::dirs;
+use cli::dirs::brick_dir::{self, Looked, Place, Server};
+use cli::println;
+use cli::process::life::{self, Ending};
+use cli::roles::brick::Options;
+use cli::term::errors;
 use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ClusterId, MapEpoch, StoreId};
 use wire::join::Replaced;
 use wire::meta::{BrickRefusal, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaRequest, NewBrick};
 use wire::net::{CallError, Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 
-use super::exporter::{self, Exporter};
-use super::life::{self, Ending};
-use super::server::{self, Looked, Place, Server};
-use super::{addresses, is_ours, joining, listen_address, place, reachable};
-use crate::admin::bricks;
-use crate::admin::connection::Admin;
-use crate::term::{errors, sizes};
+use super::exporter::Exporter;
 use serve::Prepared;
 
 /// Longest wait for a namespace to show whose it is.
 const FIRST_LOOK: Duration = Duration::from_secs(3);
-
-/// Least `--copy-rate`, in bytes a second.
-const SLOWEST_COPIES: u64 = 1 << 20;
-
-/// Options of `brickyard brick`.
-#[derive(Debug, Clone, Args)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub struct Options {
-    #[command(subcommand)]
-    pub verb: Option<Verb>,
-    #[command(flatten)]
-    pub bricks: Bricks,
-    /// The same as `brickyard brick add`
-    #[arg(long, requires = "join")]
-    pub prepare: bool,
-    /// Most that each brick sends in a second to resync, repair, drain or rebalance, such as 500M [default: 64M]
-    #[arg(long, value_name = "SIZE", env = "BRICKYARD_COPY_RATE", value_parser = copy_rate)]
-    pub copy_rate: Option<u64>,
-    #[command(flatten)]
-    pub metrics: exporter::Options,
-}
-
-/// What `brickyard brick` does instead of serving.
-#[derive(Debug, Clone, Subcommand)]
-pub enum Verb {
-    /// Make bricks of directories on this machine and have them join, then exit: what comes before a service is started
-    #[command(mut_arg("join", |join| join.required(true)))]
-    Add(Bricks),
-    #[command(flatten)]
-    Order(bricks::Order),
-}
-
-/// Which bricks, and how new ones join.
-#[derive(Debug, Clone, Args)]
-pub struct Bricks {
-    /// Directory of a brick, best a disk of its own; repeat it for several
-    #[arg(long = "dir", value_name = "DIR", required = true)]
-    pub dirs: Vec<PathBuf>,
-    /// Address and port that the other machines reach this one at; remembered
-    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
-    pub listen: Option<SocketAddr>,
-    /// Where the namespace is: makes new bricks of directories that are none; remembered
-    #[arg(long, value_name = "ADDR:PORT,...")]
-    pub join: Option<String>,
-    #[command(flatten)]
-    pub token: joining::TokenOptions,
-    /// The new directory takes the place of this brick, whose disk is lost; its content comes from the copies
-    #[arg(long, value_name = "BRICK", requires = "join")]
-    pub replace: Option<u32>,
-    /// With --replace: also if nobody else has all of that brick's data, which is given up then
-    #[arg(long, requires = "replace")]
-    pub lose_data: bool,
-    /// Name of the machine: copies are kept on different ones [default: the host name]; remembered
-    #[arg(long, value_name = "NAME", value_parser = super::host_name)]
-    pub host: Option<String>,
-}
-
-fn copy_rate(text: &str) -> Result<u64, String> {
-    match sizes::bytes(text)? {
-        ..SLOWEST_COPIES => Err(format!("at {text} a second no disk would ever be copied: give 1M or more")),
-        rate => Ok(rate),
-    }
-}
 
 /// Runs the bricks until told to end.
 ///
 /// # Errors
 /// What keeps all of them from running, in one line; directories that were refused are as they were.
 pub fn run(options: Options) -> Result<ExitCode> {
-    let looked = server::look(&options.bricks.dirs)?;
+    let looked = brick_dir::look(&options.bricks.dirs)?;
     life::run(async {
         let mut ending = Ending::new()?;
         let exporter = Exporter::bind(&options.metrics).await?;
@@ -144,7 +82,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     let new = places.iter().filter(|place| place.brick.is_none()).count();
     // Who makes something is there to see to it that all is right.
     if places.is_empty() || !unfit.is_empty() && (new > 0 || options.prepare) {
-        return Err(server::refusal(unfit));
+        return Err(brick_dir::refusal(unfit));
     }
     let Some(first) = places.first() else { bail!("give at least one --dir") };
     let remembered = first_good(places.iter().map(Place::server))?;
@@ -200,7 +138,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
             known.with_namespaces(namespaces.iter().copied().map(Endpoint::Tls).collect())
         }
         (None, Some(namespaces), Some(token)) => {
-            let made = place::missing_above(&first.credential_file());
+            let made = dirs::missing_above(&first.credential_file());
             let obtained = async {
                 first.prepare()?;
                 let file = first.credential_file();
@@ -211,7 +149,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
                 let wish = joining::Wish { role: Role::Brick, host: &host, replaces };
                 joining::obtain(&file, namespaces, &token, wish, joining::PATIENCE).await
             };
-            obtained.await.inspect_err(|_| place::unmake(&made))?
+            obtained.await.inspect_err(|_| dirs::unmake(&made))?
         }
         (None, Some(_), None) => bail!("give --token: make one with `brickyard token --cred FILE brick`"),
         (None, None, _) => return Err(no_credential()),
@@ -240,7 +178,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
                 Some(brick) => replaced(&admin, BrickId(brick), store, options.bricks.lose_data)
                     .await
                     .map_err(|error| {
-                        place::unmake(&made);
+                        dirs::unmake(&made);
                         match is_new_here {
                             false => error,
                             true => anyhow!("{}", joined_all_the_same(&error, &place)),
@@ -250,13 +188,13 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
             };
             make_brick(&mut place, number, store, cluster).await?;
         }
-        match server::fit(&place.dir, cluster, &credential) {
+        match brick_dir::fit(&place.dir, cluster, &credential) {
             Ok(fit) => bricks.push(fit),
             Err(why) => unfit.push(why),
         }
     }
     if bricks.is_empty() {
-        return Err(server::refusal(unfit));
+        return Err(brick_dir::refusal(unfit));
     }
     if options.prepare {
         bricks.iter().try_for_each(|place| remember_for_later(place, &server))?;
@@ -269,7 +207,7 @@ fn remember_for_later(place: &Place, server: &Server) -> Result<()> {
     if place.server()?.as_ref() == Some(server) {
         return Ok(());
     }
-    place::refuse_if_held(&place.dir.join("lock")).with_context(|| {
+    dirs::refuse_if_held(&place.dir.join("lock")).with_context(|| {
         format!("--listen {} (host {}) is not what it is served at", server.listen, server.host)
     })?;
     place.remember_server(server)
@@ -367,7 +305,7 @@ async fn replaced(admin: &Admin, brick: BrickId, store: StoreId, lose_data: bool
 
 #[cfg(test)]
 mod tests {
-    use crate::roles::life;
+    use cli::process::life;
 
     /// The service manager knows the exit code after which nothing is to be started again.
     #[test]

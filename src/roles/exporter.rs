@@ -1,10 +1,9 @@
 //! `--metrics ADDR:PORT`: a role's metrics for Prometheus. Outsiders depend on the names that are made here.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
-use clap::Args;
+use cli::roles::MetricsOptions;
 use dashboard::http::{Scrape, serve_metrics};
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 use tokio::net::TcpListener;
@@ -12,15 +11,6 @@ use wire::net::Net;
 
 /// The gauges whose names do not end in `_now`.
 const OTHER_GAUGES: [&str; 4] = ["total_bytes", "free_bytes", "map_epoch", "slowest_apply_us"];
-
-/// Whether and where.
-#[derive(Debug, Clone, Args)]
-#[group(id = "exporter")]
-pub struct Options {
-    /// Serve metrics for Prometheus at http://ADDR:PORT/metrics, to anybody who can connect
-    #[arg(long, value_name = "ADDR:PORT", value_parser = super::listen_address)]
-    pub metrics: Option<SocketAddr>,
-}
 
 /// One number, under the name that it had in 0.1.0.
 pub struct Sample {
@@ -38,7 +28,7 @@ impl Exporter {
     ///
     /// # Errors
     /// If the address can't be listened at.
-    pub async fn bind(options: &Options) -> Result<Exporter> {
+    pub async fn bind(options: &MetricsOptions) -> Result<Exporter> {
         let Some(address) = options.metrics else { return Ok(Exporter(None)) };
         let listener = TcpListener::bind(address)
             .await
@@ -57,7 +47,7 @@ impl Exporter {
 ///
 /// # Errors
 /// If the address can't be listened at.
-pub fn serve_in_background(options: &Options, role: &'static str) -> Result<()> {
+pub fn serve_in_background(options: &MetricsOptions, role: &'static str) -> Result<()> {
     if options.metrics.is_some() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let exporter = runtime.block_on(Exporter::bind(options))?;

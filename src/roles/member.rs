@@ -1,53 +1,38 @@
-//! The directory of a namespace member, and the member.
+//! `brickyard init`, `brickyard namespace` and `brickyard namespace add`: creating and running a namespace server.
 //!
-//! ```text
-//! DIR/member.json   who it is: cluster, address, copies
-//! DIR/lock          held by the process that runs it
-//! DIR/ca.pem        the cluster's authority, with its key: it certifies those who join
-//! DIR/admin.cred    the administrator's credential: for status, check, token
-//! DIR/server.cred   the member's own
-//! DIR/state/        names, attributes, the cluster map, and the log that it shares with other members
-//! ```
-//!
-//! 1. `member.json` comes last: a directory without it is no member, and one with it is whole, so that
-//!    what is missing later is a loss and never made anew
-//!    (`tests`: `a_member_that_lost_its_state_does_not_start`).
-//! 2. One that was removed says so and ends, and does not start again (`tests`: `a_removed_member_says_so_and_stops`).
+//! A removed server reports that and exits, also at each later start (`tests`: `a_removed_member_says_so_and_stops`).
 
 pub mod moving;
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::{Args, Subcommand};
+use cli::admin::members;
+use cli::connect::address::{addresses, is_ours, reachable};
+use cli::connect::connection::Admin;
+use cli::connect::joining;
+use cli::dirs::namespace_dir::{
+    IDENTITY, Identity, KIND, admin_credential, config, ensure_state, is_member, knowing, new_number,
+    unopened,
+};
+use cli::process::life::{self, Ending, OVER};
+use cli::roles::MetricsOptions;
+use cli::roles::namespace::{InitOptions, Member, NamespaceOptions};
+use cli::term::errors;
+use cli::term::show::counted;
+use cli::{dirs, println};
 use namespace::config::MemberConfig;
-use namespace::log::raft::MemberId;
-use serde::{Deserialize, Serialize};
 use wire::id::{ClusterId, NodeId};
 use wire::meta::{AuthorityText, ClusterReply, ClusterRequest, MemberRefusal};
 use wire::net::pki::random_id;
 use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 
 use super::exporter::{self, Exporter};
-use super::life::{self, Ending, OVER};
-use super::place::{self, Kind};
-use super::{addresses, is_ours, joining, listen_address, reachable, renewal};
-use crate::admin::connection::Admin;
-use crate::admin::members;
-use crate::term::show::counted;
-use crate::term::{errors, sizes};
+use super::renewal;
 
-const KIND: Kind = Kind {
-    magic: "brickyard namespace member",
-    format: 1,
-    mend: "put its backup back, or, if other members are left, make a new one in an empty directory with --join",
-};
-const IDENTITY: &str = "member.json";
-const STATE: &str = "state";
 /// Longest wait for a leader before this member says that it is ready.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// Wait before the others are asked again to count a new member.
@@ -55,167 +40,16 @@ const ENLIST_PAUSE: Duration = Duration::from_millis(500);
 /// Shifts the clock that join tokens expire by, in seconds. For tests only.
 const CLOCK_OFFSET: &str = "BRICKYARD_TEST_CLOCK_OFFSET_S";
 
-/// Options of `brickyard init`.
-#[derive(Debug, Clone, Args)]
-pub struct InitOptions {
-    /// Empty or new directory for the cluster's names and its authority: back it up
-    #[arg(long, value_name = "DIR")]
-    pub dir: PathBuf,
-    /// Address and port that the other machines reach this one at
-    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
-    pub listen: SocketAddr,
-    /// Copies of every file's bytes
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=3))]
-    pub replicas: u8,
-    /// Bricks that must have joined before anything can be stored [default: as many as copies, on different
-    /// machines]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
-    pub bricks: Option<u32>,
-}
-
-/// Options of `brickyard namespace`.
-#[derive(Debug, Clone, Args)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub struct NamespaceOptions {
-    #[command(subcommand)]
-    pub verb: Option<Verb>,
-    #[command(flatten)]
-    pub member: Member,
-    #[command(flatten)]
-    pub metrics: exporter::Options,
-    /// Memory for names and attributes that were read, such as 512M or 4G [default: 32M]
-    #[arg(long, value_name = "SIZE", value_parser = cache_size)]
-    pub cache: Option<usize>,
-}
-
-fn cache_size(text: &str) -> Result<usize, String> {
-    let bytes = usize::try_from(sizes::bytes(text)?).ok().filter(|bytes| *bytes >= 8 << 20);
-    bytes.ok_or_else(|| "give 8M or more".to_owned())
-}
-
-/// What `brickyard namespace` does instead of serving.
-#[derive(Debug, Clone, Subcommand)]
-pub enum Verb {
-    /// Make a further member of a directory on this machine, then exit: what comes before its service is started
-    ///
-    /// It gets everything from the others, and counts, when it is started. Until then it is not listed, and nobody waits for it.
-    #[command(mut_arg("join", |join| join.required(true)), mut_arg("listen", |listen| listen.required(true)))]
-    Add(Member),
-    /// Give the only namespace server another address, while it is stopped
-    ///
-    /// Afterwards start each brick once with --join ADDR:PORT, and change the address in /etc/fstab. With several
-    /// servers, remove one and add it again at its new address instead.
-    Move(moving::Options),
-    #[command(flatten)]
-    Order(members::Order),
-}
-
-/// Which member, and how a new one joins.
-#[derive(Debug, Clone, Args)]
-pub struct Member {
-    /// Directory made by `brickyard init`; empty or new with --join
-    #[arg(long, value_name = "DIR", required = true)]
-    pub dir: Option<PathBuf>,
-    /// Address and port that the other machines reach this one at, the first time
-    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
-    pub listen: Option<SocketAddr>,
-    /// Where the namespace is, to become a further member of it; only the first time
-    #[arg(long, value_name = "ADDR:PORT,...")]
-    pub join: Option<String>,
-    #[command(flatten)]
-    pub token: super::joining::TokenOptions,
-}
-
-impl Member {
-    fn dir(&self) -> Result<&Path> {
-        let dir = self.dir.as_ref().context("give --dir")?;
-        place::refuse_unfit(dir).context("--dir")?;
-        Ok(dir)
-    }
-}
-
-/// What `member.json` says.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Identity {
-    cluster: String,
-    listen: SocketAddr,
-    replicas: u8,
-    /// Bricks that must have joined before there are chains; 0: as many as copies.
-    bricks: u32,
-    /// Number of this member, in hexadecimal digits; missing where an older version made it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    member: Option<String>,
-    /// It joined others: its state came from them.
-    #[serde(default)]
-    joined: bool,
-    /// The others count it.
-    #[serde(default)]
-    counted: bool,
-    /// They do so no more, and never again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    removed: bool,
-}
-
-impl Identity {
-    fn number(&self) -> Result<MemberId> {
-        let text = self.member.as_deref().with_context(|| format!("{IDENTITY} has no number"))?;
-        u64::from_str_radix(text, 16)
-            .with_context(|| format!("{IDENTITY} is damaged: {text:?} is no number of a member"))
-    }
-
-    /// Says that this member was removed, and what to do.
-    fn say_removed(&self, dir: &Path) -> ExitCode {
-        errors::say(&anyhow!(
-            "removed from the namespace: member {} in {dir}, which is never counted again; the others have what it held. To have a \
-             member here again, empty {dir} and join anew with --listen {}, --join and --token",
-            self.member.as_deref().unwrap_or_default(),
-            self.listen,
-            dir = dir.display()
-        ));
-        ExitCode::from(OVER)
-    }
-}
-
-/// A number for a new member: random, so that none is ever given twice.
-fn new_number() -> Result<String> {
-    let random = random_id()?;
-    Ok(format!("{:016x}", u64::from_be_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|at| random[at])) | 1))
-}
-
-/// Whether a directory is that of a namespace member.
-pub fn is_member(dir: &Path) -> bool {
-    dir.join(IDENTITY).exists()
-}
-
-/// The administrator's credential in a member's directory.
-pub fn admin_credential(dir: &Path) -> PathBuf {
-    dir.join("admin.cred")
-}
-
-/// Issues an administrator's credential with the authority in a member's directory.
-///
-/// # Errors
-/// The directory is no member's, or cannot be read.
-pub fn new_admin(dir: &Path) -> Result<Credential> {
-    let identity = identity_in(dir)?;
-    let authority = place::loaded(Authority::load(&dir.join("ca.pem")), KIND.mend)?;
-    let server = place::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
-    let known = [Endpoint::Tls(identity.listen)].into_iter().chain(server.namespaces().iter().copied());
-    let issued = authority.issue(Role::Admin, NodeId(random_id()?))?;
-    Ok(known.fold(issued, |credential, member| knowing(credential, [member].into_iter())))
-}
-
-fn identity_in(dir: &Path) -> Result<Identity> {
-    place::refuse_file(dir).context("--dir")?;
-    let identity = place::read(&dir.join(IDENTITY), KIND)?;
-    identity.with_context(|| format!("{} holds no namespace member (no {IDENTITY})", dir.display()))
-}
-
-fn config(dir: &Path, identity: &Identity, listen: Endpoint) -> namespace::Config {
-    let mut config = namespace::Config::new(dir.join(STATE), listen);
-    config.replicas = identity.replicas;
-    config.birth_bricks = identity.bricks;
-    config
+/// Says that this member was removed, and what to do.
+fn say_removed(identity: &Identity, dir: &Path) -> ExitCode {
+    errors::say(&anyhow!(
+        "removed from the namespace: member {} in {dir}, which is never counted again; the others have what it held. To have a \
+         member here again, empty {dir} and join anew with --listen {}, --join and --token",
+        identity.member.as_deref().unwrap_or_default(),
+        identity.listen,
+        dir = dir.display()
+    ));
+    ExitCode::from(OVER)
 }
 
 /// Makes a cluster.
@@ -225,7 +59,7 @@ fn config(dir: &Path, identity: &Identity, listen: Endpoint) -> namespace::Confi
 pub fn init(options: &InitOptions) -> Result<ExitCode> {
     let listen = reachable(options.listen)?;
     let dir = &options.dir;
-    place::refuse_unfit(dir).context("--dir")?;
+    dirs::refuse_unfit(dir).context("--dir")?;
     if let Some(bricks) = options.bricks.filter(|bricks| *bricks < u32::from(options.replicas)) {
         bail!(
             "{} cannot hold {}: give --bricks {} or more",
@@ -239,12 +73,12 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         "{} holds a cluster already: start it with `brickyard namespace --dir`",
         dir.display()
     );
-    if let Some(what) = place::stranger(dir, &["lock"])? {
+    if let Some(what) = dirs::stranger(dir, &["lock"])? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());
     }
     is_ours(listen, false)?;
-    place::make(dir)?;
-    let _lock = place::lock(&dir.join("lock"))?;
+    dirs::make(dir)?;
+    let _lock = dirs::lock(&dir.join("lock"))?;
     let cluster = ClusterId(random_id()?);
     let authority = Authority::create(cluster)?;
     authority.save(&dir.join("ca.pem"))?;
@@ -273,7 +107,7 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         running.stop().await;
         anyhow::Ok(())
     })?;
-    place::write(&dir.join(IDENTITY), KIND, &identity)?;
+    dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
     println!(
         "cluster {cluster} is in {dir}\n\
          start it:         brickyard namespace --dir {dir}\n\
@@ -313,7 +147,7 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     if options.member.join.is_some() && !is_member(dir) {
         join(dir, &options.member)?;
     }
-    let Some(mut identity) = place::read::<Identity>(&dir.join(IDENTITY), KIND)? else {
+    let Some(mut identity) = dirs::read::<Identity>(&dir.join(IDENTITY), KIND)? else {
         bail!(
             "{} holds no namespace member (no {IDENTITY}): make a cluster with `brickyard init`, join one with --join, \
              --listen and --token; if it held one, put its backup back or look whether the right disk is mounted",
@@ -328,18 +162,18 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
             identity.listen
         );
     }
-    let _lock = place::lock(&dir.join("lock"))?;
+    let _lock = dirs::lock(&dir.join("lock"))?;
     if identity.removed {
-        return Ok(identity.say_removed(dir));
+        return Ok(say_removed(&identity, dir));
     }
     if identity.member.is_none() {
         // It was alone until now, and others may join from now on.
         identity.member = Some(new_number()?);
         identity.counted = true;
-        place::write(&dir.join(IDENTITY), KIND, &identity)?;
+        dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
     }
-    let authority = place::loaded(Authority::load(&dir.join("ca.pem")), KIND.mend)?;
-    let credential = place::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
+    let authority = dirs::loaded(Authority::load(&dir.join("ca.pem")), KIND.mend)?;
+    let credential = dirs::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
     for (file, found) in [("ca.pem", authority.cluster()), ("server.cred", credential.identity().cluster)] {
         ensure!(
             found == cluster,
@@ -367,53 +201,6 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     life::run(serve(config, credential, options.metrics.clone(), dir, identity))
 }
 
-fn ensure_state(dir: &Path) -> Result<()> {
-    let state = dir.join(STATE);
-    let database = namespace::store::db::current_dir(&state).map_err(unopened)?;
-    ensure!(
-        state.join("namespace.json").exists() && database.join("CURRENT").exists(),
-        "{} is gone or incomplete: it held the names of all files; bring it back from a backup, this program makes no \
-         new one in its place",
-        state.display()
-    );
-    Ok(())
-}
-
-/// A credential that says where these members are, too.
-fn knowing(credential: Credential, members: impl Iterator<Item = Endpoint>) -> Credential {
-    let mut known = credential.namespaces().to_vec();
-    known.extend(members.filter(|member| !credential.namespaces().contains(member)));
-    credential.with_namespaces(known)
-}
-
-/// Why a namespace can't be started, and what to do about it.
-pub fn unopened(error: namespace::Error) -> anyhow::Error {
-    match error.advice() {
-        Some(advice) => anyhow::anyhow!("{error}; {advice}"),
-        None => error.into(),
-    }
-}
-
-/// Makes a cluster of one of a stopped member. Gives how many entries of its log were applied.
-///
-/// # Errors
-/// If it is no member, runs, or its disk fails; then it is as it was, or this can be done again.
-pub async fn recover(dir: &Path) -> Result<u64> {
-    let mut identity = identity_in(dir)?;
-    let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{IDENTITY} is damaged"))?;
-    let _lock = place::lock(&dir.join("lock"))?;
-    ensure!(identity.counted, "{} never got the cluster's state: use another member", dir.display());
-    let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
-    config.member =
-        Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
-    let applied = namespace::recover(&config, cluster).await.map_err(unopened)?;
-    identity.member = Some(new_number()?);
-    identity.joined = false;
-    identity.removed = false;
-    place::write(&dir.join(IDENTITY), KIND, &identity)?;
-    Ok(applied)
-}
-
 /// Makes the directory of a further member: everything but its state, which it gets from the others.
 fn join(dir: &Path, options: &Member) -> Result<()> {
     let namespaces = addresses(options.join.as_deref().unwrap_or_default())?;
@@ -422,7 +209,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
         .context("give --listen ADDR:PORT: the address that the other machines reach this one at")?;
     let listen = reachable(listen)?;
     let ours = ["lock", "server.cred", "server.cred.key", "ca.pem"];
-    if let Some(what) = place::stranger(dir, &ours)? {
+    if let Some(what) = dirs::stranger(dir, &ours)? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());
     }
     let file = dir.join("server.cred");
@@ -432,12 +219,12 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
         "give --token: make one with `brickyard token --cred FILE namespace`"
     );
     is_ours(listen, false)?;
-    place::make(dir)?;
-    let _lock = place::lock(&dir.join("lock"))?;
+    dirs::make(dir)?;
+    let _lock = dirs::lock(&dir.join("lock"))?;
     let host = control::config::hostname();
     life::run(async {
         let credential = if file.exists() {
-            place::loaded(Credential::load(&file), "remove it and join again with --token")?
+            dirs::loaded(Credential::load(&file), "remove it and join again with --token")?
         } else {
             let token =
                 token.context("give --token: make one with `brickyard token --cred FILE namespace`")?;
@@ -471,7 +258,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
             counted: false,
             removed: false,
         };
-        place::write(&dir.join(IDENTITY), KIND, &identity)
+        dirs::write(&dir.join(IDENTITY), KIND, &identity)
     })
 }
 
@@ -496,7 +283,7 @@ async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Id
         tokio::time::sleep(ENLIST_PAUSE).await;
     }
     identity.counted = true;
-    place::write(&dir.join(IDENTITY), KIND, identity)
+    dirs::write(&dir.join(IDENTITY), KIND, identity)
 }
 
 /// Why a member ends.
@@ -508,7 +295,7 @@ enum End {
 async fn serve(
     config: namespace::Config,
     credential: Credential,
-    metrics: exporter::Options,
+    metrics: MetricsOptions,
     dir: &Path,
     mut identity: Identity,
 ) -> Result<ExitCode> {
@@ -542,8 +329,8 @@ async fn serve(
         End::Asked => Ok(ExitCode::SUCCESS),
         End::Removed => {
             identity.removed = true;
-            place::write(&dir.join(IDENTITY), KIND, &identity)?;
-            Ok(identity.say_removed(dir))
+            dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
+            Ok(say_removed(&identity, dir))
         }
     }
 }

@@ -29,6 +29,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, anyhow, bail};
+use cli::connect::{address, joining};
+use cli::process::life::{self, Ending};
+use cli::roles::MetricsOptions;
+use cli::roles::mount::{PROGRAM, TOKEN_VARIABLE, USAGE, Wanted, without_token};
+use cli::term::errors;
+use cli::term::logging::{self, LogFormat, LogOptions};
+use cli::{dirs, println};
 use fs_client::{Client, ClientConfig, Mount, MountConfig};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
@@ -36,23 +43,14 @@ use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 use wire::status::Status;
 
 use super::exporter::{self, Exporter};
-use super::life::{self, Ending};
-use super::options::{TOKEN_VARIABLE, USAGE, Wanted, without_token};
-use super::{joining, place, renewal};
-use crate::cli::{LogFormat, LogOptions};
-use crate::term::{errors, logging};
+use super::renewal;
 
-/// The name it is called by.
-pub const PROGRAM: &str = "mount.brickyard";
 /// Where credentials of mounts are kept that were not told where to.
 const CREDENTIALS: &str = "/var/lib/brickyard";
 /// Where mounts in the background log.
 const LOGS: &str = "/var/log/brickyard";
 /// Exists where SELinux is active.
 const SELINUX: &str = "/sys/fs/selinux/enforce";
-
-/// The names under which `mount(8)` looks for it: for the types `brickyard` and `fuse.brickyard`.
-pub const NAMES: [&str; 2] = [PROGRAM, "mount.fuse.brickyard"];
 
 /// Runs it, with the arguments behind its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
@@ -230,7 +228,7 @@ impl Log {
             let name = wanted.mountpoint.to_string_lossy().trim_matches('/').replace('/', "-");
             Path::new(LOGS).join(format!("{name}.log"))
         });
-        let (is_new, made) = (!path.exists(), place::missing_above(&path));
+        let (is_new, made) = (!path.exists(), dirs::missing_above(&path));
         let open = || -> std::io::Result<File> {
             if let Some(dir) = path.parent() {
                 std::fs::create_dir_all(dir)?;
@@ -259,7 +257,7 @@ impl Log {
             // What can't be removed does no harm.
             let _ = std::fs::remove_file(&self.path);
         }
-        place::unmake(&self.made);
+        dirs::unmake(&self.made);
     }
 }
 
@@ -275,7 +273,7 @@ fn stay(wanted: Wanted) -> Result<ExitCode> {
 
 async fn serve(wanted: Wanted) -> Result<ExitCode> {
     let mut ending = Ending::new()?;
-    let exporter = Exporter::bind(&exporter::Options { metrics: wanted.metrics }).await?;
+    let exporter = Exporter::bind(&MetricsOptions { metrics: wanted.metrics }).await?;
     let mounted = tokio::select! {
         mounted = mount(&wanted) => mounted?,
         () = ending.asked() => return Ok(ExitCode::SUCCESS),
@@ -343,7 +341,7 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     };
     let servers = wanted.servers.clone();
     client.resolve_servers_with(move || {
-        super::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
+        address::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
     });
     // A kernel without SELinux would refuse the options. mount(8) drops them too.
     let contexts = if Path::new(SELINUX).exists() { wanted.contexts.clone() } else { Vec::new() };
@@ -406,7 +404,7 @@ async fn credential(wanted: &Wanted, host: &str) -> Result<(Credential, PathBuf)
     };
     if path.exists() {
         let mend = "put its backup back, or remove it and give -o token=TOKEN (see `brickyard token`)";
-        let credential = place::loaded(Credential::load(&path), mend)?;
+        let credential = dirs::loaded(Credential::load(&path), mend)?;
         let identity = credential.identity();
         if let Some(token) = token.filter(|token| token.cluster != identity.cluster) {
             bail!(
@@ -428,13 +426,13 @@ async fn credential(wanted: &Wanted, host: &str) -> Result<(Credential, PathBuf)
     let Some(token) = token else {
         bail!("{} does not exist: give -o token=TOKEN once (see `brickyard token`)", path.display());
     };
-    let made = place::missing_above(&path);
+    let made = dirs::missing_above(&path);
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        place::make(dir)?;
+        dirs::make(dir)?;
     }
     let wish = joining::Wish { role: Role::Client, host, replaces: None };
     let joined = joining::obtain(&path, &wanted.namespaces, &token, wish, wanted.wait).await;
-    Ok((joined.inspect_err(|_| place::unmake(&made))?, path))
+    Ok((joined.inspect_err(|_| dirs::unmake(&made))?, path))
 }
 
 fn kept(cluster: &str) -> PathBuf {

@@ -6,14 +6,15 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use cli::roles::up::UpOptions;
+use cli::term::errors;
+use cli::term::logging::{LogFormat, LogOptions};
 use fs_client::Client;
 use tokio::process::{Child, Command};
 use wire::id::Ino;
 use wire::status::FsError;
 
 use super::storage::Storage;
-use crate::cli::{LogFormat, LogOptions, UpOptions};
-use crate::term::errors;
 
 /// Longest wait for one to be usable.
 const READY_DEADLINE: Duration = Duration::from_secs(30);

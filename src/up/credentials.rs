@@ -1,12 +1,11 @@
 //! The cluster's authority and the certificates of the roles that run in this process.
 
 use anyhow::{Context, Result};
+use cli::dirs;
+use cli::dirs::up_dir::{Home, State};
 use wire::id::{ClusterId, NodeId};
 use wire::net::pki::random_id;
 use wire::net::{Authority, Credential, MemoryHub, Net, NetConfig, Role};
-
-use super::home::{Home, State};
-use crate::roles::place;
 
 /// The authority, made at the first start.
 pub struct Credentials {
@@ -26,7 +25,7 @@ impl Credentials {
                  credential given out before is void)",
                 admin.display()
             );
-            place::loaded(Authority::load(&path), &mend)?
+            dirs::loaded(Authority::load(&path), &mend)?
         } else {
             if home.identity.state == State::Ready {
                 // Whoever has a credential of the lost one would be shut out without a word.

@@ -7,12 +7,13 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use cli::monitor::serve::{ADDRESS, passwords_for};
+use cli::roles::up::UpOptions;
+use cli::term::errors;
+use cli::term::logging::LogOptions;
 use tokio::process::Child;
 
 use super::children::{command, log_args};
-use crate::cli::{LogOptions, UpOptions};
-use crate::monitor::serve::{ADDRESS, passwords_for};
-use crate::term::errors;
 
 /// A dashboard that ends has a mistake in a file, as a rule.
 const RESTART_PAUSE: Duration = Duration::from_secs(10);

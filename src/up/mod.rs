@@ -12,9 +12,7 @@
 mod children;
 mod credentials;
 mod dashboard;
-pub mod home;
 mod places;
-mod reserve;
 mod storage;
 
 use std::path::{Path, PathBuf};
@@ -22,13 +20,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use cli::dirs::up_dir::{self, Home, Wanted};
+use cli::roles::up::{TransportKind, UpOptions};
+use cli::term::logging::LogOptions;
+use cli::term::{errors, output};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::dashboard::Dashboard;
-use crate::cli::{LogOptions, TransportKind, UpOptions};
-use crate::term::{errors, output};
 use children::Children;
-use home::{Home, Wanted};
 use storage::Storage;
 
 /// Longest time stopping may take, however slow the disks are: below the 60 s of the service in `docs/admin/single-machine.md`.
@@ -46,15 +45,15 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     options.mount = absolute(&options.mount)?;
     places::check_apart(&options.data, &options.mount)?;
     fs_client::Mount::check(&options.mount, &fs_client::MountConfig::default())?;
-    home::refuse_if_held(&options.data)?;
+    up_dir::refuse_if_held(&options.data)?;
     if options.shared && options.transport == TransportKind::Quic {
         bail!(
             "--transport quic goes with this machine's own mount only, and --shared is for others, who come by TLS: leave one of the two away"
         );
     }
-    let there = home::bricks_of(&options.data)?;
+    let there = up_dir::bricks_of(&options.data)?;
     check_replaced(&options.replace, there, &options.data)?;
-    let bricks = there.or(options.bricks).unwrap_or(home::DEFAULT_BRICKS);
+    let bricks = there.or(options.bricks).unwrap_or(up_dir::DEFAULT_BRICKS);
     places::check_addresses(&options, bricks)?;
     let dashboard = Dashboard::prepare(&options, log)?;
     let home = Home::take(&options.data, Wanted { bricks: options.bricks, replicas: options.replicas })?;

@@ -8,10 +8,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use cli::roles::up::{TransportKind, UpOptions};
 use wire::net::{Endpoint, check_listen};
 
 use super::storage::brick_address;
-use crate::cli::{TransportKind, UpOptions};
 
 /// How two directories lie.
 #[derive(Debug, PartialEq, Eq)]

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use brick_server::store::dir::{self, DirError};
+use cli::admin::status::{behind_as_text, is_removed};
+use cli::dirs::namespace_dir::unopened;
+use cli::dirs::up_dir::{Home, State};
+use cli::roles::up::{TransportKind, UpOptions};
 use fs_client::{Client, ClientConfig, Mount, MountConfig, Sharing};
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
@@ -22,8 +26,6 @@ use wire::net::{CallError, Endpoint, Net, Role};
 use wire::status::Status;
 
 use super::credentials::Credentials;
-use super::home::{Home, State};
-use crate::cli::{TransportKind, UpOptions};
 
 /// Longest wait for every chain to have somebody who serves. A brick is given up 2.5 s after it
 /// was heard last, and compares its copies with the others' before it serves.
@@ -78,7 +80,7 @@ impl Storage {
         config.replicas = home.identity.replicas;
         let namespace = namespace::start(config, credentials.net(Role::Namespace, node)?)
             .await
-            .map_err(crate::roles::member::unopened)
+            .map_err(unopened)
             .context("cannot start the namespace")?;
         let namespaces = vec![namespace.endpoint()];
 
@@ -94,7 +96,7 @@ impl Storage {
             let mut configs = Vec::new();
             for number in 0..home.identity.bricks {
                 let dir = home.brick(number);
-                if known.as_ref().is_some_and(|known| crate::admin::status::is_removed(known, BrickId(number))) {
+                if known.as_ref().is_some_and(|known| is_removed(known, BrickId(number))) {
                     tracing::info!(brick = number, dir = %dir.display(), "was removed from the cluster: not opened");
                     continue;
                 }
@@ -396,7 +398,7 @@ async fn catch_up(admin: &Net, namespace: &Endpoint, home: &Home) -> Result<()> 
     loop {
         let status = status(admin, namespace).await?;
         let Some(behind) = &status.behind else { return Ok(()) };
-        let text = crate::admin::status::behind_as_text(status.map.epoch, behind);
+        let text = behind_as_text(status.map.epoch, behind);
         if begun.elapsed() >= CATCH_UP && text != told {
             home.publish_endpoints(&[namespace.to_string()])?;
             tracing::error!("{text} (with --data {}). This start waits for that", home.join("").display());

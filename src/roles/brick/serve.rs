@@ -21,6 +21,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use brick_server::Pauses;
+use cli::admin::status;
+use cli::connect::connection::Admin;
+use cli::dirs::brick_dir::{self, Place, Server, Unfit};
+use cli::process::life::{self, Ending};
+use cli::process::notify;
+use cli::term::errors;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId, MapEpoch};
@@ -28,13 +34,8 @@ use wire::meta::{BrickReport, ClusterRequest};
 use wire::net::{Credential, Endpoint, Net};
 use wire::status::Status;
 
-use crate::admin::connection::Admin;
-use crate::admin::status;
 use crate::roles::exporter::{self, Exporter};
-use crate::roles::life::{self, Ending};
-use crate::roles::server::{self, Place, Server, Unfit};
-use crate::roles::{notify, renewal};
-use crate::term::errors;
+use crate::roles::renewal;
 
 /// Wait between two looks whether the namespace has let the bricks in.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -301,7 +302,7 @@ impl Crew {
     async fn take_up(&self, dir: &Path) -> Result<BrickId, (Option<BrickId>, Unfit)> {
         let (prepared, path) = (self.prepared.clone(), dir.to_owned());
         let cluster = prepared.credential.identity().cluster;
-        let look = move || server::fit(&path, cluster, &prepared.credential);
+        let look = move || brick_dir::fit(&path, cluster, &prepared.credential);
         let looked = tokio::task::spawn_blocking(look).await.context("a thread panicked");
         let place =
             looked.map_err(|why| Unfit::new(dir, why)).and_then(|fit| fit).map_err(|unfit| (None, unfit))?;

@@ -4,39 +4,32 @@
 //! last, so an interrupted move is completed by running it again.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::Args;
+use cli::connect::address::reachable;
+use cli::dirs::namespace_dir::{
+    IDENTITY, KIND, admin_credential, config, ensure_state, identity_in, unopened,
+};
+use cli::process::life;
+use cli::roles::namespace::MoveOptions;
+use cli::{dirs, println};
 use namespace::config::MemberConfig;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig};
 
-use super::{IDENTITY, KIND, LEADER_WAIT, admin_credential, config, ensure_state, identity_in, unopened};
-use crate::roles::{life, listen_address, place, reachable};
-
-/// Options of `brickyard namespace move`.
-#[derive(Debug, Clone, Args)]
-pub struct Options {
-    /// The server's directory
-    #[arg(long, value_name = "DIR")]
-    pub dir: PathBuf,
-    /// Its new address and port; the machine need not have that address yet
-    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
-    pub listen: SocketAddr,
-}
+use super::LEADER_WAIT;
 
 /// Changes the address.
 ///
 /// # Errors
 /// The server runs, is one of several, or its directory cannot be written.
-pub fn run(options: &Options) -> Result<ExitCode> {
+pub fn run(options: &MoveOptions) -> Result<ExitCode> {
     let (dir, listen) = (&options.dir, reachable(options.listen)?);
     let mut identity = identity_in(dir)?;
-    let _lock = place::lock(&dir.join("lock"))?;
+    let _lock = dirs::lock(&dir.join("lock"))?;
     ensure!(identity.counted && !identity.removed, "{} is no member of a cluster now", dir.display());
     ensure_state(dir)?;
-    let server = place::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
+    let server = dirs::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
     // It listens only in memory, so that nobody reaches it meanwhile.
     let mut config = config(dir, &identity, Endpoint::Memory(0));
     config.member =
@@ -52,7 +45,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Credential::load(file)?.with_namespaces(vec![Endpoint::Tls(listen)]).save(file)?;
     }
     identity.listen = listen;
-    place::write(&dir.join(IDENTITY), KIND, &identity)?;
+    dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
     println!(
         "the namespace server in {} is at {listen} now\n\
          start each brick once with --join {listen}, mount from {listen}, and copy admin.cred to the administrators again",

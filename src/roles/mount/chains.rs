@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use cli::term::show::counted;
 use fs_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -11,8 +12,6 @@ use wire::id::BrickId;
 use wire::map::{Chain, ClusterMap};
 use wire::net::{CallError, Net, NetError};
 use wire::ping::ping;
-
-use crate::term::show::counted;
 
 /// Wait between two looks whether the cluster has chains that are served.
 const PAUSE: Duration = Duration::from_millis(100);

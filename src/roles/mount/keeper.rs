@@ -9,9 +9,8 @@ use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, bail};
+use cli::roles::mount::TOKEN_VARIABLE;
 use fs_client::Mount;
-
-use crate::roles::options::TOKEN_VARIABLE;
 
 /// Its hidden subcommand.
 pub const NAME: &str = "mount-keeper";

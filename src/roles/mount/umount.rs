@@ -9,11 +9,10 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail, ensure};
+use cli::roles::mount::UMOUNT_PROGRAM;
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 
-/// The name under which `umount(8)` looks for it.
-pub const PROGRAM: &str = "umount.fuse.brickyard";
 /// With these flags it does not wait: lazy, forced, and in another mount namespace.
 const AT_ONCE: [&str; 3] = ["-l", "-f", "-N"];
 
@@ -44,7 +43,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 fn unmount(args: &[OsString]) -> Result<ExitCode> {
     let Some((mountpoint, flags)) = args.split_first() else {
-        bail!("usage: {PROGRAM} MNT [FLAGS of umount]")
+        bail!("usage: {UMOUNT_PROGRAM} MNT [FLAGS of umount]")
     };
     let waits = !flags.iter().any(|flag| AT_ONCE.iter().any(|name| flag == name));
     let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;

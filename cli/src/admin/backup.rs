@@ -1,0 +1,196 @@
+//! `brickyard backup` and `brickyard restore`. The crate `backup` does the work.
+
+mod journal;
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use clap::Args;
+use jiff::Timestamp;
+use serde_json::json;
+
+use crate::connect::connection::ClusterOptions;
+use crate::term::{errors, show, times};
+use journal::ClusterJournal;
+
+/// Options of `brickyard backup`.
+#[derive(Debug, Clone, Args)]
+#[command(mut_group("which", |group| group.required(false)))]
+pub struct BackupOptions {
+    /// The directory to back up, on a mount
+    #[arg(value_name = "DIR")]
+    pub dir: PathBuf,
+    /// The backup: a new or empty directory, or an earlier backup of DIR
+    #[arg(value_name = "DEST")]
+    pub destination: PathBuf,
+    /// Scan the whole tree instead of reading the change journal
+    #[arg(long)]
+    pub full: bool,
+    /// Remove the versions that were superseded longer ago than this, such as 90d [default: keep all]
+    #[arg(long, value_name = "DURATION", value_parser = times::any, allow_hyphen_values = true)]
+    pub keep: Option<Duration>,
+    #[command(flatten)]
+    pub cluster: ClusterOptions,
+}
+
+/// Options of `brickyard restore`.
+#[derive(Debug, Clone, Args)]
+pub struct RestoreOptions {
+    /// The backup
+    #[arg(value_name = "DEST")]
+    pub backup: PathBuf,
+    /// Where to restore: a new path or an empty directory
+    #[arg(value_name = "TARGET", required_unless_present = "list")]
+    pub target: Option<PathBuf>,
+    /// Restore the last version up to this day (UTC) or time, such as 2026-12-18 or 2026-12-18T02:00:00Z
+    #[arg(long, value_name = "DATE", value_parser = parse_date)]
+    pub at: Option<Timestamp>,
+    /// Restore only this file or directory, given relative to the directory that was backed up
+    #[arg(long, value_name = "SUBPATH")]
+    pub path: Option<PathBuf>,
+    /// Show the versions, oldest first
+    #[arg(long, conflicts_with_all = ["target", "at", "path"])]
+    pub list: bool,
+    /// One JSON object instead of text
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A time with an offset, or the last second of a day in UTC.
+fn parse_date(text: &str) -> Result<Timestamp, String> {
+    text.parse::<Timestamp>()
+        .or_else(|_| format!("{text}T23:59:59Z").parse())
+        .map_err(|_| "give a day such as 2026-12-18, or a time such as 2026-12-18T02:00:00Z".to_owned())
+}
+
+/// Runs `brickyard backup`. The exit code is 1 if an entry could not be copied.
+///
+/// # Errors
+/// The source or the destination is refused, or the namespace does not answer.
+pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
+    let journal = ClusterJournal::connect(&options.cluster, &options.dir)?;
+    let request = backup::BackupOptions {
+        source: options.dir.clone(),
+        destination: options.destination.clone(),
+        full: options.full,
+        keep: options.keep,
+        now: Timestamp::now(),
+    };
+    let journal = journal.as_ref().map(|journal| journal as &dyn backup::Journal);
+    let report = backup::backup(&request, journal, &mut Messages { top: &options.dir })?;
+    if options.cluster.json {
+        let object = json!({
+            "version": report.version,
+            "scanned": report.scan.is_some(),
+            "scan_reason": report.scan.map(|reason| reason.to_string()),
+            "examined": report.examined,
+            "copied": report.copied,
+            "bytes": report.bytes,
+            "failed": report.failed,
+            "expired": report.expired,
+        });
+        println!("{object}");
+    } else {
+        print_backup(&report);
+    }
+    Ok(exit_code(report.failed))
+}
+
+fn print_backup(report: &backup::BackupReport) {
+    if let Some(reason) = report.scan {
+        println!("scanned the whole tree: {reason}");
+    }
+    let examined = show::counted(report.examined, "entry", "entries");
+    let copied = show::counted(report.copied, "file", "files");
+    println!(
+        "version {}: examined {examined}, copied {copied} ({})",
+        report.version,
+        show::bytes(report.bytes)
+    );
+    if report.expired > 0 {
+        println!("removed {}", show::counted(report.expired, "old version", "old versions"));
+    }
+    if report.failed > 0 {
+        let failed = show::counted(report.failed, "entry", "entries");
+        errors::say(&anyhow!("{failed} could not be copied; the next backup tries again"));
+    }
+}
+
+/// Runs `brickyard restore`. The exit code is 1 if an entry could not be restored.
+///
+/// # Errors
+/// The backup has no such version or path, or the target is in use.
+pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
+    let Some(target) = &options.target else { return list(options) };
+    let request = backup::RestoreOptions {
+        backup: options.backup.clone(),
+        target: target.clone(),
+        at: options.at,
+        path: options.path.clone().unwrap_or_default(),
+    };
+    let report = backup::restore(&request, &mut Messages { top: Path::new("") })?;
+    if options.json {
+        println!(
+            "{}",
+            json!({"version": report.version, "restored": report.restored, "failed": report.failed})
+        );
+    } else {
+        println!(
+            "restored {} of version {}",
+            show::counted(report.restored, "entry", "entries"),
+            report.version
+        );
+    }
+    Ok(exit_code(report.failed))
+}
+
+fn list(options: &RestoreOptions) -> Result<ExitCode> {
+    let versions = backup::versions(&options.backup)?;
+    if options.json {
+        println!("{}", json!({"versions": versions}));
+    } else {
+        versions.iter().for_each(|version| println!("{version}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn exit_code(failed: u64) -> ExitCode {
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Prints the problems of a run on standard error.
+struct Messages<'a> {
+    top: &'a Path,
+}
+
+impl Messages<'_> {
+    fn say(&self, path: &Path, problem: &str) {
+        errors::say(&anyhow!("{}: {problem}", show::path(self.top.join(path).as_os_str().as_bytes())));
+    }
+}
+
+impl backup::Monitor for Messages<'_> {
+    fn failed(&mut self, path: &Path, error: &anyhow::Error) {
+        self.say(path, &errors::one_line(error));
+    }
+
+    fn changed_during_copy(&mut self, path: &Path) {
+        self.say(path, "the file changed during its copy; the next backup copies it again");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_date;
+
+    #[test]
+    fn a_day_stands_for_its_last_second() {
+        let parsed = |text| parse_date(text).map(|time| time.to_string());
+        assert_eq!(parsed("2026-12-18").as_deref(), Ok("2026-12-18T23:59:59Z"));
+        assert_eq!(parsed("2026-12-18T03:00:00+01:00").as_deref(), Ok("2026-12-18T02:00:00Z"));
+        assert!(parsed("2026-12-18T03:00").is_err());
+    }
+}

@@ -1,0 +1,126 @@
+//! The change journal of a running cluster, read with the administrator's credential.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail, ensure};
+use backup::{Event, EventKind, Journal};
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+use tokio::runtime::Runtime;
+use wire::id::{ClusterId, Ino, JournalIndex};
+use wire::meta::{
+    Change, ClusterReply, ClusterRequest, FileKind, JournalChange, LEASE_COUNTED, MAX_PATHS, What,
+};
+
+use crate::connect::connection::{self, Admin, ClusterOptions};
+use crate::user::watch;
+
+pub(super) struct ClusterJournal {
+    admin: Admin,
+    cluster: ClusterId,
+    // The connections of `admin` must be dropped before their runtime.
+    runtime: Runtime,
+}
+
+impl ClusterJournal {
+    /// Connects to the cluster that serves `dir`. `None` if no credential is given and no default one is readable.
+    pub(super) fn connect(options: &ClusterOptions, dir: &Path) -> Result<Option<ClusterJournal>> {
+        // A backup of an unmounted mount point would record that all files were deleted.
+        drop(watch::open(dir)?);
+        if options.cred.is_none() && options.data.is_none() && !may_read_default_credential() {
+            return Ok(None);
+        }
+        let runtime = connection::runtime()?;
+        let admin = runtime.block_on(async { Admin::of(options) })?;
+        let cluster = runtime.block_on(admin.map())?.cluster;
+        let journal = ClusterJournal { admin, cluster, runtime };
+        journal.ensure_serves(dir)?;
+        Ok(Some(journal))
+    }
+
+    /// A mount does not show its cluster's ID, but it shows the end of its journal.
+    fn ensure_serves(&self, dir: &Path) -> Result<()> {
+        let before = self.newest()?;
+        let of_mount = fs_client::watch_position(watch::open(dir)?)?.0;
+        ensure!(
+            (before..=self.newest()?).contains(&of_mount),
+            "{} is not on the cluster of this credential; give --cred FILE with that cluster's admin.cred",
+            dir.display()
+        );
+        Ok(())
+    }
+
+    fn ask(&self, request: ClusterRequest) -> Result<ClusterReply> {
+        self.runtime.block_on(self.admin.cluster(request))
+    }
+}
+
+fn may_read_default_credential() -> bool {
+    connection::default_credential().is_some_and(|file| access(file, Access::READ_OK) != Err(Errno::ACCESS))
+}
+
+impl Journal for ClusterJournal {
+    fn cluster(&self) -> String {
+        self.cluster.to_string()
+    }
+
+    fn newest(&self) -> Result<u64> {
+        match self.ask(ClusterRequest::Journal(JournalChange::default()))? {
+            ClusterReply::Journal(journal) => Ok(journal.newest().0),
+            other => bail!("the namespace did not answer with its journal: {other:?}"),
+        }
+    }
+
+    /// The journal has a change as soon as it is committed. A mount can answer from its cache until its read lease is
+    /// recalled or expires.
+    fn wait_until_visible(&self) {
+        std::thread::sleep(LEASE_COUNTED);
+    }
+
+    fn read(&self, after: u64) -> Result<Option<Vec<Event>>> {
+        match self.ask(ClusterRequest::ReadJournal(JournalIndex(after)))? {
+            ClusterReply::JournalPage(page) if page.journal.reaches(JournalIndex(after)) => {
+                Ok(Some(page.entries.iter().map(|(directory, change)| event(*directory, change)).collect()))
+            }
+            ClusterReply::JournalPage(_) => Ok(None),
+            other => bail!("the namespace did not answer with a page of its journal: {other:?}"),
+        }
+    }
+
+    fn paths(&self, directories: &[u64]) -> Result<Vec<Option<PathBuf>>> {
+        let mut paths = Vec::with_capacity(directories.len());
+        while paths.len() < directories.len() {
+            let asked: Vec<Ino> =
+                directories[paths.len()..].iter().take(MAX_PATHS).copied().map(Ino).collect();
+            let most = asked.len();
+            match self.ask(ClusterRequest::Paths(asked))? {
+                ClusterReply::Paths(found) if (1..=most).contains(&found.len()) => {
+                    paths.extend(found.iter().map(|path| path.as_deref().map(absolute)));
+                }
+                other => bail!("the namespace did not answer with paths: {other:?}"),
+            }
+        }
+        Ok(paths)
+    }
+}
+
+fn event(directory: Ino, change: &Change) -> Event {
+    let kind = match (change.kind, &change.what) {
+        (FileKind::Directory, What::SetAttr | What::SetXattr) => EventKind::DirectoryAttributes,
+        (FileKind::Directory, _) => EventKind::DirectoryEntry,
+        _ => EventKind::File { inode: change.ino.0 },
+    };
+    Event {
+        directory: directory.0,
+        name: OsStr::from_bytes(change.name.as_bytes()).into(),
+        kind,
+        time_ns: i128::from(change.at.secs) * 1_000_000_000 + i128::from(change.at.nanos),
+    }
+}
+
+/// The namespace gives the root as the empty path.
+fn absolute(path: &[u8]) -> PathBuf {
+    Path::new("/").join(OsStr::from_bytes(path))
+}

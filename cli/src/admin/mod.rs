@@ -1,0 +1,14 @@
+//! Commands for administrators.
+
+pub(crate) mod backup;
+pub mod bricks;
+pub(crate) mod check;
+pub(crate) mod credentials;
+pub(crate) mod masters;
+pub mod members;
+pub(crate) mod salvage;
+pub(crate) mod services;
+pub(crate) mod sessions;
+pub mod status;
+pub(crate) mod stuck;
+pub(crate) mod token;

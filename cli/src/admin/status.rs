@@ -1,0 +1,503 @@
+//! `brickyard status`: bricks, chains and mounts, for people or as JSON.
+
+mod note;
+pub(crate) mod observed;
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use serde_json::{Value, json};
+use wire::id::{BootId, BrickId, ChainId, MapEpoch};
+use wire::map::{BrickInfo, Chain, MemberState};
+use wire::meta::{Behind, BrickReport, ClusterStatus, Stuck};
+
+use crate::admin::sessions::{as_json as sessions_as_json, table};
+use crate::connect::census;
+use crate::connect::connection::{self, Admin, ClusterOptions};
+use crate::term::progress::Progress;
+use crate::term::show::{Table, bytes, counted};
+use note::brick_note;
+
+/// Shows the cluster that runs on a data directory.
+///
+/// # Errors
+/// If none runs or it does not answer.
+pub fn run(cluster: &ClusterOptions) -> Result<ExitCode> {
+    let runtime = connection::runtime()?;
+    let status = runtime.block_on(async { Admin::of(cluster)?.status().await })?;
+    if cluster.json {
+        println!("{:#}", as_json(&status));
+    } else {
+        print!("{}", as_text(&status));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn report_of(status: &ClusterStatus, brick: wire::id::BrickId) -> BrickReport {
+    status.bricks.iter().find(|(id, _)| *id == brick).map(|(_, report)| report.clone()).unwrap_or_default()
+}
+
+fn state_name(state: MemberState) -> &'static str {
+    match state {
+        MemberState::Serving => "serving",
+        MemberState::Syncing => "syncing",
+        MemberState::Waiting => "waiting",
+        MemberState::LastServing => "last-serving",
+        MemberState::Offline => "offline",
+        MemberState::Leaving => "leaving",
+    }
+}
+
+fn brick_state(status: &ClusterStatus, brick: &BrickInfo) -> &'static str {
+    match (brick.alive, report_of(status, brick.id).failed.is_some()) {
+        (_, true) => "failed",
+        (true, false) if status.unheard.contains(&brick.id) => "awaited",
+        (true, false) => "alive",
+        (false, false) if brick.boot == BootId(0) => "new",
+        (false, false) => "dead",
+    }
+}
+
+/// Chains that a brick to be emptied is still in.
+fn left_of(status: &ClusterStatus, brick: BrickId) -> usize {
+    status.map.chains_of(brick).count()
+}
+
+/// How far a brick is with bringing others up to date, if it does.
+fn sync_of(status: &ClusterStatus, brick: &BrickInfo) -> Option<Progress> {
+    let report = report_of(status, brick.id);
+    let total = report.sync_total_bytes;
+    let heads = status.map.chains_of(brick.id).filter(|chain| chain.head() == Some(brick.id));
+    // How fast it has been says nothing of how long a full brick waits for room.
+    let elapsed_ms = if full_targets(status, heads).is_empty() { report.sync_ms } else { 0 };
+    (brick.alive && total > 0).then(|| Progress {
+        total,
+        done: report.sync_done_bytes.min(total),
+        elapsed: Duration::from_millis(elapsed_ms),
+    })
+}
+
+/// Bricks that are to get copies of these chains, and are full.
+pub fn full_targets<'a>(
+    status: &ClusterStatus,
+    chains: impl Iterator<Item = &'a Chain>,
+) -> BTreeSet<BrickId> {
+    chains.flat_map(Chain::syncing).filter(|id| report_of(status, *id).is_full()).collect()
+}
+
+/// Chains of a brick that find nobody to take its place, and why.
+pub fn stuck_of(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, Stuck)> {
+    let mine = |chain: &ChainId| status.map.chains.get(chain).is_some_and(|c| c.state_of(brick).is_some());
+    status.stuck.iter().filter(|(chain, _)| mine(chain)).copied().collect()
+}
+
+/// Members of a chain that serve and can be reached.
+fn copies(status: &ClusterStatus, chain: &Chain) -> usize {
+    let is_reached = |brick: &BrickId| !status.unreached_ms.iter().any(|(unreached, _)| unreached == brick);
+    chain.serving().filter(is_reached).count()
+}
+
+/// A chain with as many of them as the map wants copies.
+fn is_whole(status: &ClusterStatus, chain: &Chain) -> bool {
+    copies(status, chain) >= usize::from(status.map.replicas)
+}
+
+/// The first line of a status: how the cluster is.
+pub fn health(status: &ClusterStatus) -> (&'static str, String) {
+    let map = &status.map;
+    if let Some(behind) = &status.behind {
+        return ("behind", behind_as_text(map.epoch, behind));
+    }
+    if let Some(damage) = &status.damage {
+        return ("damaged", damage_as_text(damage));
+    }
+    let all = map.chains.len();
+    let unserved = map.chains.values().filter(|c| copies(status, c) == 0).count();
+    let short = map.chains.values().filter(|c| !is_whole(status, c)).count();
+    if all == 0 {
+        let up = map.bricks.values().filter(|b| b.alive).count();
+        let text = match status.wishes.birth_bricks {
+            0 => format!(
+                "waiting for bricks on {}; {} come up",
+                counted(map.replicas, "machine", "machines"),
+                counted(up, "brick has", "bricks have")
+            ),
+            wanted => format!("waiting for bricks: {up} of {wanted} have come up"),
+        };
+        return ("waiting", text);
+    }
+    match (short, unserved) {
+        (0, _) => whole(status),
+        (_, 0) => ("degraded", format!("degraded: {short} of {all} chains lack a copy")),
+        (_, n) => ("unavailable", format!("DATA UNAVAILABLE: {n} of {all} chains have no serving copy")),
+    }
+}
+
+/// That the namespace's own disk has lost something, and what to do.
+fn damage_as_text(damage: &str) -> String {
+    format!(
+        "DAMAGED: the namespace can't read or write all of its own state ({damage}): what needs the rest fails with an I/O error. Look at its \
+         disk; if that is damaged, put the namespace's backup back"
+    )
+}
+
+/// The same where no chain is known to lack a copy.
+fn whole(status: &ClusterStatus) -> (&'static str, String) {
+    let (awaited, troubled) = (status.unheard.len(), census::troubled(&status.members));
+    if awaited > 0 {
+        let text = format!(
+            "waiting to hear from {awaited} of {}: the namespace has just started, or another member leads since a moment; who stays \
+             silent counts as dead in some seconds",
+            counted(status.map.bricks.len(), "brick", "bricks")
+        );
+        return ("waiting", text);
+    }
+    if troubled > 0 {
+        let text = format!(
+            "degraded: every chain has all its copies, but {troubled} of {} of the namespace {} away or far behind",
+            counted(status.members.len(), "member", "members"),
+            if troubled == 1 { "is" } else { "are" }
+        );
+        return ("degraded", text);
+    }
+    ("healthy", "healthy: every chain has all its copies".to_owned())
+}
+
+/// Numbers of bricks, as options take them.
+pub fn numbers<'a>(bricks: impl IntoIterator<Item = &'a BrickId>) -> String {
+    bricks.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Whether a brick was removed from the cluster: a number that was given and is not there was taken back, and is never given again.
+pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
+    // A state that was set back does not know who was added since.
+    now.behind.is_none() && brick.0 < now.wishes.next_brick && !now.map.bricks.contains_key(&brick)
+}
+
+/// That the namespace was set back, who is waited for, and what to do.
+pub fn behind_as_text(here: MapEpoch, behind: &Behind) -> String {
+    let Behind { newest, by, waits_for } = behind;
+    let waits = match waits_for.len() {
+        0 => "what they know is adopted in a moment".to_owned(),
+        n => format!(
+            "nothing is read or changed before {} {} said what {} seen: start {}; if {}: `brickyard namespace adopt --without {}`",
+            if n == 1 { "brick" } else { "bricks" },
+            numbers(waits_for) + if n == 1 { " has" } else { " have" },
+            if n == 1 { "it has" } else { "they have" },
+            if n == 1 { "it" } else { "them" },
+            if n == 1 { "it is lost" } else { "they are lost" },
+            numbers(waits_for)
+        ),
+    };
+    format!(
+        "SET BACK: the namespace's state is older than what brick {by} has seen (map {here}, brick {by} had {newest}): {waits}"
+    )
+}
+
+/// Copies that are being made, and how much of them is done.
+pub fn under_way(status: &ClusterStatus) -> String {
+    let copies: usize = status.map.chains.values().map(|c| c.syncing().count()).sum();
+    let all = status.map.bricks.values().filter_map(|brick| sync_of(status, brick));
+    // Those who copy do it at the same time: the longest is the time of all.
+    let sum = all.reduce(|a, b| Progress {
+        total: a.total + b.total,
+        done: a.done + b.done,
+        elapsed: a.elapsed.max(b.elapsed),
+    });
+    if copies == 0 {
+        return "no copy under way".to_owned();
+    }
+    let mut text = format!("{} under way", counted(copies, "copy", "copies"));
+    let full = full_targets(status, status.map.chains.values());
+    if let Some(sum) = sum {
+        let elapsed = if full.is_empty() { sum.elapsed } else { Duration::ZERO };
+        text.push_str(&format!(", {}", Progress { elapsed, ..sum }));
+    }
+    for brick in full {
+        text.push_str(&format!("; brick {brick} is full, and what is new to it waits for room there"));
+    }
+    text
+}
+
+/// How many members stand where they are too many: a measure of what rebalancing has to do.
+pub fn unevenness(status: &ClusterStatus) -> usize {
+    let keeps = |b: &&BrickInfo| !status.wishes.draining.contains(&b.id);
+    let loads: Vec<usize> = status.map.bricks.values().filter(keeps).map(|b| left_of(status, b.id)).collect();
+    let share = loads.iter().sum::<usize>().div_ceil(loads.len().max(1));
+    loads.iter().map(|load| load.saturating_sub(share)).sum()
+}
+
+/// All bricks, for programs.
+pub fn bricks_as_json(status: &ClusterStatus) -> Value {
+    let one = |brick: &BrickInfo| {
+        let report = report_of(status, brick.id);
+        let refused = status.refused.iter().filter(|refused| refused.brick == brick.id);
+        let refused: Vec<Value> = refused
+            .map(|r| {
+                json!({
+                    "why": note::refusal_name(r.why),
+                    "host": r.host,
+                    "endpoint": r.endpoint.to_string(),
+                    "heard_ms": r.heard_ms,
+                })
+            })
+            .collect();
+        json!({
+            "id": brick.id.0,
+            "host": brick.host,
+            "endpoint": brick.endpoint.to_string(),
+            "state": brick_state(status, brick),
+            "draining": status.wishes.draining.contains(&brick.id),
+            "note": brick_note(status, brick),
+            "refused": refused,
+            "chains": left_of(status, brick.id),
+            "total_bytes": report.total_bytes,
+            "free_bytes": report.free_bytes,
+            "disk_bytes": report.disk_bytes,
+            "disk_silent_ms": report.silent_ms,
+            "chunks": report.chunks,
+            "corrupt_blocks": report.corrupt_blocks,
+            "repaired_blocks": report.repaired_blocks,
+            "lost_blocks": report.lost_blocks,
+            "sync_done_bytes": report.sync_done_bytes,
+            "sync_total_bytes": report.sync_total_bytes,
+            "sync_bytes_per_second": sync_of(status, brick).and_then(|sync| sync.rate()),
+            "sync_left_s": sync_of(status, brick).and_then(|sync| sync.left()).map(|left| left.as_secs()),
+            "scrub_done_bytes": report.scrub_done_bytes,
+            "scrub_total_bytes": report.scrub_total_bytes,
+        })
+    };
+    status.map.bricks.values().map(one).collect()
+}
+
+/// All bricks, for people.
+pub fn bricks_as_text(status: &ClusterStatus) -> String {
+    let mut table = Table::new(&[
+        "brick",
+        "host",
+        "state",
+        ">chains",
+        ">used",
+        ">free",
+        ">chunks",
+        ">corrupt",
+        ">repaired",
+        "endpoint",
+        "note",
+    ]);
+    for brick in status.map.bricks.values() {
+        let report = report_of(status, brick.id);
+        table.row([
+            brick.id.to_string(),
+            brick.host.clone(),
+            brick_state(status, brick).to_owned(),
+            left_of(status, brick.id).to_string(),
+            bytes(report.total_bytes.saturating_sub(report.free_bytes)),
+            bytes(report.free_bytes),
+            report.chunks.to_string(),
+            report.corrupt_blocks.to_string(),
+            report.repaired_blocks.to_string(),
+            brick.endpoint.to_string(),
+            brick_note(status, brick),
+        ]);
+    }
+    table.to_string()
+}
+
+fn as_json(status: &ClusterStatus) -> Value {
+    let map = &status.map;
+    let chains: Vec<Value> = map
+        .chains
+        .values()
+        .map(|chain| {
+            let members: Vec<Value> = chain
+                .members
+                .iter()
+                .map(|m| json!({ "brick": m.brick.0, "state": state_name(m.state) }))
+                .collect();
+            json!({
+                "id": chain.id.0,
+                "epoch": chain.epoch.0,
+                "whole": is_whole(status, chain),
+                "takes_new_files": note::takes_new_files(map, chain.id),
+                "members": members,
+            })
+        })
+        .collect();
+    let apart: Vec<Value> =
+        status.apart_ms.iter().map(|([a, b], ms)| json!({ "bricks": [a.0, b.0], "since_ms": ms })).collect();
+    json!({
+        "cluster": map.cluster.to_string(),
+        "map_epoch": map.epoch.0,
+        "replicas": map.replicas,
+        "health": health(status).0,
+        "behind": status.behind.as_ref().map(|behind| json!({
+            "newest_map": behind.newest.0,
+            "brick": behind.by.0,
+            "waits_for": behind.waits_for.iter().map(|brick| brick.0).collect::<Vec<_>>(),
+        })),
+        "rebalancing": status.wishes.rebalancing,
+        "repair_after_ms": status.wishes.repair_after_ms,
+        "apart": apart,
+        "copies_under_way": map.chains.values().map(|c| c.syncing().count()).sum::<usize>(),
+        "bricks": bricks_as_json(status),
+        "members": census::as_json(&status.members),
+        "chains": chains,
+        "sessions": sessions_as_json(&status.sessions),
+        "inodes": status.inodes,
+        "orphans": status.orphans,
+        "trims": status.trims,
+    })
+}
+
+/// Two bricks that can't reach each other, and what to do.
+fn apart_as_text(status: &ClusterStatus, [a, b]: [BrickId; 2], since: Duration) -> String {
+    let name = |brick: BrickId| match status.map.bricks.get(&brick) {
+        Some(info) => format!("brick {brick} ({} on {})", info.endpoint, info.host),
+        None => format!("brick {brick}"),
+    };
+    format!(
+        "\n{} and {} can't reach each other for {} s, though both reach the namespace: look at the network and at firewalls between \
+         them. Chains of both keep one of the two up to date until they can.\n",
+        name(a),
+        name(b),
+        since.as_secs()
+    )
+}
+
+fn as_text(status: &ClusterStatus) -> String {
+    let map = &status.map;
+    let mut text = format!(
+        "cluster {}, {}\n{}, map epoch {}, {}, {} unlinked but kept, {} being freed\n\n",
+        map.cluster,
+        health(status).1,
+        counted(map.replicas, "copy", "copies"),
+        map.epoch,
+        counted(status.inodes, "inode", "inodes"),
+        status.orphans,
+        status.trims
+    );
+    text.push_str(&bricks_as_text(status));
+    for note in census::notes(&status.members) {
+        text.push_str(&format!("\n{note}\n"));
+    }
+    for (pair, ms) in &status.apart_ms {
+        text.push_str(&apart_as_text(status, *pair, Duration::from_millis(*ms)));
+    }
+    let moving = map.chains.values().any(|c| c.syncing().next().is_some());
+    if moving || status.wishes.rebalancing {
+        let why = if status.wishes.rebalancing { "; rebalancing" } else { "" };
+        text.push_str(&format!("\n{}{why}\n", under_way(status)));
+    }
+    if map.chains.values().any(|c| !is_whole(status, c)) {
+        let mut chains = Table::new(&["chain", ">epoch", "members"]);
+        for chain in map.chains.values().filter(|c| !is_whole(status, c)) {
+            let members: Vec<_> =
+                chain.members.iter().map(|m| format!("{} {}", m.brick, state_name(m.state))).collect();
+            chains.row([chain.id.to_string(), chain.epoch.to_string(), members.join(", ")]);
+        }
+        text.push_str("\nchains that lack a copy:\n");
+        text.push_str(&chains.to_string());
+    }
+    text.push('\n');
+    text.push_str(&table(&status.sessions).to_string());
+    text
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::collections::BTreeSet;
+
+    use wire::id::{ChainEpoch, ClusterId};
+    use wire::map::{ClusterMap, Member};
+    use wire::meta::{Away, MemberInfo, Wishes};
+    use wire::net::Endpoint;
+
+    use super::*;
+
+    /// A cluster of which nothing is known but its map.
+    pub(crate) fn of(map: ClusterMap) -> ClusterStatus {
+        ClusterStatus {
+            damage: None,
+            behind: None,
+            lost_inodes: Vec::new(),
+            unheard: BTreeSet::new(),
+            members: Vec::new(),
+            map,
+            bricks: Vec::new(),
+            sessions: Vec::new(),
+            inodes: 0,
+            orphans: 0,
+            trims: 0,
+            wishes: Wishes::new(0),
+            missed_ms: Vec::new(),
+            held_ms: Vec::new(),
+            stuck: Vec::new(),
+            apart_ms: Vec::new(),
+            unreached_ms: Vec::new(),
+            refused: Vec::new(),
+            irreplaceable: Vec::new(),
+        }
+    }
+
+    /// A cluster with one chain of two copies, whose members are in these states.
+    fn with(states: [MemberState; 2]) -> ClusterStatus {
+        let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
+        let member = |(brick, state)| Member { brick: BrickId(brick), state };
+        let members = (0..).zip(states).map(member).collect();
+        map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(1), members });
+        of(map)
+    }
+
+    /// Whether a row of the page is meant by a summary: `N` and `M` are numbers there, and `...` is whatever follows.
+    fn is_meant(row: &str, said: &str) -> bool {
+        let bare = |word: &str| word.trim_end_matches([':', ',', ';']).to_owned();
+        let mut said = said.split(' ').map(bare);
+        row.split(' ').take_while(|word| *word != "...").map(bare).all(|word| {
+            let is_number = ["N", "M"].contains(&word.as_str());
+            said.next().is_some_and(|said| said == word || (is_number && said.parse::<u64>().is_ok()))
+        })
+    }
+
+    /// The administrators' page has one row for each summary, and no other rows.
+    #[test]
+    fn the_page_explains_every_summary() {
+        let page = include_str!("../../../docs/admin/status.md");
+        let (_, table) = page.split_once("| Summary | Meaning | Action |\n").unwrap_or_default();
+        let rows = table.lines().take_while(|line| line.starts_with('|'));
+        let rows: BTreeSet<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
+
+        let whole = || with([MemberState::Serving, MemberState::Serving]);
+        let mut unborn = whole();
+        unborn.map.chains.clear();
+        let away = MemberInfo {
+            id: 1,
+            endpoint: Endpoint::Memory(1),
+            votes: true,
+            leads: false,
+            has: None,
+            away: Some(Away { ms: 5000, at_least: false }),
+        };
+        let behind = Behind { newest: MapEpoch(9), by: BrickId(0), waits_for: BTreeSet::new() };
+        let all = [
+            whole(),
+            unborn,
+            with([MemberState::Serving, MemberState::Waiting]),
+            with([MemberState::LastServing, MemberState::Waiting]),
+            ClusterStatus { unheard: BTreeSet::from([BrickId(0)]), ..whole() },
+            ClusterStatus { members: vec![away; 2], ..whole() },
+            ClusterStatus { behind: Some(behind), ..whole() },
+            ClusterStatus { damage: Some("a table is rotten".to_owned()), ..whole() },
+        ];
+        let mut explained = BTreeSet::new();
+        for status in &all {
+            let said = health(status).1;
+            let meant: Vec<&str> = rows.iter().copied().filter(|row| is_meant(row, &said)).collect();
+            assert_eq!(meant.len(), 1, "{said:?} is explained by {meant:?}");
+            explained.extend(meant);
+        }
+        assert_eq!(explained, rows);
+    }
+}

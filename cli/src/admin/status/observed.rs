@@ -1,0 +1,97 @@
+//! The namespace's status as the dashboard and the health checks take it.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use dashboard::storage::{Brick, Chain, Data, Server, Storage};
+use wire::id::BootId;
+use wire::map::BrickInfo;
+use wire::meta::ClusterStatus;
+
+use super::{brick_note, brick_state, copies, health, left_of, report_of, state_name, sync_of};
+use crate::connect::census::{self, Census};
+use crate::connect::connection::Admin;
+use crate::term::errors::one_line;
+
+/// Longer than an election.
+const STATUS_LIMIT: Duration = Duration::from_secs(4);
+
+fn brick(status: &ClusterStatus, info: &BrickInfo) -> Brick {
+    let (report, state) = (report_of(status, info.id), brick_state(status, info));
+    let is_unreached = state == "alive" && status.unreached_ms.iter().any(|(id, _)| *id == info.id);
+    let is_unused = info.boot == BootId(0)
+        || (status.wishes.draining.contains(&info.id) && left_of(status, info.id) == 0);
+    Brick {
+        id: info.id.0,
+        host: info.host.clone(),
+        state: if is_unreached { "unreachable" } else { state },
+        is_down: !is_unused && (is_unreached || ["dead", "failed"].contains(&state)),
+        total_bytes: report.total_bytes,
+        disk_bytes: report.disk_bytes,
+        free_bytes: report.free_bytes,
+        corrupt_blocks: report.corrupt_blocks,
+        lost_blocks: report.lost_blocks,
+        resync: sync_of(status, info).map(|sync| (sync.done, sync.total)),
+        note: brick_note(status, info),
+    }
+}
+
+fn with_leader(status: &ClusterStatus) -> Storage {
+    let server = |member: &wire::meta::MemberInfo| {
+        let (state, is_well) = match member {
+            _ if member.away.is_some() => ("down", false),
+            _ if census::lacks(&status.members, member).is_some() => ("far behind", false),
+            _ if member.leads => ("leader", true),
+            _ => (if member.votes { "follower" } else { "joining" }, true),
+        };
+        Server { address: member.endpoint.to_string(), state, is_well, log: member.has }
+    };
+    let chain = |chain: &wire::map::Chain| Chain {
+        id: chain.id.0,
+        serving: copies(status, chain),
+        replicas: chain.members.iter().map(|member| (member.brick.0, state_name(member.state))).collect(),
+    };
+    let (word, summary) = health(status);
+    let data = Data {
+        summary: summary.clone(),
+        replicas: status.map.replicas.into(),
+        bricks: status.map.bricks.values().map(|info| brick(status, info)).collect(),
+        chains: status.map.chains.values().map(chain).collect(),
+        inodes: status.inodes,
+        mounts: status.sessions.len(),
+    };
+    let outage = ["behind", "damaged"].contains(&word).then_some(summary);
+    Storage { servers: status.members.iter().map(server).collect(), data: Some(data), outage }
+}
+
+fn without_leader(census: &Census, error: String) -> Storage {
+    let server = |member| {
+        let own = census.own_answer(member);
+        let state = if own.is_some() { "answers" } else { "down" };
+        Server {
+            address: member.endpoint.to_string(),
+            state,
+            is_well: own.is_some(),
+            log: own.and_then(|own| own.has),
+        }
+    };
+    let servers: Vec<Server> = census.members().iter().map(server).collect();
+    let (answering, all) = (servers.iter().filter(|server| server.is_well).count(), servers.len());
+    let outage = if all > 0 && answering <= all / 2 {
+        format!("no quorum, {answering} of {all} servers answer")
+    } else {
+        error
+    };
+    Storage { servers, data: None, outage: Some(outage) }
+}
+
+/// Asks the leader, or else each server.
+pub async fn read(admin: &Admin) -> Storage {
+    let asked: Result<Result<ClusterStatus>, _> = tokio::time::timeout(STATUS_LIMIT, admin.status()).await;
+    let error = match asked {
+        Ok(Ok(status)) => return with_leader(&status),
+        Ok(Err(error)) => one_line(&error),
+        Err(_) => format!("no leader has answered within {} s", STATUS_LIMIT.as_secs()),
+    };
+    without_leader(&admin.census().await, error)
+}

@@ -1,0 +1,100 @@
+//! `brickyard token`: a join token for one more machine.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use wire::id::Ino;
+use wire::join::{Secret, Token};
+use wire::meta::{ClusterReply, ClusterRequest, CredentialRequest};
+use wire::net::pki::random_id;
+use wire::net::{Restrictions, Role};
+
+use crate::connect::connection::{self, Admin};
+use crate::term::times;
+
+/// Options of `brickyard token`.
+#[derive(Debug, Clone, Args)]
+pub struct Options {
+    /// What whoever uses it becomes: namespace, brick, client or agent
+    pub role: Role,
+    /// The administrator's credential [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
+    #[arg(long, value_name = "FILE", required = connection::default_credential().is_none())]
+    pub cred: Option<PathBuf>,
+    /// Where the namespace is, if not where the credential says
+    #[arg(long, value_name = "ADDR:PORT,...")]
+    pub join: Option<String>,
+    /// How long it is valid: a number with s, m, h or d
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = times::some, allow_hyphen_values = true)]
+    pub ttl: Duration,
+    /// How many machines may use it
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub uses: u32,
+    /// The client may change nothing
+    #[arg(long)]
+    pub read_only: bool,
+    /// The client may reach only this directory, given as its path in the filesystem
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// The client's root has no rights of its own, and what it creates belongs to nobody
+    #[arg(long)]
+    pub no_root: bool,
+}
+
+/// Makes a token and prints it.
+///
+/// # Errors
+/// If the credential is not an administrator's, or the cluster does not answer.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let file = options.cred.clone().or_else(connection::default_credential).context("give --cred FILE")?;
+    if options.role == Role::Admin {
+        bail!(
+            "there are no tokens for administrators: copy the file {} to them instead, or make another with `brickyard \
+             credential new-admin`",
+            file.display()
+        );
+    }
+    let is_restricted = options.read_only || options.no_root || options.dir.is_some();
+    ensure!(
+        !is_restricted || options.role == Role::Client,
+        "--read-only, --dir and --no-root are only for clients"
+    );
+    let credential = connection::credential(&file)?;
+    let Ok(ttl_s) = u32::try_from(options.ttl.as_secs()) else { bail!("--ttl: at most a year (365d)") };
+    let token = Token {
+        cluster: credential.identity().cluster,
+        authority: credential.fingerprint(),
+        secret: Secret(random_id()?),
+    };
+    let reply = connection::runtime()?.block_on(async {
+        let admin = Admin::new(&credential, options.join.as_deref())
+            .with_context(|| format!("{}", file.display()))?;
+        let (hash, role, uses) = (token.secret.hash(), options.role, options.uses);
+        let request = match restrictions(&admin, options).await? {
+            restrictions if restrictions.any() => {
+                ClusterRequest::Credentials(CredentialRequest::MakeToken { hash, ttl_s, uses, restrictions })
+            }
+            _ => ClusterRequest::MakeToken { hash, role, ttl_s, uses },
+        };
+        admin.cluster(request).await
+    })?;
+    match reply {
+        ClusterReply::Done => println!("{token}"),
+        other => bail!("the namespace answered something else than was asked: {other:?}"),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn restrictions(admin: &Admin, options: &Options) -> Result<Restrictions> {
+    let dir = match &options.dir {
+        Some(path) => Some(admin.directory(path).await.with_context(|| format!("--dir {}", path.display()))?),
+        None => None,
+    };
+    Ok(Restrictions {
+        read_only: options.read_only,
+        no_root: options.no_root,
+        dir: dir.filter(|dir| *dir != Ino::ROOT),
+    })
+}

@@ -1,0 +1,361 @@
+//! The subcommands of `brickyard`, and their dispatch. Their names are a public interface.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::sync::LazyLock;
+
+use anyhow::Result;
+use clap::{CommandFactory, Parser, Subcommand};
+use wire::handshake::PROTOCOL_VERSION;
+
+use crate::admin::{
+    backup, bricks, check, credentials, masters, members, salvage, services, sessions, status, stuck, token,
+};
+use crate::connect::connection::ClusterOptions;
+use crate::connect::control_directory::advise;
+use crate::roles::{Launch, brick, namespace, scheduler, up};
+use crate::term::errors;
+use crate::term::logging::{self, LogOptions};
+use crate::user::{clone, ha, quota, trash, watch};
+use crate::{install, monitor, node_admin, vms};
+
+/// What `--version` says: programs of the same protocol work together, whatever else is new in one.
+static VERSION: LazyLock<String> =
+    LazyLock::new(|| format!("{}, protocol {PROTOCOL_VERSION}", env!("CARGO_PKG_VERSION")));
+
+#[derive(Debug, Parser)]
+#[command(
+    name = "brickyard",
+    version = VERSION.as_str(),
+    about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
+    after_help = "The commands of the scheduler are subcommands too, and run by their own names where \
+                  they are linked: qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, \
+                  qconf, qrsh, qlogin. Each has its own --help.",
+    propagate_version = true,
+    arg_required_else_help = true
+)]
+struct Cli {
+    #[command(flatten)]
+    log: LogOptions,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run a whole cluster on this machine, in the foreground, and mount it
+    ///
+    /// Makes the cluster in DIR the first time and continues it afterwards. Prints
+    /// "ready: MNT" on standard output when the mount is usable, and then the dashboard's address. Ctrl-C or SIGTERM unmounts and
+    /// stops cleanly.
+    Up(up::UpOptions),
+    /// Make a cluster of several machines, and exit
+    ///
+    /// DIR gets the cluster's authority, the administrator's credential (DIR/admin.cred) and the
+    /// first namespace member, which `brickyard namespace --dir DIR` runs.
+    Init(namespace::InitOptions),
+    /// Make a join token for one more machine, and print it
+    Token(token::Options),
+    /// List, revoke and renew the credentials of machines and administrators
+    #[command(subcommand)]
+    Credential(credentials::Order),
+    /// Run a namespace member (names, the cluster map, who is alive), or look after those of a running cluster
+    ///
+    /// Three or five members go on when one or two are gone. The first is made by `brickyard init`, the
+    /// others by `add`, or by starting them with --listen, --join and --token; from then on --dir is enough.
+    Namespace(namespace::NamespaceOptions),
+    /// Serve one or more bricks, or look after those of a running cluster
+    ///
+    /// The first time with --listen, --join and --token; from then on --dir is enough.
+    Brick(brick::Options),
+    /// Show bricks, chains and mounts of a running cluster
+    Status(ClusterOptions),
+    /// Show who waits for which lock, and who holds it
+    ///
+    /// A lock of a machine that is gone is given up by itself when its time is over; `setfattr -n user.brickyard.lock.break -v GENERATION
+    /// FILE` on a mount breaks one that somebody does not let go. `getfattr --only-values -n user.brickyard.lock FILE` shows all locks on
+    /// a file.
+    Stuck(ClusterOptions),
+    /// Show the mounts of a running cluster, and end the session of one that is gone
+    #[command(subcommand)]
+    Session(sessions::Order),
+    /// Show and limit what directories hold in all and users have
+    #[command(subcommand)]
+    Quota(quota::Order),
+    /// Verify the namespace and all bricks of a running cluster against each other
+    ///
+    /// Exit code 0: consistent; 1: problems, each listed; 2: it could not be checked; 3: consistent, after
+    /// bad blocks were put right from other copies, or after --repair mended all that was wrong; 4: consistent, but notes
+    /// tell of data that is lost, or may be. Of several the first of 2, 1, 4, 3 that applies.
+    Check(check::CheckOptions),
+    /// Get plain files off a brick directory, with no cluster
+    ///
+    /// For a disk that was pulled, or a cluster that is no more. Exit code 0: everything on this brick
+    /// was salvaged; 1: some of it is lost or may be older than it was, as listed.
+    Salvage(salvage::SalvageOptions),
+    /// Tell what changes in a directory of a mount, one JSON object a line
+    ///
+    /// Whoever remembers the last index and asks --since it misses nothing and is told nothing twice: a backup, a mirror.
+    /// Exit code 0: ended by a signal, by its reader, or since DIR was removed; 3: changes are missing, since what
+    /// was asked for is not kept any more: look at all of DIR, then go on from the index that the last line tells.
+    Watch(watch::WatchOptions),
+    /// Keep removed files for some time, and get them back
+    ///
+    /// A removed file is moved to DIR/.trash/DATE, where DIR is the nearest directory above it of which root has said so (`brickyard trash keep
+    /// DIR --for 30d`). What lies there are ordinary files: ls, cp and mv do as well as these commands.
+    #[command(subcommand)]
+    Trash(trash::Order),
+    /// Copy a file or a tree within one mount, sharing its blocks
+    ///
+    /// The copy takes no space until either side is changed, but quotas count it in full. Files below 256 KiB are copied.
+    /// Nothing is overwritten: DST must not exist, or must be a directory that has no entry with SRC's name.
+    ///
+    /// Like `cp -a`, it keeps modes, times, links, holes, special files, extended attributes and ACLs. It keeps owners when
+    /// root runs it. It follows no symbolic link in the tree, and is not a snapshot of a tree that is being changed.
+    ///
+    /// Exit code 0: the copy is complete and durable; 1: it was refused, or the listed entries are missing from it.
+    Clone(clone::CloneOptions),
+    /// Back up a directory of a mount, incrementally and with dated versions
+    Backup(backup::BackupOptions),
+    /// Restore files from a backup, or list its versions
+    Restore(backup::RestoreOptions),
+    /// Run the scheduler's master, or look after the masters of a cluster
+    ///
+    /// Run it on two or three machines. One is active, and the others take over when it dies, hangs or is cut off.
+    Master(scheduler::MasterOptions),
+    /// Run the agent, which runs jobs, services and virtual machines on this machine
+    Agent(scheduler::AgentOptions),
+    /// Keep programs running on a set of hosts, with failover
+    #[command(subcommand)]
+    Service(services::Order),
+    /// Run a command on one of several machines at a time
+    #[command(subcommand)]
+    Ha(ha::Order),
+    /// List, install, update and switch the cluster's machines, and run commands on them
+    Node(node_admin::node::Options),
+    /// Boot and install the listed nodes over the network
+    ///
+    /// It runs dnsmasq for DHCP, DNS and TFTP, and serves the images over HTTP. It answers only the MAC addresses of
+    /// `brickyard node list`.
+    BootServer(node_admin::boot_server::Options),
+    /// Give users one account on all nodes
+    User(node_admin::user::Options),
+    /// Build, import, check and export the images of nodes and virtual machines
+    Image(vms::image::Options),
+    /// Run and control virtual machines
+    Vm(vms::vm::Options),
+    /// Run a group of virtual machines from one file, or shut the real cluster down
+    Cluster(vms::cluster::Options),
+    /// Give each student of a course an isolated virtual machine
+    Lab(vms::lab::Options),
+    /// Take a host out of service
+    Host(vms::host::Options),
+    /// Serve the read-only dashboard, and send alerts
+    Dashboard(monitor::serve::Options),
+    /// Check the cluster and print one line, as a Nagios plugin
+    ///
+    /// Exit code 0: OK; 1: WARNING; 2: CRITICAL, also if the mount or the namespace does not answer in time; 3: UNKNOWN.
+    Health(monitor::health::Options),
+    /// Show and silence the alerts of the dashboard on this machine
+    Alert(monitor::alert::Options),
+    /// Record metrics of your own, and show those of a host
+    Metric(monitor::metric::Options),
+    /// Install this program with its links, systemd units, manual pages and shell completion
+    ///
+    /// It starts no service, and touches neither data nor configuration.
+    Install(install::Options),
+    #[command(name = control::vm::host::supervisor::NAME, hide = true)]
+    VmSupervisor(scheduler::VmSupervisorOptions),
+    #[command(name = control::services::supervisor::NAME, hide = true)]
+    Supervisor(scheduler::SupervisorOptions),
+}
+
+/// Parses the arguments and runs the command. `launch` runs the commands that start a server.
+///
+/// # Errors
+/// What kept it from being done, to be printed in one line.
+pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCode>) -> Result<ExitCode> {
+    let cli = match Cli::try_parse_from(&args) {
+        Ok(cli) => cli,
+        // For Nagios, the usual exit code 2 means CRITICAL.
+        Err(error) if error.use_stderr() && args.get(1).is_some_and(|name| name == "health") => {
+            return Ok(monitor::health::unknown(
+                &errors::refusal(&error, &Cli::command(), &args).unwrap_or_default(),
+            ));
+        }
+        Err(error) => return Ok(errors::of_command_line(&error, &Cli::command(), &args)?),
+    };
+    let start = |command: Launch, log: &LogOptions| {
+        logging::start(log)?;
+        launch(command, log)
+    };
+    match cli.command {
+        Command::Up(options) => start(Launch::Up(options), &cli.log),
+        Command::Init(options) => start(Launch::Init(options), &quieter(cli.log)),
+        Command::Token(options) => token::run(&options),
+        Command::Credential(order) => credentials::run(order),
+        Command::Namespace(mut options) => match options.verb.take() {
+            Some(namespace::Verb::Order(order)) => members::run(order),
+            Some(namespace::Verb::Move(options)) => start(Launch::NamespaceMove(options), &quieter(cli.log)),
+            Some(namespace::Verb::Add(member)) => start(Launch::NamespaceAdd(member), &cli.log),
+            None => start(Launch::Namespace(options), &cli.log),
+        },
+        Command::Brick(mut options) => {
+            match options.verb.take() {
+                Some(brick::Verb::Order(order)) => return bricks::run(order),
+                Some(brick::Verb::Add(bricks)) => (options.bricks, options.prepare) = (bricks, true),
+                None => {}
+            }
+            start(Launch::Brick(options), &cli.log)
+        }
+        Command::Status(options) => status::run(&options),
+        Command::Stuck(options) => stuck::run(&options),
+        Command::Session(order) => sessions::run(order),
+        Command::Quota(order) => quota::run(order),
+        Command::Check(options) => check::run(&options),
+        Command::Salvage(options) => salvage::run(&options),
+        Command::Watch(options) => watch::run(&options),
+        Command::Trash(order) => trash::run(&order),
+        Command::Clone(options) => clone::run(&options),
+        Command::Backup(options) => backup::run_backup(&options),
+        Command::Restore(options) => backup::run_restore(&options),
+        Command::Master(scheduler::MasterOptions { order: Some(order), .. }) => {
+            masters::run(order).map_err(advise)
+        }
+        Command::Master(options) => start(Launch::Master(options), &cli.log),
+        Command::Agent(options) => start(Launch::Agent(options), &cli.log),
+        Command::Service(order) => services::run(order).map_err(advise),
+        Command::Ha(order) => {
+            logging::start(&cli.log)?;
+            ha::run(order)
+        }
+        Command::Node(options) => node_admin::node::run(options, &cli.log),
+        Command::BootServer(options) => {
+            logging::start(&cli.log)?;
+            node_admin::boot_server::run(options)
+        }
+        Command::User(options) => node_admin::user::run(options),
+        Command::Image(options) => vms::image::run(options),
+        Command::Vm(options) => vms::vm::run(options),
+        Command::Cluster(options) => vms::cluster::run(options),
+        Command::Lab(options) => vms::lab::run(options),
+        Command::Host(options) => vms::host::run(options),
+        Command::Dashboard(options) => {
+            logging::start(&cli.log)?;
+            monitor::serve::run(options)
+        }
+        Command::Health(options) => Ok(monitor::health::run(options)),
+        Command::Alert(options) => monitor::alert::run(options),
+        Command::Metric(options) => monitor::metric::run(options),
+        Command::Install(options) => install::run(&options, Cli::command()),
+        Command::VmSupervisor(options) => start(Launch::VmSupervisor(options), &cli.log),
+        Command::Supervisor(options) => start(Launch::Supervisor(options), &cli.log),
+    }
+}
+
+/// What a command that does one thing logs unless told otherwise: what went wrong.
+fn quieter(mut log: LogOptions) -> LogOptions {
+    if log.log == "info" {
+        log.log = "warn".to_owned();
+    }
+    log
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The definitions contradict each other nowhere.
+    #[test]
+    fn definitions_are_sound() {
+        Cli::command().debug_assert();
+    }
+
+    fn refused(line: &str) -> Option<String> {
+        let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        let error = Cli::try_parse_from(&args).err()?;
+        errors::refusal(&error, &Cli::command(), &args)
+    }
+
+    /// Invariant 1: unknown names, missing and wrong values, contradictions, each with the help of the very
+    /// command that was called.
+    #[test]
+    fn what_is_not_understood_is_one_line() {
+        for (line, words) in [
+            ("brickyard frobnicate", &["'frobnicate'", "see \"brickyard --help\""][..]),
+            ("brickyard up --nonsense", &["'--nonsense'", "see \"brickyard up --help\""]),
+            ("brickyard up --brick 3", &["'--brick'", "'--bricks'"]),
+            ("brickyard up", &["--data <DIR>, --mount <MNT>", "see \"brickyard up --help\""]),
+            ("brickyard up --data", &["a value is required", "--data <DIR>"]),
+            ("brickyard up --data d --mount m --bricks 0", &["'0'", "--bricks <N>", "1..=64"]),
+            ("brickyard up --data d --mount m --log-format xml", &["'xml'", "[possible values: text, json]"]),
+            ("brickyard status --data d --cred c", &["--data <DIR>", "--cred <FILE>"]),
+            ("brickyard status", &["--data DIR", "--cred FILE", "--join", "see \"brickyard status --help\""]),
+            ("brickyard brick list", &["--data DIR", "--cred FILE", "see \"brickyard brick list --help\""]),
+            ("brickyard check --join 10.0.0.1:1", &["--cred"]),
+            ("brickyard --log info brick drain x", &["'x'", "see \"brickyard brick drain --help\""]),
+            ("brickyard token --cred c", &["<ROLE>", "see \"brickyard token --help\""]),
+            ("brickyard brick add", &["--dir", "--join", "see \"brickyard brick add --help\""]),
+            ("brickyard brick --dir d --copy-rate 100", &["1M or more"]),
+            ("brickyard namespace --dir d --cache 512", &["8M or more"]),
+            ("brickyard namespace add", &["--dir", "--listen", "--join", "namespace add --help"]),
+        ] {
+            let said = refused(line).unwrap_or_default();
+            assert_eq!(said.lines().count(), 1, "{line}: {said:?}");
+            assert!(!said.contains("error:") && !said.contains("Usage"), "{line}: {said}");
+            for word in words {
+                assert!(said.contains(word), "{line}: {word:?} is not in {said:?}");
+            }
+        }
+    }
+
+    /// Invariant 2.
+    #[test]
+    fn help_is_no_refusal() {
+        for line in ["brickyard --help", "brickyard up --help", "brickyard --version", "brickyard"] {
+            assert_eq!(refused(line), None, "{line}");
+        }
+    }
+
+    /// One line for each subcommand, flag and value of an enumerated flag.
+    fn surface(command: &clap::Command, path: &str, lines: &mut Vec<String>) {
+        lines.push(path.to_owned());
+        for arg in command.get_arguments() {
+            let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+            let mut names: Vec<_> = longs.map(|long| format!("--{long}")).collect();
+            names.extend(arg.get_short().map(|short| format!("-{short}")));
+            names.extend(arg.get_index().map(|index| format!("ARG{index}")));
+            for name in names {
+                lines.push(format!("{path} {name}"));
+                lines.extend(
+                    arg.get_possible_values().iter().map(|v| format!("{path} {name} {}", v.get_name())),
+                );
+            }
+        }
+        for sub in command.get_subcommands().filter(|sub| sub.get_name() != "help") {
+            surface(sub, &format!("{path} {}", sub.get_name()), lines);
+        }
+    }
+
+    #[test]
+    fn every_released_subcommand_and_flag_exists() {
+        let (mut command, mut lines) = (Cli::command(), Vec::new());
+        command.build();
+        surface(&command, "brickyard", &mut lines);
+        let released = include_str!("../../tests/released/commands.txt").lines();
+        let missing: Vec<_> = released.filter(|line| !lines.iter().any(|now| now == line)).collect();
+        assert_eq!(missing, [""; 0]);
+    }
+
+    /// Who reads the help or the page for users learns of every command of the scheduler, there with an example.
+    #[test]
+    fn every_tool_is_named() {
+        let help = Cli::command().render_help().to_string();
+        let page = include_str!("../../docs/user/jobs.md");
+        for (name, _) in control::cli::COMMANDS {
+            assert!(help.contains(name), "{name} is not in the help");
+            assert!(page.contains(&format!("`{name}`")), "{name} is not on the page");
+            assert!(page.lines().any(|l| l.starts_with(&format!("{name} "))), "{name} has no example");
+        }
+    }
+}

@@ -1,0 +1,459 @@
+//! A connection with an administrator's credential: what `status`, `check` and `token` ask through.
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use clap::{ArgGroup, Args};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
+use wire::id::{BrickId, CallSeq, Ino, MapEpoch, NodeId};
+use wire::leader::Members;
+use wire::map::ClusterMap;
+use wire::meta::{
+    CheckReply, CheckRequest, ClusterReply, ClusterRequest, ClusterStatus, FileKind, FsReply, FsRequest,
+    MAX_PATHS, MemberInfo, MetaCall, MetaProtocol, MetaReply, MetaRequest, Name,
+};
+use wire::net::{
+    CallError, Credential, CredentialError, Delivery, Endpoint, MemoryHub, Net, NetConfig, Probed, Role,
+};
+use wire::status::{FsError, Status};
+
+use super::address::addresses;
+use super::census::Census;
+use crate::dirs::{self, namespace_dir, up_dir};
+use crate::term::{errors, show};
+
+/// Longest wait for one answer.
+const CALL_DEADLINE: Duration = Duration::from_secs(120);
+/// How long it is looked for the member of the namespace that leads, and one that is alone and may only stand still is asked again.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Longest wait for a member of the namespace that is meant itself to take a connection.
+const REACH_LIMIT: Duration = Duration::from_secs(3);
+/// Longest wait for a machine to say that nobody listens at an address.
+const REFUSAL_LIMIT: Duration = Duration::from_millis(500);
+/// Pause between two looks.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Where the administrator's credential is looked for if no option names it.
+const DEFAULT_CREDENTIALS: [&str; 2] = ["/etc/brickyard/admin.cred", "/srv/brickyard/namespace/admin.cred"];
+
+/// The administrator's credential in a default place, if this machine has one.
+pub fn default_credential() -> Option<PathBuf> {
+    DEFAULT_CREDENTIALS.into_iter().map(PathBuf::from).find(|path| path.exists())
+}
+
+/// Which cluster a command is for.
+#[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("which").required(default_credential().is_none()).args(["data", "cred"])))]
+pub struct ClusterOptions {
+    /// Data directory of a cluster started by `brickyard up`, or directory of its namespace
+    #[arg(long, value_name = "DIR")]
+    pub data: Option<PathBuf>,
+    /// The administrator's credential, on any machine [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
+    #[arg(long, value_name = "FILE", conflicts_with = "data")]
+    pub cred: Option<PathBuf>,
+    /// Where the namespace is, if not where the credential says
+    #[arg(long, value_name = "ADDR:PORT,...", conflicts_with = "data")]
+    pub join: Option<String>,
+    /// One JSON object instead of text
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Asks the namespace and the bricks of one cluster.
+pub struct Admin {
+    net: Net,
+    namespaces: Members,
+}
+
+impl Admin {
+    /// For the cluster that the options name.
+    ///
+    /// # Errors
+    /// If it does not run, the directory is no cluster's, or the credential can't be used.
+    pub fn of(options: &ClusterOptions) -> Result<Admin> {
+        Admin::find(options).map_err(|error| {
+            if is_denied(&error) {
+                anyhow!(
+                    "{}: run it as root, or give --cred FILE with a credential that you may read",
+                    errors::one_line(&error)
+                )
+            } else {
+                error
+            }
+        })
+    }
+
+    fn find(options: &ClusterOptions) -> Result<Admin> {
+        match (&options.cred, &options.data) {
+            (Some(file), _) => {
+                let credential = credential(file)?;
+                Admin::new(&credential, options.join.as_deref())
+                    .with_context(|| format!("{}", file.display()))
+            }
+            (None, Some(dir)) if namespace_dir::is_member(dir) => {
+                Admin::new(&credential(&namespace_dir::admin_credential(dir))?, None)
+            }
+            (None, Some(dir)) => Admin::of_data_dir(dir),
+            (None, None) => Admin::new(
+                &credential(&default_credential().context("say which cluster: --data DIR or --cred FILE")?)?,
+                options.join.as_deref(),
+            ),
+        }
+    }
+
+    /// For the cluster that `brickyard up` runs on a data directory.
+    fn of_data_dir(dir: &Path) -> Result<Admin> {
+        let endpoints = up_dir::running_endpoints(dir)?;
+        let first =
+            endpoints.first().ok_or_else(|| anyhow!("{} is empty", dir.join("run/endpoints").display()))?;
+        let credential = credential(&dir.join("admin.cred"))?;
+        let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
+        Admin::over(net, vec![first.parse()?])
+    }
+
+    /// For the cluster of a credential, where it says or at these addresses.
+    ///
+    /// # Errors
+    /// If nobody says where the cluster is.
+    pub fn new(credential: &Credential, join: Option<&str>) -> Result<Admin> {
+        let namespaces = match join {
+            Some(list) => addresses(list)?.into_iter().map(Endpoint::Tls).collect(),
+            None => credential.namespaces().to_vec(),
+        };
+        Admin::over(Net::new(credential, MemoryHub::new(), NetConfig::default())?, namespaces)
+    }
+
+    /// Over a net there is.
+    ///
+    /// # Errors
+    /// If there is no address.
+    pub fn over(net: Net, namespaces: Vec<Endpoint>) -> Result<Admin> {
+        if namespaces.is_empty() {
+            bail!("it does not say where the namespace is: give --join ADDR:PORT");
+        }
+        Ok(Admin { net, namespaces: Members::new(namespaces) })
+    }
+
+    /// A call about the cluster.
+    ///
+    /// # Errors
+    /// If the namespace does not answer, or not with an answer about that.
+    pub async fn cluster(&self, request: ClusterRequest) -> Result<ClusterReply> {
+        match self.namespace(MetaRequest::Cluster(request)).await? {
+            MetaReply::Cluster(reply) => Ok(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The cluster map.
+    ///
+    /// # Errors
+    /// If the namespace does not answer, or not with that.
+    pub async fn map(&self) -> Result<ClusterMap> {
+        match self.cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await? {
+            ClusterReply::Map(map) => Ok(map),
+            other => bail!("the namespace answered something else than the map: {other:?}"),
+        }
+    }
+
+    /// Everything the namespace tells of the cluster.
+    ///
+    /// # Errors
+    /// If it does not answer, or not with that.
+    pub async fn status(&self) -> Result<ClusterStatus> {
+        match self.namespace(MetaRequest::Cluster(ClusterRequest::Status)).await? {
+            MetaReply::Cluster(ClusterReply::Status(status)) => Ok(*status),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks the namespace to verify or list its records.
+    ///
+    /// # Errors
+    /// If it does not answer, or not with that.
+    pub async fn check(&self, request: CheckRequest) -> Result<CheckReply> {
+        let reply = self.namespace(MetaRequest::Check(request)).await?;
+        self.finish_check(self.namespaces.to_ask().context("there is no address of the namespace")?, reply)
+            .await
+    }
+
+    /// Asks the server that has begun a check until it has the result.
+    async fn finish_check(&self, server: Endpoint, mut reply: MetaReply) -> Result<CheckReply> {
+        loop {
+            reply = match reply {
+                MetaReply::Check(CheckReply::Running(number)) => self
+                    .ask_server(server, CheckRequest::Await(number))
+                    .await
+                    .with_context(|| format!("the namespace server at {server} did not finish the check"))?,
+                MetaReply::Check(reply) => return Ok(reply),
+                other => return Err(unexpected(&other)),
+            };
+        }
+    }
+
+    async fn ask_server(&self, server: Endpoint, request: CheckRequest) -> Result<MetaReply> {
+        let request = MetaRequest::Check(request);
+        let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
+        let deadline = Instant::now() + CALL_DEADLINE;
+        Ok(self.net.request::<MetaProtocol>(&server, &call, Default::default(), deadline).await?.0)
+    }
+
+    /// Asks one member of the namespace to verify its records.
+    ///
+    /// # Errors
+    /// If it does not answer, or not with that.
+    pub async fn check_of(&self, member: Endpoint, request: CheckRequest) -> Result<CheckReply> {
+        // One that is away is not waited for as long as one that reads everything.
+        let is_told = matches!(member, Endpoint::Tls(_) | Endpoint::Memory(_));
+        if is_told && self.net.probe(&member, REACH_LIMIT).await != Probed::Listens {
+            bail!("it can't be reached");
+        }
+        self.finish_check(member, self.ask_server(member, request).await?).await
+    }
+
+    /// The directory at an absolute path of the filesystem. It follows no symbolic link.
+    ///
+    /// # Errors
+    /// There is no such directory, or the namespace does not answer.
+    pub async fn directory(&self, path: &Path) -> Result<Ino> {
+        let mut dir = Ino::ROOT;
+        for part in path.strip_prefix("/").ok().context("give a path that begins with /")? {
+            let lookup = FsRequest::Lookup { parent: dir, name: Name::new(part.as_bytes().to_vec())? };
+            dir = match self.namespace(MetaRequest::Fs(lookup)).await {
+                Ok(MetaReply::Fs(FsReply::Attr(attr))) if attr.kind == FileKind::Directory => attr.ino,
+                Ok(_) => bail!("{part:?} is not a directory"),
+                Err(error) if status_of(&error) == Some(Status::Fs(FsError::NotFound)) => {
+                    bail!("the filesystem has no such directory; give its path without the mount point")
+                }
+                Err(error) => return Err(error),
+            };
+        }
+        Ok(dir)
+    }
+
+    /// Whose credential it uses.
+    pub fn node(&self) -> NodeId {
+        self.net.identity().node
+    }
+
+    /// Asks each member of the namespace who the members are.
+    pub async fn census(&self) -> Census {
+        let mut census = Census::default();
+        let mut asked: Vec<Endpoint> = Vec::new();
+        loop {
+            let mut next: Vec<Endpoint> = Vec::new();
+            for known in self.namespaces.known().into_iter().chain(census.endpoints()) {
+                if !asked.contains(&known) && !next.contains(&known) {
+                    next.push(known);
+                }
+            }
+            if next.is_empty() {
+                return census;
+            }
+            let told = join_all(next.iter().map(|by| self.members_by(*by))).await;
+            for (by, told) in next.iter().zip(told) {
+                if let Some(told) = told {
+                    census.add(*by, told);
+                }
+            }
+            asked.append(&mut next);
+        }
+    }
+
+    /// Who the members of the namespace are, as one of them says, if it answers soon.
+    async fn members_by(&self, by: Endpoint) -> Option<Vec<MemberInfo>> {
+        let request = MetaRequest::Cluster(ClusterRequest::Members);
+        let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
+        let deadline = Instant::now() + REACH_LIMIT;
+        match self.net.request::<MetaProtocol>(&by, &call, Default::default(), deadline).await {
+            Ok((MetaReply::Cluster(ClusterReply::Members(members)), _)) => Some(members),
+            _ => None,
+        }
+    }
+
+    /// Paths of inodes, of those whose path is known.
+    ///
+    /// # Errors
+    /// If the namespace does not answer, or not with that.
+    pub async fn paths(&self, inodes: &[Ino]) -> Result<BTreeMap<Ino, String>> {
+        let mut known = BTreeMap::new();
+        let mut left = inodes;
+        while !left.is_empty() {
+            let asked = &left[..left.len().min(MAX_PATHS)];
+            match self.cluster(ClusterRequest::Paths(asked.to_vec())).await? {
+                ClusterReply::Paths(paths) if (1..=asked.len()).contains(&paths.len()) => {
+                    let (told, rest) = left.split_at(paths.len());
+                    let told = told.iter().zip(paths);
+                    known.extend(told.filter_map(|(ino, path)| Some((*ino, show::path(&path?)))));
+                    left = rest;
+                }
+                other => bail!("the namespace answered something else than paths: {other:?}"),
+            }
+        }
+        Ok(known)
+    }
+
+    /// Asks one brick.
+    ///
+    /// # Errors
+    /// If it is not in the map, does not answer or refuses.
+    pub async fn brick(&self, map: &ClusterMap, brick: BrickId, request: BrickRequest) -> Result<BrickReply> {
+        let Some(endpoint) = map.endpoint_of(brick) else { bail!("brick {brick} is not in the map") };
+        let call = BrickCall { brick, map: map.epoch, request };
+        let deadline = Instant::now() + CALL_DEADLINE;
+        match self.net.request::<BrickProtocol>(endpoint, &call, Default::default(), deadline).await {
+            Ok((reply, _)) => Ok(reply),
+            Err(error @ CallError::Status(Status::Forbidden)) => Err(error).context(self.not_permitted()),
+            Err(error) => Err(error).context(format!("brick {brick} at {endpoint} does not answer")),
+        }
+    }
+
+    /// The words for what the credential does not permit.
+    fn not_permitted(&self) -> String {
+        format!(
+            "a credential of role {} may not do this: give --cred the administrator's, admin.cred in the directory that `brickyard init` made",
+            self.net.identity().role
+        )
+    }
+
+    /// Whether one that is alone may answer in a moment: its machine may have stood still. It has not begun what it was asked, and nobody says that
+    /// it does not run.
+    async fn may_answer_yet(&self, namespace: &Endpoint, failed: &CallError) -> bool {
+        failed.delivery() == Delivery::NotSent
+            && self.net.probe(namespace, REFUSAL_LIMIT).await != Probed::Refused
+    }
+
+    async fn namespace(&self, request: MetaRequest) -> Result<MetaReply> {
+        let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
+        let begun = Instant::now();
+        let deadline = begun + CALL_DEADLINE;
+        let mut answered = None;
+        loop {
+            let Some(namespace) = self.namespaces.to_ask() else {
+                bail!("there is no address of the namespace");
+            };
+            let failed = match self.namespaces.ask(&self.net, &call, Default::default(), deadline).await {
+                Ok((reply, _)) => return Ok(reply),
+                Err(error @ CallError::Status(Status::Forbidden)) => {
+                    return Err(error).context(self.not_permitted());
+                }
+                Err(CallError::Status(Status::Revoked)) if self.net.identity().role == Role::Admin => {
+                    bail!(
+                        "this credential was revoked; give --cred FILE with one from `brickyard credential new-admin`"
+                    )
+                }
+                Err(CallError::Status(status @ Status::Revoked)) => return Err(status.into()),
+                Err(error @ CallError::Status(Status::DiskFailed)) => {
+                    let why = "the namespace can't read or write all of its own state; its log says what failed: look at its disk, and \
+                                   put its backup back if that is damaged";
+                    return Err(error).context(why);
+                }
+                Err(failed) => failed,
+            };
+            // Of several one leads, or will in a moment.
+            let alone = self.namespaces.count() == 1 && failed.status().is_none();
+            let over = !Members::is_elsewhere(&failed)
+                || begun.elapsed() > PATIENCE
+                || (alone && !self.may_answer_yet(&namespace, &failed).await);
+            let is_answer = failed.status().is_some();
+            let is_led = is_answer && !Members::is_elsewhere(&failed);
+            let asked_for = match begun.elapsed() {
+                long if long > PATIENCE => format!(", and was asked for {} s", long.as_secs()),
+                _ => String::new(),
+            };
+            let what = format!("the namespace at {namespace} does not answer{asked_for}");
+            let error = anyhow::Error::from(failed).context(what);
+            if over && !is_led && (is_answer || answered.is_some()) {
+                // They answer, and nobody leads: who is missing tells more than any of the answers.
+                if let Some(told) = self.census().await.leaderless() {
+                    bail!("{told}");
+                }
+            }
+            match (over, is_answer) {
+                (true, true) => return Err(error),
+                // What one says tells more than that another can't be reached.
+                (true, false) => return Err(answered.unwrap_or(error)),
+                (false, true) => answered = Some(error),
+                (false, false) => {}
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// The administrator's credential in a file.
+///
+/// # Errors
+/// If it can't be used, with what to do.
+pub fn credential(file: &Path) -> Result<Credential> {
+    dirs::loaded(Credential::load(file), "give --cred FILE with another one, or put its backup back")
+}
+
+fn status_of(error: &anyhow::Error) -> Option<Status> {
+    error.downcast_ref::<CallError>()?.status()
+}
+
+/// Whether the system refused to show a file.
+fn is_denied(error: &anyhow::Error) -> bool {
+    let denied = |cause: &std::io::Error| cause.kind() == std::io::ErrorKind::PermissionDenied;
+    error.chain().any(|cause| match cause.downcast_ref::<CredentialError>() {
+        // It shares what the system said, and so gives it as no cause of its own.
+        Some(CredentialError::Io { why, .. }) => denied(why),
+        _ => cause.downcast_ref().is_some_and(denied),
+    })
+}
+
+fn unexpected(reply: &MetaReply) -> anyhow::Error {
+    anyhow!("the namespace answered something else than was asked: {reply:?}")
+}
+
+/// A runtime for a command that asks a few questions.
+///
+/// # Errors
+/// If the process can have no more threads or descriptors.
+pub fn runtime() -> Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .context("cannot start threads")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+    use wire::id::ClusterId;
+    use wire::net::{Authority, Role};
+
+    use super::*;
+
+    /// The only member of a namespace is asked again while its machine takes connections, and not when nobody listens there any more.
+    #[tokio::test]
+    async fn who_may_only_stand_still_is_asked_again() {
+        let authority = Authority::create(ClusterId([1; 16])).unwrap();
+        let credential = authority.issue(Role::Admin, NodeId([1; 16])).unwrap();
+        let config = NetConfig { connect_timeout: Duration::from_millis(200), ..NetConfig::default() };
+        let net = Net::new(&credential, MemoryHub::new(), config).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let admin = Admin::over(net, vec![Endpoint::Tls(listener.local_addr().unwrap())]).unwrap();
+        let silent = tokio::spawn(async move {
+            let mut callers = Vec::new();
+            while callers.len() < 2 {
+                let (mut caller, _) = listener.accept().await.unwrap();
+                // Who only looks whether it listens says nothing.
+                if matches!(caller.read(&mut [0; 1]).await, Ok(1)) {
+                    callers.push(caller);
+                }
+            }
+        });
+        assert!(admin.map().await.is_err());
+        assert!(silent.is_finished(), "it was asked once");
+    }
+}

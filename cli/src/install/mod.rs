@@ -1,0 +1,178 @@
+//! `brickyard install`: the program with its links, units and manual pages. The package holds the same files.
+
+mod commands;
+mod manuals;
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use rustix::fs::Mode;
+
+use crate::roles::mount;
+
+/// The program's path in the units of `dist/systemd`.
+const PROGRAM_IN_UNITS: &str = "/usr/local/bin/brickyard";
+/// Directories below the prefix that hold only installed files, the deepest first.
+const OWN_DIRS: [&str; 3] = [commands::OWN_DIR, "lib/brickyard", "share/brickyard"];
+
+/// The names and contents of files in a directory of `dist`.
+macro_rules! dist {
+    ($($dir:literal / $name:literal),* $(,)?) => {
+        [$(($name, include_str!(concat!("../../../dist/", $dir, "/", $name)))),*]
+    };
+}
+
+const UNITS: [(&str, &str); 7] = dist![
+    "systemd" / "brickyard-namespace.service",
+    "systemd" / "brickyard-brick@.service",
+    "systemd" / "brickyard-master.service",
+    "systemd" / "brickyard-agent.service",
+    "systemd" / "brickyard-dashboard.service",
+    "systemd" / "brickyard-node.service",
+    "systemd" / "brickyard-boot-server@.service",
+];
+/// Files that an administrator copies and edits.
+const EXAMPLES: [(&str, &str); 3] =
+    dist!["systemd" / "mnt-brickyard.mount", "prometheus" / "alerts.yml", "grafana" / "brickyard.json"];
+
+/// Options of `brickyard install`.
+#[derive(Debug, Clone, Args)]
+pub struct Options {
+    /// The program goes to DIR/bin
+    #[arg(long, value_name = "DIR", default_value = "/usr/local", value_parser = prefix)]
+    prefix: PathBuf,
+    /// Put the files below DIR, for a package or an image. This leaves out qsub and the others in the prefix's bin
+    #[arg(long, value_name = "DIR")]
+    destdir: Option<PathBuf>,
+    /// Only qsub and the others in the prefix's bin
+    #[arg(long, conflicts_with = "destdir")]
+    commands_only: bool,
+    /// Remove what it has installed
+    #[arg(long)]
+    remove: bool,
+}
+
+/// The prefix becomes a part of the units, where other characters have a meaning.
+fn prefix(text: &str) -> Result<PathBuf, String> {
+    let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "/._+-".contains(char));
+    if text.starts_with('/') && is_plain {
+        return Ok(text.into());
+    }
+    Err("give an absolute path of letters, digits and . _ + -".to_owned())
+}
+
+enum Content {
+    /// A copy of the running program.
+    Program,
+    /// A symbolic link to the installed program.
+    Link,
+    Bytes(Vec<u8>),
+}
+
+impl Options {
+    fn program(&self) -> PathBuf {
+        self.prefix.join("bin/brickyard")
+    }
+
+    /// Where a path of the installed system is now.
+    fn staged(&self, path: &Path) -> PathBuf {
+        self.destdir
+            .as_ref()
+            .map_or_else(|| path.to_owned(), |dir| dir.join(path.strip_prefix("/").unwrap_or(path)))
+    }
+
+    fn files(&self, definition: clap::Command) -> Result<Vec<(PathBuf, Content)>> {
+        let (prefix, program) = (&self.prefix, self.program());
+        // mount(8) looks only in /sbin, which is a link to /usr/sbin on most systems.
+        let sbin = Path::new(if self.staged(Path::new("/sbin")).exists() { "/sbin" } else { "/usr/sbin" });
+        let units = Path::new(if prefix == Path::new("/usr") { "/usr" } else { "/usr/local" })
+            .join("lib/systemd/system");
+        let unit =
+            |text: &str| Content::Bytes(text.replace(PROGRAM_IN_UNITS, &program.to_string_lossy()).into());
+        let helpers = mount::NAMES.into_iter().chain([mount::UMOUNT_PROGRAM]).map(|name| sbin.join(name));
+        let links = helpers.chain(commands::in_dir(&prefix.join(commands::OWN_DIR)));
+
+        let mut files = vec![(program.clone(), Content::Program)];
+        files.extend(links.map(|path| (path, Content::Link)));
+        files.extend(UNITS.map(|(name, text)| (units.join(name), unit(text))));
+        files
+            .extend(EXAMPLES.map(|(name, text)| {
+                (prefix.join("share/brickyard").join(name), Content::Bytes(text.into()))
+            }));
+        let manuals = manuals::all(definition)?.into_iter();
+        files.extend(manuals.map(|(path, bytes)| (prefix.join("share").join(path), Content::Bytes(bytes))));
+        Ok(files)
+    }
+
+    /// Replaces a file in one step, so a program that is running keeps its old one.
+    fn put(&self, path: &Path, content: &Content) -> io::Result<()> {
+        path.parent().map(fs::create_dir_all).transpose()?;
+        let new = path.with_file_name(".brickyard.new");
+        remove(&new)?;
+        match content {
+            Content::Link => symlink(self.program(), &new)?,
+            Content::Bytes(bytes) => fs::write(&new, bytes)?,
+            Content::Program => {
+                fs::copy("/proc/self/exe", &new)?;
+                fs::set_permissions(&new, Permissions::from_mode(0o755))?;
+                fs::File::open(&new)?.sync_all()?;
+            }
+        }
+        fs::rename(&new, path)
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+fn remove_if_empty(dir: &Path) -> io::Result<()> {
+    let is_harmless =
+        |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty);
+    fs::remove_dir(dir).or_else(|error| if is_harmless(&error) { Ok(()) } else { Err(error) })
+}
+
+/// Installs or removes the files. `definition` is the program's command line.
+///
+/// # Errors
+/// A file cannot be written or removed. Running it again completes the work.
+pub fn run(options: &Options, definition: clap::Command) -> Result<ExitCode> {
+    rustix::process::umask(Mode::from_raw_mode(0o022));
+    let mut files = if options.commands_only { Vec::new() } else { options.files(definition)? };
+    if options.destdir.is_none() {
+        let links = if options.remove {
+            commands::installed(&options.prefix)
+        } else {
+            commands::free(&options.prefix)
+        };
+        files.extend(links.into_iter().map(|path| (path, Content::Link)));
+    }
+    for (path, content) in &files {
+        let path = options.staged(path);
+        let done = if options.remove { remove(&path) } else { options.put(&path, content) };
+        let advice = if rustix::process::geteuid().is_root() { "" } else { " (run it as root)" };
+        done.with_context(|| format!("cannot change {}{advice}", path.display()))?;
+    }
+    if options.commands_only {
+        return Ok(ExitCode::SUCCESS);
+    }
+    if options.remove {
+        for dir in OWN_DIRS.map(|dir| options.staged(&options.prefix.join(dir))) {
+            remove_if_empty(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+        }
+    }
+    if options.destdir.is_none() && Path::new("/run/systemd/system").exists() {
+        let status =
+            Command::new("systemctl").arg("daemon-reload").status().context("cannot run systemctl")?;
+        ensure!(status.success(), "`systemctl daemon-reload` has failed");
+    }
+    let verb = if options.remove { "removed" } else { "installed" };
+    println!("{verb} {} and {} other files", options.staged(&options.program()).display(), files.len() - 1);
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,35 @@
+//! The command line of `brickyard`: its arguments, and every command that runs no storage server, scheduler or mount.
+//! The program in `src/` runs those, because it is compiled with optimisation and this crate is not.
+//!
+//! A module imports only the modules below it.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `command` | the list of subcommands, and [`run`] |
+//! | `install` | the program's links, units and manual pages |
+//! | [`roles`] | the arguments of the servers, of mounts and of `up` |
+//! | [`monitor`] | the dashboard, health checks, alerts and metrics |
+//! | `vms` | the commands for images and VMs |
+//! | `node_admin` | the commands for nodes and their users |
+//! | [`admin`] | the commands that administer storage, masters and services |
+//! | `user` | the commands that work through a mount |
+//! | [`connect`] | addresses, join tokens, the administrator's connection and the control directory |
+//! | [`dirs`] | the data directories of bricks, of namespace servers and of `up` |
+//! | [`process`] | signals and readiness of long-running commands |
+//! | [`term`] | output, errors, logs, and the parsing of sizes and durations |
+
+#[macro_use]
+pub mod term;
+pub mod admin;
+mod command;
+pub mod connect;
+pub mod dirs;
+mod install;
+pub mod monitor;
+mod node_admin;
+pub mod process;
+pub mod roles;
+mod user;
+mod vms;
+
+pub use command::run;

@@ -1,0 +1,125 @@
+//! `brickyard alert`. It works on the alerts directory of a dashboard, and needs no mount.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use control::monitor::now_s;
+use dashboard::alerts::SAVE_EVERY_S;
+use dashboard::alerts::directory::Directory;
+use dashboard::alerts::engine::Alert;
+use dashboard::alerts::silences::Silence;
+use dashboard::format;
+use serde_json::json;
+
+use crate::term::show::{Table, plain};
+use crate::term::times;
+
+/// Options of `brickyard alert`.
+#[derive(Debug, Clone, Args)]
+pub struct Options {
+    #[command(subcommand)]
+    order: Order,
+    /// The directory that `brickyard dashboard --alerts` uses on this machine
+    #[arg(
+        long,
+        global = true,
+        value_name = "DIR",
+        env = "BRICKYARD_ALERTS",
+        default_value = "/var/lib/brickyard/alerts"
+    )]
+    alerts: PathBuf,
+}
+
+#[derive(Debug, Clone, Subcommand)]
+enum Order {
+    /// Show the active alerts and the silences
+    List {
+        /// JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
+    /// Send no message about the beginning of some alerts
+    Silence {
+        /// A kind such as brick_down, an alert such as brick_down:3, or a pattern such as 'metric:node7:*'
+        pattern: String,
+        /// For how long
+        #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = times::some)]
+        time: Duration,
+        /// Why
+        #[arg(long, default_value = "", hide_default_value = true)]
+        comment: String,
+        /// End the silence with this pattern now
+        #[arg(long, conflicts_with_all = ["time", "comment"])]
+        end: bool,
+    },
+}
+
+/// # Errors
+/// The directory cannot be used, or the silence is invalid.
+pub fn run(options: Options) -> Result<ExitCode> {
+    let directory = Directory::open(&options.alerts)?;
+    match options.order {
+        Order::List { json } => list(&directory, json)?,
+        Order::Silence { pattern, time, comment, end } => {
+            let (shown, until_s) = (plain(&pattern), if end { 0 } else { now_s() + time.as_secs() });
+            directory.silence(Silence { pattern, until_s, comment })?;
+            println!(
+                "{shown}: {}",
+                if end {
+                    "no longer silenced".into()
+                } else {
+                    format!("silenced until {}", format::time(until_s))
+                }
+            );
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(directory: &Directory, as_json: bool) -> Result<()> {
+    let (state, silences, now_s) = (directory.state()?, directory.silences()?, now_s());
+    let is_silenced = |id: &str| silences.iter().any(|silence| silence.covers(id, now_s));
+    if as_json {
+        let entry = |(id, Alert { finding, since_s, .. }): (&String, &Alert)| {
+            json!({
+                "id": id, "kind": finding.kind, "subject": finding.subject, "severity": finding.severity,
+                "message": finding.message, "since_s": since_s, "silenced": is_silenced(id),
+            })
+        };
+        let alerts = Vec::from_iter(state.engine.active.iter().map(entry));
+        println!("{}", json!({ "checked_s": state.written_s, "alerts": alerts, "silences": silences }));
+        return Ok(());
+    }
+    if now_s.abs_diff(state.written_s) > 2 * SAVE_EVERY_S {
+        println!("The dashboard does not seem to run. This list is from {}.", format::time(state.written_s));
+    }
+    if let Some(mistake) = directory.mistake() {
+        println!("The rules have a mistake: {}", plain(&mistake.to_string()));
+    }
+    let mut table = Table::new(&["alert", "severity", ">for", "problem"]);
+    for (id, Alert { finding, since_s, .. }) in &state.engine.active {
+        let severity =
+            format!("{}{}", finding.severity.name(), if is_silenced(id) { " (silenced)" } else { "" });
+        table.row([
+            plain(id),
+            severity,
+            format::duration(now_s.saturating_sub(*since_s)),
+            plain(&finding.message),
+        ]);
+    }
+    print!(
+        "{}",
+        if state.engine.active.is_empty() { "No alert is active.\n".into() } else { table.to_string() }
+    );
+    let mut table = Table::new(&["silence", "until", "comment"]);
+    silences.iter().for_each(|silence| {
+        table.row([plain(&silence.pattern), format::time(silence.until_s), plain(&silence.comment)])
+    });
+    if !silences.is_empty() {
+        print!("\n{table}");
+    }
+    Ok(())
+}

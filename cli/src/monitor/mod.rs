@@ -1,0 +1,53 @@
+//! The commands `dashboard`, `health`, `alert` and `metric`. They join the storage half to the `dashboard` crate.
+
+pub(crate) mod alert;
+pub(crate) mod health;
+pub(crate) mod metric;
+pub mod serve;
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::Args;
+use dashboard::observation::ReadStorage;
+
+use crate::admin::status::observed;
+use crate::connect::connection::{self, Admin, ClusterOptions};
+
+/// How to reach the namespace, if at all.
+#[derive(Debug, Clone, Args)]
+pub struct StorageOptions {
+    /// Any credential of the cluster, for the state of bricks and namespace servers
+    #[arg(long, value_name = "FILE")]
+    cred: Option<PathBuf>,
+    /// In place of --cred: the data directory of `brickyard up`, or the directory of a namespace server
+    #[arg(long, value_name = "DIR", conflicts_with = "cred")]
+    data: Option<PathBuf>,
+    /// Where the namespace is, if not where the credential says
+    #[arg(long, value_name = "ADDR:PORT,...", conflicts_with = "data")]
+    join: Option<String>,
+}
+
+impl StorageOptions {
+    /// With the administrator's credential from its default place, if no other is named and this user can read it.
+    fn or_default(mut self) -> Self {
+        if self.cred.is_none() && self.data.is_none() {
+            self.cred = connection::default_credential().filter(|path| std::fs::File::open(path).is_ok());
+        }
+        self
+    }
+
+    /// `None` without a credential. The function must not run on an asynchronous thread.
+    ///
+    /// # Errors
+    /// The credential cannot be used.
+    fn reader(self) -> Result<Option<ReadStorage>> {
+        if self.cred.is_none() && self.data.is_none() {
+            return Ok(None);
+        }
+        let runtime = connection::runtime()?;
+        let options = ClusterOptions { data: self.data, cred: self.cred, join: self.join, json: false };
+        let admin = runtime.block_on(async { Admin::of(&options) })?;
+        Ok(Some(Box::new(move || Ok(runtime.block_on(observed::read(&admin))))))
+    }
+}

@@ -1,0 +1,87 @@
+//! `brickyard dashboard`.
+
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use dashboard::alerts::Alerts;
+use dashboard::observation::Observer;
+use dashboard::web::{self, Passwords};
+use rustix::process::Signal;
+
+use super::StorageOptions;
+use crate::connect::address::listen_address;
+use crate::process::life::{self, Ending};
+use crate::process::signals::ParentOptions;
+
+/// Where the dashboard listens unless told otherwise.
+pub const ADDRESS: &str = "127.0.0.1:7080";
+
+/// Options of `brickyard dashboard`.
+#[derive(Debug, Clone, Args)]
+pub struct Options {
+    /// Control directory on the mount: MNT/.cluster
+    #[arg(long, value_name = "DIR")]
+    root: PathBuf,
+    #[command(flatten)]
+    storage: StorageOptions,
+    /// Where to listen; an address other than the loopback needs --passwords
+    #[arg(long, value_name = "ADDR:PORT", default_value = ADDRESS, value_parser = listen_address)]
+    listen: SocketAddr,
+    /// Users and their passwords, as `htpasswd -B` writes them
+    #[arg(long, value_name = "FILE")]
+    passwords: Option<PathBuf>,
+    /// Send alerts by the rules in DIR/alerts.toml; DIR is on a local disk, and is made if it does not exist
+    #[arg(long, value_name = "DIR")]
+    alerts: Option<PathBuf>,
+    /// Standard input is the listening socket
+    #[arg(long, hide = true)]
+    inherit: bool,
+    #[command(flatten)]
+    parent: ParentOptions,
+}
+
+/// The passwords for an address.
+///
+/// # Errors
+/// Other machines could connect and there is no file, or the file has a mistake.
+pub fn passwords_for(address: SocketAddr, file: Option<&Path>, flag: &str) -> Result<Option<Passwords>> {
+    if file.is_none() && !address.ip().is_loopback() {
+        bail!(
+            "other machines can reach the dashboard at {address}, so it needs {flag} FILE: make one with `htpasswd -B -c FILE USER`"
+        );
+    }
+    Ok(file.map(Passwords::load).transpose()?)
+}
+
+/// Serves until SIGTERM or SIGINT. It starts while the mount or the namespace is down, too.
+///
+/// # Errors
+/// The address or a file cannot be used.
+pub fn run(options: Options) -> Result<ExitCode> {
+    options.parent.tie(Signal::KILL)?;
+    let listener = match options.inherit {
+        true => TcpListener::from(std::io::stdin().as_fd().try_clone_to_owned()?),
+        false => TcpListener::bind(options.listen)
+            .with_context(|| format!("cannot listen at {}", options.listen))?,
+    };
+    let address = listener.local_addr()?;
+    let passwords = passwords_for(address, options.passwords.as_deref(), "--passwords")?;
+    let observer =
+        Arc::new(Observer::start(&options.root, options.storage.reader()?).context("cannot start threads")?);
+    let alerts = Alerts::start(observer.clone(), options.alerts.as_deref())?;
+    life::run(async {
+        let mut ending = Ending::new()?;
+        listener.set_nonblocking(true)?;
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        life::ready(&format!("http://{address}/"))?;
+        tokio::select! {
+            () = ending.asked() => Ok(ExitCode::SUCCESS),
+            never = dashboard::http::serve(&listener, web::router(observer, alerts, passwords)) => match never {},
+        }
+    })
+}

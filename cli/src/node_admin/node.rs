@@ -1,0 +1,107 @@
+//! `brickyard node`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use nodes::daemon::{Daemon, Machine};
+use nodes::values::Label;
+
+use super::{group, inventory, own_host, running, site};
+use crate::connect::control_directory::ControlOptions;
+use crate::process::notify;
+use crate::process::signals::stop_on_signal;
+use crate::term::logging::{self, LogOptions};
+use crate::term::output;
+
+/// Options of `brickyard node`.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    control: ControlOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Add a machine, with its DHCP, DNS and /etc/hosts entries, its host group and its queue
+    Add(inventory::AddOptions),
+    /// Add or change the machines of a CSV file with the columns name, mac, address, group, role and optionally image
+    ///
+    /// Nothing is changed if a line is wrong.
+    Import { file: PathBuf },
+    /// Show the nodes and their states
+    List {
+        /// Groups and nodes, with commas between them [default: all]
+        nodes: Option<String>,
+    },
+    /// Show a node's settings and state
+    Show { name: String },
+    /// Change a node; most settings apply at its next network boot
+    Set(inventory::SetOptions),
+    /// Remove a node from the lists; the machine and its disks are not touched
+    Remove { name: Label },
+    /// Show or change what the nodes of a group have in common, such as their image
+    Group(group::Options),
+    /// Reboot nodes into their assigned images while the cluster works
+    ///
+    /// A compute node reboots when its jobs have ended. Disk servers reboot one failure domain at a time, and only while
+    /// the filesystem is healthy.
+    Update(running::UpdateOptions),
+    /// Run a command as root on many nodes at once
+    ///
+    /// Nodes with the same output are shown together. Exit code 0: it succeeded everywhere; 1: a node failed or did not
+    /// answer.
+    Exec(running::ExecOptions),
+    /// Switch nodes on or off
+    Power(running::PowerOptions),
+    /// Keep this machine's accounts and /etc/hosts up to date, and carry out exec, update and power
+    Daemon(DaemonOptions),
+    #[command(hide = true)]
+    Installer,
+}
+
+#[derive(Debug, Args)]
+struct DaemonOptions {
+    /// This machine's name in the cluster [default: its host name]
+    #[arg(long, value_name = "NAME")]
+    host: Option<Label>,
+    /// The root directory whose accounts and hosts file it changes
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    sysroot: PathBuf,
+    /// The program that it calls with stop, reboot and poweroff
+    #[arg(long, value_name = "FILE", default_value = "systemctl")]
+    systemctl: PathBuf,
+}
+
+fn daemon(control: &ControlOptions, DaemonOptions { host, sysroot, systemctl }: DaemonOptions) -> Result<()> {
+    let host = host.map_or_else(own_host, |host| host.to_string());
+    let machine = Machine { host: host.clone(), sysroot: std::path::absolute(sysroot)?, systemctl };
+    let daemon = Daemon::start(site(control)?, machine, stop_on_signal()?)?;
+    notify::ready(&format!("node {host}"));
+    output::announce(format_args!("ready: node {host}\n"));
+    daemon.run();
+    Ok(())
+}
+
+/// # Errors
+/// The control directory cannot be used, or the command is refused.
+pub fn run(Options { verb, control }: Options, log: &LogOptions) -> Result<ExitCode> {
+    match verb {
+        Verb::Add(options) => inventory::add(&control, options)?,
+        Verb::Import { file } => inventory::import(&control, &file)?,
+        Verb::List { nodes } => inventory::list(&control, nodes.as_deref())?,
+        Verb::Show { name } => inventory::show(&control, &name)?,
+        Verb::Set(options) => inventory::set(&control, options)?,
+        Verb::Remove { name } => inventory::remove(&control, &name)?,
+        Verb::Group(options) => group::run(&control, &options)?,
+        Verb::Update(options) => running::update(&control, &options)?,
+        Verb::Exec(options) => running::exec(&control, options)?,
+        Verb::Power(options) => running::power(&control, &options)?,
+        Verb::Daemon(options) => logging::start(log).and_then(|()| daemon(&control, options))?,
+        Verb::Installer => println!("{}", nodes::installer::run()?.display()),
+    }
+    Ok(ExitCode::SUCCESS)
+}

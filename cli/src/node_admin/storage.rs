@@ -1,0 +1,99 @@
+//! The filesystem's servers, for the crate `nodes`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use futures_util::future::try_join_all;
+use nodes::{Brick, Servers, Storage, TokenRole};
+use tokio::runtime::Runtime;
+use wire::brick::BrickRequest;
+use wire::join::{Secret, Token};
+use wire::meta::ClusterRequest;
+use wire::net::pki::random_id;
+use wire::net::{Credential, Role};
+
+use crate::admin::status;
+use crate::connect::connection::{self, Admin};
+
+/// A node must join within this time of its network boot.
+const TOKEN_LIFE_S: u32 = 3600;
+/// A brick that has not answered by then counts as down.
+const PING_LIMIT: Duration = Duration::from_secs(5);
+
+/// How a command reaches the namespace.
+#[derive(Debug, Clone, Args)]
+pub struct StorageOptions {
+    /// The administrator's credential [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
+    #[arg(long, value_name = "FILE")]
+    cred: Option<PathBuf>,
+    /// Where the namespace is, if not where the credential says
+    #[arg(long, value_name = "ADDR:PORT,...")]
+    join: Option<String>,
+}
+
+pub struct Connection {
+    admin: Admin,
+    credential: Credential,
+    runtime: Runtime,
+}
+
+impl StorageOptions {
+    /// # Errors
+    /// There is no administrator's credential.
+    pub fn connect(&self) -> Result<Connection> {
+        let file = self.cred.clone().or_else(connection::default_credential);
+        let file = file.context("this command needs the administrator's credential: give --cred FILE")?;
+        let (credential, runtime) = (connection::credential(&file)?, connection::runtime()?);
+        ensure!(
+            credential.identity().role == Role::Admin,
+            "{} is not an administrator's credential",
+            file.display()
+        );
+        let admin = runtime.block_on(async { Admin::new(&credential, self.join.as_deref()) })?;
+        Ok(Connection { admin, credential, runtime })
+    }
+}
+
+impl Storage for Connection {
+    fn token(&self, role: TokenRole) -> Result<String> {
+        let (cluster, authority) = (self.credential.identity().cluster, self.credential.fingerprint());
+        let token = Token { cluster, authority, secret: Secret(random_id()?) };
+        let role = if role == TokenRole::Brick { Role::Brick } else { Role::Client };
+        let request =
+            ClusterRequest::MakeToken { hash: token.secret.hash(), role, ttl_s: TOKEN_LIFE_S, uses: 1 };
+        self.runtime.block_on(self.admin.cluster(request)).map(|_| token.to_string())
+    }
+
+    fn servers(&self) -> Result<Servers> {
+        let status = self.runtime.block_on(self.admin.status())?;
+        let bricks = status.map.bricks.values();
+        Ok(Servers {
+            namespaces: status.members.iter().filter_map(|member| member.endpoint.address()).collect(),
+            bricks: bricks
+                .filter_map(|brick| {
+                    Some(Brick { address: brick.endpoint.address()?, domain: brick.host.clone() })
+                })
+                .collect(),
+        })
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.runtime.block_on(async {
+            // The namespace needs some seconds to notice a brick that has gone, so the bricks are asked too.
+            let map = &self.admin.map().await?;
+            let ping = |brick| async move {
+                let answer =
+                    tokio::time::timeout(PING_LIMIT, self.admin.brick(map, brick, BrickRequest::Ping)).await;
+                ensure!(matches!(answer, Ok(Ok(_))), "brick {brick} does not answer");
+                Ok(())
+            };
+            let in_use = map.bricks.keys().copied().filter(|brick| map.chains_of(*brick).next().is_some());
+            try_join_all(in_use.map(ping)).await?;
+            let (word, _) = status::health(&self.admin.status().await?);
+            ensure!(word == "healthy", "the filesystem is {word}; `brickyard status` says more");
+            Ok(())
+        })
+    }
+}

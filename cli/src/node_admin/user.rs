@@ -1,0 +1,111 @@
+//! `brickyard user`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+use nodes::Site;
+use nodes::users::{self, Account, Request};
+use nodes::values::{AccountName, FullName, Shell};
+
+use super::site;
+use crate::connect::control_directory::ControlOptions;
+use crate::term::show::{Table, plain};
+use crate::user::quota::{self, Limit};
+
+/// Options of `brickyard user`.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    control: ControlOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Give a user an account on all nodes, a home in MNT/home, and a place in the group's access list
+    ///
+    /// For a user who exists, it adds the keys and changes what is given. Where LDAP or sssd provides the accounts, it
+    /// makes none, and does only the rest.
+    Add(AddOptions),
+    /// Show the users
+    List,
+    /// Remove a user's account from all nodes; the home stays
+    Remove { name: AccountName },
+}
+
+#[derive(Debug, Args)]
+struct AddOptions {
+    name: AccountName,
+    /// [default: the user's on this machine, or else the next free one from 2000]
+    #[arg(long, value_name = "N")]
+    uid: Option<u32>,
+    /// The primary group and the access list; both are made if they are new [default: users]
+    #[arg(long)]
+    group: Option<AccountName>,
+    /// The person's name
+    #[arg(long, value_name = "TEXT")]
+    full_name: Option<FullName>,
+    /// [default: /bin/bash]
+    #[arg(long, value_name = "FILE")]
+    shell: Option<Shell>,
+    /// The most that the home may hold, such as 100G; or none
+    #[arg(long, value_name = "SIZE", value_parser = quota::size_limit)]
+    quota: Option<Limit>,
+    /// A file with public keys that may log in; repeat it for several
+    #[arg(long, value_name = "FILE")]
+    ssh_key: Vec<PathBuf>,
+}
+
+fn add(
+    site: &Site,
+    AddOptions { name, uid, group, full_name, shell, quota, ssh_key }: AddOptions,
+) -> Result<Account> {
+    let keys = ssh_key.iter().map(|file| users::read_keys(file)).collect::<Result<Vec<_>>>()?.concat();
+    let account = users::add(site, &Request { name, uid, group, full_name, shell, keys })?;
+    if quota.is_some() {
+        let limit = quota::SetOptions {
+            dir: account.home(site),
+            size: quota,
+            files: None,
+            user: None,
+            each_user: false,
+        };
+        quota::run(quota::Order::Set(limit)).context("the user is added, but the quota is not set")?;
+    }
+    Ok(account)
+}
+
+fn print_table(accounts: &[Account]) {
+    let mut table = Table::new(&["user", ">uid", "group", "account", "shell", "name"]);
+    for account in accounts {
+        let (source, shell) =
+            if account.external { ("directory", "-") } else { ("cluster", &*account.shell) };
+        let (uid, name) = (account.uid.to_string(), account.full_name.as_deref().unwrap_or_default());
+        table.row([&*account.name, &uid, &account.group, source, shell, name].map(plain));
+    }
+    print!("{table}");
+}
+
+/// # Errors
+/// The control directory cannot be used, or the command is refused.
+pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+    let site = site(&control)?;
+    match verb {
+        Verb::Add(options) => control.print(&add(&site, options)?, |account| {
+            let Account { name, uid, group, .. } = account;
+            println!("{name}: uid {uid}, group {group}, home {}", account.home(&site).display());
+        })?,
+        Verb::List => {
+            let accounts: Vec<_> =
+                users::list(&site)?.into_iter().filter(|account| !account.removed).collect();
+            control.print(&accounts, |accounts| print_table(accounts))?;
+        }
+        Verb::Remove { name } => control.print(&users::remove(&site, &name)?, |account| {
+            println!("{name}: removed; {} stays", account.home(&site).display());
+        })?,
+    }
+    Ok(ExitCode::SUCCESS)
+}

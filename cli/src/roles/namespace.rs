@@ -1,0 +1,110 @@
+//! The arguments of `brickyard init` and `brickyard namespace`.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+
+use super::MetricsOptions;
+use crate::admin::members;
+use crate::connect::address::listen_address;
+use crate::connect::joining;
+use crate::dirs;
+use crate::term::sizes;
+
+/// Options of `brickyard init`.
+#[derive(Debug, Clone, Args)]
+pub struct InitOptions {
+    /// Empty or new directory for the cluster's names and its authority: back it up
+    #[arg(long, value_name = "DIR")]
+    pub dir: PathBuf,
+    /// Address and port that the other machines reach this one at
+    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
+    pub listen: SocketAddr,
+    /// Copies of every file's bytes
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub replicas: u8,
+    /// Bricks that must have joined before anything can be stored [default: as many as copies, on different
+    /// machines]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
+    pub bricks: Option<u32>,
+}
+
+/// Options of `brickyard namespace`.
+#[derive(Debug, Clone, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct NamespaceOptions {
+    /// The subcommand; without one, the server runs.
+    #[command(subcommand)]
+    pub verb: Option<Verb>,
+    /// The server to run.
+    #[command(flatten)]
+    pub member: Member,
+    /// The address for metrics.
+    #[command(flatten)]
+    pub metrics: MetricsOptions,
+    /// Memory for names and attributes that were read, such as 512M or 4G [default: 32M]
+    #[arg(long, value_name = "SIZE", value_parser = cache_size)]
+    pub cache: Option<usize>,
+}
+
+fn cache_size(text: &str) -> Result<usize, String> {
+    let bytes = usize::try_from(sizes::bytes(text)?).ok().filter(|bytes| *bytes >= 8 << 20);
+    bytes.ok_or_else(|| "give 8M or more".to_owned())
+}
+
+/// What `brickyard namespace` does instead of serving.
+#[derive(Debug, Clone, Subcommand)]
+pub enum Verb {
+    /// Make a further member of a directory on this machine, then exit: what comes before its service is started
+    ///
+    /// It gets everything from the others, and counts, when it is started. Until then it is not listed, and nobody waits for it.
+    #[command(mut_arg("join", |join| join.required(true)), mut_arg("listen", |listen| listen.required(true)))]
+    Add(Member),
+    /// Give the only namespace server another address, while it is stopped
+    ///
+    /// Afterwards start each brick once with --join ADDR:PORT, and change the address in /etc/fstab. With several
+    /// servers, remove one and add it again at its new address instead.
+    Move(MoveOptions),
+    /// The subcommands for an existing cluster.
+    #[command(flatten)]
+    Order(members::Order),
+}
+
+/// Which member, and how a new one joins.
+#[derive(Debug, Clone, Args)]
+pub struct Member {
+    /// Directory made by `brickyard init`; empty or new with --join
+    #[arg(long, value_name = "DIR", required = true)]
+    pub dir: Option<PathBuf>,
+    /// Address and port that the other machines reach this one at, the first time
+    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
+    pub listen: Option<SocketAddr>,
+    /// Where the namespace is, to become a further member of it; only the first time
+    #[arg(long, value_name = "ADDR:PORT,...")]
+    pub join: Option<String>,
+    /// The join token.
+    #[command(flatten)]
+    pub token: joining::TokenOptions,
+}
+
+impl Member {
+    /// The value of `--dir`, if a server can use that directory.
+    pub fn dir(&self) -> Result<&Path> {
+        let dir = self.dir.as_ref().context("give --dir")?;
+        dirs::refuse_unfit(dir).context("--dir")?;
+        Ok(dir)
+    }
+}
+
+/// Options of `brickyard namespace move`.
+#[derive(Debug, Clone, Args)]
+pub struct MoveOptions {
+    /// The server's directory
+    #[arg(long, value_name = "DIR")]
+    pub dir: PathBuf,
+    /// Its new address and port; the machine need not have that address yet
+    #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
+    pub listen: SocketAddr,
+}

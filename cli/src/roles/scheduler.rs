@@ -1,0 +1,78 @@
+//! The arguments of `brickyard master`, of `brickyard agent` and of the agent's supervisors.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::MetricsOptions;
+use crate::admin::masters;
+use crate::process::signals::ParentOptions;
+
+/// Options of `brickyard master`.
+#[derive(Debug, Clone, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct MasterOptions {
+    /// The subcommand; without one, the master runs.
+    #[command(subcommand)]
+    pub order: Option<masters::Order>,
+    /// Control directory on the mount: MNT/.cluster; made if it does not exist
+    #[arg(long, value_name = "DIR", required = true)]
+    pub root: Option<PathBuf>,
+    /// This machine's name in the cluster [default: its host name]
+    #[arg(long, value_name = "NAME")]
+    pub host: Option<String>,
+    /// The address for metrics.
+    #[command(flatten)]
+    pub metrics: MetricsOptions,
+    /// The process that started this one.
+    #[command(flatten)]
+    pub parent: ParentOptions,
+}
+
+/// Options of `brickyard agent`.
+#[derive(Debug, Clone, Args)]
+pub struct AgentOptions {
+    /// Control directory on the mount: MNT/.cluster
+    #[arg(long, value_name = "DIR")]
+    pub root: PathBuf,
+    /// Local directory, not on the mount, for what must survive the agent: which jobs run here
+    /// and how they ended
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/brickyard/agent")]
+    pub spool: PathBuf,
+    /// Jobs to run at a time [default: one a core]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub slots: Option<u32>,
+    /// This machine's name in the cluster [default: its host name]
+    #[arg(long, value_name = "NAME")]
+    pub host: Option<String>,
+    /// Where other hosts reach this one for the networks and migrations of VMs [default: the address of the card
+    /// with the default route]
+    #[arg(long, value_name = "IPV4")]
+    pub address: Option<std::net::Ipv4Addr>,
+    /// The address for metrics.
+    #[command(flatten)]
+    pub metrics: MetricsOptions,
+    /// The process that started this one.
+    #[command(flatten)]
+    pub parent: ParentOptions,
+}
+
+/// Options of the hidden subcommand that supervises one service.
+#[derive(Debug, Clone, Args)]
+pub struct SupervisorOptions {
+    /// The name of the service
+    pub service: String,
+    /// The agent's own options.
+    #[command(flatten)]
+    pub agent: AgentOptions,
+}
+
+/// Options of the hidden subcommand that supervises one run of a VM.
+#[derive(Debug, Clone, Args)]
+pub struct VmSupervisorOptions {
+    /// The number of the run
+    pub run: u64,
+    /// The agent's own options.
+    #[command(flatten)]
+    pub agent: AgentOptions,
+}

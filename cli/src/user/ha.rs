@@ -1,0 +1,47 @@
+//! `brickyard ha run`: runs a command on one of several machines at a time.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Subcommand;
+use control::ha::run;
+
+use crate::process::signals::stop_on_signal;
+use crate::term::times;
+
+/// The subcommands of `brickyard ha`.
+#[derive(Debug, Subcommand)]
+pub enum Order {
+    /// Wait for a lock, and run a command while the lock is held
+    ///
+    /// If the lock is lost, the command is killed, and the mount rejects all further changes by its processes.
+    /// The exit code is the command's, or 75 after the loss of the lock.
+    Run {
+        /// A file on the mount; created if it does not exist
+        #[arg(value_name = "LOCKFILE")]
+        lock: PathBuf,
+        /// Others take the lock when this process has sent no heartbeat for this long; at least 2s
+        #[arg(long, value_name = "TIME", default_value = "5s", value_parser = heartbeat_timeout)]
+        timeout: Duration,
+        /// Time between SIGTERM and SIGKILL for the command when this process is asked to stop
+        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = times::any)]
+        stop_timeout: Duration,
+        /// The program and its arguments. It has to stay in the foreground
+        #[arg(last = true, required = true)]
+        command: Vec<OsString>,
+    },
+}
+
+fn heartbeat_timeout(text: &str) -> Result<Duration, String> {
+    times::any(text)
+        .and_then(|time| if time.as_secs() < 2 { Err("give 2s or more".to_owned()) } else { Ok(time) })
+}
+
+/// # Errors
+/// See [`run::run`].
+pub fn run(Order::Run { lock, timeout, stop_timeout, command }: Order) -> Result<ExitCode> {
+    Ok(run::run(&run::Config { lock, command, timeout, stop_timeout }, &stop_on_signal()?)?.into())
+}

@@ -1,0 +1,102 @@
+//! `brickyard cluster`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use control::vm::cluster::{self, Cluster};
+
+use crate::connect::control_directory::{ControlOptions, print_done};
+use crate::term::times;
+
+/// Options of `brickyard cluster`.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    control: ControlOptions,
+}
+
+#[derive(Debug, Args)]
+struct Patience {
+    /// How long the members may take to report in
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = times::some)]
+    timeout: Duration,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Make the VMs that a file describes, and wait until all have reported in
+    Run {
+        /// A TOML file with a [role.NAME] for each kind of member
+        file: PathBuf,
+        /// The cluster's name [default: the file's]
+        #[arg(long)]
+        name: Option<String>,
+        #[command(flatten)]
+        patience: Patience,
+    },
+    /// Show the members of your clusters
+    #[command(alias = "show")]
+    List {
+        /// Only this cluster
+        name: Option<String>,
+    },
+    /// Boot a cluster's stopped members in their order, and wait until all have reported in
+    Start {
+        name: String,
+        #[command(flatten)]
+        patience: Patience,
+    },
+    /// Change the number of a role's members, and update the lists of all members
+    Scale {
+        role: String,
+        #[arg(value_name = "N")]
+        count: u32,
+        /// The cluster, if several of yours have the role
+        #[arg(long, value_name = "NAME")]
+        cluster: Option<String>,
+        #[command(flatten)]
+        patience: Patience,
+    },
+    /// Delete a cluster with its VMs and their disks
+    Delete { name: String },
+    /// Power off all real machines of `brickyard node list`, in the safe order
+    ///
+    /// Running jobs end first. Then the compute nodes stop, then the disk servers, and then the masters.
+    Shutdown(crate::node_admin::shutdown::Options),
+}
+
+/// # Errors
+/// The control directory cannot be used, or the command is refused.
+pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+    let client = super::client(&control)?;
+    let members = match verb {
+        Verb::Run { file, name, patience } => {
+            cluster::run(&client, &file, name.as_deref(), patience.timeout)?
+        }
+        Verb::List { name } => {
+            let mut names = cluster::names(&client)?;
+            if let Some(name) = name {
+                anyhow::ensure!(names.contains(&name), "you have no cluster called {name}");
+                names = vec![name];
+            }
+            names.iter().map(|name| cluster::members(&client, name)).collect::<Result<Vec<_>, _>>()?.concat()
+        }
+        Verb::Start { name, patience } => Cluster::open(&client, &name)?.start(patience.timeout)?,
+        Verb::Scale { role, count, cluster, patience } => {
+            let name = cluster.map_or_else(|| cluster::with_role(&client, &role), Ok)?;
+            Cluster::open(&client, &name)?.scale(&role, count, patience.timeout)?
+        }
+        Verb::Shutdown(options) => return crate::node_admin::shutdown::run(&control, &options),
+        Verb::Delete { name } => {
+            let names = Cluster::open(&client, &name)?.delete()?;
+            return print_done(&control, "deleted", &names).map(|()| ExitCode::SUCCESS);
+        }
+    };
+    control.print(&members, |members| super::vm::table(members))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,46 @@
+//! `brickyard host`.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+use clap::{Args, Subcommand};
+
+use crate::connect::control_directory::ControlOptions;
+use crate::term::show::counted;
+
+/// Options of `brickyard host`.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    control: ControlOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Give a host no new jobs or VMs, and migrate its VMs to other hosts
+    ///
+    /// Its running jobs go on. `qmod -e '*@HOST'` puts the host back into service.
+    Evacuate { host: String },
+}
+
+/// # Errors
+/// The caller is no operator, or a VM stays on the host.
+pub fn run(Options { verb: Verb::Evacuate { host }, control }: Options) -> Result<ExitCode> {
+    let (mut moved, mut left) = (serde_json::Map::new(), 0usize);
+    super::client(&control)?.evacuate(&host, |vm, outcome| match outcome {
+        Ok(to) => {
+            eprintln!("{vm}: moved to {to}");
+            moved.insert(vm.to_owned(), to.into());
+        }
+        Err(error) => {
+            crate::term::errors::say(&error.into());
+            left += 1;
+        }
+    })?;
+    ensure!(left == 0, "{host} is disabled, but {} could not be moved", counted(left, "VM", "VMs"));
+    control
+        .print(&moved, |_| println!("{host} has no VMs and gets no new work until: qmod -e '*@{host}'"))?;
+    Ok(ExitCode::SUCCESS)
+}

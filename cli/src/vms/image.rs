@@ -1,0 +1,214 @@
+//! `brickyard image`.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use control::image::{self, Image, Import};
+use nodes::image::{Built, Source};
+use nodes::values::ImageName;
+
+use crate::connect::control_directory::{ControlOptions, print_done};
+use crate::term::progress::Progress;
+use crate::term::show::{Table, bytes, plain, print_fields};
+
+/// Options of `brickyard image`.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    control: ControlOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Make the next version of a system image for nodes, with this program in it
+    ///
+    /// It is made from Debian's packages, with this machine's release and package sources, or from a reference system.
+    Build {
+        /// Such as compute; the images are called compute-1, compute-2 and so on
+        name: ImageName,
+        /// Further Debian packages
+        #[arg(long, value_name = "PACKAGE,...", value_delimiter = ',')]
+        include: Vec<String>,
+        /// The kernel's package
+        #[arg(long, value_name = "PACKAGE", default_value = "linux-image-amd64")]
+        kernel: String,
+        /// Copy the system in this root directory instead
+        #[arg(long, value_name = "DIR", conflicts_with_all = ["include", "kernel"])]
+        from: Option<PathBuf>,
+    },
+    /// Copy a raw or qcow2 disk into the repository
+    Import {
+        /// The disk, or - for standard input
+        file: PathBuf,
+        /// Such as debian-ext4-12; without its version, a name means the newest
+        #[arg(long)]
+        name: String,
+        /// A kernel to boot directly, for a disk without a boot loader
+        #[arg(long, value_name = "FILE")]
+        kernel: Option<PathBuf>,
+        /// That kernel's initramfs
+        #[arg(long, value_name = "FILE", requires = "kernel")]
+        initrd: Option<PathBuf>,
+        /// That kernel's command line [default: console=ttyS0 root=/dev/vda]
+        #[arg(long, value_name = "TEXT", requires = "kernel")]
+        append: Option<String>,
+        /// Keep other users from reading and using the image
+        #[arg(long)]
+        private: bool,
+    },
+    /// Show the images that you can use
+    List,
+    /// Show an image's size, checksums and origin
+    Show { name: String },
+    /// Read an image and compare its BLAKE3 checksums
+    Verify { name: String },
+    /// Copy an image's disk to a new file
+    Export {
+        name: String,
+        /// [default: NAME.raw or NAME.qcow2]
+        file: Option<PathBuf>,
+        /// Also copy its kernel to this file
+        #[arg(long, value_name = "FILE")]
+        kernel: Option<PathBuf>,
+        /// Also copy its initramfs to this file
+        #[arg(long, value_name = "FILE")]
+        initrd: Option<PathBuf>,
+    },
+    /// Make an image from the disk of a stopped VM
+    Save {
+        vm: String,
+        /// The new image's name
+        #[arg(long)]
+        name: String,
+        /// Let other users read and use the image, with all secrets on its disk
+        #[arg(long)]
+        public: bool,
+    },
+    /// Delete an image; VMs that were made from it keep their disks
+    Delete { name: String },
+}
+
+/// Shows the progress on standard error, and interrupts the work at SIGINT and SIGTERM.
+fn with_progress<T, E: Into<anyhow::Error>>(
+    work: impl FnOnce(&mut image::Progress<'_>) -> Result<T, E>,
+) -> Result<T> {
+    let (interrupts, is_terminal) = (control::Interrupts::catch()?, std::io::stderr().is_terminal());
+    let every = Duration::from_millis(if is_terminal { 200 } else { 2000 });
+    let (mut begun, mut shown, mut last) = (Instant::now(), Instant::now(), 0);
+    let result = work(&mut |done, total| {
+        if done < std::mem::replace(&mut last, done) {
+            // The next file has begun.
+            begun = Instant::now();
+        }
+        if shown.elapsed() >= every {
+            shown = Instant::now();
+            let line = if total < done {
+                bytes(done)
+            } else {
+                Progress { total, done, elapsed: begun.elapsed() }.to_string()
+            };
+            if is_terminal { eprint!("\r{line}\x1b[K") } else { eprintln!("{line}") }
+        }
+        !interrupts.take()
+    });
+    if is_terminal {
+        eprint!("\r\x1b[K");
+    }
+    result.map_err(Into::into)
+}
+
+/// # Errors
+/// The control directory cannot be used, or the command is refused.
+pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+    let root = control.root()?;
+    let summary = |image: &Image, done: &str| {
+        let line = format!(
+            "{}: {done}, {}, {}",
+            image.name,
+            image.description.format,
+            bytes(image.description.virtual_size)
+        );
+        control.print(image, |_| println!("{line}"))
+    };
+    match verb {
+        Verb::Build { name, include, kernel, from } => {
+            let site = crate::node_admin::site(&control)?;
+            let built =
+                Built::from(&from.map_or(Source::Debian { kernel, packages: include }, Source::Directory))?;
+            summary(&with_progress(|progress| built.publish(&site, &name, progress))?, "built")?;
+        }
+        Verb::Import { file, name, kernel, initrd, append, private } => {
+            let file = if file.as_os_str() == "-" { "/dev/stdin".into() } else { file };
+            let import = Import { name, disk: file, kernel, initrd, append, origin: None, private };
+            summary(&with_progress(|progress| image::import(&root, &import, progress))?, "imported")?;
+        }
+        Verb::List => {
+            let (images, damaged) = image::list(&root)?;
+            control.print(&images, |images| table(images))?;
+            damaged.iter().for_each(|error| eprintln!("brickyard: {}", plain(&error.to_string())));
+        }
+        Verb::Show { name } => control.print(&Image::find(&root, &name)?, details)?,
+        Verb::Verify { name } => {
+            let image = Image::find(&root, &name)?;
+            with_progress(|progress| image.verify(progress))?;
+            summary(&image, "intact")?;
+        }
+        Verb::Export { name, file, kernel, initrd } => {
+            let image = Image::find(&root, &name)?;
+            let file = file.unwrap_or_else(|| format!("{}.{}", image.name, image.description.format).into());
+            with_progress(|progress| {
+                image.export([Some(&file), kernel.as_deref(), initrd.as_deref()], progress)
+            })?;
+            summary(&image, &format!("exported to {}", file.display()))?;
+        }
+        Verb::Save { vm, name, public } => {
+            let client = super::client(&control)?;
+            summary(&with_progress(|progress| client.save(&vm, &name, !public, progress))?, "saved")?;
+        }
+        Verb::Delete { name } => {
+            // Nodes boot only the administrator's images, which nobody else can delete.
+            if root.join("nodes").read_dir().is_ok() {
+                nodes::image::check_unassigned(&crate::node_admin::site(&control)?, &name)?;
+            }
+            image::delete(&root, &name)?;
+            print_done(&control, "deleted", &[name])?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn access(image: &Image) -> &'static str {
+    if image.public { "public" } else { "private" }
+}
+
+fn table(images: &[Image]) {
+    let mut table = Table::new(&["image", "format", ">size", "owner", "access", "created"]);
+    for image @ Image { name, owner, description, .. } in images {
+        let (format, size) = (description.format.to_string(), bytes(description.virtual_size));
+        table.row([name, &format, &size, owner, access(image), &description.created].map(plain));
+    }
+    print!("{table}");
+}
+
+fn details(image: &Image) {
+    let Image { name, owner, description: about, .. } = image;
+    let part = |part: &image::Part| format!("{} bytes, BLAKE3 {}", part.size, part.blake3);
+    let lines = [
+        ("image", Some(name.clone())),
+        ("owner", Some(format!("{owner}, {}", access(image)))),
+        ("created", Some(about.created.clone())),
+        ("origin", Some(about.origin.clone())),
+        ("format", Some(format!("{}, {}", about.format, bytes(about.virtual_size)))),
+        ("disk", Some(part(&about.disk))),
+        ("kernel", about.kernel.as_ref().map(part)),
+        ("initrd", about.initrd.as_ref().map(part)),
+        ("append", about.append.clone()),
+    ];
+    print_fields(lines);
+}

@@ -1,0 +1,16 @@
+//! The commands for images and virtual machines. They work through a mount and need no credential.
+
+pub mod cluster;
+pub mod host;
+pub mod image;
+pub mod lab;
+mod options;
+pub mod vm;
+
+use control::vm::Client;
+
+use crate::connect::control_directory::ControlOptions;
+
+fn client(control: &ControlOptions) -> anyhow::Result<Client> {
+    Ok(Client::new(&control.root()?)?)
+}

@@ -1,0 +1,202 @@
+//! `brickyard vm`.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use control::vm::Status;
+
+use super::client;
+use super::options::MachineOptions;
+use crate::connect::control_directory::{ControlOptions, print_done};
+use crate::term::show::{Table, plain, print_fields};
+use crate::term::times;
+
+/// Options of `brickyard vm`.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    control: ControlOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Make a VM from an image, and wait until it runs
+    Run {
+        /// The image, unless the template names it
+        #[arg(required_unless_present = "template")]
+        image: Option<String>,
+        /// The VM's name, which is also the guest's host name
+        #[arg(long)]
+        name: String,
+        #[command(flatten)]
+        machine: Box<MachineOptions>,
+    },
+    /// Show all VMs
+    List,
+    /// Show one VM
+    Show { name: String },
+    /// Connect this terminal to a guest's serial console; Ctrl-] disconnects
+    Console { name: String },
+    /// Print what a guest has written to its console
+    Logs {
+        name: String,
+        /// Go on printing
+        #[arg(short, long)]
+        follow: bool,
+    },
+    /// Run a command as root in a guest
+    ///
+    /// One argument is a line for the guest's shell, and several are a program with its arguments. The command gets no
+    /// input. The exit code is the command's, or 255 if it could not be run to its end.
+    Exec {
+        name: String,
+        /// How long the guest may take to boot
+        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = times::some)]
+        timeout: Duration,
+        #[arg(required = true, trailing_var_arg = true)]
+        command: Vec<String>,
+    },
+    /// Power VMs off and keep their disks
+    Stop {
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// End them at once, like a power failure
+        #[arg(long)]
+        force: bool,
+    },
+    /// Start stopped VMs with the settings in their vm.toml
+    Start {
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// If no host fits, wait for one instead of failing
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Move a running VM to another host without stopping it
+    Migrate {
+        name: String,
+        /// The new host [default: any that fits]
+        host: Option<String>,
+        /// The same as HOST
+        #[arg(long, value_name = "HOST", alias = "host", conflicts_with = "host")]
+        to: Option<String>,
+    },
+    /// End VMs at once and delete their disks
+    Delete {
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+    /// Print the SSH host keys of your VMs as lines for known_hosts
+    KnownHosts,
+}
+
+/// The exit code of `vm exec` if the command's own is unknown, as with ssh.
+const EXEC_FAILED: u8 = 255;
+
+/// # Errors
+/// The control directory cannot be used, or the command is refused.
+pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+    let client = client(&control)?;
+    let summaries = |vms: Vec<Status>| control.print(&vms, |vms| vms.iter().for_each(summary));
+    match verb {
+        Verb::Run { image, name, machine } => {
+            let is_patient = machine.wait;
+            summaries(client.run(&name, &machine.template(image)?, is_patient)?)?;
+        }
+        Verb::List => control.print(&client.list()?, |vms| table(vms))?,
+        Verb::Show { name } => {
+            client.statuses(&[name])?.iter().try_for_each(|vm| control.print(vm, details))?
+        }
+        Verb::Console { name } => client.console(&name)?,
+        Verb::Logs { name, follow } => {
+            // A signal ends this process, so nothing sets the token.
+            client.logs(&name, crate::term::output::Raw, follow.then(control::Stop::new).as_ref())?;
+        }
+        Verb::Exec { name, timeout, command } => {
+            let code =
+                client.exec(&name, command, timeout).map_err(|error| crate::term::errors::say(&error.into()));
+            return Ok(code.unwrap_or(EXEC_FAILED).into());
+        }
+        Verb::Stop { names, force } => {
+            client.stop(&names, force)?;
+            print_done(&control, "stopped", &names)?;
+        }
+        Verb::Start { names, wait } => {
+            client.start(&names, wait)?;
+            summaries(client.statuses(&names)?)?;
+        }
+        Verb::Migrate { name, host, to } => {
+            client.migrate(&name, host.or(to).as_deref())?;
+            summaries(client.statuses(&[name])?)?;
+        }
+        Verb::Delete { names } => {
+            client.delete(&names)?;
+            print_done(&control, "deleted", &names)?;
+        }
+        Verb::KnownHosts => control.print(&client.known_hosts()?, |lines| {
+            lines.iter().for_each(|line| println!("{}", plain(line)))
+        })?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn addresses(vm: &Status) -> String {
+    vm.interfaces.iter().map(|card| card.address.to_string()).collect::<Vec<_>>().join(",")
+}
+
+fn summary(vm: &Status) {
+    let host = vm.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
+    let address =
+        if vm.interfaces.is_empty() { String::new() } else { format!(", address {}", addresses(vm)) };
+    println!("{}: {}{host}{address}", vm.name, vm.state);
+}
+
+pub(super) fn table(vms: &[Status]) {
+    let mut table = Table::new(&["vm", "owner", "state", "host", ">cpus", ">memory", "address", "image"]);
+    for vm in vms {
+        let (state, cpus, memory) = (vm.state.to_string(), vm.cpus.to_string(), vm.memory.to_string());
+        let cells = [
+            &vm.name,
+            &vm.owner,
+            &state,
+            vm.host.as_deref().unwrap_or_default(),
+            &cpus,
+            &memory,
+            &addresses(vm),
+            &vm.image,
+        ];
+        table.row(cells.map(|cell| if cell.is_empty() { "-".into() } else { plain(cell) }));
+    }
+    print!("{table}");
+    vms.iter()
+        .filter(|vm| !vm.note.is_empty())
+        .for_each(|vm| println!("{}: {}", plain(&vm.name), plain(&vm.note)));
+}
+
+fn details(vm: &Status) {
+    let expires = vm.expires_ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let fields = [
+        ("vm", Some(vm.name.clone())),
+        ("owner", Some(vm.owner.clone())),
+        ("state", Some(vm.state.to_string())),
+        ("note", Some(vm.note.clone()).filter(|note| !note.is_empty())),
+        ("host", vm.host.clone()),
+        ("image", Some(vm.image.clone())),
+        ("cpus", Some(vm.cpus.to_string())),
+        ("memory", Some(vm.memory.to_string())),
+        ("ha", Some(if vm.ha { "yes" } else { "no" }.to_owned())),
+        ("expires", expires.map(|time| format!("{time:.0}"))),
+        ("lab", vm.lab.clone()),
+        ("cluster", vm.cluster.clone()),
+        ("host key", vm.host_key.clone()),
+    ];
+    let cards = vm
+        .interfaces
+        .iter()
+        .map(|card| ("network", Some(format!("{}, {}, {}", card.network, card.address, card.mac))));
+    print_fields(fields.into_iter().chain(cards));
+}
