@@ -4,7 +4,7 @@
 
 use super::report::number;
 use super::results::Results;
-use super::rows::{ROWS, Row, Target};
+use super::rows::{ROWS, Row};
 
 const WIDTH: usize = 760;
 const ROW_HEIGHT: usize = 18;
@@ -19,18 +19,14 @@ const DOUBLING_WIDTH: f64 = 60.0;
 /// A bar for a ratio outside this range ends at the first or the last grid line.
 const GRID: [f64; 9] = [0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0];
 
-const MET_COLOR: &str = "#2b7bba";
-const MISSED_COLOR: &str = "#e08214";
+const FASTER_COLOR: &str = "#2b7bba";
+const SLOWER_COLOR: &str = "#e08214";
 
-/// The chart of all rows that have a ratio and a target.
+/// The chart of all rows that have a ratio.
 pub fn svg(results: &Results) -> String {
-    let rows = ROWS.iter().filter_map(|row| Some((row, results.ratio(row)?, results.meets_target(row)?)));
-    let bars: Vec<String> = rows
-        .enumerate()
-        .map(|(index, (row, ratio, met))| {
-            bar(row, ratio, if met { MET_COLOR } else { MISSED_COLOR }, TOP + index * ROW_HEIGHT)
-        })
-        .collect();
+    let rows = ROWS.iter().filter_map(|row| Some((row, results.ratio(row)?)));
+    let bars: Vec<String> =
+        rows.enumerate().map(|(index, (row, ratio))| bar(row, ratio, TOP + index * ROW_HEIGHT)).collect();
     let bottom = TOP + bars.len() * ROW_HEIGHT;
     let grid = GRID.map(|ratio| grid_line(ratio, bottom)).concat();
     let (bars, height) = (bars.concat(), bottom + 10);
@@ -38,9 +34,8 @@ pub fn svg(results: &Results) -> String {
         r#"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" font-family="sans-serif" font-size="12">
 <rect width="{WIDTH}" height="{height}" fill="white"/>
 <text x="10" y="20" font-size="14" font-weight="bold">Brickyard's speed as a multiple of the better of MooseFS and GlusterFS</text>
-<text x="10" y="38" fill="{MET_COLOR}">target met</text>
-<text x="90" y="38" fill="{MISSED_COLOR}">target missed</text>
-<text x="190" y="38">A black mark is the target ratio.</text>
+<text x="10" y="38" fill="{FASTER_COLOR}">faster</text>
+<text x="60" y="38" fill="{SLOWER_COLOR}">slower</text>
 {grid}{bars}</svg>
 "#
     )
@@ -59,19 +54,14 @@ fn grid_line(ratio: f64, bottom: usize) -> String {
     )
 }
 
-fn bar(row: &Row, ratio: f64, color: &str, top: usize) -> String {
+fn bar(row: &Row, ratio: f64, top: usize) -> String {
+    let color = if ratio >= 1.0 { FASTER_COLOR } else { SLOWER_COLOR };
     let (left, width) = (x_of(ratio).min(PARITY_X), (x_of(ratio) - PARITY_X).abs().max(1.0));
     let (label, ratio, text_y, bar_y) = (row.label, number(ratio), top + 13, top + 3);
-    let mark = match row.target {
-        Some(Target::Ratio(target)) => {
-            format!(r#"<path d="M{} {}v16" stroke="black" stroke-width="2"/>"#, x_of(target), top + 1)
-        }
-        Some(Target::LinkShare(_)) | None => String::new(),
-    };
     format!(
         r#"<text x="{LABEL_X}" y="{text_y}" text-anchor="end">{label}</text>
 <text x="{RATIO_X}" y="{text_y}" text-anchor="end">{ratio}</text>
-<rect x="{left}" y="{bar_y}" width="{width}" height="12" fill="{color}"/>{mark}
+<rect x="{left}" y="{bar_y}" width="{width}" height="12" fill="{color}"/>
 "#
     )
 }
@@ -81,15 +71,15 @@ mod tests {
     use super::*;
     use crate::peers::system::Kind::{Brickyard, MooseFs};
 
-    /// A loss extends left from ratio 1 in the color of a missed target, and a win extends right.
+    /// A loss extends left from ratio 1 and a win extends right, each in its own color.
     #[test]
     fn bars_start_at_parity() {
         let chart = |ours| svg(&Results::example(&[(Brickyard, "mkdir-1", ours), (MooseFs, "mkdir-1", 4.0)]));
         assert!(
-            chart(2.0).contains(&format!(r#"x="375" y="67" width="60" height="12" fill="{MISSED_COLOR}""#))
+            chart(2.0).contains(&format!(r#"x="375" y="67" width="60" height="12" fill="{SLOWER_COLOR}""#))
         );
         assert!(
-            chart(16.0).contains(&format!(r#"x="435" y="67" width="120" height="12" fill="{MET_COLOR}""#))
+            chart(16.0).contains(&format!(r#"x="435" y="67" width="120" height="12" fill="{FASTER_COLOR}""#))
         );
     }
 }

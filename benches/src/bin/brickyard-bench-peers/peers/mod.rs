@@ -5,7 +5,7 @@
 //! | Systems | [`system`] has the trait. [`brickyard`], [`moosefs`] and [`glusterfs`] implement it, the last two with [`peer_cluster`]. |
 //! | Workloads | [`tree`], [`listing`], [`names`], [`small_io`], [`streams`] and [`stall`] are the groups. [`scale`] has their sizes. |
 //! | Test data | [`content`], [`source_tree`] and [`load`] |
-//! | Measurement | [`mod@bench`] times a step, [`counters`] counts its cost, and [`rows`] defines the rows and their targets. |
+//! | Measurement | [`mod@bench`] times a step, [`counters`] counts its cost, and [`rows`] defines the rows. |
 //! | Output | [`results`], [`report`] and [`chart`] |
 //!
 //! Invariants:

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::counters::Cost;
 use super::results::{Figure, Results};
-use super::rows::{ROWS, Row, Target, Unit};
+use super::rows::{ROWS, Row, Unit};
 use super::source_tree::SourceTree;
 use super::system::Kind;
 use super::{chart, listing, load};
@@ -56,20 +56,11 @@ pub fn comparison(results: &Results) -> String {
         ROWS.iter().filter(|row| Kind::ALL.iter().any(|&kind| results.figure(kind, row).is_some()));
     let lines = measured.map(|row| {
         let values = Kind::ALL.map(|kind| cell(results.figure(kind, row).map(|figure| figure.value)));
-        let target = match row.target {
-            Some(Target::Ratio(ratio)) => ratio.to_string(),
-            Some(Target::LinkShare(share)) => format!("{:.0} % of link", share * 100.0),
-            None => MISSING.to_owned(),
-        };
-        let met = results.meets_target(row).map_or(MISSING, |met| if met { "yes" } else { "no" });
         let (label, unit, ratio) = (row.label, row.unit.symbol(), cell(results.ratio(row)));
-        format!("| {label}, {unit} | {} | {ratio} | {target} | {met} |\n", values.join(" | "))
+        format!("| {label}, {unit} | {} | {ratio} |\n", values.join(" | "))
     });
     let names = Kind::ALL.map(Kind::name).join(" | ");
-    format!(
-        "| workload | {names} | ratio | target | met |\n|---|--:|--:|--:|--:|--:|---|\n{}",
-        lines.collect::<String>()
-    )
+    format!("| workload | {names} | ratio |\n|---|--:|--:|--:|--:|\n{}", lines.collect::<String>())
 }
 
 /// Fails unless the page in `docs` has the markers, so that a long run does not end with that error.
@@ -182,7 +173,7 @@ mod tests {
         let table =
             comparison(&Results::example(&[(Brickyard, "mkdir-1", 500.0), (MooseFs, "mkdir-1", 2000.0)]));
         let rows: Vec<&str> = table.lines().skip(2).collect();
-        assert_eq!(rows, ["| mkdir, 1/s | 500 | 2000 | - | 0.25 | 1.5 | no |"]);
+        assert_eq!(rows, ["| mkdir, 1/s | 500 | 2000 | - | 0.25 |"]);
     }
 
     /// The text outside the markers stays, and the markers stay for the next run.

@@ -95,11 +95,6 @@ impl Results {
         let peers = [Kind::MooseFs, Kind::GlusterFs].into_iter().filter_map(|peer| self.figure(peer, row));
         peers.map(|theirs| row.unit.ratio(ours, theirs.value)).min_by(f64::total_cmp)
     }
-
-    /// Whether Brickyard meets the row's target. The answer is unknown without a target or without the figures.
-    pub fn meets_target(&self, row: &Row) -> Option<bool> {
-        row.target?.is_met(self.figure(Kind::Brickyard, row)?.value, self.ratio(row))
-    }
 }
 
 fn describe_machine() -> Result<String> {
