@@ -1,11 +1,14 @@
-//! Memory for file data on its way. Large buffers are used again: fresh ones come from the kernel page by page, which took a third of
-//! the time of a 1 MiB write, and a fifteenth of that of a read.
+//! Reusable buffers for file data. Fresh memory comes from the kernel page by page, which costs a third of the time
+//! of a 1 MiB write and a fifteenth of the time of a read.
 //!
-//! Those for the largest reads and writes come from an arena of huge pages while it has any. The kernel pins them in one step, and to a
-//! disk they are one or two segments instead of 256, which is more than some take in one request.
+//! Buffers for the largest reads and writes come from an arena of huge pages while it has free slots. The kernel pins
+//! such a buffer in one step. A disk sees one or two segments instead of 256, which some disks cannot take in one
+//! request.
 //!
-//! 1. A process keeps a bounded amount that nobody uses: its arena, and of other sizes those it used last (`what_was_used_last_is_kept`).
-//! 2. Nobody waits for the arena, and no two have the same memory (`more_than_the_arena_has_can_be_had`).
+//! 1. A process retains a bounded amount of unused memory: its arena, and the most recently used buffers of other
+//!    sizes (`most_recently_used_buffers_are_retained`).
+//! 2. No caller waits for the arena, and no two buffers share memory
+//!    (`allocation_continues_when_arena_is_exhausted`).
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut, RangeInclusive};
@@ -16,25 +19,25 @@ use memmap2::{Advice, MmapMut};
 
 use crate::chunk::{BLOCK_BYTES, MAX_IO_BYTES};
 
-/// Sizes that are used again, in bytes. The allocator is fast for smaller ones.
+/// The sizes that are reused, in bytes. The allocator is fast for smaller ones.
 const REUSED: RangeInclusive<usize> = 32 << 10..=4 << 20;
-/// Most that is kept beside the arena, in bytes.
-const KEPT_BYTES: usize = 16 << 20;
-/// And in buffers, which are looked through.
-const KEPT: usize = 64;
+/// The limit on the total size of spare buffers outside the arena.
+const MAX_SPARE_BYTES: usize = 16 << 20;
+/// The limit on their number, because a lookup scans them.
+const MAX_SPARE_BUFFERS: usize = 64;
 
-/// Of the arena, in bytes: what a mount reads ahead for one file, and half as much again. Only what was used takes memory.
+/// One and a half times what a mount reads ahead for one file. Only pages that were used take memory.
 const ARENA_BYTES: usize = 48 << 20;
-/// Of each of its slots: the largest read, from the middle of a block on, and a block to align it by.
+/// A slot holds the largest read that starts in the middle of a block, plus a block for alignment.
 const SLOT_BYTES: usize = (MAX_IO_BYTES + 2 * BLOCK_BYTES) as usize;
 
-/// The slots that nobody uses; the last is the next.
+/// The unused slots. The last one is used next.
 fn free_slots() -> MutexGuard<'static, Vec<&'static mut [u8]>> {
     static FREE: LazyLock<Mutex<Vec<&'static mut [u8]>>> = LazyLock::new(|| Mutex::new(arena()));
     FREE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Slots for the rest of the process's life. Without them, or without huge pages, it is only slower.
+/// Maps the arena for the lifetime of the process. A failure only costs speed.
 fn arena() -> Vec<&'static mut [u8]> {
     let mapped = MmapMut::map_anon(ARENA_BYTES).and_then(|map| map.advise(Advice::HugePage).map(|()| map));
     match mapped {
@@ -51,20 +54,21 @@ fn spare() -> MutexGuard<'static, Spare> {
     SPARE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// At least `len` bytes of whatever was in the memory.
+/// At least `len` bytes with arbitrary content.
 fn heap(len: usize) -> Vec<u8> {
     let used = REUSED.contains(&len).then(|| spare().take(len));
     used.flatten().unwrap_or_else(|| vec![0; len])
 }
 
-/// As [`Buffer::any`], for bytes that are handed on in pieces while they are filled in. Joined again they make a [`Buffer`], without a copy.
+/// Like [`Buffer::unzeroed`], for data that is passed on in pieces while it arrives. The rejoined pieces convert to a
+/// [`Buffer`] without a copy.
 pub(crate) fn divisible(len: usize) -> BytesMut {
     let mut bytes = BytesMut::from(Bytes::from(heap(len)));
     bytes.truncate(len);
     bytes
 }
 
-/// What nobody uses, the longest unused first.
+/// Unused heap buffers, least recently used first.
 #[derive(Debug)]
 struct Spare {
     buffers: VecDeque<Vec<u8>>,
@@ -81,15 +85,15 @@ impl Spare {
         self.buffers.remove(at).inspect(|memory| self.bytes -= memory.len())
     }
 
-    /// Returns what has to go for it, to be freed where nobody waits for that.
+    /// Adds a buffer. Returns the evicted ones, so that the caller can free them outside the lock.
     fn keep(&mut self, memory: Vec<u8>) -> Vec<Vec<u8>> {
         self.bytes += memory.len();
         self.buffers.push_back(memory);
-        let mut surplus = Vec::new();
-        while self.bytes > KEPT_BYTES || self.buffers.len() > KEPT {
-            surplus.extend(self.buffers.pop_front().inspect(|oldest| self.bytes -= oldest.len()));
+        let mut evicted = Vec::new();
+        while self.bytes > MAX_SPARE_BYTES || self.buffers.len() > MAX_SPARE_BUFFERS {
+            evicted.extend(self.buffers.pop_front().inspect(|oldest| self.bytes -= oldest.len()));
         }
-        surplus
+        evicted
     }
 }
 
@@ -105,7 +109,7 @@ impl Default for Memory {
     }
 }
 
-/// Bytes whose memory serves somebody else when they are dropped.
+/// A byte buffer whose memory is reused after it is dropped.
 #[derive(Debug, Default)]
 pub struct Buffer {
     memory: Memory,
@@ -113,7 +117,7 @@ pub struct Buffer {
 }
 
 impl Buffer {
-    /// `len` bytes of whatever was in the memory: all are to be written before they are shown to anybody.
+    /// `len` bytes that may hold old data. The caller must overwrite all of them before it exposes them.
     pub fn any(len: usize) -> Self {
         let slot = (SLOT_BYTES / 2..=SLOT_BYTES).contains(&len).then(|| free_slots().pop());
         Self { memory: slot.flatten().map_or_else(|| Memory::Heap(heap(len)), Memory::Slot), len }
@@ -132,7 +136,7 @@ impl Buffer {
 impl From<BytesMut> for Buffer {
     fn from(bytes: BytesMut) -> Self {
         let (len, mut memory) = (bytes.len(), Vec::from(bytes));
-        // What is kept is counted by its length.
+        // `Spare` accounts for a buffer by its length.
         memory.resize(memory.capacity(), 0);
         Self { memory: Memory::Heap(memory), len }
     }
@@ -143,8 +147,8 @@ impl Drop for Buffer {
         match std::mem::take(&mut self.memory) {
             Memory::Slot(slot) => free_slots().push(slot),
             Memory::Heap(memory) if REUSED.contains(&self.len) => {
-                let surplus = spare().keep(memory);
-                drop(surplus);
+                let evicted = spare().keep(memory);
+                drop(evicted);
             }
             Memory::Heap(_) => {}
         }
@@ -184,28 +188,28 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn what_was_used_last_is_kept() {
+    fn most_recently_used_buffers_are_retained() {
         let mut spare = Spare::new();
         (0..40).for_each(|number| drop(spare.keep(vec![number; MIB])));
-        assert_eq!((spare.bytes, spare.buffers.len()), (KEPT_BYTES, 16));
+        assert_eq!((spare.bytes, spare.buffers.len()), (MAX_SPARE_BYTES, 16));
         assert_eq!(spare.take(MIB + 1), None);
-        assert_eq!(spare.take(MIB / 4), None, "it would hold much more than it needs");
+        assert_eq!(spare.take(MIB / 4), None, "a much larger buffer is not used");
         assert_eq!(spare.take(MIB - 1).map(|memory| memory[0]), Some(39));
-        (0..KEPT).for_each(|_| drop(spare.keep(vec![0; MIB / 16])));
-        assert_eq!((spare.bytes, spare.take(MIB)), (KEPT * MIB / 16, None));
+        (0..MAX_SPARE_BUFFERS).for_each(|_| drop(spare.keep(vec![0; MIB / 16])));
+        assert_eq!((spare.bytes, spare.take(MIB)), (MAX_SPARE_BUFFERS * MIB / 16, None));
     }
 
     #[test]
-    fn zeros_are_zeros_in_memory_that_was_used() {
+    fn zeros_clears_reused_memory() {
         for (used, len) in [(100_000, 60_000), (MIB, 600_000)] {
             Buffer::any(used).fill(7);
             assert_eq!(*Buffer::zeros(len), vec![0; len]);
         }
     }
 
-    /// Of a size that no other test asks for.
+    /// No other test uses this size.
     #[test]
-    fn what_was_divided_is_used_again_at_its_full_size() {
+    fn rejoined_buffer_is_reused_at_full_size() {
         let mut rest = divisible(4 * MIB);
         let address = rest.as_ptr();
         for len in [3 * MIB, 4 * MIB] {
@@ -218,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_arena_has_can_be_had() {
+    fn allocation_continues_when_arena_is_exhausted() {
         let slots =
             |buffers: &[Buffer]| buffers.iter().filter(|b| matches!(b.memory, Memory::Slot(_))).count();
         let take_all = || {
@@ -229,6 +233,6 @@ mod tests {
         };
         // Other tests of this process may hold a few.
         let least = arena().len() / 2;
-        assert!(take_all() >= least && take_all() >= least, "slots come back");
+        assert!(take_all() >= least && take_all() >= least, "slots are reused");
     }
 }

@@ -1,7 +1,7 @@
-//! For `#[serde(with)]`: a list in a header whose entries are much alike travels as DEFLATE (RFC 1951) of its postcard.
+//! A module for `#[serde(with)]` that compresses a list of similar entries in a header, with DEFLATE (RFC 1951).
 //!
-//! 1. Short ones, and those that would gain nothing, travel as they are (`lists_come_back_and_never_grow`).
-//! 2. None is longer than a header may be, however short it travels (`a_list_that_is_too_long_is_refused_on_both_sides`).
+//! 1. A list that is short or incompressible is sent uncompressed (`lists_round_trip_and_never_grow`).
+//! 2. No list may exceed the header limit, however well it compresses (`oversize_list_is_rejected_on_both_sides`).
 
 use bytes::Bytes;
 use miniz_oxide::deflate::compress_to_vec;
@@ -12,9 +12,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::frame::MAX_HEADER_BYTES;
 
-/// Fewer bytes are not worth setting up a compressor.
-const LEAST_BYTES: usize = 200;
-/// Of 10. Entries resemble their neighbours, so there is no need to search far.
+/// A shorter list is not worth setting up a compressor.
+const MIN_BYTES: usize = 200;
+/// The compression level, out of 10. Entries resemble their neighbours, so a short search is enough.
 const LEVEL: u8 = 4;
 
 #[derive(Serialize, Deserialize)]
@@ -26,8 +26,8 @@ enum Form<T> {
 pub fn serialize<T: Serialize, S: Serializer>(list: &T, to: S) -> Result<S::Ok, S::Error> {
     let plain = postcard::to_stdvec(list).map_err(S::Error::custom)?;
     let deflated =
-        (LEAST_BYTES..=MAX_HEADER_BYTES).contains(&plain.len()).then(|| compress_to_vec(&plain, LEVEL));
-    // Its length travels too, in three bytes at most.
+        (MIN_BYTES..=MAX_HEADER_BYTES).contains(&plain.len()).then(|| compress_to_vec(&plain, LEVEL));
+    // The length prefix of the compressed bytes takes at most three bytes.
     let shorter = deflated.filter(|deflated| deflated.len() + 3 < plain.len());
     shorter.map_or(Form::Plain(list), |deflated| Form::Deflated(deflated.into())).serialize(to)
 }
@@ -54,13 +54,13 @@ mod tests {
     struct Header(#[serde(with = "super")] Vec<u8>);
 
     proptest! {
-        /// Rule 1, but for the byte that tells the form. What is cut off is refused.
+        /// Invariant 1, except for the byte that selects the form. A truncated list is rejected.
         #[test]
-        fn lists_come_back_and_never_grow(entry in prop::collection::vec(any::<u8>(), 0..400), times in 1usize..9) {
+        fn lists_round_trip_and_never_grow(entry in prop::collection::vec(any::<u8>(), 0..400), times in 1usize..9) {
             let header = Header(entry.repeat(times));
             let bytes = postcard::to_stdvec(&header).unwrap();
             prop_assert!(bytes.len() <= 1 + postcard::to_stdvec(&header.0).unwrap().len());
-            prop_assert!(bytes.len() <= entry.len() + LEAST_BYTES);
+            prop_assert!(bytes.len() <= entry.len() + MIN_BYTES);
             prop_assert!(postcard::from_bytes::<Header>(&bytes[..bytes.len() - 1]).is_err());
             prop_assert_eq!(postcard::from_bytes(&bytes), Ok(header));
         }
@@ -74,9 +74,9 @@ mod tests {
         }
     }
 
-    /// Rule 2.
+    /// Invariant 2.
     #[test]
-    fn a_list_that_is_too_long_is_refused_on_both_sides() {
+    fn oversize_list_is_rejected_on_both_sides() {
         let header = Header(vec![0; MAX_HEADER_BYTES]);
         assert!(Frame::new(postcard::to_stdvec(&header).unwrap()).check().is_err());
         let bomb =

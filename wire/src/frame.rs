@@ -1,40 +1,38 @@
-//! Frames: what travels for one call, and how it is laid out on a byte stream.
+//! Frames: the unit of one request or reply, and its layout on a byte stream.
 //!
 //! ```text
 //! offset  bytes  field
 //!      0      4  length of the header, little endian
 //!      4      4  length of the payload, little endian
-//!      8      8  call id, little endian (0 where the stream itself names the call)
+//!      8      8  call id, little endian (0 if the stream identifies the call)
 //!     16      1  kind
 //!     17      .  header, then payload
 //! ```
 //!
-//! The header is postcard, the payload raw bytes that nobody encodes. The layout carries
-//! neither magic nor version: the [handshake](crate::handshake) has settled both before the
-//! first frame.
+//! The header is encoded with postcard, and the payload is raw bytes. A frame has neither magic nor version, because
+//! the [handshake](crate::handshake) has checked both.
 //!
-//! 1. A head that claims more than [`MAX_HEADER_BYTES`] or [`MAX_PAYLOAD_BYTES`], or an
-//!    unknown kind, is refused before a byte is allocated for it
-//!    (`any_bytes_are_decoded_or_refused_within_the_limits`).
-//! 2. The layout never changes within a protocol version (`the_layout_is_golden`).
+//! 1. The receiver rejects a head that exceeds [`MAX_HEADER_BYTES`] or [`MAX_PAYLOAD_BYTES`], or has an unknown kind,
+//!    before it allocates memory for the frame (`decoded_heads_stay_within_limits`).
+//! 2. The layout never changes within a protocol version (`layout_is_golden`).
 
 use bytes::Bytes;
 
 use crate::chunk::MAX_IO_BYTES;
 
-/// Longest header, in bytes: room for a page of a directory with attributes.
+/// The longest header. It holds a page of directory entries with their attributes.
 pub const MAX_HEADER_BYTES: usize = 1 << 20;
-/// Longest payload, in bytes: some of the largest reads and writes together.
+/// The longest payload. It holds four of the largest reads or writes.
 pub const MAX_PAYLOAD_BYTES: usize = 4 * MAX_IO_BYTES as usize;
-/// Length of the fixed part before header and payload, in bytes.
+/// The length of the fixed part that precedes header and payload.
 pub const HEAD_BYTES: usize = 17;
 
 /// One request or one reply.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Frame {
-    /// What is asked or answered, in postcard.
+    /// The request or reply, encoded with postcard.
     pub header: Bytes,
-    /// File data, raw.
+    /// Raw file data.
     pub payload: Bytes,
 }
 
@@ -49,7 +47,7 @@ impl Frame {
         Frame { payload: payload.into(), ..self }
     }
 
-    /// Bytes of header and payload together.
+    /// The combined length of header and payload, in bytes.
     pub fn len(&self) -> usize {
         self.header.len() + self.payload.len()
     }
@@ -59,26 +57,26 @@ impl Frame {
         self.len() == 0
     }
 
-    /// Whether both parts keep within their limits.
+    /// Checks that header and payload are within their limits.
     pub fn check(&self) -> Result<(), FrameError> {
         check_length("header", self.header.len() as u64, MAX_HEADER_BYTES)?;
         check_length("payload", self.payload.len() as u64, MAX_PAYLOAD_BYTES)
     }
 }
 
-/// What a frame on a stream is for. The numbers travel: add only at the end.
+/// The kind of a frame. The numbers are part of the protocol: add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A call.
+    /// A request.
     Request = 1,
-    /// The answer to a call.
+    /// The reply to a request.
     Reply = 2,
-    /// The call was not carried out and will not be: the server is stopping.
+    /// The server is stopping. It has not executed the request and never will.
     Declined = 3,
-    /// The call was begun, and its answer was lost in the server.
+    /// The server began the request, but cannot deliver a reply.
     Lost = 4,
-    /// Nothing but a sign of life.
+    /// A keepalive.
     Alive = 5,
 }
 
@@ -95,11 +93,11 @@ impl FrameKind {
     }
 }
 
-/// Why bytes are no frame, or a frame may not travel.
+/// Why a frame cannot be decoded or sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// A part is longer than its limit.
-    #[error("a {part} of {bytes} bytes is more than the {limit} that are allowed")]
+    #[error("a {part} of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// `header` or `payload`.
         part: &'static str,
@@ -108,11 +106,11 @@ pub enum FrameError {
         /// The limit.
         limit: usize,
     },
-    /// The kind is none of this version.
-    #[error("unknown kind of frame {0}")]
+    /// This protocol version has no such kind.
+    #[error("unknown frame kind {0}")]
     UnknownKind(u8),
-    /// Fewer bytes than the frame says, or more.
-    #[error("the frame's length differs from what its head says")]
+    /// The stream has fewer or more bytes than the head announces.
+    #[error("the frame's length does not match its head")]
     WrongLength,
 }
 
@@ -126,9 +124,9 @@ fn check_length(part: &'static str, bytes: u64, limit: usize) -> Result<(), Fram
 /// The fixed part of a frame on a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// What the frame is for.
+    /// The kind of the frame.
     pub kind: FrameKind,
-    /// Which call of the connection it belongs to.
+    /// The id of the call within its connection.
     pub call: u64,
     /// Length of the header, within its limit.
     pub header_bytes: usize,
@@ -142,7 +140,7 @@ impl Head {
         Head { kind, call, header_bytes: frame.header.len(), payload_bytes: frame.payload.len() }
     }
 
-    /// The bytes that travel.
+    /// Encodes the head.
     pub fn encode(&self) -> [u8; HEAD_BYTES] {
         let mut out = [0; HEAD_BYTES];
         // Both lengths passed a check against limits far below 4 GiB.
@@ -153,7 +151,7 @@ impl Head {
         out
     }
 
-    /// Reads a head; refuses lengths beyond the limits and unknown kinds.
+    /// Decodes a head. Rejects oversize lengths and unknown kinds.
     pub fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<Head, FrameError> {
         let [h0, h1, h2, h3, p0, p1, p2, p3, call @ .., kind] = *bytes;
         let header = u32::from_le_bytes([h0, h1, h2, h3]);
@@ -176,9 +174,9 @@ mod tests {
 
     use super::*;
 
-    /// The bytes of a head are those of protocol version 1, for good.
+    /// The encoding of a head has not changed since protocol version 1.
     #[test]
-    fn the_layout_is_golden() {
+    fn layout_is_golden() {
         let frame = Frame::new(vec![1, 2, 3]).with_payload(vec![9; 0x0102]);
         let head = Head::of(FrameKind::Request, 0x1122_3344_5566_7788, &frame);
         let golden = [3, 0, 0, 0, 0x02, 0x01, 0, 0, 0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11, 1];
@@ -189,23 +187,21 @@ mod tests {
         assert_eq!(kinds.map(|kind| kind as u8), [1, 2, 3, 4, 5]);
     }
 
-    /// Oversize parts are refused with their figures.
     #[test]
-    fn oversize_is_refused_with_its_figures() {
+    fn oversize_error_names_size_and_limit() {
         let mut bytes = Head::of(FrameKind::Reply, 1, &Frame::default()).encode();
         bytes[4..8].copy_from_slice(&(MAX_PAYLOAD_BYTES as u32 + 1).to_le_bytes());
         assert_eq!(
             Head::decode(&bytes).unwrap_err().to_string(),
-            "a payload of 4194305 bytes is more than the 4194304 that are allowed"
+            "a payload of 4194305 bytes exceeds the limit of 4194304"
         );
         assert!(Frame::new(vec![0; MAX_HEADER_BYTES + 1]).check().is_err());
     }
 
     proptest! {
-        /// No bytes make the decoder panic or promise more than the limits, and what it
-        /// accepts it would have written itself.
+        /// The decoder never panics or accepts oversize lengths. An accepted head encodes to the same bytes.
         #[test]
-        fn any_bytes_are_decoded_or_refused_within_the_limits(
+        fn decoded_heads_stay_within_limits(
             bytes in any::<[u8; HEAD_BYTES]>(), small in any::<bool>(),
         ) {
             let mut bytes = bytes;

@@ -1,14 +1,15 @@
-//! Mangled messages, for tests of whoever has to understand messages of others.
+//! A mutation fuzzer for tests of code that decodes messages.
 //!
-//! A campaign takes messages that are right and spoils them: bits, numbers, lengths, parts of one in another. It ends after a number of
-//! rounds, or, with `BRICKYARD_FUZZ_SECONDS`, when that time is over. `BRICKYARD_SEED` repeats it: the same seed spoils the same way.
+//! A campaign takes valid messages and mutates them: it changes bits, numbers and lengths, and splices messages
+//! together. It runs for a number of rounds, or for `BRICKYARD_FUZZ_SECONDS` if that is set. The same
+//! `BRICKYARD_SEED` gives the same mutations.
 
 use std::time::{Duration, Instant};
 
-/// Numbers at which programs break.
+/// Boundary values.
 const EDGES: [u64; 8] = [0, 1, 0x7f, 0xff, i32::MAX as u64, u32::MAX as u64, i64::MAX as u64, u64::MAX];
 
-/// See the module's head.
+/// One fuzzing run. If the test panics, it prints the round and the seed.
 #[derive(Debug)]
 pub struct Campaign {
     seed: u64,
@@ -18,25 +19,25 @@ pub struct Campaign {
     until: Option<Instant>,
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 impl Campaign {
-    /// One of so many rounds, unless the environment says otherwise.
+    /// A campaign of `rounds` rounds, unless the environment sets a duration.
     pub fn of(rounds: u64) -> Campaign {
-        let seed = number("BRICKYARD_SEED").unwrap_or(1);
-        let until = number("BRICKYARD_FUZZ_SECONDS").map(|s| Instant::now() + Duration::from_secs(s));
+        let seed = env_number("BRICKYARD_SEED").unwrap_or(1);
+        let until = env_number("BRICKYARD_FUZZ_SECONDS").map(|s| Instant::now() + Duration::from_secs(s));
         Campaign { seed, state: seed, round: 0, rounds, until }
     }
 
-    /// Whether there is another round.
+    /// Begins the next round. Returns `false` when the campaign is over.
     pub fn goes_on(&mut self) -> bool {
         self.round += 1;
         self.until.map_or(self.round <= self.rounds, |until| Instant::now() < until)
     }
 
-    /// A number below another one, which is not 0. By splitmix64.
+    /// A random number below `limit`, from splitmix64. A limit of 0 gives 0.
     pub fn below(&mut self, limit: u64) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -45,12 +46,12 @@ impl Campaign {
         (mixed ^ (mixed >> 31)) % limit.max(1)
     }
 
-    /// One of several.
+    /// A random element.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
         &of[self.below(of.len() as u64) as usize]
     }
 
-    /// One of these messages, spoiled in a few places.
+    /// A random one of `messages`, mutated in one to four places.
     pub fn spoil(&mut self, messages: &[Vec<u8>]) -> Vec<u8> {
         let mut bytes = self.pick(messages).clone();
         for _ in 0..=self.below(4) {
@@ -60,7 +61,7 @@ impl Campaign {
                 1 if at < bytes.len() => bytes[at] = self.below(256) as u8,
                 2 => bytes.truncate(at),
                 3 => bytes.insert(at, self.below(256) as u8),
-                // A number as fixed width has it, and as postcard has it.
+                // Cases 4 and 5 write a boundary value: with fixed width, and as a varint of postcard.
                 4 => {
                     let edge = self.pick(&EDGES).to_ne_bytes();
                     let end = (at + 8).min(bytes.len());

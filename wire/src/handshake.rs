@@ -1,16 +1,16 @@
-//! The first words on a connection: who calls, for which service, in which version.
+//! The handshake that opens a connection: the caller states its identity, the service and its protocol version.
 //!
 //! ```text
 //! both ways:  length u16 LE | magic "BRYD" | version u16 LE | the rest, by version
 //! hello:      postcard of cluster, service, node, role
-//! answer:     postcard of Welcome or Refusal
+//! answer:     postcard of Welcome or Refused
 //! ```
 //!
-//! 1. Magic and version have the same place in every version, so that two programs of
-//!    different versions can always say so to each other (`another_version_is_told_apart`).
-//! 2. The bytes of version 1 never change (`the_layout_is_golden`).
-//! 3. A hello that says another node, role or cluster than the caller's certificate is
-//!    refused (`a_hello_must_say_what_the_certificate_says`).
+//! 1. Magic and version have the same position in every version, so that programs of different versions can report
+//!    the mismatch (`version_mismatch_is_reported`).
+//! 2. The bytes of version 1 never change (`layout_is_golden`).
+//! 3. The server rejects a hello whose node, role or cluster differs from the caller's certificate
+//!    (`hello_must_match_certificate`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId, ParseIdError};
 
-/// The version of all messages. A peer with another number is refused, so programs with equal numbers work together.
-/// Any changed message raises it: `pinned::every_message_is_pinned` fails until then.
+/// The version of all messages. A server rejects a peer with another number, and programs with equal numbers work
+/// together. Any changed message raises it: `pinned::every_message_is_pinned` fails until then.
 ///
 /// | version | since | why |
 /// |---|---|---|
@@ -30,15 +30,15 @@ use crate::id::{ClusterId, NodeId, ParseIdError};
 pub const PROTOCOL_VERSION: u16 = 3;
 /// Begins every hello and every answer.
 pub const MAGIC: [u8; 4] = *b"BRYD";
-/// Longest hello or answer, in bytes.
+/// The longest hello or answer.
 pub const MAX_HANDSHAKE_BYTES: usize = 512;
 
 const PREFIX_BYTES: usize = MAGIC.len() + 2;
 
-/// What a listener offers.
+/// The service that a listener offers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Service {
-    /// Names, metadata, the cluster map.
+    /// Directories, file metadata and the cluster map.
     Namespace,
     /// Chunks.
     Brick,
@@ -53,7 +53,7 @@ impl Service {
         }
     }
 
-    /// Whether a holder of this role may answer for this service.
+    /// Whether a credential of this role may serve this service.
     pub fn may_be_served_by(self, role: Role) -> bool {
         match self {
             Service::Namespace => matches!(role, Role::Namespace | Role::Admin),
@@ -61,7 +61,7 @@ impl Service {
         }
     }
 
-    /// Whether a holder of this role may call this service at all.
+    /// Whether a credential of this role may call this service at all.
     pub fn may_be_called_by(self, role: Role) -> bool {
         match self {
             Service::Namespace => true,
@@ -76,14 +76,14 @@ impl fmt::Display for Service {
     }
 }
 
-/// What the holder of a certificate is in the cluster.
+/// The role of a certificate's holder in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// The cluster's owner: may call and serve everything.
+    /// The administrator, who may call and serve every service.
     Admin,
-    /// A member of the metadata service.
+    /// A namespace server.
     Namespace,
-    /// A server of bricks.
+    /// A brick server.
     Brick,
     /// A mount.
     Client,
@@ -95,7 +95,7 @@ impl Role {
     /// Every role.
     pub const ALL: [Role; 5] = [Role::Admin, Role::Namespace, Role::Brick, Role::Client, Role::Agent];
 
-    /// The word for it in certificates and on command lines.
+    /// The role's name in certificates and on command lines.
     pub fn name(self) -> &'static str {
         match self {
             Role::Admin => "admin",
@@ -123,29 +123,29 @@ impl FromStr for Role {
     }
 }
 
-/// What a certificate says about its holder.
+/// The identity that a certificate states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster.
     pub cluster: ClusterId,
     /// The holder.
     pub node: NodeId,
-    /// What the holder may be.
+    /// The holder's role.
     pub role: Role,
 }
 
-/// What the caller says first.
+/// The caller's first message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     /// The caller's protocol version.
     pub version: u16,
-    /// The service it wants.
+    /// The requested service.
     pub service: Service,
-    /// Who it is; must be what its certificate says.
+    /// The caller's identity. It must match the caller's certificate.
     pub caller: Identity,
 }
 
-/// Why a caller is turned away. "Theirs" is what the refusing side is.
+/// Why a server rejects a caller. The `theirs` fields describe the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// The server belongs to another cluster.
@@ -158,9 +158,9 @@ pub enum Refusal {
         /// The server's version.
         theirs: u16,
     },
-    /// The server at that address is for something else.
+    /// The server at that address offers another service.
     WrongService {
-        /// What it is for.
+        /// The server's service.
         theirs: Service,
     },
     /// The caller's role may not call this service, or its hello contradicts its certificate.
@@ -168,7 +168,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// One line for people that names both sides; `mine` is what the refused caller had said.
+    /// A one-line explanation that names both sides. `mine` is the rejected caller's hello.
     pub fn explain(&self, mine: &Hello) -> String {
         match self {
             Refusal::OtherCluster { theirs } => {
@@ -191,28 +191,28 @@ impl Refusal {
     }
 }
 
-/// What the server says after a hello.
+/// The server's answer to a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// Calls may begin.
+    /// The caller is admitted and may send requests. The identity is the server's.
     Welcome(Identity),
-    /// The connection ends here.
+    /// The caller is rejected, and the server closes the connection.
     Refused(Refusal),
 }
 
-/// Bytes that are no handshake.
+/// Why a handshake message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The magic is missing: the peer is something else.
+    /// The magic is missing: the peer is not a Brickyard program.
     #[error("the peer does not speak Brickyard's protocol")]
     NotBrickyard,
-    /// The message is of another version; nothing more of it can be read.
+    /// The message has another version, so the rest of it cannot be decoded.
     #[error("the peer speaks protocol version {theirs}")]
     OtherVersion {
         /// The version of the message.
         theirs: u16,
     },
-    /// Right version, wrong bytes.
+    /// The version matches, but the body is invalid.
     #[error("a malformed handshake")]
     Malformed,
 }
@@ -235,8 +235,7 @@ fn encode(version: u16, body: &impl Serialize) -> Vec<u8> {
     let mut out = Vec::with_capacity(PREFIX_BYTES + 64);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&version.to_le_bytes());
-    // Encoding plain numbers into a growing vector cannot fail; were it to, the peer would
-    // find the message malformed.
+    // Encoding plain numbers into a vector cannot fail. If it did, the peer would reject the message as malformed.
     match postcard::to_extend(body, out) {
         Ok(out) => out,
         Err(_) => MAGIC.to_vec(),
@@ -262,13 +261,13 @@ fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u16) -> Result<T, Ha
 }
 
 impl Hello {
-    /// The bytes that travel, without their length.
+    /// Encodes the hello, without the length prefix.
     pub fn encode(&self) -> Vec<u8> {
         let Identity { cluster, node, role } = self.caller;
         encode(self.version, &HelloBody { cluster, service: self.service, node, role })
     }
 
-    /// Reads a hello in `version`.
+    /// Decodes a hello of `version`.
     pub fn decode(bytes: &[u8], version: u16) -> Result<Hello, HandshakeError> {
         let HelloBody { cluster, service, node, role } = decode(bytes, version)?;
         Ok(Hello { version, service, caller: Identity { cluster, node, role } })
@@ -276,7 +275,7 @@ impl Hello {
 }
 
 impl Answer {
-    /// The bytes that travel, without their length, said in `version`.
+    /// Encodes the answer in `version`, without the length prefix.
     pub fn encode(&self, version: u16) -> Vec<u8> {
         encode(
             version,
@@ -287,8 +286,7 @@ impl Answer {
         )
     }
 
-    /// Reads an answer in `version`. An answer in another version is a refusal for that
-    /// reason, whatever else it says.
+    /// Decodes an answer of `version`. An answer of any other version counts as [`HandshakeRejection::OtherVersion`].
     pub fn decode(bytes: &[u8], version: u16) -> Result<Answer, HandshakeError> {
         match decode(bytes, version) {
             Ok(AnswerBody::Welcome(identity)) => Ok(Answer::Welcome(identity)),
@@ -303,20 +301,21 @@ impl Answer {
 
 /// A server's side of the handshake.
 #[derive(Debug, Clone, Copy)]
-pub struct Doorkeeper {
-    /// The version this server speaks.
+pub struct HandshakeServer {
+    /// The server's protocol version.
     pub version: u16,
-    /// Who it is.
+    /// The server's identity.
     pub identity: Identity,
-    /// What it serves.
+    /// The service that it offers.
     pub service: Service,
 }
 
-impl Doorkeeper {
-    /// Judges a hello. `certified` is what the caller's certificate says. Bytes that are no
-    /// hello at all are an error; everything else gets an answer, and the second value says
-    /// for the log why it was a refusal.
-    pub fn judge(&self, bytes: &[u8], certified: &Identity) -> Result<Answer, HandshakeError> {
+impl HandshakeServer {
+    /// Admits or rejects the sender of a hello. `certified` is the identity in the caller's certificate.
+    ///
+    /// # Errors
+    /// The bytes are not a hello.
+    pub fn answer_hello(&self, bytes: &[u8], certified: &Identity) -> Result<Answer, HandshakeError> {
         let hello = match Hello::decode(bytes, self.version) {
             Ok(hello) => hello,
             Err(HandshakeError::OtherVersion { .. }) => {
@@ -352,13 +351,17 @@ mod tests {
         Hello { version: PROTOCOL_VERSION, service: Service::Brick, caller: identity(Role::Client) }
     }
 
-    fn doorkeeper() -> Doorkeeper {
-        Doorkeeper { version: PROTOCOL_VERSION, identity: identity(Role::Brick), service: Service::Brick }
+    fn server() -> HandshakeServer {
+        HandshakeServer {
+            version: PROTOCOL_VERSION,
+            identity: identity(Role::Brick),
+            service: Service::Brick,
+        }
     }
 
-    /// The bytes of hello and answers are those of version 1, for good.
+    /// The encodings of version 1 never change.
     #[test]
-    fn the_layout_is_golden() {
+    fn layout_is_golden() {
         let mut golden = b"BRYD\x01\x00".to_vec();
         golden.extend([0xc1; 16]);
         golden.push(1);
@@ -387,58 +390,58 @@ mod tests {
         }
     }
 
-    /// Programs of two versions learn each other's, whatever follows the prefix.
+    /// Each program learns the other's version, whatever follows the prefix.
     #[test]
-    fn another_version_is_told_apart() {
+    fn version_mismatch_is_reported() {
         let older = Hello { version: 1, ..hello() };
         let certified = identity(Role::Client);
-        let answer = doorkeeper().judge(&older.encode(), &certified).unwrap();
+        let answer = server().answer_hello(&older.encode(), &certified).unwrap();
         assert_eq!(answer, Answer::Refused(Refusal::OtherVersion { theirs: PROTOCOL_VERSION }));
-        let heard = Answer::decode(b"BRYD\x07\x00 of a later age", 1).unwrap();
-        assert_eq!(heard, Answer::Refused(Refusal::OtherVersion { theirs: 7 }));
-        let Answer::Refused(refusal) = heard else { panic!("refused above") };
+        let decoded = Answer::decode(b"BRYD\x07\x00 of a later version", 1).unwrap();
+        assert_eq!(decoded, Answer::Refused(Refusal::OtherVersion { theirs: 7 }));
+        let Answer::Refused(refusal) = decoded else { panic!("asserted above") };
         assert_eq!(
             refusal.explain(&older),
             "it speaks protocol version 7, and this program version 1; upgrade the older one"
         );
     }
 
-    /// The doorkeeper lets in whom the certificate names, and says why not otherwise.
     #[test]
-    fn a_hello_must_say_what_the_certificate_says() {
-        let keeper = doorkeeper();
-        let judge = |hello: Hello, role| keeper.judge(&hello.encode(), &identity(role)).unwrap();
-        assert_eq!(judge(hello(), Role::Client), Answer::Welcome(keeper.identity));
-        let mut lie = hello();
-        lie.caller.role = Role::Admin;
-        assert_eq!(judge(lie, Role::Client), Answer::Refused(Refusal::Forbidden));
+    fn hello_must_match_certificate() {
+        let server = server();
+        let answer_hello =
+            |hello: Hello, role| server.answer_hello(&hello.encode(), &identity(role)).unwrap();
+        assert_eq!(answer_hello(hello(), Role::Client), Answer::Welcome(server.identity));
+        let mut false_role = hello();
+        false_role.caller.role = Role::Admin;
+        assert_eq!(answer_hello(false_role, Role::Client), Answer::Refused(Refusal::Forbidden));
         let mut agent = hello();
         agent.caller.role = Role::Agent;
-        assert_eq!(judge(agent, Role::Agent), Answer::Refused(Refusal::Forbidden));
-        let lost = Hello { service: Service::Namespace, ..hello() };
+        assert_eq!(answer_hello(agent, Role::Agent), Answer::Refused(Refusal::Forbidden));
+        let wrong_service = Hello { service: Service::Namespace, ..hello() };
         let wrong = Refusal::WrongService { theirs: Service::Brick };
-        assert_eq!(judge(lost, Role::Client), Answer::Refused(wrong));
-        let mut stranger = hello();
-        stranger.caller.cluster = ClusterId([2; 16]);
-        let other = Refusal::OtherCluster { theirs: keeper.identity.cluster };
-        assert_eq!(judge(stranger, Role::Client), Answer::Refused(other));
-        assert!(other.explain(&stranger).contains("c1c1c1"));
-        assert!(other.explain(&stranger).contains("020202"));
+        assert_eq!(answer_hello(wrong_service, Role::Client), Answer::Refused(wrong));
+        let mut foreign = hello();
+        foreign.caller.cluster = ClusterId([2; 16]);
+        let other = Refusal::OtherCluster { theirs: server.identity.cluster };
+        assert_eq!(answer_hello(foreign, Role::Client), Answer::Refused(other));
+        assert!(other.explain(&foreign).contains("c1c1c1"));
+        assert!(other.explain(&foreign).contains("020202"));
         assert_eq!(
-            keeper.judge(b"GET / HTTP/1.1", &identity(Role::Client)),
+            server.answer_hello(b"GET / HTTP/1.1", &identity(Role::Client)),
             Err(HandshakeError::NotBrickyard)
         );
     }
 
     proptest! {
-        /// Arbitrary bytes are refused or understood, never a panic.
+        /// Arbitrary bytes cause no panic.
         #[test]
-        fn any_bytes_are_judged(bytes in proptest::collection::vec(any::<u8>(), 0..80), magic: bool) {
+        fn arbitrary_bytes_cause_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80), magic: bool) {
             let mut bytes = bytes;
             if magic {
                 bytes.splice(0..0, MAGIC.into_iter().chain(PROTOCOL_VERSION.to_le_bytes()));
             }
-            let _ = doorkeeper().judge(&bytes, &identity(Role::Client));
+            let _ = server().answer_hello(&bytes, &identity(Role::Client));
             let _ = Answer::decode(&bytes, PROTOCOL_VERSION);
         }
     }

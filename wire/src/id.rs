@@ -1,17 +1,17 @@
-//! Identifiers. Every id is a newtype: a chain is never handed where a brick is meant.
+//! Identifiers. Each is a newtype, so that the compiler rejects a chain id in place of a brick id.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A text that is not the identifier it was taken for.
+/// A text is not a valid identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a {what}")]
 pub struct ParseIdError {
     /// The text as given.
     pub text: String,
-    /// What was expected, for people.
+    /// The name of the expected kind of identifier.
     pub what: &'static str,
 }
 
@@ -51,19 +51,20 @@ impl Ino {
 }
 
 number_id!(
-    /// Who holds locks, within a session: what the kernel calls a lock owner.
+    /// The owner of locks within a session: the kernel's lock owner.
     LockOwner(u64), "lock owner"
 );
 number_id!(
-    /// An open file, within a session: locks that were taken through it die with it.
+    /// An open file within a session. Closing it releases the locks that were taken through it.
     LockHandle(u64), "open file"
 );
 number_id!(
-    /// Place of an entry in the change journal: grows by one with each, is the same on all members, and is given once.
+    /// The index of an entry in the change journal. Indexes are consecutive, equal on all namespace servers, and
+    /// never reused.
     JournalIndex(u64), "index of the change journal"
 );
 number_id!(
-    /// Counts grants of locks; a later grant has a higher one. What a program may pass on as a fencing token.
+    /// Counts lock grants: a later grant has a higher number. A program can use it as a fencing token.
     LockGeneration(u64), "lock generation"
 );
 
@@ -76,33 +77,33 @@ number_id!(
     ChainId(u32), "chain number"
 );
 number_id!(
-    /// Version of one chain's membership; grows with every change of it.
+    /// The version of a chain's membership. It increases with every change.
     ChainEpoch(u64), "chain epoch"
 );
 number_id!(
-    /// Version of the whole cluster map; grows with every change of it.
+    /// The version of the cluster map. It increases with every change.
     MapEpoch(u64), "map epoch"
 );
 number_id!(
-    /// One mount (or other user of the filesystem) at the namespace. Never reused.
+    /// The session of one mount or other client with the namespace. Never reused.
     SessionId(u64), "session number"
 );
 number_id!(
-    /// Number of a call within its session, given by the caller, growing. With the
-    /// session it names a call for good, so that a retry can return its first result.
+    /// The sequence number that a caller gives to a request. Together with the session it identifies the request, so
+    /// that a retry can return the first result.
     CallSeq(u64), "call number"
 );
 number_id!(
-    /// A process' life: drawn anew at each start. A brick whose boot id changed has
-    /// forgotten the writes that were not committed.
+    /// An incarnation of a process, drawn at random at each start. A brick whose boot id has changed may have lost
+    /// its uncommitted writes.
     BootId(u64), "boot id"
 );
 number_id!(
-    /// Version of one chunk, given by the head of its chain, growing by one with each change.
+    /// The version of a chunk. The head of its chain increases it by one with each write.
     ChunkVersion(u64), "chunk version"
 );
 number_id!(
-    /// Position in a directory's listing; stable while entries come and go.
+    /// A position in a directory listing. It stays valid while entries are added and removed.
     DirCookie(u64), "directory cookie"
 );
 number_id!(
@@ -151,21 +152,21 @@ macro_rules! uuid_id {
 }
 
 uuid_id!(
-    /// A cluster, for ever. Printed as 32 hexadecimal digits.
+    /// The permanent id of a cluster. Printed as 32 hexadecimal digits.
     ClusterId, "cluster id"
 );
 uuid_id!(
-    /// The contents of one brick directory, drawn when it was formatted: a replaced
-    /// disk under an old brick number is recognised by it.
+    /// The id of a brick directory's contents, drawn when it is formatted. It distinguishes a replacement disk from
+    /// the old one with the same brick id.
     StoreId, "store id"
 );
 uuid_id!(
-    /// One holder of a certificate.
+    /// The holder of a certificate.
     NodeId, "node id"
 );
 
 impl NodeId {
-    /// A name for one of several things that the holder does: the same for the same purpose.
+    /// Derives an id for one of the node's several purposes. The same purpose always gives the same id.
     pub fn for_purpose(self, purpose: &str) -> NodeId {
         let mut text = self.0.to_vec();
         text.extend_from_slice(purpose.as_bytes());
@@ -179,7 +180,7 @@ impl NodeId {
 mod tests {
     use super::*;
 
-    /// Ids survive their own text form, and bad text is refused with its name.
+    /// The error for an invalid text names the expected kind of id.
     #[test]
     fn ids_round_trip_as_text() {
         let id = ClusterId([0xab; 16]);

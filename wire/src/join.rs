@@ -1,4 +1,4 @@
-//! Joining: what a machine without a certificate says to get one, and the token that entitles it.
+//! The join protocol, by which a machine obtains its certificate, and the token that authorises it.
 //!
 //! ```text
 //! token:      "by1-" and hexadecimal digits of:
@@ -6,15 +6,15 @@
 //! both ways:  length u16 LE | magic "BRYJ" | version u16 LE | postcard of request or answer
 //! ```
 //!
-//! The token lets both sides trust each other: the joiner knows the server by the fingerprint
-//! before it has a certificate, and the server knows the joiner by the secret. The namespace
-//! keeps only a hash of the secret. The joiner makes its own key; the private half never travels.
+//! The token authenticates both sides. The joining machine recognises the server by the authority's fingerprint, and
+//! the server recognises the machine by the secret. The namespace stores only a hash of the secret. The machine
+//! generates its own key, and never sends the private half.
 //!
-//! 1. A token survives its text form, and a text with a digit wrong or missing is called
-//!    damaged before anybody is asked (`tokens_round_trip_and_damage_is_noticed`).
-//! 2. Secrets are in no debug output, so in no log (`secrets_are_not_shown`).
-//! 3. Magic and version have the same place in every version; the bytes of a version never
-//!    change (`the_layout_is_golden`).
+//! 1. A token round-trips as text. The parser detects a wrong or missing digit before any server is contacted
+//!    (`tokens_round_trip_and_damage_is_detected`).
+//! 2. Secrets appear in no debug output, and so in no log (`debug_output_hides_secrets`).
+//! 3. Magic and version have the same position in every version, and the bytes of a version never change
+//!    (`layout_is_golden`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,45 +25,45 @@ use serde::{Deserialize, Serialize};
 use crate::handshake::Role;
 use crate::id::{BrickId, ClusterId, NodeId};
 
-/// The version of what is said when joining.
+/// The version of the join protocol.
 ///
 /// | version | since | why |
 /// |---|---|---|
 /// | 1 | 0.1.0 | the first |
-/// | 2 | 0.2.0 | whose place a brick is to take: refused before the token is used |
+/// | 2 | 0.2.0 | the request names the brick to replace, so a rejection does not use up the token |
 pub const JOIN_VERSION: u16 = 2;
 /// Begins every message.
 pub const JOIN_MAGIC: [u8; 4] = *b"BRYJ";
-/// Longest message, in bytes: two certificates in text form and a little more.
+/// The longest message. It holds two certificates in PEM form and a little more.
 pub const MAX_JOIN_BYTES: usize = 16 << 10;
-/// Longest name of a machine that is told, in bytes.
+/// The longest host name in a request.
 pub const MAX_HOST_BYTES: usize = 255;
 
 const TOKEN_PREFIX: &str = "by1-";
 const TOKEN_BYTES: usize = 16 + 32 + 16 + CHECK_BYTES;
 const CHECK_BYTES: usize = 4;
 
-/// BLAKE3 of an authority's certificate.
+/// The BLAKE3 hash of an authority's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
-    /// Of a certificate in its binary form.
+    /// The fingerprint of a certificate in DER form.
     pub fn of(certificate: &[u8]) -> Fingerprint {
         Fingerprint(blake3::derive_key("brickyard 2026-11 fingerprint of an authority", certificate))
     }
 }
 
-/// What the namespace knows a token by.
+/// The hash of a token's secret, by which the namespace identifies the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenHash(pub [u8; 32]);
 
-/// What only the holder of a token knows.
+/// The secret part of a token.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub [u8; 16]);
 
 impl Secret {
-    /// What the namespace keeps of it.
+    /// The hash that the namespace stores.
     pub fn hash(&self) -> TokenHash {
         TokenHash(blake3::derive_key("brickyard 2026-11 secret of a join token", &self.0))
     }
@@ -75,21 +75,21 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Entitles a machine to a certificate of one role in one cluster. Printed it is a secret.
+/// Authorises a machine to obtain a certificate for one role in one cluster. Its text form contains the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token {
-    /// The cluster it is for.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// How the joiner knows a server of that cluster.
+    /// Authenticates the cluster's servers to the joining machine.
     pub authority: Fingerprint,
-    /// What the namespace knows the joiner by.
+    /// Authenticates the joining machine to the namespace.
     pub secret: Secret,
 }
 
-/// A text that is no token.
+/// Why a text is not a valid token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It does not begin like one.
+    /// The prefix is missing.
     #[error("this is not a join token (those begin with {TOKEN_PREFIX}); make one with `brickyard token`")]
     NotToken,
     /// Digits are wrong, missing or too many.
@@ -97,7 +97,7 @@ pub enum TokenError {
     Damaged,
 }
 
-fn check(bytes: &[u8]) -> [u8; CHECK_BYTES] {
+fn checksum(bytes: &[u8]) -> [u8; CHECK_BYTES] {
     let hash = blake3::derive_key("brickyard 2026-11 check of a join token", bytes);
     [hash[0], hash[1], hash[2], hash[3]]
 }
@@ -108,7 +108,7 @@ impl fmt::Display for Token {
         bytes.extend_from_slice(&self.cluster.0);
         bytes.extend_from_slice(&self.authority.0);
         bytes.extend_from_slice(&self.secret.0);
-        bytes.extend_from_slice(&check(&bytes));
+        bytes.extend_from_slice(&checksum(&bytes));
         f.write_str(TOKEN_PREFIX)?;
         bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
@@ -128,7 +128,7 @@ impl FromStr for Token {
             *byte = (nibble(pair[0])? * 16 + nibble(pair[1])?) as u8;
         }
         let (body, sum) = bytes.split_at(TOKEN_BYTES - CHECK_BYTES);
-        if check(body) != *sum {
+        if checksum(body) != *sum {
             return Err(TokenError::Damaged);
         }
         let part = |from: usize| -> [u8; 16] { std::array::from_fn(|i| body[from + i]) };
@@ -140,101 +140,100 @@ impl FromStr for Token {
     }
 }
 
-/// The public half of a joiner's key: a point of P-256, uncompressed, 65 bytes.
+/// The public key of a joining machine: an uncompressed P-256 point of 65 bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublicKey(pub Vec<u8>);
 
 impl PublicKey {
-    /// Whether it has the form of one.
+    /// Whether it has the length and the first byte of an uncompressed point.
     pub fn is_well_formed(&self) -> bool {
         self.0.len() == 65 && self.0.first() == Some(&4)
     }
 
-    /// The holder's name in the cluster. It follows from the key, so that a joiner who asks
-    /// again after a lost answer is the same one.
+    /// The holder's node id. It is derived from the key, so a retry after a lost reply has the same id.
     pub fn node(&self) -> NodeId {
         let hash = blake3::derive_key("brickyard 2026-11 node of a key", &self.0);
         NodeId(std::array::from_fn(|i| hash[i]))
     }
 }
 
-/// What a joiner asks.
+/// A request for a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// From its token.
+    /// The token's secret.
     pub secret: Secret,
-    /// What it wants to be; the token must be for that.
+    /// The requested role. It must match the token's.
     pub role: Role,
-    /// What is to be certified.
+    /// The key to certify.
     pub key: PublicKey,
-    /// The machine, for the log.
+    /// The machine's name.
     pub host: String,
-    /// What it is to take the place of.
+    /// The brick that the new one replaces, if any.
     pub replaces: Option<Replaced>,
 }
 
-/// A brick whose disk is lost, and whose place a new one is to take.
+/// A brick whose disk is lost, and that a new brick replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
-    /// Its number.
+    /// The id of the lost brick.
     pub brick: BrickId,
-    /// What nobody else has may be lost.
+    /// Whether data without another complete replica may be discarded.
     pub lose_data: bool,
 }
 
-/// What it is answered.
+/// The reply to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
-    /// It is a member of the cluster now.
+    /// The machine is admitted.
     Granted {
-        /// Its certificate, in text form.
+        /// The machine's certificate, in PEM form.
         certificate: String,
-        /// The authority's certificate, in text form.
+        /// The authority's certificate, in PEM form.
         authority: String,
     },
-    /// It is not.
+    /// The machine is rejected.
     Refused(JoinRefusal),
 }
 
-/// Why a joiner is turned away.
+/// Why the namespace rejects a join request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinRefusal {
-    /// No such token was ever made, or it was forgotten long after it had ended.
+    /// The token never existed, or expired so long ago that the namespace has deleted it.
     #[error("the cluster does not know this join token; make one with `brickyard token`")]
     Unknown,
-    /// Its time is over.
+    /// The token has expired.
     #[error("the join token has expired; make a new one with `brickyard token`")]
     Expired,
-    /// It was used as often as it may be.
+    /// The token has no uses left.
     #[error("the join token has been used already; make a new one with `brickyard token`")]
     UsedUp,
-    /// It is for something else.
+    /// The token is for another role.
     #[error("the join token is for role {theirs}; make one for the right role with `brickyard token`")]
     OtherRole {
-        /// The role it is for.
+        /// The token's role.
         theirs: Role,
     },
     /// The server speaks another version.
     #[error(
-        "the cluster speaks version {theirs} of joining, this program {JOIN_VERSION}; upgrade the older one"
+        "the cluster speaks join protocol {theirs}, and this program {JOIN_VERSION}; upgrade the older one"
     )]
     OtherVersion {
         /// The server's version.
         theirs: u16,
     },
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("the cluster did not understand the request to join")]
     Malformed,
-    /// Not now.
-    #[error("the cluster cannot take anybody in right now")]
+    /// The namespace cannot handle the request now. A retry may succeed.
+    #[error("the cluster cannot handle a join request now; try again")]
     Busy,
-    /// There is no brick whose place could be taken.
+    /// The brick to replace does not exist.
     #[error("--replace {0}: the cluster has no brick {0}; see `brickyard status`")]
     NoBrick(BrickId),
-    /// The brick is there.
+    /// The brick to replace is alive.
     #[error("--replace {0}: brick {0} is alive: stop it first, or leave --replace out to make a new brick")]
     LivingBrick(BrickId),
-    /// The brick is the only one to have some data.
+    /// The brick to replace has the only complete replica of some chains.
     #[error(
         "--replace {0}: nobody else has all data of some chains of brick {0}: bring the old disk back (`brickyard salvage` gets files off \
          it), or add --lose-data to give that data up"
@@ -242,24 +241,24 @@ pub enum JoinRefusal {
     OnlyCopy(BrickId),
 }
 
-/// Bytes that are no message of joining.
+/// Why a join message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JoinMessageError {
     /// The magic is missing.
     #[error("the peer does not speak Brickyard's protocol")]
     NotBrickyard,
-    /// Of another version.
-    #[error("the peer speaks version {theirs} of joining")]
+    /// The message has another version.
+    #[error("the peer speaks join protocol {theirs}")]
     OtherVersion {
-        /// Which.
+        /// The message's version.
         theirs: u16,
     },
-    /// Right version, wrong bytes.
+    /// The version matches, but the body is invalid.
     #[error("a malformed message")]
     Malformed,
 }
 
-/// The bytes of a request or an answer, without their length.
+/// Encodes a request or an answer, without the length prefix.
 ///
 /// # Errors
 /// Never for the messages of this module; the encoder's signature allows it.
@@ -269,7 +268,7 @@ pub fn encode(message: &impl Serialize) -> Result<Vec<u8>, JoinMessageError> {
     postcard::to_extend(message, out).map_err(|_| JoinMessageError::Malformed)
 }
 
-/// Reads a request or an answer.
+/// Decodes a request or an answer.
 ///
 /// # Errors
 /// See [`JoinMessageError`].
@@ -303,7 +302,7 @@ mod tests {
 
     /// Invariant 1.
     #[test]
-    fn tokens_round_trip_and_damage_is_noticed() {
+    fn tokens_round_trip_and_damage_is_detected() {
         let text = token().to_string();
         assert_eq!(text.len(), 4 + 2 * 68);
         assert_eq!(text.parse::<Token>().unwrap(), token());
@@ -322,7 +321,7 @@ mod tests {
 
     /// Invariant 2.
     #[test]
-    fn secrets_are_not_shown() {
+    fn debug_output_hides_secrets() {
         let request = JoinRequest {
             secret: token().secret,
             role: Role::Brick,
@@ -337,7 +336,7 @@ mod tests {
 
     /// Invariant 3.
     #[test]
-    fn the_layout_is_golden() {
+    fn layout_is_golden() {
         let request = JoinRequest {
             secret: Secret([0x5e; 16]),
             role: Role::Brick,
@@ -367,16 +366,16 @@ mod tests {
             assert_eq!(decode::<JoinAnswer>(golden).unwrap(), answer);
         }
         assert_eq!(
-            decode::<JoinAnswer>(b"BRYJ\x03\x00 of a later age"),
+            decode::<JoinAnswer>(b"BRYJ\x03\x00 of a later version"),
             Err(JoinMessageError::OtherVersion { theirs: 3 })
         );
         assert_eq!(decode::<JoinAnswer>(b"GET /"), Err(JoinMessageError::NotBrickyard));
     }
 
     proptest! {
-        /// Arbitrary bytes are refused or understood, never a panic.
+        /// Arbitrary bytes cause no panic.
         #[test]
-        fn arbitrary_bytes_are_judged(mut bytes in prop::collection::vec(any::<u8>(), 0..200), ours: bool) {
+        fn arbitrary_bytes_cause_no_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), ours: bool) {
             if ours {
                 bytes.splice(0..0, *b"BRYJ\x02\x00");
             }
@@ -384,9 +383,8 @@ mod tests {
             let _ = decode::<JoinAnswer>(&bytes);
         }
 
-        /// And so are arbitrary texts.
         #[test]
-        fn arbitrary_texts_are_no_tokens(text in "(by1-)?[ -~]{0,160}") {
+        fn arbitrary_text_is_not_a_token(text in "(by1-)?[ -~]{0,160}") {
             prop_assert!(text.parse::<Token>().is_err());
         }
     }

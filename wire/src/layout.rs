@@ -1,7 +1,7 @@
-//! Where the bytes of a file are: plain arithmetic, the same in every room.
+//! File layout: the arithmetic that maps a file's bytes to chunks and chains.
 //!
-//! The namespace keeps no record per chunk. A file carries a [`FileLayout`]; with the cluster
-//! map anybody computes which chain holds which piece.
+//! The namespace stores no record per chunk. A file has a [`FileLayout`]. From it and the cluster map, every program
+//! computes which chain holds a chunk.
 
 use std::ops::Range;
 
@@ -11,20 +11,20 @@ use crate::chunk::{ChunkKey, DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES, MIN_CHUNK_BYT
 use crate::id::{ChainId, Ino};
 use crate::map::ClusterMap;
 
-/// Version of the chain table a file is laid out by.
+/// The version of a chain table. A file's layout refers to one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct TableVersion(pub u32);
 
-/// How a file is cut and spread. Fixed at creation.
+/// How a file is divided into chunks and striped over chains. It is fixed when the file is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileLayout {
     /// The chain table.
     pub table: TableVersion,
-    /// Where in the table the file starts, so that files begin on different chains.
+    /// The slot of the first chunk in the table, so that files begin on different chains.
     pub seed: u32,
-    /// Over how many chains of the table the file is spread; 0 = all.
+    /// The number of chains that the file is striped over. 0 means all chains of the table.
     pub stripe: u16,
-    /// Bytes of a chunk: a power of two from 1 MiB to 64 MiB.
+    /// The chunk size: a power of two from 1 MiB to 64 MiB.
     pub chunk_bytes: u32,
 }
 
@@ -34,36 +34,36 @@ impl Default for FileLayout {
     }
 }
 
-/// A run of a file inside one chunk.
+/// A byte range of a file that lies within one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
-    /// Which chunk.
+    /// The index of the chunk.
     pub index: u64,
-    /// Where in the chunk, in bytes.
+    /// The offset in the chunk, in bytes.
     pub offset: u32,
-    /// How much, in bytes; more than 0.
+    /// The length in bytes, never 0.
     pub len: u32,
-    /// Where it stands in the run that was cut, in bytes.
+    /// The offset from the start of the range that was split, in bytes.
     pub at: u64,
 }
 
 impl Piece {
-    /// The chunk of file `ino` that the piece is in.
+    /// The key of the chunk that contains this piece of file `ino`.
     pub fn key(&self, ino: Ino) -> ChunkKey {
         ChunkKey { ino, index: self.index }
     }
 }
 
 impl FileLayout {
-    /// Whether the numbers make sense (they come from disk and network).
+    /// Whether the chunk size is allowed. Layouts come from the disk and the network, so callers must check.
     pub fn is_valid(&self) -> bool {
         self.chunk_bytes.is_power_of_two() && (MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&self.chunk_bytes)
     }
 
-    /// Cuts `len` bytes from `offset` at chunk borders and into pieces of at most `max_len`.
+    /// Splits `len` bytes from `offset` at chunk boundaries, into pieces of at most `max_len` bytes.
     ///
-    /// Pieces after the first start at multiples of `max_len` in their chunk where `max_len`
-    /// is a power of two, so that pieces of a stream are whole ones.
+    /// Every piece after the first starts at a multiple of `max_len` in its chunk, so sequential I/O uses full
+    /// pieces.
     pub fn pieces(&self, offset: u64, len: u64, max_len: u32) -> impl Iterator<Item = Piece> + use<> {
         let chunk = u64::from(self.chunk_bytes.max(1));
         let step = u64::from(max_len.clamp(1, self.chunk_bytes.max(1)));
@@ -75,8 +75,8 @@ impl FileLayout {
             }
             let index = at / chunk;
             let inside = at % chunk;
-            let border = ((inside / step) + 1) * step;
-            let take = (border.min(chunk) - inside).min(end - at);
+            let boundary = ((inside / step) + 1) * step;
+            let take = (boundary.min(chunk) - inside).min(end - at);
             let piece = Piece {
                 index,
                 // Both are below the chunk size, which is a u32.
@@ -89,7 +89,7 @@ impl FileLayout {
         })
     }
 
-    /// The chain that holds chunk `index`; none if the map does not know the table.
+    /// The chain that holds chunk `index`. `None` if the map lacks the table.
     pub fn chain(&self, map: &ClusterMap, index: u64) -> Option<ChainId> {
         let table = map.table(self.table)?;
         let stripe = self.chains(map)?;
@@ -101,20 +101,20 @@ impl FileLayout {
     pub fn chains_of(&self, map: &ClusterMap, bytes: Range<u64>) -> impl Iterator<Item = ChainId> {
         let chunk = u64::from(self.chunk_bytes.max(1));
         let (first, end) = (bytes.start / chunk, bytes.end.div_ceil(chunk));
-        // After one round every chain has come up.
-        let round = self.chains(map).unwrap_or(0);
-        let end = if bytes.is_empty() { first } else { end.min(first.saturating_add(round)) };
+        // One stripe covers every chain of the file.
+        let stripe_width = self.chains(map).unwrap_or(0);
+        let end = if bytes.is_empty() { first } else { end.min(first.saturating_add(stripe_width)) };
         (first..end).filter_map(|index| self.chain(map, index))
     }
 
-    /// Over how many chains the file is spread, at least 1: chunks whose indexes differ by a multiple of it are in
-    /// the same one. None if the map does not know the table.
+    /// The number of chains that the file is striped over, at least 1. Chunks whose indexes differ by a multiple of
+    /// it share a chain. `None` if the map lacks the table, or the table is empty.
     pub fn chains(&self, map: &ClusterMap) -> Option<u64> {
-        let wide = map.table(self.table)?.len() as u64;
-        if wide == 0 {
+        let width = map.table(self.table)?.len() as u64;
+        if width == 0 {
             return None;
         }
-        Some(if self.stripe == 0 { wide } else { u64::from(self.stripe).min(wide) })
+        Some(if self.stripe == 0 { width } else { u64::from(self.stripe).min(width) })
     }
 }
 
@@ -125,9 +125,9 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Pieces cover the run exactly, in order, and none crosses a chunk border.
+        /// The pieces cover the range exactly and in order, and none crosses a chunk boundary.
         #[test]
-        fn pieces_cover_the_run(
+        fn pieces_cover_the_range(
             chunk_shift in 20u32..27, offset in 0u64..1 << 40, len in 0u64..1 << 28, max_shift in 12u32..23,
         ) {
             let layout = FileLayout { chunk_bytes: 1 << chunk_shift, ..FileLayout::default() };
@@ -147,34 +147,33 @@ mod tests {
     }
 
     proptest! {
-        /// The chains of a range are those of its chunks, each once.
         #[test]
-        fn chains_of_a_range_are_those_of_its_chunks(
-            wide in 1u64..9, stripe in 0u16..12, seed in 0u32..20, from in 0u64..30, len in 0u64..30,
+        fn chains_of_range_match_its_chunks(
+            width in 1u64..9, stripe in 0u16..12, seed in 0u32..20, from in 0u64..30, len in 0u64..30,
         ) {
             let mut map = ClusterMap::new(crate::id::ClusterId([1; 16]), 2);
             let table = TableVersion(3);
-            map.tables.insert(table, (0..wide).map(|id| ChainId(id as u32)).collect());
+            map.tables.insert(table, (0..width).map(|id| ChainId(id as u32)).collect());
             let layout = FileLayout { table, seed, stripe, chunk_bytes: MIN_CHUNK_BYTES };
             let chunk = u64::from(MIN_CHUNK_BYTES);
-            // Begins within a chunk, and ends in one.
+            // The range begins and ends in the middle of a chunk.
             let bytes = from * chunk + 7..(from + len) * chunk + 7;
             let mut found: Vec<_> = layout.chains_of(&map, bytes.clone()).collect();
-            let many = found.len();
+            let count = found.len();
             found.sort_unstable();
             found.dedup();
-            prop_assert_eq!(many, found.len());
-            let mut wanted: Vec<_> = layout
+            prop_assert_eq!(count, found.len());
+            let mut expected: Vec<_> = layout
                 .pieces(bytes.start, bytes.end - bytes.start, MIN_CHUNK_BYTES)
                 .filter_map(|piece| layout.chain(&map, piece.index))
                 .collect();
-            wanted.sort_unstable();
-            wanted.dedup();
-            prop_assert_eq!(found, wanted);
+            expected.sort_unstable();
+            expected.dedup();
+            prop_assert_eq!(found, expected);
         }
     }
 
-    /// A stream is cut at multiples of the piece size even when it starts in between.
+    /// Later pieces start at multiples of the piece size, even if the first does not.
     #[test]
     fn pieces_align_after_the_first() {
         let layout = FileLayout::default();

@@ -1,15 +1,15 @@
-//! Which member of the namespace to ask: all its callers find the one that leads by themselves.
+//! Leader discovery: each caller of the namespace finds the leader by itself.
 //!
-//! 1. Who is told where the leader is asks there next; who cannot reach a member, or is told that it
-//!    does not lead and knows nobody, asks the next one of those it was given
-//!    (`callers_find_the_leader`).
-//!    Members that it was not given it is told of, and remembers while it runs (`callers_learn_of_members`).
-//! 2. Of many callers that fail at the same member one moves on, and all follow it.
-//! 3. A member that is stopped, or whose machine hangs, keeps its connections and says nothing. Whoever waits for it for a second
-//!    asks the others who leads, and goes on waiting if none does. One asks for all, and ever less often: most calls that take long wait
-//!    for something, such as a lock.
-//! 4. Until the others have chosen, they send callers back to the silent one. So a member that has let a call run out is doubted from
-//!    the start, until it answers (`who_was_silent_is_not_waited_for_again`).
+//! 1. A caller follows a redirect to the leader. If a server is unreachable or knows no leader, the caller tries the
+//!    next one (`callers_find_the_leader`). It also remembers the servers that it learns of while it runs
+//!    (`callers_learn_of_servers`).
+//! 2. When many requests fail at one server, only the first failure changes the target.
+//! 3. A stopped or hung server keeps its connections open and sends nothing. After a second without a reply, the
+//!    caller probes the other servers for a leader, and keeps waiting if there is none. One probe serves all waiting
+//!    requests. Probes become rarer, because most slow requests wait for something else, such as a lock.
+//! 4. Until the election ends, the other servers redirect callers to the unresponsive one. A server at which a
+//!    request timed out is therefore suspect until it replies, and probing begins early
+//!    (`unresponsive_server_is_suspected_at_once`).
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,169 +23,177 @@ use crate::meta::{ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest
 use crate::net::{CallError, Endpoint, Net};
 use crate::status::{Advice, Status};
 
-/// How long an answer may take before others are asked who leads: about as long as they take to choose another one.
-const DOUBT_AFTER: Duration = Duration::from_secs(1);
-/// Time to the next question, and how long an answer to one counts. After [`SOON`] it doubles up to [`LONGEST_PAUSE`].
-const PAUSE: Duration = Duration::from_millis(250);
-/// By then another one leads, as a rule.
-const SOON: Duration = Duration::from_secs(4);
-const LONGEST_PAUSE: Duration = Duration::from_secs(8);
-/// Longest wait for the others.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long a request waits before the caller probes the other servers. An election takes about as long.
+const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// The pause between probes, and the time for which a probe's result is valid. After [`BACK_OFF_AFTER`], the pause
+/// doubles up to [`MAX_PROBE_PAUSE`].
+const PROBE_PAUSE: Duration = Duration::from_millis(250);
+/// An election is normally over by this time.
+const BACK_OFF_AFTER: Duration = Duration::from_secs(4);
+const MAX_PROBE_PAUSE: Duration = Duration::from_secs(8);
+/// The deadline of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-struct At {
-    given: Vec<Endpoint>,
-    /// Those given, then those learned of.
+struct State {
+    configured: Vec<Endpoint>,
+    /// The configured servers, followed by the learned ones.
     known: Vec<Endpoint>,
-    asked: Option<Endpoint>,
+    target: Option<Endpoint>,
     turn: usize,
-    /// The last one that let a call run out, if it has not answered since.
-    silent: Option<Endpoint>,
+    /// The last server at which a request timed out, unless it has replied since.
+    suspect: Option<Endpoint>,
 }
 
-impl At {
-    fn add(&mut self, members: impl IntoIterator<Item = Endpoint>) {
-        for member in members {
-            if !self.known.contains(&member) {
-                self.known.push(member);
+impl State {
+    fn add(&mut self, servers: impl IntoIterator<Item = Endpoint>) {
+        for server in servers {
+            if !self.known.contains(&server) {
+                self.known.push(server);
             }
         }
     }
 }
 
-/// The members a caller was given, and the one it asks.
+/// The namespace servers that a caller knows, and the one that it sends requests to.
 #[derive(Debug)]
 pub struct Members {
-    at: Mutex<At>,
-    /// When the others were asked last who leads; held while they are.
-    doubted: tokio::sync::Mutex<Option<Instant>>,
+    state: Mutex<State>,
+    /// The time of the last probe for a leader. The lock is held during a probe.
+    last_probe: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl Members {
-    /// Begins at the first.
+    /// The first server is the initial target.
     pub fn new(known: Vec<Endpoint>) -> Members {
-        let at = At { given: known.clone(), asked: known.first().copied(), known, turn: 0, silent: None };
-        Members { at: Mutex::new(at), doubted: tokio::sync::Mutex::default() }
+        let state = State {
+            configured: known.clone(),
+            target: known.first().copied(),
+            known,
+            turn: 0,
+            suspect: None,
+        };
+        Members { state: Mutex::new(state), last_probe: tokio::sync::Mutex::default() }
     }
 
-    fn at(&self) -> MutexGuard<'_, At> {
-        self.at.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The member to ask; `None` if none was given.
+    /// The server for the next request. `None` if no server was configured.
     pub fn to_ask(&self) -> Option<Endpoint> {
-        self.at().asked
+        self.state().target
     }
 
-    /// How many are known.
+    /// The number of known servers.
     pub fn count(&self) -> usize {
-        self.at().known.len()
+        self.state().known.len()
     }
 
-    /// All that are known.
+    /// All known servers.
     pub fn known(&self) -> Vec<Endpoint> {
-        self.at().known.clone()
+        self.state().known.clone()
     }
 
-    /// Who the members are, as one of them says. Those that were given stay known.
-    pub fn learn(&self, members: impl IntoIterator<Item = Endpoint>) {
-        let mut at = self.at();
-        at.known = at.given.clone();
-        at.add(members);
+    /// Replaces the learned servers with the list that a server has reported. The configured servers stay known.
+    pub fn learn(&self, servers: impl IntoIterator<Item = Endpoint>) {
+        let mut state = self.state();
+        state.known = state.configured.clone();
+        state.add(servers);
     }
 
-    /// Replaces the addresses that were given, as when their names resolve to others now.
-    pub fn replace_given(&self, given: Vec<Endpoint>) {
-        let mut at = self.at();
-        at.add(given.iter().copied());
-        at.given = given;
+    /// Replaces the configured addresses, for example after their names resolve to new ones.
+    pub fn replace_given(&self, configured: Vec<Endpoint>) {
+        let mut state = self.state();
+        state.add(configured.iter().copied());
+        state.configured = configured;
     }
 
-    /// One attempt of one call at the member that is to be asked, with what goes beside it; the same of the answer.
+    /// Sends a request and its payload once to the current target. Returns the reply and its payload.
     ///
     /// # Errors
-    /// What it says, or the net; [`Status::NotLeader`] if another one is found to lead before it answers.
+    /// The server's status or a network error. [`Status::NotLeader`] if a probe finds another leader before the
+    /// reply.
     pub async fn ask(
         &self,
         net: &Net,
         call: &MetaCall,
-        beside: Bytes,
+        payload: Bytes,
         deadline: Instant,
     ) -> Result<(MetaReply, Bytes), CallError> {
-        let member = self.to_ask().ok_or(CallError::Status(Status::NotLeader(None)))?;
+        let server = self.to_ask().ok_or(CallError::Status(Status::NotLeader(None)))?;
         let answer = tokio::select! {
             biased;
-            answer = net.request::<MetaProtocol>(&member, call, beside, deadline) => {
+            answer = net.request::<MetaProtocol>(&server, call, payload, deadline) => {
                 match &answer {
-                    Err(CallError::Net(_)) if Instant::now() >= deadline => self.at().silent = Some(member),
+                    Err(CallError::Net(_)) if Instant::now() >= deadline => self.state().suspect = Some(server),
                     Err(CallError::Net(_)) => {}
-                    _ => _ = self.at().silent.take_if(|silent| *silent == member),
+                    _ => _ = self.state().suspect.take_if(|suspect| *suspect == server),
                 }
                 answer
             }
-            leader = self.successor(net, member), if self.count() > 1 => {
+            leader = self.wait_for_other_leader(net, server), if self.count() > 1 => {
                 Err(CallError::Status(Status::NotLeader(Some(leader))))
             }
         };
-        answer.inspect_err(|failed| self.failed(member, failed))
+        answer.inspect_err(|failed| self.failed(server, failed))
     }
 
-    /// Returns when another member is to be asked than this one, which was asked just now.
-    async fn successor(&self, net: &Net, of: Endpoint) -> Endpoint {
-        let (begun, mut pause) = (Instant::now(), PAUSE);
-        let mut next = begun + if self.at().silent == Some(of) { PAUSE } else { DOUBT_AFTER };
+    /// Probes until another server than `of`, which has just been sent a request, should be the target.
+    async fn wait_for_other_leader(&self, net: &Net, of: Endpoint) -> Endpoint {
+        let (begun, mut pause) = (Instant::now(), PROBE_PAUSE);
+        let mut next = begun + if self.state().suspect == Some(of) { PROBE_PAUSE } else { SUSPECT_AFTER };
         loop {
             sleep_until(next).await;
-            if let Some(leader) = self.another_leader(net, of).await {
+            if let Some(leader) = self.find_other_leader(net, of).await {
                 return leader;
             }
             next = Instant::now() + pause;
-            if begun.elapsed() > SOON {
-                pause = (pause * 2).min(LONGEST_PAUSE);
+            if begun.elapsed() > BACK_OFF_AFTER {
+                pause = (pause * 2).min(MAX_PROBE_PAUSE);
             }
         }
     }
 
-    /// Who leads instead of this member, if somebody does; what others have heard of a leader may be old.
-    async fn another_leader(&self, net: &Net, than: Endpoint) -> Option<Endpoint> {
-        let mut last = self.doubted.lock().await;
-        // Other callers may have moved on meanwhile.
+    /// Finds a leader other than `than`. It asks each server whether it leads, because redirects may be stale.
+    async fn find_other_leader(&self, net: &Net, than: Endpoint) -> Option<Endpoint> {
+        let mut last = self.last_probe.lock().await;
+        // Another request may have changed the target meanwhile.
         let elsewhere = self.to_ask().filter(|now| *now != than);
-        if elsewhere.is_some() || last.is_some_and(|last| last.elapsed() < PAUSE) {
+        if elsewhere.is_some() || last.is_some_and(|last| last.elapsed() < PROBE_PAUSE) {
             return elsewhere;
         }
         let others = self.known().into_iter().filter(|known| *known != than);
-        let mut asked: JoinSet<_> = others.map(|other| leads(net.clone(), other)).collect();
+        let mut probes: JoinSet<_> = others.map(|other| probe_leader(net.clone(), other)).collect();
         let mut found = None;
         while found.is_none()
-            && let Some(said) = asked.join_next().await
+            && let Some(result) = probes.join_next().await
         {
-            found = said.ok().flatten();
+            found = result.ok().flatten();
         }
         *last = Some(Instant::now());
         found.inspect(
-            |leader| tracing::info!(silent = %than, %leader, "another member of the namespace leads"),
+            |leader| tracing::info!(suspect = %than, %leader, "another namespace server is the leader"),
         )
     }
 
-    /// What asking `asked` failed with: the next to ask may be another one.
-    pub fn failed(&self, asked: Endpoint, error: &CallError) {
-        let mut at = self.at();
-        if at.asked != Some(asked) {
+    /// Records that a request to `server` failed. This may change the target.
+    pub fn failed(&self, server: Endpoint, error: &CallError) {
+        let mut state = self.state();
+        if state.target != Some(server) {
             return;
         }
         match error.status() {
-            Some(Status::NotLeader(Some(leader))) if leader != asked => at.asked = Some(leader),
-            Some(Status::NotLeader(_) | Status::NoMajority) => turn(&mut at),
-            // It answered, and leads.
+            Some(Status::NotLeader(Some(leader))) if leader != server => state.target = Some(leader),
+            Some(Status::NotLeader(_) | Status::NoMajority) => try_next(&mut state),
+            // Any other status comes from the leader.
             Some(_) => {}
-            None if error.advice() == Advice::Retry => turn(&mut at),
+            None if error.advice() == Advice::Retry => try_next(&mut state),
             None => {}
         }
     }
 
-    /// Whether asking again, perhaps elsewhere, may find one that leads.
+    /// Whether a retry, possibly at another server, may reach a leader.
     pub fn is_elsewhere(error: &CallError) -> bool {
         match error.status() {
             Some(status) => matches!(status, Status::NotLeader(_) | Status::NoMajority),
@@ -194,23 +202,23 @@ impl Members {
     }
 }
 
-/// This member, if it leads: before it answers it makes sure of that.
-async fn leads(net: Net, member: Endpoint) -> Option<Endpoint> {
+/// Returns `server` if it is the leader. A server confirms its leadership before it answers this request.
+async fn probe_leader(net: Net, server: Endpoint) -> Option<Endpoint> {
     let request = MetaRequest::Cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 });
     let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-    let until = Instant::now() + PATIENCE;
-    net.request::<MetaProtocol>(&member, &call, Bytes::new(), until).await.ok().map(|_| member)
+    let until = Instant::now() + PROBE_TIMEOUT;
+    net.request::<MetaProtocol>(&server, &call, Bytes::new(), until).await.ok().map(|_| server)
 }
 
-fn turn(at: &mut At) {
-    if at.known.is_empty() {
+fn try_next(state: &mut State) {
+    if state.known.is_empty() {
         return;
     }
-    at.turn = (at.turn + 1) % at.known.len();
-    if at.asked == Some(at.known[at.turn]) {
-        at.turn = (at.turn + 1) % at.known.len();
+    state.turn = (state.turn + 1) % state.known.len();
+    if state.target == Some(state.known[state.turn]) {
+        state.turn = (state.turn + 1) % state.known.len();
     }
-    at.asked = Some(at.known[at.turn]);
+    state.target = Some(state.known[state.turn]);
 }
 
 #[cfg(test)]
@@ -221,47 +229,46 @@ mod tests {
     const B: Endpoint = Endpoint::Memory(2);
     const NEW: Endpoint = Endpoint::Memory(9);
 
-    /// Invariant 1, also for a leader that nobody told of before.
+    /// Invariant 1, also for a leader that the caller did not know.
     #[test]
     fn callers_find_the_leader() {
-        let members = Members::new(vec![A, B]);
-        let told = |leader| CallError::Status(Status::NotLeader(leader));
-        members.failed(A, &told(Some(NEW)));
-        assert_eq!(members.to_ask(), Some(NEW));
-        // Late news of a member that is not asked any more.
-        members.failed(A, &told(Some(B)));
-        assert_eq!(members.to_ask(), Some(NEW));
-        members.failed(NEW, &told(None));
-        assert_eq!(members.to_ask(), Some(B));
-        members.failed(B, &CallError::Status(Status::NoMajority));
-        assert_eq!(members.to_ask(), Some(A));
-        members.failed(A, &CallError::Status(Status::Busy));
-        assert_eq!(members.to_ask(), Some(A), "a busy leader leads");
+        let servers = Members::new(vec![A, B]);
+        let not_leader = |leader| CallError::Status(Status::NotLeader(leader));
+        servers.failed(A, &not_leader(Some(NEW)));
+        assert_eq!(servers.to_ask(), Some(NEW));
+        // A late failure at a former target changes nothing.
+        servers.failed(A, &not_leader(Some(B)));
+        assert_eq!(servers.to_ask(), Some(NEW));
+        servers.failed(NEW, &not_leader(None));
+        assert_eq!(servers.to_ask(), Some(B));
+        servers.failed(B, &CallError::Status(Status::NoMajority));
+        assert_eq!(servers.to_ask(), Some(A));
+        servers.failed(A, &CallError::Status(Status::Busy));
+        assert_eq!(servers.to_ask(), Some(A), "a busy leader stays the target");
     }
 
-    /// Those learned of are asked, too; those given are not forgotten.
+    /// The caller tries learned servers too, and never forgets the configured ones.
     #[test]
-    fn callers_learn_of_members() {
+    fn callers_learn_of_servers() {
         let one = Members::new(vec![A]);
         one.learn([NEW, B]);
         assert_eq!((one.to_ask(), one.count()), (Some(A), 3));
-        let mut asked = Vec::new();
+        let mut tried = Vec::new();
         for _ in 0..3 {
-            let at = one.to_ask().unwrap_or(A);
-            one.failed(at, &CallError::Status(Status::NotLeader(None)));
-            asked.push(at);
+            let server = one.to_ask().unwrap_or(A);
+            one.failed(server, &CallError::Status(Status::NotLeader(None)));
+            tried.push(server);
         }
-        assert_eq!(asked, [A, NEW, B]);
+        assert_eq!(tried, [A, NEW, B]);
         one.learn([]);
         assert_eq!(one.count(), 1);
     }
 
-    /// With one member there is no other to ask.
     #[test]
-    fn one_member_is_asked_again() {
+    fn single_server_stays_the_target() {
         let one = Members::new(vec![A]);
-        let told = |leader| CallError::Status(Status::NotLeader(leader));
-        one.failed(A, &told(None));
+        let not_leader = |leader| CallError::Status(Status::NotLeader(leader));
+        one.failed(A, &not_leader(None));
         assert_eq!(one.to_ask(), Some(A));
     }
 }

@@ -1,12 +1,16 @@
-//! The vocabulary of the cluster: what every room says to another.
+//! The cluster's protocol: the types that the other crates exchange, and the transports that carry them.
 //!
-//! - [`id`], [`chunk`], [`layout`], [`map`]: names of things and where bytes are
-//! - [`meta`]: calls to the namespace; [`brick`]: calls to a brick; [`status`]: what went wrong
-//!   and what to do about it; [`durability`]: what commits say of a change
-//! - [`frame`], [`handshake`], [`net`]: how a call travels, over QUIC, TLS or memory; [`buffer`]: where its data lie; [`join`]:
-//!   how a machine gets its certificate; [`leader`]: which member of the namespace is asked; [`ping`]: whether a brick can be reached
+//! - [`id`], [`chunk`], [`layout`], [`map`]: identifiers, and the location of file data
+//! - [`meta`], [`brick`]: requests to the namespace and to a brick
+//! - [`status`]: the errors that a service returns, and the caller's reaction to each
+//! - [`durability`]: which commits confirm that a write is durable
+//! - [`frame`], [`handshake`], [`net`]: RPC over QUIC, TLS or memory
+//! - [`buffer`]: reusable memory for payloads
+//! - [`join`]: how a machine obtains its certificate
+//! - [`leader`]: how a caller finds the namespace's leader
+//! - [`ping`]: whether a brick is reachable
 //!
-//! Not here: any decision about files or bricks. This crate knows no file, no disk and no clock but for how long to wait for an answer.
+//! This crate makes no decisions about files or bricks, and stores no file data.
 //!
 //! Headers are encoded with postcard. [`handshake::PROTOCOL_VERSION`] versions them, and `pinned/protocol.txt`
 //! records the encoding of every message ([`schema`]). A changed message fails a test until the number is raised.

@@ -1,14 +1,14 @@
-//! The cluster map: which bricks exist, how they form chains, who of them serves.
+//! The cluster map: the bricks, the chains that they form, and the state of each replica.
 //!
-//! Only the namespace changes the map; everybody else holds a copy and says with each
-//! call which epoch it is at. Invariants, asserted by [`ClusterMap::verify`]:
+//! Only the namespace changes the map. Bricks and clients hold copies, and send their copy's epoch with each request.
+//! [`ClusterMap::verify`] checks these invariants:
 //!
-//! 1. Members of a chain are distinct bricks of the map.
-//! 2. Serving members stand before all others, so the first one is the head.
-//! 3. A chain has no last-serving member beside a serving one.
+//! 1. The replicas of a chain are distinct bricks of the map.
+//! 2. Serving replicas precede all others, so the first one is the head.
+//! 3. A chain with a serving replica has no last-serving replica.
 //! 4. Every chain of a table exists.
-//! 5. A member leaves only where another one serves.
-//! 6. The table that is current exists, and there is one if there are any.
+//! 5. A chain with a leaving replica has a serving replica.
+//! 6. If the map has any table, the current table exists.
 
 mod change;
 mod compact;
@@ -28,77 +28,80 @@ pub use compact::CompactTables;
 /// The most credentials that a cluster can revoke. Each takes 16 bytes of the map.
 pub const MAX_REVOKED: usize = 10_000;
 
-/// Where a namespace that was set back goes on, the epoch of its map is so far above all that anybody has seen, and epochs of chains as well: lost
-/// states may have given some that no brick has seen. A map comes with every brick or session that comes or goes: a thousand a second for a quarter
-/// of an hour, and what bricks see they see within a second.
+/// How far a rolled-back namespace advances the map epoch and the chain epochs beyond the highest known ones.
+///
+/// The lost state may have issued epochs that no brick has seen. Each brick or session that comes or goes can cause a
+/// new map, and bricks see a map within a second. The gap covers a thousand maps a second for a quarter of an hour.
 pub const LOST_EPOCHS: u64 = 1 << 20;
 
-/// State of one brick in one chain (after 3FS, whose public target states these are).
+/// The state of one brick in one chain, modelled on the public target states of 3FS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberState {
-    /// Holds everything acknowledged; takes reads and writes.
+    /// The replica holds all acknowledged writes, and accepts reads and writes.
     Serving,
-    /// Takes every new write and is being given what it missed; no reads.
+    /// The replica receives every new write while it is resynced. It serves no reads.
     Syncing,
-    /// Alive and behind, while nobody can bring it up to date.
+    /// The replica is alive but out of date, and no other replica can resync it yet.
     Waiting,
-    /// Gone, and the last one that held everything, or one of several that went together: the chain waits for it, or for one of them.
+    /// The replica is down, and was the last to hold all acknowledged writes, or one of several that failed together.
+    /// The chain waits for one such replica to return.
     LastServing,
-    /// Gone.
+    /// The replica is down.
     Offline,
-    /// About to stop being one that holds everything: clients do not read from it any more, but every change waits for it
-    /// until it is known to know that. Whoever reads there by an older map so misses nothing that was acknowledged.
+    /// The replica is about to stop serving. Clients no longer read from it, but every write waits for it until it is
+    /// known to have seen this state. A client that reads from it with an older map thus misses no acknowledged
+    /// write.
     Leaving,
 }
 
-/// One place in a chain.
+/// One replica of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The brick.
     pub brick: BrickId,
-    /// What it may do.
+    /// The brick's state in this chain.
     pub state: MemberState,
 }
 
 /// An ordered group of bricks that hold the same chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chain {
-    /// Its number.
+    /// The chain's id.
     pub id: ChainId,
-    /// Grows with every change of `members`.
+    /// Increases with every change of `members`.
     pub epoch: ChainEpoch,
-    /// Serving members first.
+    /// The replicas, serving ones first.
     pub members: Vec<Member>,
 }
 
 impl Chain {
-    /// The member that orders writes: the first serving one, if any serves.
+    /// The replica that orders writes: the first serving one.
     pub fn head(&self) -> Option<BrickId> {
         self.serving().next()
     }
 
-    /// Members that hold everything acknowledged, head first.
+    /// The serving replicas, head first.
     pub fn serving(&self) -> impl Iterator<Item = BrickId> + '_ {
         self.with_state(MemberState::Serving)
     }
 
-    /// Members that hold everything acknowledged, whether they are there or not: one of them is enough.
+    /// The serving and last-serving replicas. Each of them holds all acknowledged writes, but may be down.
     pub fn with_all(&self) -> impl Iterator<Item = BrickId> + '_ {
         let has_all = |m: &&Member| matches!(m.state, MemberState::Serving | MemberState::LastServing);
         self.members.iter().filter(has_all).map(|m| m.brick)
     }
 
-    /// Members that are being brought up to date.
+    /// The replicas that are being resynced.
     pub fn syncing(&self) -> impl Iterator<Item = BrickId> + '_ {
         self.with_state(MemberState::Syncing)
     }
 
-    /// Members that clients read from no more, and that changes wait for until they know it.
+    /// The replicas in the state [`ReplicaState::Leaving`].
     pub fn leaving(&self) -> impl Iterator<Item = BrickId> + '_ {
         self.with_state(MemberState::Leaving)
     }
 
-    /// What `brick` may do in this chain, if it is a member.
+    /// The state of `brick`, if it is a replica of this chain.
     pub fn state_of(&self, brick: BrickId) -> Option<MemberState> {
         self.members.iter().find(|m| m.brick == brick).map(|m| m.state)
     }
@@ -108,49 +111,48 @@ impl Chain {
     }
 }
 
-/// What everybody must know of a brick.
+/// The map's entry for a brick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrickInfo {
-    /// Its number.
+    /// The brick's id.
     pub id: BrickId,
-    /// The contents it was registered with; another one under the same number is a replaced disk.
+    /// The store that the brick registered with. Another store under the same brick id is a replacement disk.
     pub store: StoreId,
-    /// The holder of the certificate that serves it.
+    /// The node in the certificate of the brick's server.
     pub node: NodeId,
-    /// The machine it is in, as people call it: members of a chain are on different ones
-    /// where there are enough.
+    /// The name of the brick's machine. The replicas of a chain are on different machines if there are enough.
     pub host: String,
-    /// Where it answers.
+    /// The brick's address.
     pub endpoint: Endpoint,
-    /// Its present life; 0 when it has not reported since the namespace came up.
+    /// The brick's current incarnation. 0 if it has not reported since the namespace started.
     pub boot: BootId,
-    /// The namespace hears from it.
+    /// Whether the namespace receives the brick's heartbeats.
     pub alive: bool,
 }
 
 /// The whole map. Versioned by `epoch`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMap {
-    /// Whose map it is.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// Grows with every change.
+    /// Increases with every change.
     pub epoch: MapEpoch,
-    /// Replicas each new chain gets.
+    /// The number of replicas of a new chain.
     pub replicas: u8,
-    /// All bricks, dead ones too.
+    /// All bricks, including dead ones.
     pub bricks: BTreeMap<BrickId, BrickInfo>,
     /// All chains.
     pub chains: BTreeMap<ChainId, Chain>,
     /// The chain tables that list their chains. A table never changes. [`ClusterMap::table`] also finds compact ones.
     pub tables: BTreeMap<TableVersion, Vec<ChainId>>,
-    /// Sessions that may change nothing any more, and since which epoch.
+    /// The sessions that may no longer write, each with the epoch at which it was blocked.
     pub blocked: EndedSessions,
-    /// The table that new files are laid out by.
+    /// The table for new files.
     pub current: Option<TableVersion>,
-    /// Numbers of inodes that were given are below this; 0: it is not known how far they go.
+    /// An upper bound on the inode numbers issued so far, exclusive. 0 means unknown.
     pub inodes_below: u64,
-    /// A number that whoever began to lead last has drawn: a state that is set back has other maps from then on, also of the same epochs
-    /// and with the same in them.
+    /// The leader nonce: a random number that each new leader draws. The maps of a rolled-back namespace therefore
+    /// differ from the lost ones, even at the same epoch and with the same content.
     pub reign: u64,
     /// The chain tables that are stored as differences.
     pub compact_tables: CompactTables,
@@ -159,7 +161,7 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// A map of a cluster without bricks.
+    /// The map of a cluster without bricks.
     pub fn new(cluster: ClusterId, replicas: u8) -> Self {
         Self {
             cluster,
@@ -182,7 +184,7 @@ impl ClusterMap {
         self.tables.get(&version).map(Vec::as_slice).or_else(|| self.compact_tables.get(version))
     }
 
-    /// The table new files are laid out by, if there are chains yet.
+    /// The table for new files. `None` until the cluster has chains.
     pub fn current_table(&self) -> Option<&[ChainId]> {
         self.table(self.current?)
     }
@@ -195,14 +197,14 @@ impl ClusterMap {
         TableVersion(self.newest_table().map_or(0, |newest| newest.0 + 1))
     }
 
-    /// Adds a table, and has new files laid out by it.
+    /// Adds a table, and makes it the table for new files.
     pub fn add_table(&mut self, chains: Vec<ChainId>) {
         let version = self.next_table();
         self.tables.insert(version, chains);
         self.current = Some(version);
     }
 
-    /// Adds a compact table, and has new files laid out by it.
+    /// Adds a compact table, and makes it the table for new files.
     pub fn add_compact_table(&mut self, chains: &BTreeSet<ChainId>) {
         let version = self.next_table();
         self.compact_tables.push(version, chains);
@@ -215,30 +217,30 @@ impl ClusterMap {
         caller.role != Role::Namespace && self.revoked.contains(&caller.node)
     }
 
-    /// Where a brick answers.
+    /// The address of a brick.
     pub fn endpoint_of(&self, brick: BrickId) -> Option<&Endpoint> {
         self.bricks.get(&brick).map(|b| &b.endpoint)
     }
 
-    /// Chains that `brick` is a member of.
+    /// The chains that have a replica on `brick`.
     pub fn chains_of(&self, brick: BrickId) -> impl Iterator<Item = &Chain> + '_ {
         self.chains.values().filter(move |c| c.state_of(brick).is_some())
     }
 
-    /// The epoch of a chain, if that is known.
+    /// The epoch of a chain, if the map has the chain.
     pub fn epoch_of(&self, chain: ChainId) -> Option<ChainEpoch> {
         self.chains.get(&chain).map(|chain| chain.epoch)
     }
 
-    /// Whether a brick is known, and not declared dead.
+    /// Whether a brick is in the map and not declared dead.
     pub fn is_alive(&self, brick: BrickId) -> bool {
         self.bricks.get(&brick).is_some_and(|info| info.alive)
     }
 
-    /// Checks the invariants of the module's head.
+    /// Checks the invariants in the module's documentation.
     ///
     /// # Errors
-    /// The first rule that does not hold, in words.
+    /// A description of the first violation.
     pub fn verify(&self) -> Result<(), String> {
         for chain in self.chains.values() {
             let mut seen = BTreeSet::new();
@@ -248,21 +250,21 @@ impl ClusterMap {
                     return Err(format!("chain {}: brick {} is not in the map", chain.id, member.brick));
                 }
                 if !seen.insert(member.brick) {
-                    return Err(format!("chain {}: brick {} stands in it twice", chain.id, member.brick));
+                    return Err(format!("chain {}: brick {} appears twice", chain.id, member.brick));
                 }
                 match member.state {
                     MemberState::Serving if serving_over => {
-                        return Err(format!("chain {}: a serving member behind another state", chain.id));
+                        return Err(format!("chain {}: a serving replica is out of order", chain.id));
                     }
                     MemberState::Serving => {}
                     _ => serving_over = true,
                 }
             }
             if chain.head().is_some() && chain.members.iter().any(|m| m.state == MemberState::LastServing) {
-                return Err(format!("chain {}: last-serving beside a serving member", chain.id));
+                return Err(format!("chain {}: has both serving and last-serving replicas", chain.id));
             }
             if chain.head().is_none() && chain.leaving().next().is_some() {
-                return Err(format!("chain {}: a member leaves though nobody serves", chain.id));
+                return Err(format!("chain {}: has a leaving replica but no serving one", chain.id));
             }
         }
         let listed = self.tables.iter().map(|(version, chains)| (*version, chains.as_slice()));

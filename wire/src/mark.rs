@@ -1,9 +1,10 @@
-//! What tells maps of the same epoch apart: of a cluster whose namespace was set back and went on.
+//! The fingerprint of a cluster map. It distinguishes maps of the same epoch, which can exist after a rollback of the
+//! namespace.
 //!
 //! ```text
-//! mark    the first 8 bytes, little-endian, of BLAKE3, key "brickyard 2026-11 mark of a cluster map", of this:
+//! hash    the first 8 bytes, little-endian, of BLAKE3, key "brickyard 2026-11 mark of a cluster map", of this:
 //! map     cluster 16 | epoch | replicas 1 | n (brick) | n (chain) | n (table) | n (ended) | current | later
-//! later   nothing | inodes below, reign | inodes below, reign, n (compact table), n (revoked node 16): the shortest that says it all
+//! later   nothing | inodes below, nonce | inodes below, nonce, n (compact table), n (revoked node 16)
 //! brick   number | number | store 16 | node 16 | length host | endpoint | boot | alive 1
 //! endpoint  0 address (QUIC) | 1 address (TLS) | 2 number
 //! address 0 ip 4 port | 1 ip 16 port
@@ -13,13 +14,14 @@
 //! ended   first session | last session | since which epoch
 //! current 0 | 1 version
 //! ```
-//! Numbers, counts and lengths are of seven bits a byte, the lowest first, the eighth bit set where another one follows. Bricks,
-//! chains, tables and sessions stand in the order of their numbers; the number that stands twice is that of the list and of the entry.
+//! Numbers, counts and lengths are unsigned LEB128. Bricks, chains, tables and sessions are sorted by id. A brick or
+//! chain has its id twice: as the key and in the entry. `later` takes the shortest form that loses nothing.
 //!
-//! 1. The mark of a map is the same in every version, for marks are remembered and compared with those of other versions, while
-//!    the shape in which maps are stored and sent may change (`marks_are_golden`). What a map gets later enters its mark behind all
-//!    the rest, and only where it is something else than what is read from a map without it.
-//! 2. Whatever a map says now is in its mark (`all_of_a_map_is_in_its_mark`). It began as a hash of the encoding of 0.1.0.
+//! 1. A map has the same fingerprint in every version, even if its encoding changes, because clusters store
+//!    fingerprints and compare them across versions (`fingerprints_are_golden`). A new field of the map is hashed
+//!    after all others, and only if it differs from its default.
+//! 2. The fingerprint covers every field of the map (`fingerprint_covers_every_field`). For a map without later
+//!    fields, the hashed bytes are its encoding in 0.1.0.
 
 use std::net::SocketAddr;
 
@@ -30,20 +32,20 @@ use crate::layout::TableVersion;
 use crate::map::{BrickInfo, Chain, ClusterMap, MemberState};
 use crate::net::Endpoint;
 
-/// See the module's head.
+/// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MapMark(pub u64);
 
 impl MapMark {
-    /// Of a map.
+    /// Computes the fingerprint of a map.
     pub fn of(map: &ClusterMap) -> MapMark {
-        let hash = blake3::derive_key("brickyard 2026-11 mark of a cluster map", &form(map));
+        let hash = blake3::derive_key("brickyard 2026-11 mark of a cluster map", &hash_input(map));
         MapMark(u64::from_le_bytes(std::array::from_fn(|at| hash[at])))
     }
 }
 
-/// What is hashed.
-fn form(map: &ClusterMap) -> Vec<u8> {
+/// The bytes that are hashed.
+fn hash_input(map: &ClusterMap) -> Vec<u8> {
     let ClusterMap {
         cluster,
         epoch,
@@ -58,55 +60,55 @@ fn form(map: &ClusterMap) -> Vec<u8> {
         compact_tables,
         revoked,
     } = map;
-    let mut form = Form(Vec::new());
-    form.bytes(&cluster.0);
-    form.number(epoch.0);
-    form.bytes(&[*replicas]);
-    form.count(bricks.len());
+    let mut input = HashInput(Vec::new());
+    input.bytes(&cluster.0);
+    input.number(epoch.0);
+    input.bytes(&[*replicas]);
+    input.count(bricks.len());
     for (number, info) in bricks {
-        form.number(number.0.into());
-        form.brick(info);
+        input.number(number.0.into());
+        input.brick(info);
     }
-    form.count(chains.len());
+    input.count(chains.len());
     for (number, chain) in chains {
-        form.number(number.0.into());
-        form.chain(chain);
+        input.number(number.0.into());
+        input.chain(chain);
     }
-    form.count(tables.len());
+    input.count(tables.len());
     for (version, chains) in tables {
-        form.table(*version, chains);
+        input.table(*version, chains);
     }
     let ended: Vec<_> = blocked.each().collect();
-    form.count(ended.len());
+    input.count(ended.len());
     for (first, last, since) in ended {
-        form.number(first.0);
-        form.number(last.0);
-        form.number(since.0);
+        input.number(first.0);
+        input.number(last.0);
+        input.number(since.0);
     }
     match current {
-        None => form.number(0),
+        None => input.number(0),
         Some(version) => {
-            form.number(1);
-            form.number(version.0.into());
+            input.number(1);
+            input.number(version.0.into());
         }
     }
     let has_additions = compact_tables.newest().is_some() || !revoked.is_empty();
     if has_additions || (*inodes_below, *reign) != (0, 0) {
-        form.number(*inodes_below);
-        form.number(*reign);
+        input.number(*inodes_below);
+        input.number(*reign);
     }
     if has_additions {
-        form.count(compact_tables.differences().len());
-        compact_tables.differences().for_each(|(version, chains)| form.table(version, chains));
-        form.count(revoked.len());
-        revoked.iter().for_each(|node| form.bytes(&node.0));
+        input.count(compact_tables.differences().len());
+        compact_tables.differences().for_each(|(version, chains)| input.table(version, chains));
+        input.count(revoked.len());
+        revoked.iter().for_each(|node| input.bytes(&node.0));
     }
-    form.0
+    input.0
 }
 
-struct Form(Vec<u8>);
+struct HashInput(Vec<u8>);
 
-impl Form {
+impl HashInput {
     fn bytes(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
@@ -194,7 +196,7 @@ mod tests {
     use crate::id::{BootId, BrickId, ChainEpoch, ClusterId, MapEpoch, NodeId, SessionId, StoreId};
     use crate::map::Member;
 
-    /// A map with something of everything.
+    /// A map that uses every field of 0.1.0.
     fn map() -> ClusterMap {
         let mut map = ClusterMap { epoch: MapEpoch(70_000), ..ClusterMap::new(ClusterId([1; 16]), 2) };
         let v4 = SocketAddr::from(([10, 77, 0, 2], 7100));
@@ -234,28 +236,28 @@ mod tests {
         map
     }
 
-    /// With what maps got later.
+    /// The same map with an inode bound and a leader nonce.
     fn newer() -> ClusterMap {
         ClusterMap { inodes_below: 1 << 20, reign: u64::MAX, ..map() }
     }
 
-    /// Invariant 1: numbers that are remembered by clusters.
+    /// Invariant 1: existing clusters have stored such values.
     #[test]
-    fn marks_are_golden() {
+    fn fingerprints_are_golden() {
         assert_eq!(MapMark::of(&ClusterMap::new(ClusterId([1; 16]), 2)), MapMark(0x210e_54d4_3059_e05d));
         assert_eq!(MapMark::of(&map()), MapMark(0x96a1_699a_151c_6140));
         assert_eq!(MapMark::of(&newer()), MapMark(0x4a7d_e157_386c_baf9));
     }
 
-    /// Invariant 2. This goes when the encoding of maps changes; the marks do not.
+    /// Invariant 2. This test must change with the encoding of maps. The fingerprints must not.
     #[test]
-    fn all_of_a_map_is_in_its_mark() {
+    fn fingerprint_covers_every_field() {
         let mut newest = newer();
         newest.add_compact_table(&[ChainId(200)].into());
         newest.revoked.insert(NodeId([9; 16]));
-        // The fields that a map does not use count for nothing.
+        // Unused later fields are not hashed.
         for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0)] {
-            assert_eq!(postcard::to_allocvec(&map), Ok([form(&map), vec![0; unused]].concat()));
+            assert_eq!(postcard::to_allocvec(&map), Ok([hash_input(&map), vec![0; unused]].concat()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Asking a brick for a sign of life.
+//! Checks whether a brick is reachable.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -7,14 +7,15 @@ use crate::brick::{BrickCall, BrickProtocol, BrickRequest};
 use crate::id::{BrickId, MapEpoch};
 use crate::net::{CallError, Endpoint, Net};
 
-/// Goes there and back: more than a frame of plain Ethernet. A way that loses large packets carries no data, and is to carry no sign of life
-/// either (`tests`: `a_brick_whose_link_loses_large_packets_is_left_and_taken_back`).
-static BALLAST: [u8; 2048] = [0; 2048];
+/// The payload of the request and of the reply. It is larger than an Ethernet frame: a link that drops large packets
+/// carries no data, so pings must fail on it too (`a_brick_whose_link_loses_large_packets_is_left_and_taken_back` in
+/// `tests`).
+static PADDING: [u8; 2048] = [0; 2048];
 
-/// Returns when the brick has answered, which asks nothing of its disk. `map`: the one that the caller knows.
+/// Pings a brick. The brick replies without using its disk. `map` is the epoch of the caller's map.
 ///
 /// # Errors
-/// If no answer comes by the deadline, or a refusal.
+/// No reply arrives by the deadline, or the brick rejects the request.
 pub async fn ping(
     net: &Net,
     (brick, at): (BrickId, &Endpoint),
@@ -22,5 +23,5 @@ pub async fn ping(
     deadline: Instant,
 ) -> Result<(), CallError> {
     let call = BrickCall { brick, map, request: BrickRequest::Ping };
-    net.request::<BrickProtocol>(at, &call, Bytes::from_static(&BALLAST), deadline).await.map(drop)
+    net.request::<BrickProtocol>(at, &call, Bytes::from_static(&PADDING), deadline).await.map(drop)
 }

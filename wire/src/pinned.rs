@@ -31,7 +31,7 @@ fn every_message_is_pinned() {
 }
 
 #[test]
-fn the_join_messages_are_pinned() {
+fn join_messages_are_pinned() {
     let mut schema = Schema::default();
     schema.add::<(JoinRequest, JoinAnswer)>().unwrap();
     schema.assert_pinned(&pinned("join.txt"), &format!("join protocol {JOIN_VERSION}"), Allowed::Nothing);

@@ -434,7 +434,7 @@ Result<u8, bool> #1 Err bool";
     }
 
     #[test]
-    fn a_new_variant_is_allowed_on_disk_but_not_on_the_wire() {
+    fn new_variant_is_allowed_on_disk_but_not_on_the_wire() {
         assert_eq!(compare(&pinned::text(1), &appended::text(1), Allowed::NewVariants), Ok(()));
         assert_eq!(
             compare(&pinned::text(1), &appended::text(1), Allowed::Nothing),

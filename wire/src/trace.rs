@@ -1,4 +1,5 @@
-//! Timing of requests. Each request gets a `tracing` span and counts in a latency histogram. A slow one is logged with what it waited for.
+//! Timing of requests. Each request gets a `tracing` span and counts in a latency histogram. A slow request is logged
+//! with a breakdown of its waits.
 
 use std::cell::RefCell;
 use std::sync::{LazyLock, Mutex, PoisonError};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 use prometheus::{HistogramVec, register_histogram_vec};
 use tracing::Instrument;
 
-/// A request that takes so long is logged.
+/// A request that takes at least this long is logged.
 const SLOW: Duration = Duration::from_secs(1);
 /// A process logs at most one slow request in this time.
 const LOG_PAUSE: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ static DURATIONS: LazyLock<HistogramVec> = LazyLock::new(|| {
         .expect("the histogram is valid and defined once")
 });
 
-/// When a slow request was logged last, and how many were left out since.
+/// When a slow request was last logged, and how many have been suppressed since.
 static LOGGED: Mutex<(Option<Instant>, u64)> = Mutex::new((None, 0));
 
 tokio::task_local! {
@@ -89,7 +90,7 @@ pub fn request<F: Future>(
     CURRENT.scope(request, work).instrument(tracing::debug_span!("request", role, operation))
 }
 
-/// Counts the time until it is dropped for the request of the current task, if there is one.
+/// Adds its lifetime to the waits of the current task's request, if there is one.
 #[derive(Debug)]
 #[must_use = "the wait ends when this is dropped"]
 pub struct Wait(&'static str, Instant);
@@ -118,7 +119,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_adds_up_its_own_waits() {
+    async fn request_adds_up_only_its_own_waits() {
         let waited = |what, seconds| drop(Wait(what, Instant::now() - Duration::from_secs(seconds)));
         waited("before", 9);
         let work = async {

@@ -1,7 +1,7 @@
 //! The difference between two cluster maps, which the namespace sends instead of the whole map.
 //!
-//! 1. A change applies only to the map that it was computed from. Epoch and leader nonce identify that map, also after a
-//!    rollback of the namespace (`a_change_fits_only_its_own_map`).
+//! 1. A change applies only to the map that it was computed from. Epoch and leader nonce identify that map, also
+//!    after a rollback of the namespace (`change_applies_only_to_its_base_map`).
 
 use serde::{Deserialize, Serialize};
 
@@ -10,12 +10,12 @@ use crate::ended::EndedSessions;
 use crate::id::{BrickId, ChainId, MapEpoch, NodeId};
 use crate::layout::TableVersion;
 
-/// What turns one map into a later one.
+/// The difference between a map and a later one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapChange {
-    /// The epoch and the reign of the earlier map.
+    /// The epoch and the leader nonce of the earlier map.
     from: (MapEpoch, u64),
-    /// Those of the later map.
+    /// The epoch and the leader nonce of the later map.
     to: (MapEpoch, u64),
     inodes_below: u64,
     current: Option<TableVersion>,
@@ -48,7 +48,7 @@ impl MapChange {
             compact_tables: compact_tables.map(|(version, chains)| (version, chains.to_vec())).collect(),
             revoked: new.revoked.difference(&old.revoked).copied().collect(),
         };
-        // Whatever a change cannot express makes this comparison fail.
+        // This comparison fails for any difference that a change cannot express.
         (old.with_changes(std::slice::from_ref(&change))? == *new).then_some(change)
     }
 
@@ -90,8 +90,8 @@ impl MapChange {
 }
 
 impl ClusterMap {
-    /// The map after those of the changes that are newer than this map. `None` if they do not fit it: the caller then
-    /// asks for the whole map.
+    /// Returns this map with the newer ones of `changes` applied. `None` if they do not apply to it: the caller then
+    /// requests the whole map.
     pub fn with_changes(&self, changes: &[MapChange]) -> Option<ClusterMap> {
         let mut map = self.clone();
         for change in changes.iter().filter(|change| change.to.0 > self.epoch) {
@@ -112,18 +112,18 @@ mod tests {
     }
 
     #[test]
-    fn a_change_fits_only_its_own_map() {
+    fn change_applies_only_to_its_base_map() {
         let maps = [map(1, 7), map(2, 7), map(4, 8)];
         let changes = [0, 1].map(|at| MapChange::between(&maps[at], &maps[at + 1]).unwrap());
         for known in &maps {
             assert_eq!(known.with_changes(&changes).as_ref(), Some(&maps[2]));
         }
-        assert_eq!(map(2, 9).with_changes(&changes), None, "a map of a lost reign");
+        assert_eq!(map(2, 9).with_changes(&changes), None, "a map with another leader nonce");
         assert_eq!(map(3, 8).with_changes(&changes), None, "a map in the middle of a change");
     }
 
     #[test]
-    fn a_map_that_lost_a_table_is_no_change() {
+    fn removed_table_cannot_be_expressed_as_change() {
         let mut old = map(1, 7);
         old.add_table(Vec::new());
         assert_eq!(MapChange::between(&old, &map(2, 7)), None);

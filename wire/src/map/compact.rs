@@ -5,7 +5,7 @@
 //! stride is the first number from `0.618 n` on that is coprime to `n`. The chains of one brick have neighbouring
 //! numbers, and the stride separates them.
 //!
-//! 1. Files depend on that order, so it never changes (`the_order_is_golden`).
+//! 1. Files depend on that order, so it never changes (`slot_order_is_golden`).
 //! 2. A later table changes no earlier one (`every_table_keeps_its_chains`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_is_golden() {
+    fn slot_order_is_golden() {
         let order = |count| -> Vec<u32> {
             spread(&(1..=count).map(ChainId).collect::<Vec<_>>()).iter().map(|chain| chain.0).collect()
         };

@@ -1,54 +1,54 @@
-//! Every knob of the transports.
+//! The settings of the transports.
 
 use std::time::Duration;
 
 use crate::handshake::PROTOCOL_VERSION;
 
-/// Knobs of a [`Net`](crate::net::Net); the defaults are right for a cluster in one place.
+/// The settings of a [`Net`](crate::net::Net). The defaults suit a cluster at one site.
 #[derive(Debug, Clone)]
 pub struct NetConfig {
-    /// Longest time to connect, certificates and handshake included. Default 3 s.
+    /// The time limit for connecting, including TLS and the handshake. Default 3 s.
     pub connect_timeout: Duration,
-    /// Longest time a caller may take for its part of the handshake. Default 5 s.
+    /// The time that a server allows a caller for the handshake. Default 5 s.
     pub handshake_timeout: Duration,
-    /// How often a sign of life is sent on a silent connection. Default 1 s.
+    /// The interval between keepalives on an idle connection. Default 1 s.
     pub keepalive: Duration,
-    /// A connection on which nothing was heard for this long is given up. At least twice
-    /// `keepalive`. Default 5 s.
+    /// A connection that receives nothing for this long is closed. It must be at least twice `keepalive`. Default 5
+    /// s.
     pub idle_timeout: Duration,
-    /// How long to wait before connecting again after the first failure, doubling with each;
-    /// calls in between fail at once. Default 20 ms.
+    /// The pause after the first failed attempt to connect. It doubles with each failure, and calls during the pause
+    /// fail at once. Default 20 ms.
     pub backoff_first: Duration,
-    /// Longest such wait. Default 500 ms.
+    /// The longest such pause. Default 500 ms.
     pub backoff_most: Duration,
-    /// Connections per peer and service over TLS, for bulk transfers and again for small calls: one carries at most what one core can
-    /// encrypt. The second is opened when the first is in use. 1 to 16, default 2.
+    /// The number of TLS connections per peer and service, for bulk transfers and for small calls each. One
+    /// connection carries at most what one core can encrypt. A further one is opened when the others are busy. 1 to
+    /// 16, default 2.
     pub tls_connections: usize,
-    /// Calls in progress that a service takes from one connection; it reads no further
-    /// ones until one of them ends. Default 1024.
+    /// The number of concurrent calls that a service accepts from one connection. At the limit, it stops reading
+    /// until a call ends. Default 1024.
     pub calls_in_progress: usize,
-    /// Payload bytes of requests in progress that a service takes from one connection. At
-    /// least one largest payload. Default 32 MiB.
+    /// The limit on the total payload of those calls. Values below the largest payload are raised to it. Default 32
+    /// MiB.
     pub payload_in_progress_bytes: usize,
-    /// Frames that wait for their turn on one connection before callers wait themselves.
-    /// Default 64.
+    /// The length of a connection's send queue, in frames. Callers wait when it is full. Default 64.
     pub queue_frames: usize,
-    /// Connections one listener holds; more are turned away. Default 4096.
+    /// The number of connections that one listener accepts. It rejects further ones. Default 4096.
     pub connections_most: usize,
-    /// Most bytes of a UDP payload over QUIC. At most 6550: ten of them are one batch of the
-    /// kernel's segmentation, which ends at 64 KiB; larger ones fail and read as a black hole
-    /// (measured). Links with less are found out by probing. Default 6500.
+    /// The largest UDP payload of QUIC. Default 6500, at most 6550: ten packets form one batch of the kernel's
+    /// segmentation offload, which is limited to 64 KiB. Larger batches fail and look like a black hole. MTU
+    /// discovery finds links with a lower limit.
     pub quic_mtu_bytes: u16,
-    /// Send and receive buffer of QUIC's sockets: the kernel's default of 208 KiB loses
-    /// packets even on loopback (measured 0.6 %). Default 4 MiB.
+    /// The size of the send and receive buffers of QUIC's sockets. With the kernel's default of 208 KiB, even
+    /// loopback lost 0.6 % of the packets. Default 4 MiB.
     pub udp_buffer_bytes: usize,
-    /// Bytes in flight that one QUIC connection keeps for sending again. Default 4 MiB.
+    /// The unacknowledged bytes that one QUIC connection keeps for retransmission. Default 4 MiB.
     pub quic_send_window_bytes: u64,
-    /// Bytes that one QUIC connection may have in flight towards us. Default 16 MiB.
+    /// The receive window of one QUIC connection. Default 16 MiB.
     pub quic_receive_window_bytes: u32,
-    /// Longest time a caller may take to send one request over QUIC. Default 30 s.
+    /// The time that a server allows a caller to send one request over QUIC. Default 30 s.
     pub request_timeout: Duration,
-    /// What this program says its version is. Only tests change it.
+    /// The protocol version that this program announces. Only tests change it.
     pub protocol_version: u16,
 }
 

@@ -1,8 +1,8 @@
-//! What a [`Net`](crate::net::Net) has done so far, for whoever exports metrics.
+//! The counters of a [`Net`](crate::net::Net), for export as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One number that only its owner changes and anyone reads.
+/// A counter or gauge that is read-only outside this crate.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -15,38 +15,38 @@ impl Counter {
         self.0.fetch_sub(amount, Ordering::Relaxed);
     }
 
-    /// The value now.
+    /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Counters since the [`Net`](crate::net::Net) was made. All but `serving_now` and
-/// `connections_now` only grow.
+/// Counts since the [`Net`](crate::net::Net) was created. `serving_now` and `connections_now` are gauges, and the
+/// others only increase.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Calls made, whatever became of them.
+    /// Outgoing calls, whatever their outcome.
     pub calls_made: Counter,
-    /// Calls made that ended without a reply.
+    /// Outgoing calls that ended without a reply.
     pub calls_failed: Counter,
-    /// Calls taken by services here.
+    /// Incoming calls that a handler has begun.
     pub calls_served: Counter,
-    /// Calls being served at this moment.
+    /// Incoming calls in progress.
     pub serving_now: Counter,
-    /// Calls turned away because their service was stopping.
+    /// Incoming calls that were declined because the service was stopping.
     pub calls_declined: Counter,
     /// Bytes of headers and payloads sent, requests and replies.
     pub bytes_sent: Counter,
     /// Bytes of headers and payloads received, requests and replies.
     pub bytes_received: Counter,
-    /// Connections made to services elsewhere.
+    /// Outgoing connections that were established.
     pub connections_made: Counter,
-    /// Attempts to connect that failed or were refused.
+    /// Attempts to connect that failed or were rejected.
     pub connections_failed: Counter,
-    /// Connections taken by services here, after their handshake.
+    /// Incoming connections that completed the handshake.
     pub connections_taken: Counter,
-    /// Connections open to services here at this moment.
+    /// Incoming connections that are open.
     pub connections_now: Counter,
-    /// Callers turned away by certificate or handshake.
+    /// Callers that were rejected before or during the handshake.
     pub callers_refused: Counter,
 }

@@ -1,9 +1,8 @@
-//! TLS as both transports use it: version 1.3, certificates on both sides, one authority.
+//! The TLS configuration of both transports: TLS 1.3, mutual authentication, and one certificate authority.
 //!
-//! 1. No connection without a certificate of the cluster's authority, in either direction
-//!    (`strangers_get_no_answer` in the integration tests).
-//! 2. Nothing depends on a process-wide provider of cryptography: every configuration names
-//!    its own.
+//! 1. Both ends of a connection need a certificate of the cluster's authority, except for a join request
+//!    (`uncertified_callers_get_no_reply`).
+//! 2. Every configuration names its own cryptography provider, so nothing depends on a process-wide one.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -30,13 +29,13 @@ use crate::net::holder::{Holder, cluster_name};
 use crate::net::pki::{Credential, CredentialError};
 use crate::net::presented::Presented;
 
-/// Offered beside the versioned name, so that two versions still meet for long enough to
-/// tell each other their versions in the handshake.
+/// Offered in addition to the versioned name, so that programs of different versions reach the handshake and can
+/// report the mismatch.
 const ALPN_ANY: &[u8] = b"brickyard";
-/// What a caller without a certificate asks for, who wants to join and nothing else.
+/// The protocol name of a caller that has no certificate and wants to join.
 pub(crate) const ALPN_JOIN: &[u8] = b"brickyard-join";
 
-/// Keeps the secret of resets apart from other uses of the same key.
+/// Separates the secret for QUIC's stateless resets from other uses of the private key.
 const RESET_SALT: &[u8] = b"brickyard quic reset 1";
 const RESET_SIGNATURE_BYTES: usize = 32;
 
@@ -46,8 +45,8 @@ fn alpn(version: u16) -> Vec<Vec<u8>> {
 
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    // AES-128-GCM first: with AES-NI it costs a third of ChaCha20 (measured), and the larger
-    // key of AES-256 buys nothing here.
+    // AES-128-GCM comes first: with AES-NI it costs a third of ChaCha20. The larger key of AES-256 gains nothing
+    // here.
     provider.cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256];
     Arc::new(provider)
 }
@@ -56,7 +55,7 @@ fn unusable(error: impl std::fmt::Display) -> CredentialError {
     CredentialError::Crypto(error.to_string())
 }
 
-/// Both configurations of one credential.
+/// The client and server configurations of one credential.
 #[derive(Clone)]
 pub(crate) struct Crypto {
     cluster: ClusterId,
@@ -69,7 +68,8 @@ pub(crate) struct Crypto {
     presented_to_joiners: Arc<Presented>,
 }
 
-/// A credential's chain for members of the cluster, and for joiners, who know only the authority's fingerprint.
+/// A credential's certificate chain for certified peers, and the one for joining machines. The second includes the
+/// authority's certificate, because those machines know only its fingerprint.
 fn chains(credential: &Credential) -> Result<[CertifiedKey; 2], CredentialError> {
     let (own, authority) = (credential.certificate().clone(), credential.authority().clone());
     let with_key =
@@ -94,7 +94,7 @@ impl Crypto {
             .with_client_cert_verifier(callers)
             .with_cert_resolver(presented.clone());
         server.alpn_protocols = alpn(version);
-        // No resumption: connections are few and long, and every one shows its certificate.
+        // No resumption: connections are few and long-lived, and each must present its certificate.
         server.send_tls13_tickets = 0;
 
         let mut joining = ServerConfig::builder_with_provider(provider.clone())
@@ -118,7 +118,7 @@ impl Crypto {
         let cluster = credential.identity().cluster;
         let hkdf = TLS13_AES_128_GCM_SHA256
             .tls13()
-            .ok_or_else(|| unusable("the cipher suite is not of TLS 1.3"))?
+            .ok_or_else(|| unusable("the cipher suite is not a TLS 1.3 suite"))?
             .hkdf_provider;
         let secret = credential.key().secret_der();
         let resets = hkdf.extract_from_secret(Some(RESET_SALT), secret).into();
@@ -138,47 +138,46 @@ impl Crypto {
         self.server.clone()
     }
 
-    /// For callers who want to join: they show no certificate.
+    /// The configuration for joining machines, which present no certificate.
     pub(crate) fn joining(&self) -> Arc<ServerConfig> {
         self.joining.clone()
     }
 
-    /// The secret with which a service proves over QUIC that it has forgotten a connection. It
-    /// survives a restart, so that callers of the life before learn of it at once and not by
-    /// silence; it differs between services at different addresses.
+    /// The key for QUIC's stateless resets. It is the same after a restart, so callers of the previous incarnation
+    /// learn of the restart at once and not by a timeout. Services at different addresses have different keys.
     pub(crate) fn reset_key(&self, address: SocketAddr) -> Arc<dyn HmacKey> {
         Arc::new(ResetKey { secret: self.resets.clone(), address: address.to_string() })
     }
 
-    /// The name every server of the cluster proves.
+    /// The DNS name in the certificate of every server of the cluster.
     pub(crate) fn server_name(&self) -> String {
         cluster_name(self.cluster)
     }
 
-    /// A configuration for one connection, and where its verdict on the server will be.
+    /// The configuration for one connection, and the slot that records why the server's certificate was rejected.
     pub(crate) fn client(&self) -> (Arc<ClientConfig>, Verdict) {
         let verdict = Verdict::default();
         let mut config = self.client.clone();
-        config.dangerous().set_certificate_verifier(Arc::new(Witness {
+        config.dangerous().set_certificate_verifier(Arc::new(RecordingVerifier {
             verifier: self.verifier.clone(),
             verdict: verdict.clone(),
         }));
         (Arc::new(config), verdict)
     }
 
-    /// What to tell the caller when the secure connection to `to` failed.
+    /// The error for a failed TLS connection to `to`.
     pub(crate) fn explain(&self, to: &Endpoint, verdict: &Verdict, failure: Failure) -> NetError {
         match (verdict.get(), failure) {
-            (Some(Objection::OtherAuthority { theirs }), _) => {
+            (Some(BadCertificate::OtherAuthority { theirs }), _) => {
                 NetError::OtherCluster { to: *to, ours: self.cluster, theirs }
             }
-            (Some(Objection::Expired), _) => NetError::Expired { to: *to, whose: Whose::Theirs },
+            (Some(BadCertificate::Expired), _) => NetError::Expired { to: *to, whose: Whose::Theirs },
             (_, Failure::Alert(45)) => NetError::Expired { to: *to, whose: Whose::Ours },
-            // 48 is "unknown authority". The server judged us before we could judge it, or it
-            // trusts another authority than it was certified by.
+            // Alert 48 is "unknown authority". Either the server checked this program's certificate first, or it
+            // trusts another authority than the one that certified it.
             (_, Failure::Alert(48)) => NetError::OtherCluster { to: *to, ours: self.cluster, theirs: None },
             (_, Failure::Alert(116)) => {
-                NetError::Tls { to: *to, detail: "the peer wants a certificate".to_owned() }
+                NetError::Tls { to: *to, detail: "the peer requires a certificate".to_owned() }
             }
             (_, Failure::Alert(120)) => {
                 NetError::Tls { to: *to, detail: "the peer does not speak Brickyard's protocol".to_owned() }
@@ -213,7 +212,7 @@ impl HmacKey for ResetKey {
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
         let mut ours = [0; RESET_SIGNATURE_BYTES];
         self.sign(data, &mut ours);
-        // Every byte is looked at, so that the time taken says nothing.
+        // The comparison takes constant time.
         let differences = ours.iter().zip(signature).fold(0, |sum, (a, b)| sum | (a ^ b));
         match signature.len() == RESET_SIGNATURE_BYTES && differences == 0 {
             true => Ok(()),
@@ -240,23 +239,23 @@ impl From<&Error> for Failure {
     }
 }
 
-/// What was wrong with a server's certificate.
+/// Why a server's certificate was rejected.
 #[derive(Debug, Clone)]
-pub(crate) enum Objection {
+pub(crate) enum BadCertificate {
     OtherAuthority { theirs: Option<ClusterId> },
     Expired,
     Other,
 }
 
-impl Objection {
-    fn to(end_entity: &CertificateDer<'_>, error: &Error) -> Objection {
+impl BadCertificate {
+    fn of(end_entity: &CertificateDer<'_>, error: &Error) -> BadCertificate {
         match error {
             Error::InvalidCertificate(
                 CertificateError::UnknownIssuer
                 | CertificateError::BadSignature
                 | CertificateError::NotValidForName
                 | CertificateError::NotValidForNameContext { .. },
-            ) => Objection::OtherAuthority {
+            ) => BadCertificate::OtherAuthority {
                 theirs: Holder::of(end_entity).ok().map(|holder| holder.identity.cluster),
             },
             Error::InvalidCertificate(
@@ -264,34 +263,34 @@ impl Objection {
                 | CertificateError::ExpiredContext { .. }
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. },
-            ) => Objection::Expired,
-            _ => Objection::Other,
+            ) => BadCertificate::Expired,
+            _ => BadCertificate::Other,
         }
     }
 }
 
-/// Carries the verifier's objection past the transports, which keep only its text.
+/// Carries the verifier's error past the transports, which keep only its text.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Verdict(Arc<Mutex<Option<Objection>>>);
+pub(crate) struct Verdict(Arc<Mutex<Option<BadCertificate>>>);
 
 impl Verdict {
-    fn set(&self, objection: Objection) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(objection);
+    fn set(&self, bad_certificate: BadCertificate) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(bad_certificate);
     }
 
-    fn get(&self) -> Option<Objection> {
+    fn get(&self) -> Option<BadCertificate> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// The standard verification of servers, which also remembers why it failed.
+/// The standard server verifier, extended to record why it failed.
 #[derive(Debug)]
-struct Witness {
+struct RecordingVerifier {
     verifier: Arc<WebPkiServerVerifier>,
     verdict: Verdict,
 }
 
-impl ServerCertVerifier for Witness {
+impl ServerCertVerifier for RecordingVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -303,7 +302,7 @@ impl ServerCertVerifier for Witness {
         let verified =
             self.verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         if let Err(error) = &verified {
-            self.verdict.set(Objection::to(end_entity, error));
+            self.verdict.set(BadCertificate::of(end_entity, error));
         }
         verified
     }
@@ -331,7 +330,7 @@ impl ServerCertVerifier for Witness {
     }
 }
 
-/// How a joiner knows its cluster: by the fingerprint in its token, not by a certificate it has.
+/// Verifies a server for a joining machine, by the authority's fingerprint in the token.
 #[derive(Debug, Clone)]
 pub(crate) struct JoinTrust {
     authority: Fingerprint,
@@ -344,7 +343,7 @@ impl JoinTrust {
         JoinTrust { authority: token.authority, provider: provider(), verdict: Verdict::default() }
     }
 
-    /// For one connection.
+    /// The configuration for one connection.
     pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, CredentialError> {
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -357,8 +356,8 @@ impl JoinTrust {
         Ok(Arc::new(config))
     }
 
-    /// What was wrong with the server's certificate, if anything.
-    pub(crate) fn objection(&self) -> Option<Objection> {
+    /// Why the server's certificate was rejected, if it was.
+    pub(crate) fn bad_certificate(&self) -> Option<BadCertificate> {
         self.verdict.get()
     }
 }
@@ -375,7 +374,7 @@ impl ServerCertVerifier for JoinTrust {
         let trusted = intermediates.iter().find(|c| Fingerprint::of(c) == self.authority);
         let Some(trusted) = trusted else {
             let theirs = Holder::of(end_entity).ok().map(|holder| holder.identity.cluster);
-            self.verdict.set(Objection::OtherAuthority { theirs });
+            self.verdict.set(BadCertificate::OtherAuthority { theirs });
             return Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
         };
         let mut roots = RootCertStore::empty();
@@ -384,7 +383,7 @@ impl ServerCertVerifier for JoinTrust {
             .build()
             .map_err(|error| Error::General(error.to_string()))?
             .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
-            .inspect_err(|error| self.verdict.set(Objection::to(end_entity, error)))
+            .inspect_err(|error| self.verdict.set(BadCertificate::of(end_entity, error)))
     }
 
     fn verify_tls12_signature(
@@ -412,17 +411,17 @@ impl ServerCertVerifier for JoinTrust {
     }
 }
 
-/// Who is at the other end of a connection, from the certificates TLS has verified.
+/// The holder of the peer's certificate, which TLS has verified.
 pub(crate) fn peer_holder(certificates: Option<&[CertificateDer<'_>]>) -> Result<Holder, CredentialError> {
     let certificate = certificates.and_then(<[_]>::first).ok_or_else(|| CredentialError::Malformed {
         what: "certificate",
-        detail: "there is none".to_owned(),
+        detail: "the peer presented none".to_owned(),
     })?;
     Holder::of(certificate)
 }
 
-/// Whether `authority` signed the credential's certificate and its key is the certificate's.
-/// Says nothing about its time of validity.
+/// Checks that `authority` signed the credential's certificate, and that the private key matches it. It ignores the
+/// period of validity.
 pub(crate) fn check_signed(credential: &Credential, authority: &CertificateDer<'_>) -> Result<(), String> {
     let provider = provider();
     let key = provider
@@ -431,7 +430,7 @@ pub(crate) fn check_signed(credential: &Credential, authority: &CertificateDer<'
         .map_err(|error| format!("bad private key: {error}"))?;
     CertifiedKey::new(vec![credential.certificate().clone()], key)
         .keys_match()
-        .map_err(|_| "the private key is not the certificate's".to_owned())?;
+        .map_err(|_| "the private key does not match the certificate".to_owned())?;
     let anchor = webpki::anchor_from_trusted_cert(authority)
         .map_err(|error| format!("bad authority certificate: {error}"))?;
     let parsed = webpki::EndEntityCert::try_from(credential.certificate())
@@ -446,6 +445,6 @@ pub(crate) fn check_signed(credential: &Credential, authority: &CertificateDer<'
         None,
     ) {
         Ok(_) | Err(webpki::Error::CertExpired { .. } | webpki::Error::CertNotValidYet { .. }) => Ok(()),
-        Err(_) => Err("the certificate was not signed by the authority beside it".to_owned()),
+        Err(_) => Err("the certificate was not signed by the included authority".to_owned()),
     }
 }

@@ -1,4 +1,4 @@
-//! Where a service is reached, and by which transport.
+//! The address and transport of a service.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,9 +12,9 @@ use crate::id::ParseIdError;
 /// `memory://7`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Endpoint {
-    /// QUIC: sessions, metadata, heartbeats, nodes far away.
+    /// QUIC, for sessions, metadata, heartbeats and distant nodes.
     Quic(SocketAddr),
-    /// TLS over TCP: bulk data within the cluster.
+    /// TLS over TCP, for bulk data within the cluster.
     Tls(SocketAddr),
     /// A number in a [`MemoryHub`](crate::net::MemoryHub), within one process.
     Memory(u64),
@@ -61,7 +61,7 @@ impl FromStr for Endpoint {
 mod tests {
     use super::*;
 
-    /// Endpoints survive their text form; other texts are refused by name.
+    /// The error for an invalid text quotes it.
     #[test]
     fn endpoints_round_trip_as_text() {
         for text in ["quic://127.0.0.1:7000", "tls://[::1]:7000", "memory://7"] {

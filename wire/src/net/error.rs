@@ -1,4 +1,4 @@
-//! Why a call over the net, or a listener, failed.
+//! The errors of calls, connections and listeners.
 
 use crate::frame::FrameError;
 use crate::handshake::Refusal;
@@ -9,13 +9,13 @@ use crate::net::pki::CredentialError;
 /// Whether the service may have begun a call that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// Certainly not: the call can be made elsewhere without a second thought.
+    /// The service has not begun the call, so it is safe to send elsewhere.
     NotSent,
-    /// It may have been carried out, wholly or not at all, or still be at it.
+    /// The service may have executed the call, or may still be executing it.
     Sent,
 }
 
-/// Whose certificate is meant.
+/// Which side's certificate an error is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whose {
     /// This program's.
@@ -24,20 +24,20 @@ pub enum Whose {
     Theirs,
 }
 
-/// A call, a connection or a listener failed. One clear line each, for people.
+/// A call, a connection or a listener failed. Each message is one line for the user.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NetError {
-    /// The peer answered the hello with a refusal. Trying again is no use.
+    /// The peer rejected the hello. A retry will not help.
     #[error("{to} refused the connection: {explanation}")]
     Refused {
         /// The peer.
         to: Endpoint,
         /// Its reason.
         refusal: Refusal,
-        /// The reason with both sides named.
+        /// The reason as a text that names both sides.
         explanation: String,
     },
-    /// The peer's certificate is not of this cluster's authority.
+    /// This cluster's authority did not sign the peer's certificate.
     #[error(
         "the peer at {to} belongs to another cluster (its certificate was not signed by this \
          cluster's authority{}; this is cluster {ours})",
@@ -48,41 +48,41 @@ pub enum NetError {
         to: Endpoint,
         /// This program's cluster.
         ours: ClusterId,
-        /// What the peer's certificate says, unproven, if it says anything.
+        /// The cluster that the peer's certificate claims, if any. It is not verified.
         theirs: Option<ClusterId>,
     },
-    /// A certificate has run out (or a clock is wrong by years).
+    /// A certificate has expired or is not valid yet, possibly because a clock is wrong.
     #[error("{} certificate has expired or is not valid yet, connecting to {to}; \
              compare both clocks; if they agree, issue a new credential",
         match whose { Whose::Ours => "this program's", Whose::Theirs => "the peer's" })]
     Expired {
         /// The peer.
         to: Endpoint,
-        /// Whose certificate.
+        /// The side whose certificate is invalid.
         whose: Whose,
     },
-    /// The peer holds a credential of this cluster, for another role.
-    #[error("the peer at {to} holds a credential of role {role}, which may not serve this")]
+    /// The peer has a credential of this cluster, but its role may not serve the service.
+    #[error("the peer at {to} holds a credential of role {role}, which may not offer this service")]
     Impostor {
         /// The peer.
         to: Endpoint,
-        /// The role its certificate says.
+        /// The role in its certificate.
         role: crate::handshake::Role,
     },
-    /// TLS failed for another reason, such as a peer that wants no certificate of ours.
+    /// TLS failed for another reason, for example because the peer rejected this program's certificate.
     #[error("no secure connection to {to}: {detail}")]
     Tls {
         /// The peer.
         to: Endpoint,
-        /// What TLS says.
+        /// The TLS error.
         detail: String,
     },
-    /// Nobody answers at the address.
+    /// No connection to the address could be established.
     #[error("{to} can't be reached: {detail}")]
     Unreachable {
         /// The peer.
         to: Endpoint,
-        /// What the system says.
+        /// The cause.
         detail: String,
     },
     /// The deadline passed first.
@@ -100,7 +100,7 @@ pub enum NetError {
         to: Endpoint,
         /// Whether the call may have been begun.
         delivery: Delivery,
-        /// What happened.
+        /// The cause.
         detail: String,
     },
     /// The service is stopping and declined the call.
@@ -109,17 +109,17 @@ pub enum NetError {
         /// The peer.
         to: Endpoint,
     },
-    /// The request is larger than a frame may be.
-    #[error("the request can't travel: {0}")]
+    /// The request exceeds the frame limits.
+    #[error("the request can't be sent: {0}")]
     TooLarge(FrameError),
-    /// The peer's bytes make no sense.
-    #[error("{to} sent what is not understood: {detail}")]
+    /// The peer violated the protocol.
+    #[error("{to} sent an invalid message: {detail}")]
     Protocol {
         /// The peer.
         to: Endpoint,
         /// Whether a call may have been begun.
         delivery: Delivery,
-        /// What was wrong.
+        /// The violation.
         detail: String,
     },
     /// Another listener has the address.
@@ -128,12 +128,12 @@ pub enum NetError {
         /// The address.
         listen: Endpoint,
     },
-    /// The address can't be listened at.
+    /// The listener cannot be opened for another reason.
     #[error("can't listen at {listen}: {detail}")]
     Listen {
         /// The address.
         listen: Endpoint,
-        /// What the system says.
+        /// The cause.
         detail: String,
     },
     /// The credential can't be used.
@@ -152,7 +152,7 @@ impl NetError {
         }
     }
 
-    /// Whether the same call may succeed in a moment; otherwise something has to be mended.
+    /// Whether the same call may succeed shortly. Otherwise the cause must be fixed first.
     pub fn is_transient(&self) -> bool {
         matches!(
             self,

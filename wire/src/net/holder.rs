@@ -1,16 +1,16 @@
-//! What a certificate says about its holder.
+//! The identity and the restrictions that a certificate states.
 //!
-//! It says so in DNS names, because every TLS library carries those:
+//! They are encoded as DNS names, because every TLS library supports those:
 //!
 //! ```text
-//! CLUSTER.brickyard             callers verify this one, so that another cluster's certificate fails in TLS
+//! CLUSTER.brickyard             callers verify this name, so that TLS rejects another cluster's certificate
 //! NODE.ROLE.CLUSTER.brickyard   the holder
 //! read-only.limit.brickyard     its restrictions, one name each
 //! no-root.limit.brickyard
 //! dir-INODE.limit.brickyard
 //! ```
 //!
-//! 1. A certificate with an unknown restriction is refused (`an_unknown_restriction_is_refused`).
+//! 1. A certificate with an unknown restriction is rejected (`unknown_restriction_is_rejected`).
 
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -23,14 +23,14 @@ use crate::id::{ClusterId, Ino};
 
 const LIMIT_SUFFIX: &str = ".limit.brickyard";
 
-/// What a client may not do. The default restricts nothing.
+/// The restrictions on a client. The default restricts nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Restrictions {
-    /// It changes nothing. The namespace and the bricks enforce this.
+    /// The client may not write. The namespace and the bricks enforce this.
     pub read_only: bool,
-    /// It has only the rights that some user other than root has. The namespace enforces this.
+    /// The client has only rights that a user other than root could have. The namespace enforces this.
     pub no_root: bool,
-    /// It reaches only this directory and what is below it. The namespace enforces this.
+    /// The client can access only the tree under this directory. The namespace enforces this.
     pub dir: Option<Ino>,
 }
 
@@ -65,7 +65,7 @@ impl Restrictions {
 pub struct Holder {
     /// Cluster, node and role.
     pub identity: Identity,
-    /// What it may not do.
+    /// The holder's restrictions.
     pub restrictions: Restrictions,
     /// The end of its validity, in seconds since 1970.
     pub expires_s: i64,
@@ -109,7 +109,7 @@ fn element(sequence: &[u8], index: usize) -> ASN1Result<Vec<u8>> {
     elements.into_iter().nth(index).ok_or(yasna::ASN1Error::new(yasna::ASN1ErrorKind::Eof))
 }
 
-/// The field `tbsCertificate.validity.notAfter` of RFC 5280, which `webpki` checks but does not show.
+/// The field `tbsCertificate.validity.notAfter` of RFC 5280, which `webpki` checks but does not expose.
 fn not_after(certificate: &[u8]) -> ASN1Result<i64> {
     let time = element(&element(&element(certificate, 0)?, 4)?, 1)?;
     yasna::parse_der(&time, |reader| {
@@ -132,7 +132,7 @@ mod tests {
     use crate::net::Authority;
 
     #[test]
-    fn a_certificate_carries_its_restrictions() {
+    fn certificate_carries_its_restrictions() {
         let authority = Authority::create(ClusterId([7; 16])).unwrap();
         let all = Restrictions { read_only: true, no_root: true, dir: Some(Ino(u64::MAX)) };
         for restrictions in [Restrictions::default(), Restrictions { dir: None, ..all }, all] {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_restriction_is_refused() {
+    fn unknown_restriction_is_rejected() {
         for label in ["weekdays", "dir-", "dir-x"] {
             assert!(Restrictions::of_labels([label].into_iter()).is_err(), "{label}");
         }
@@ -150,7 +150,7 @@ mod tests {
 
     /// Certificates have one encoding for times before 2050, and another for later ones.
     #[test]
-    fn the_end_of_validity_is_read() {
+    fn expiry_is_read_in_both_encodings() {
         let authority = Authority::create(ClusterId([7; 16])).unwrap();
         for seconds in [2_000_000_000, 3_000_000_000] {
             let (from, until) =

@@ -1,10 +1,9 @@
-//! The joiner's end: from a token to a credential.
+//! The client side of the join protocol, which exchanges a token for a credential.
 //!
-//! 1. Nothing secret is said before the server has proven to be of the token's cluster: its
-//!    certificate must be signed by the authority whose fingerprint the token carries
-//!    (`a_token_of_another_cluster_is_refused_by_name`).
-//! 2. Asking again with the same key and token, after a lost answer, is the same request
-//!    (`a_lost_answer_costs_no_second_use` in the namespace's tests).
+//! 1. The client sends the secret only after it has verified the server's certificate against the authority's
+//!    fingerprint in the token (`foreign_token_error_names_both_clusters`).
+//! 2. A retry with the same key and token after a lost reply is the same request (`a_lost_answer_costs_no_second_use`
+//!    in the namespace's tests).
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,30 +22,30 @@ use crate::join::{
     decode, encode,
 };
 use crate::net::BoxFuture;
-use crate::net::crypto::{Failure, JoinTrust, Objection, peer_holder};
+use crate::net::crypto::{BadCertificate, Failure, JoinTrust, peer_holder};
 use crate::net::endpoint::Endpoint;
 use crate::net::holder::cluster_name;
 use crate::net::pki::{Credential, CredentialError, JoinKey};
 use crate::net::stream::{read_message_up_to, write_message};
 use crate::net::tls::tls_failure;
 
-/// Longest time for one server to answer a joiner.
+/// The time limit for the exchange with one server.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Decides who is taken in.
+/// Handles join requests on the server.
 pub trait Joiner: Send + Sync + 'static {
-    /// Answers one request. Runs to its end even when the joiner is gone. `from` is where it
-    /// comes from, for the log, in which the request's secret must not appear.
+    /// Handles one request. It runs to completion even if the caller disconnects. `from` is the caller's address, for
+    /// the log. The request's secret must not be logged.
     fn join(self: Arc<Self>, request: JoinRequest, from: String) -> BoxFuture<'static, JoinAnswer>;
 }
 
-/// Joining failed. One clear line each.
+/// Why joining failed. Each message is one line for the user.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum JoinError {
-    /// The cluster said no.
+    /// The namespace rejected the request.
     #[error("{0}")]
     Refused(JoinRefusal),
-    /// The server is of another cluster than the token.
+    /// The server belongs to another cluster than the token.
     #[error(
         "the join token is for cluster {token}, and {to} belongs to {}",
         theirs.map_or("another cluster".to_owned(), |id| format!("cluster {id}"))
@@ -56,53 +55,53 @@ pub enum JoinError {
         to: Endpoint,
         /// The token's cluster.
         token: ClusterId,
-        /// What the server's certificate says, unproven, if it says anything.
+        /// The cluster that the server's certificate claims, if any. It is not verified.
         theirs: Option<ClusterId>,
     },
-    /// The server's certificate is not valid at the time that this machine has.
+    /// The server's certificate is not valid according to this machine's clock.
     #[error(
-        "by this machine's clock the certificate of {to} has expired or is not valid yet: set the clock, and do the same again"
+        "by this machine's clock the certificate of {to} has expired or is not valid yet: set the clock, and try again"
     )]
     OtherTime {
         /// The server.
         to: Endpoint,
     },
-    /// The server is no member of the namespace.
+    /// The server is not a namespace server.
     #[error(
-        "{to} takes nobody in: give the address of the namespace (what `brickyard init --listen` was given)"
+        "{to} does not accept join requests: give the address of the namespace (as in `brickyard init --listen`)"
     )]
     NotNamespace {
         /// The server.
         to: Endpoint,
     },
-    /// Nobody answered.
+    /// The server gave no valid reply.
     #[error("{to} can't be reached: {detail}")]
     Unreachable {
         /// The server.
         to: Endpoint,
-        /// What happened.
+        /// The cause.
         detail: String,
     },
-    /// Joining goes over TLS only, and an address is needed.
+    /// No TLS address was given. Joining works only over TLS.
     #[error("give the address of the namespace as HOST:PORT")]
     NoAddress,
-    /// What was received can't be used.
+    /// The received credential is unusable.
     #[error(transparent)]
     Credential(#[from] CredentialError),
 }
 
 impl JoinError {
-    /// Whether asking another member, or the same one later, may help.
+    /// Whether a retry, at another server or later, may succeed.
     pub fn is_transient(&self) -> bool {
         matches!(self, JoinError::Unreachable { .. } | JoinError::Refused(JoinRefusal::Busy))
     }
 }
 
-/// Asks the members of the namespace, one after the other, for a credential. It says where they are.
+/// Requests a credential from each namespace server in turn. The credential records the servers' addresses.
 ///
 /// # Errors
-/// What the first one said that answered, or why the last one did not. With an error that is
-/// [transient](JoinError::is_transient) the same may be asked again.
+/// The first permanent error, or else the last server's error. The caller may retry after a
+/// [transient](JoinError::is_transient) error.
 pub async fn join(
     to: &[SocketAddr],
     token: &Token,
@@ -113,7 +112,7 @@ pub async fn join(
     join_in_place_of(to, token, role, key, host, None).await
 }
 
-/// The same of a brick that is to take the place of another one: where that can't be, the token is not used.
+/// Like [`join`], for a brick that replaces another one. A rejected replacement does not use up the token.
 ///
 /// # Errors
 /// See [`join`].
@@ -128,12 +127,12 @@ pub async fn join_in_place_of(
     let mut last = JoinError::NoAddress;
     for address in to {
         let endpoint = Endpoint::Tls(*address);
-        let ask = ask(*address, token, role, key, (host, replaces));
-        let asked = timeout(JOIN_TIMEOUT, ask).await.unwrap_or_else(|_| {
+        let request = request_credential(*address, token, role, key, (host, replaces));
+        let result = timeout(JOIN_TIMEOUT, request).await.unwrap_or_else(|_| {
             let detail = format!("no answer in {} s", JOIN_TIMEOUT.as_secs());
             Err(JoinError::Unreachable { to: endpoint, detail })
         });
-        match asked {
+        match result {
             Ok(credential) => {
                 return Ok(credential.with_namespaces(to.iter().copied().map(Endpoint::Tls).collect()));
             }
@@ -144,7 +143,7 @@ pub async fn join_in_place_of(
     Err(last)
 }
 
-async fn ask(
+async fn request_credential(
     address: SocketAddr,
     token: &Token,
     role: Role,
@@ -159,17 +158,17 @@ async fn ask(
         .map_err(|error| CredentialError::Crypto(error.to_string()))?;
     let connector = TlsConnector::from(trust.config()?);
     let mut stream = connector.connect(name, tcp).await.map_err(|error| {
-        match trust.objection() {
-            Some(Objection::OtherAuthority { theirs }) => {
+        match trust.bad_certificate() {
+            Some(BadCertificate::OtherAuthority { theirs }) => {
                 return JoinError::OtherCluster { to, token: token.cluster, theirs };
             }
-            Some(Objection::Expired) => return JoinError::OtherTime { to },
-            Some(Objection::Other) | None => {}
+            Some(BadCertificate::Expired) => return JoinError::OtherTime { to },
+            Some(BadCertificate::Other) | None => {}
         }
         match tls_failure(&error) {
-            // 120: it does not speak of joining. 116: it wants a certificate.
+            // Alert 120: the server does not offer the join protocol. Alert 116: it requires a certificate.
             Some(Failure::Alert(120 | 116)) => JoinError::NotNamespace { to },
-            Some(Failure::Alert(alert)) => unreachable(format!("it hung up (alert {alert})")),
+            Some(Failure::Alert(alert)) => unreachable(format!("it closed the connection (alert {alert})")),
             Some(Failure::Other(detail)) => unreachable(detail),
             None => unreachable(error.to_string()),
         }

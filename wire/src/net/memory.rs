@@ -1,8 +1,7 @@
-//! Calls within one process, without sockets: for tests that want to repeat themselves to the
-//! letter, also under paused time.
+//! The in-process transport. It uses no sockets, so tests are deterministic and can pause the clock.
 //!
-//! The handshake's bytes are made and judged as on a wire, and the same limits hold; only
-//! TLS is missing, so a caller's word stands in for its certificate.
+//! It encodes and checks the handshake like the other transports, and has the same limits. It has no TLS, so the
+//! server trusts the identity that the caller states.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,33 +15,33 @@ use crate::frame::Frame;
 use crate::handshake::{Answer, Hello, Identity, Service};
 use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
-use crate::net::pool::judge_answer;
+use crate::net::pool::check_answer;
 use crate::net::serving::{Outcome, ServingShared};
 use crate::net::{Context, Peer};
 
-/// What becomes of one call in memory, for simulations.
+/// The simulated delays and faults of one in-memory call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Fate {
-    /// When the service gets the request; `None`: never. A request that comes late still
-    /// comes, whatever its caller was told meanwhile.
+    /// When the service receives the request. `None` means never. A late request is delivered even if the call has
+    /// already failed at the caller.
     pub arrives_after: Option<Duration>,
-    /// How long the reply travels.
+    /// The delay of the reply.
     pub reply_after: Duration,
-    /// When the caller is told that the connection broke, unless it has the reply by then.
+    /// When the call fails with a broken connection, unless the reply has arrived by then.
     pub breaks_after: Option<Duration>,
 }
 
-/// Decides what becomes of the calls of a hub.
+/// Decides the delays and faults of a hub's calls.
 pub trait Weather: Send + Sync + 'static {
-    /// A call of `from` to the service at number `to`.
+    /// The fate of a call from `from` to the service with the number `to`.
     fn fate(&self, from: &Identity, to: u64) -> Fate;
 }
 
-/// Where services in memory are found by number. Cheap to clone; clones are the same hub.
+/// The registry of in-memory services, by number. Clones are cheap and share the registry.
 #[derive(Clone, Default)]
 pub struct MemoryHub {
     listeners: Arc<Mutex<BTreeMap<u64, Arc<ServingShared>>>>,
-    weather: Option<Arc<dyn Weather>>,
+    faults: Option<Arc<dyn Weather>>,
 }
 
 impl std::fmt::Debug for MemoryHub {
@@ -57,16 +56,16 @@ impl MemoryHub {
         MemoryHub::default()
     }
 
-    /// An empty hub whose calls are lost, late or cut off as `weather` says.
-    pub fn with_weather(weather: Arc<dyn Weather>) -> MemoryHub {
-        MemoryHub { weather: Some(weather), ..MemoryHub::default() }
+    /// An empty hub whose calls are lost, delayed or interrupted according to a fault schedule.
+    pub fn with_weather(faults: Arc<dyn Weather>) -> MemoryHub {
+        MemoryHub { faults: Some(faults), ..MemoryHub::default() }
     }
 
     fn listeners(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, Arc<ServingShared>>> {
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts a listener at `number`, or at the first free one if that is 0.
+    /// Registers a listener at `number`, or after the highest one if `number` is 0. `None` if the number is in use.
     pub(crate) fn insert(&self, number: u64, shared: Arc<ServingShared>) -> Option<u64> {
         let mut listeners = self.listeners();
         let number = match number {
@@ -83,7 +82,7 @@ impl MemoryHub {
         self.listeners().contains_key(&number)
     }
 
-    /// Takes `shared` away from `number`, if it is still there.
+    /// Removes `shared` from `number`, if it is still registered there.
     pub(crate) fn remove(&self, number: u64, shared: &Arc<ServingShared>) {
         let mut listeners = self.listeners();
         if listeners.get(&number).is_some_and(|found| Arc::ptr_eq(found, shared)) {
@@ -92,19 +91,19 @@ impl MemoryHub {
     }
 }
 
-/// A caller's end of a connection in memory.
+/// The caller's end of an in-memory connection.
 pub(crate) struct MemoryLink {
     to: Endpoint,
     peer: Arc<Peer>,
     listener: Arc<ServingShared>,
     slots: Arc<Semaphore>,
     in_flight: AtomicUsize,
-    /// Who calls, and what may become of it.
-    weather: Option<(Identity, u64, Arc<dyn Weather>)>,
+    /// The caller, the service's number and the hub's fault schedule, if it has one.
+    faults: Option<(Identity, u64, Arc<dyn Weather>)>,
 }
 
 impl MemoryLink {
-    /// Finds the listener and shakes hands.
+    /// Finds the listener and performs the handshake.
     pub(crate) fn connect(context: &Context, number: u64, service: Service) -> Result<MemoryLink, NetError> {
         let to = Endpoint::Memory(number);
         let listener =
@@ -113,20 +112,20 @@ impl MemoryLink {
                 detail: "no service has this number".to_owned(),
             })?;
         let hello = Hello { version: context.config.protocol_version, service, caller: context.identity };
-        let said = listener
-            .judge(&hello.encode(), &context.identity, "memory")
+        let answer = listener
+            .answer_hello(&hello.encode(), &context.identity, "memory")
             .map(|answer: Answer| answer.encode(listener.version()));
-        let Some(said) = said else {
+        let Some(answer) = answer else {
             return Err(NetError::Unreachable { to, detail: "no answer".to_owned() });
         };
-        judge_answer(&to, &hello, &said, None)?;
+        check_answer(&to, &hello, &answer, None)?;
         Ok(MemoryLink {
             to,
             peer: listener.new_peer(context.holder, format!("memory of {}", context.identity.node)),
             slots: Arc::new(Semaphore::new(listener.config().calls_in_progress.max(1))),
             listener,
             in_flight: AtomicUsize::new(0),
-            weather: context.hub.weather.clone().map(|weather| (context.identity, number, weather)),
+            faults: context.hub.faults.clone().map(|faults| (context.identity, number, faults)),
         })
     }
 
@@ -154,23 +153,23 @@ impl MemoryLink {
         let (answer, reply) = oneshot::channel();
         let (listener, peer) = (self.listener.clone(), self.peer.clone());
         let mut breaks_at = None;
-        match &self.weather {
+        match &self.faults {
             None => {
                 let Some(work) = listener.begin() else { return Err(NetError::Stopping { to }) };
                 tokio::spawn(async move {
                     let outcome = listener.run(peer, request).await;
-                    // A caller that is gone needs no answer.
+                    // Fails if the caller has abandoned the call.
                     let _ = answer.send(outcome);
                     drop((slot, work));
                 });
             }
-            Some((from, number, weather)) => {
-                let fate = weather.fate(from, *number);
+            Some((from, number, faults)) => {
+                let fate = faults.fate(from, *number);
                 breaks_at = fate.breaks_after.map(|after| Instant::now() + after);
                 tokio::spawn(async move {
                     match fate.arrives_after {
                         None => {
-                            // Its caller hears nothing until it gives up.
+                            // The request is lost, so the caller waits until its deadline.
                             drop(slot);
                             tokio::time::sleep_until(deadline).await;
                             drop(answer);
@@ -179,8 +178,7 @@ impl MemoryLink {
                         Some(Duration::ZERO) => {}
                         Some(after) => sleep(after).await,
                     }
-                    // A service that has ended in between looks to the caller as if it had
-                    // ended during the call.
+                    // If the service has stopped meanwhile, the caller sees a call that was interrupted.
                     let Some(work) = listener.begin() else { return };
                     let outcome = listener.run(peer, request).await;
                     if !fate.reply_after.is_zero() {
@@ -202,7 +200,7 @@ impl MemoryLink {
     }
 }
 
-/// Takes one off a count when dropped.
+/// Decrements a counter when dropped.
 pub(crate) struct Decrement<'a>(pub(crate) &'a AtomicUsize);
 
 impl Drop for Decrement<'_> {

@@ -1,23 +1,23 @@
-//! The net: how a call travels from one room to another, whatever the transport.
+//! RPC between the programs of a cluster, over any transport.
 //!
-//! A [`Net`] is a program's credential with everything that follows from it. [`Net::serve`]
-//! offers a service at an [`Endpoint`], [`Net::call`] makes one call to another and connects
-//! as needed. QUIC, TLS over TCP and memory differ in cost, not in what they promise:
+//! A [`Net`] holds a program's credential and its connections. [`Net::serve`] offers a service at an [`Endpoint`].
+//! [`Net::call`] sends one request, and connects if necessary. QUIC, TLS over TCP and memory give the same
+//! guarantees:
 //!
-//! 1. A call that fails with [`Delivery::NotSent`] was not and will not be begun by the service
-//!    (`a_call_that_was_not_sent_was_not_executed`).
-//! 2. A service runs every call it begins to its end, whatever becomes of the caller; handlers
-//!    are not cancelled by a lost connection (`a_cancelled_call_leaves_the_connection_usable`).
-//!    One whose payload is still [`Arriving`] is waited for by a service that stops, and ends unanswered if that is cut short.
-//! 3. A message that was cut short is never taken for a whole one: lengths stand in the head,
-//!    and half a message ends in a reset (`a_request_cut_short_is_never_executed`).
-//! 4. Every wait ends: calls at their deadline, connecting and handshakes at their time-outs,
-//!    silent connections at `idle_timeout` (`a_silent_peer_is_noticed`).
-//! 5. Nobody without a certificate of the cluster gets an answer (`strangers_get_no_answer`), but
-//!    to the one question whether they may join (`joiners_get_nothing_but_an_answer`).
+//! 1. If a call fails with [`Delivery::NotSent`], the service has not begun it and never will
+//!    (`unsent_call_is_never_executed`).
+//! 2. A service runs every call that it begins to completion, even if the connection is lost
+//!    (`cancelled_call_leaves_connection_usable`). A stopping service also waits for a call whose payload is still
+//!    [`Arriving`]. If that payload is truncated, the call ends without a reply.
+//! 3. A truncated message is never taken for a complete one: the head states the lengths, and an abandoned stream is
+//!    reset (`truncated_request_is_never_executed`).
+//! 4. Every wait is bounded: a call by its deadline, connecting and the handshake by their timeouts, and a silent
+//!    connection by `idle_timeout` (`unresponsive_peer_is_detected`).
+//! 5. A caller without a certificate of the cluster gets no reply (`uncertified_callers_get_no_reply`), except to a
+//!    join request (`join_connection_serves_only_join_requests`).
 //!
-//! Not here: retries (the caller knows what may be repeated), what calls mean, who may do
-//! what beyond [`Service::may_be_called_by`].
+//! Retries belong to the caller, which knows what is safe to repeat. Authorisation beyond
+//! [`Service::may_be_called_by`] belongs to the handler.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -69,20 +69,20 @@ use crypto::Crypto;
 use pool::{Lane, Pool};
 use quic::QuicDialer;
 
-/// A call with a payload of at least so many bytes is a bulk transfer. Smaller calls do not queue behind those.
+/// A call with a payload of at least this size is a bulk transfer. Smaller calls do not queue behind bulk transfers.
 pub const BULK_BYTES: usize = 64 << 10;
 
-/// A future that owns what it needs.
+/// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Answers the calls of one service.
+/// Handles the calls of one service.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers one call. Runs to its end even when the caller is gone. A reply larger than a
-    /// frame may be is lost, and so is the reply of a handler that panics: the caller learns
-    /// of it at once.
+    /// Handles one call. It runs to completion even if the caller disconnects. If the reply exceeds the frame limits
+    /// or the handler panics, the call fails at once at the caller.
     fn handle(self: Arc<Self>, peer: Arc<Peer>, request: Frame) -> BoxFuture<'static, Frame>;
 
-    /// The same for a call whose payload may still be on its way; by default it is waited for. Nothing may be carried out before it is whole.
+    /// Handles a call whose payload may still be arriving. The default waits for the whole payload. An implementation
+    /// must not execute the request before the payload is complete.
     fn handle_arriving(
         self: Arc<Self>,
         peer: Arc<Peer>,
@@ -95,29 +95,29 @@ pub trait Handler: Send + Sync + 'static {
     }
 }
 
-/// Who calls: proven by certificate, or by being in the same process.
+/// A caller, authenticated by its certificate or by being in the same process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// Cluster, node and role.
     pub identity: Identity,
-    /// What its certificate forbids.
+    /// The restrictions in its certificate.
     pub restrictions: Restrictions,
     /// The end of that certificate's validity, in seconds since 1970.
     pub expires_s: i64,
-    /// Where the connection comes from, for people.
+    /// The caller's address, for messages and logs.
     pub address: String,
-    /// Number of the connection within this process; never used twice.
+    /// The connection's id, unique within this process.
     pub connection: u64,
 }
 
-/// A program's way to call and to serve. Cheap to clone; connections are shared by the clones
-/// and end with the last of them. Needs a tokio runtime with time and I/O.
+/// A program's handle for calling and serving. Clones are cheap and share the connections, which close with the last
+/// clone. It needs a tokio runtime with time and I/O enabled.
 #[derive(Clone)]
 pub struct Net {
     inner: Arc<NetInner>,
 }
 
-/// What transports need to know.
+/// The state that the transports share.
 pub(crate) struct Context {
     pub(crate) identity: Identity,
     /// The content of the certificate that the program started with.
@@ -141,8 +141,8 @@ impl std::fmt::Debug for Net {
 }
 
 impl Net {
-    /// Makes a net from a credential. `memory` is where endpoints in memory are looked up:
-    /// nets that shall meet there share it.
+    /// Creates a `Net` from a credential. `memory` resolves in-memory endpoints: only instances that share a hub can
+    /// reach each other in memory.
     pub fn new(credential: &Credential, memory: MemoryHub, config: NetConfig) -> Result<Net, NetError> {
         let crypto = Crypto::new(credential, config.protocol_version)?;
         let context = Arc::new(Context {
@@ -157,15 +157,15 @@ impl Net {
         Ok(Net { inner: Arc::new(NetInner { pool: Pool::new(context.clone()), context }) })
     }
 
-    /// The same net with connections of its own: its calls stand in line behind none of this one's. For asking whether somebody is
-    /// there while a link is full.
+    /// A `Net` with the same credential but separate connections, so that its calls do not queue behind this one's.
+    /// Use it to probe a peer while the link is saturated.
     #[must_use]
     pub fn apart(&self) -> Net {
         let context = self.inner.context.clone();
         Net { inner: Arc::new(NetInner { pool: Pool::new(context.clone()), context }) }
     }
 
-    /// Who this program is.
+    /// This program's identity.
     pub fn identity(&self) -> Identity {
         self.inner.context.identity
     }
@@ -182,22 +182,21 @@ impl Net {
     pub fn present(&self, renewed: &Credential) -> Result<(), CredentialError> {
         let (old, new) = (self.holder(), renewed.holder());
         if (old.identity, old.restrictions) != (new.identity, new.restrictions) {
-            return Err(pki::malformed("credential", "it is no renewal of the one in use"));
+            return Err(pki::malformed("credential", "it is not a renewal of the one in use"));
         }
         self.inner.context.crypto.present(renewed)
     }
 
-    /// What it has done so far.
+    /// The counters of calls, bytes and connections.
     pub fn counters(&self) -> &Counters {
         &self.inner.context.counters
     }
 
-    /// Makes one call: connects if needed, sends, waits for the reply until `deadline`.
+    /// Makes one call: connects if necessary, sends the request, and waits for the reply until `deadline`.
     ///
-    /// Calls of one caller may overtake each other. Dropping the future gives the call up;
-    /// the service may still carry it out. Nothing is tried twice: [`NetError::delivery`]
-    /// says whether that would be safe. After a failed attempt to connect, calls fail at once
-    /// for a short time, so callers that try again should wait a little in between.
+    /// Concurrent calls may be reordered. Dropping the future abandons the call, but the service may still execute
+    /// it. This never retries: [`NetError::delivery`] says whether a retry is safe. After a failed attempt to
+    /// connect, calls fail at once for a short time, so a caller should pause between retries.
     pub async fn call(
         &self,
         to: &Endpoint,
@@ -230,8 +229,8 @@ impl Net {
         reply
     }
 
-    /// Offers a service at `listen`; port 0 takes a free one, and [`Serving::endpoint`] says
-    /// which. The listener is open when this returns.
+    /// Offers a service at `listen`. Port 0 picks a free port, which [`Serving::endpoint`] reports. The listener is
+    /// open when this returns.
     ///
     /// Fails with [`NetError::AddressInUse`] or [`NetError::Listen`].
     pub async fn serve(
@@ -243,8 +242,8 @@ impl Net {
         serving::serve(self.inner.context.clone(), listen, service, handler, None).await
     }
 
-    /// The same, and answers at the same address those who have no certificate and want to
-    /// join. Over TLS only: elsewhere nobody can join.
+    /// Like [`Net::serve`], but also passes join requests at the same address to `joiner`. Only TLS endpoints accept
+    /// join requests.
     pub async fn serve_and_take_in(
         &self,
         listen: &Endpoint,
@@ -255,14 +254,14 @@ impl Net {
         serving::serve(self.inner.context.clone(), listen, service, handler, Some(joiner)).await
     }
 
-    /// The next call to a peer connects at once, though an attempt has failed a moment ago: who calls to find out whether it can be
-    /// reached wants no earlier answer.
+    /// Clears the backoff for a peer, so that the next call connects at once. A caller that tests reachability must
+    /// not get a cached failure.
     pub fn try_again(&self, to: &Endpoint, service: Service) {
         self.inner.pool.try_again(to, service);
     }
 
-    /// Lets go of every connection made by [`Net::call`]: each closes when the calls under way
-    /// on it have ended, and later calls connect anew.
+    /// Releases every connection that [`Net::call`] has made. Each closes when its running calls have ended, and
+    /// later calls reconnect.
     pub fn disconnect(&self) {
         self.inner.pool.clear();
     }

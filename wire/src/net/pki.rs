@@ -1,12 +1,11 @@
 //! The cluster's own certificate authority and the credentials it issues.
 //!
-//! A credential file is text: a first line with its format version, a line a fact, then the
-//! certificate, its private key and the authority's certificate as PEM blocks.
+//! A credential file is text. The first line has the format version, and a `name value` line follows for each field.
+//! Then come the certificate, its private key and the authority's certificate, as PEM blocks.
 //!
-//! 1. A credential file is whole or absent, and readable by its owner only
-//!    (`a_saved_credential_is_private_and_loads_again`).
-//! 2. A file of another format version is refused by number
-//!    (`files_of_another_version_are_refused`).
+//! 1. A credential file is written atomically, and only its owner can read it
+//!    (`saved_credential_is_private_and_loads_again`).
+//! 2. The error for a file of another format version names both versions (`invalid_and_newer_files_are_rejected`).
 
 use std::fmt;
 use std::fs;
@@ -32,31 +31,31 @@ use crate::net::holder::{self, Holder, Restrictions};
 
 const CREDENTIAL_HEADER: &str = "brickyard credential 1";
 const AUTHORITY_HEADER: &str = "brickyard authority 1";
-/// A credential file is about 2 KiB; anything far larger is something else.
+/// A credential file has about 2 KiB, so a much larger file is not one.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// How far before its making a certificate is valid, for clocks that are behind.
+/// A certificate is backdated by this much, for machines whose clocks are slow.
 const CLOCK_SKEW: Duration = DAY;
-/// How long the authority and the credentials it issues are valid unless told otherwise.
-const AUTHORITY_LIFE: Duration = Duration::from_secs(86_400 * 365 * 30);
-const CREDENTIAL_LIFE: Duration = Duration::from_secs(86_400 * 365 * 10);
+/// The validity of the authority, and the default validity of a credential.
+const AUTHORITY_VALIDITY: Duration = Duration::from_secs(86_400 * 365 * 30);
+const CREDENTIAL_VALIDITY: Duration = Duration::from_secs(86_400 * 365 * 10);
 
-/// A credential or an authority can't be made, read or written. The message has the cause in it, so that there is none
-/// behind it to be told again.
+/// A credential or an authority cannot be created, read or written. The message includes the cause, so the error has
+/// no `source` that would be printed twice.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CredentialError {
-    /// The file system said no.
+    /// A file operation failed.
     #[error("can't {doing} {}: {why}", path.display())]
     Io {
         /// `read` or `write`.
         doing: &'static str,
         /// The file.
         path: PathBuf,
-        /// What it said.
+        /// The cause.
         why: Arc<io::Error>,
     },
-    /// The text is no credential or authority.
+    /// The text is not a valid credential or authority.
     #[error("not a Brickyard {what}: {detail}")]
     Malformed {
         /// `credential`, `authority` or `certificate`.
@@ -64,12 +63,12 @@ pub enum CredentialError {
         /// What is missing or wrong.
         detail: String,
     },
-    /// What a file holds can't be used.
+    /// A file's content is unusable.
     #[error("{}: {why}", path.display())]
     Content {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         why: Box<CredentialError>,
     },
     /// The file was written by another version of the program.
@@ -82,13 +81,13 @@ pub enum CredentialError {
         /// The first line this program writes.
         ours: &'static str,
     },
-    /// The cryptographic library refused.
+    /// The cryptographic library returned an error.
     #[error("can't make or use a certificate: {0}")]
     Crypto(String),
 }
 
 impl CredentialError {
-    /// The same, of what a file holds.
+    /// Adds the path of the file that was being parsed.
     fn in_file(self, path: &Path) -> CredentialError {
         CredentialError::Content { path: path.to_owned(), why: Box::new(self) }
     }
@@ -102,7 +101,7 @@ pub(super) fn malformed(what: &'static str, detail: impl Into<String>) -> Creden
     CredentialError::Malformed { what, detail: detail.into() }
 }
 
-/// Sixteen random bytes, fit for an id that must never be drawn twice.
+/// Sixteen cryptographically random bytes, for an id that must be unique.
 pub fn random_id() -> Result<[u8; 16], CredentialError> {
     let mut bytes = [0; 16];
     rustls::crypto::aws_lc_rs::default_provider()
@@ -113,8 +112,8 @@ pub fn random_id() -> Result<[u8; 16], CredentialError> {
 }
 
 fn authority_params(cluster: ClusterId) -> CertificateParams {
-    // Everything the authority's issuing depends on follows from the cluster id, so that an
-    // authority read from a file signs exactly as the one that was made.
+    // All issuer parameters derive from the cluster id, so an authority loaded from a file signs exactly like the
+    // original.
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, format!("Brickyard cluster {cluster}"));
@@ -133,10 +132,10 @@ fn set_validity(params: &mut CertificateParams, from: SystemTime, until: SystemT
 /// The validity of a credential that is issued now.
 fn from_now() -> Range<SystemTime> {
     let now = SystemTime::now();
-    now - CLOCK_SKEW..now + CREDENTIAL_LIFE
+    now - CLOCK_SKEW..now + CREDENTIAL_VALIDITY
 }
 
-/// The key that makes a cluster: whoever has it can issue any credential.
+/// The cluster's certificate authority. Its key can issue any credential.
 pub struct Authority {
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
@@ -151,17 +150,17 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Makes the authority of a new cluster.
+    /// Creates the authority of a new cluster.
     pub fn create(cluster: ClusterId) -> Result<Authority, CredentialError> {
         let key = KeyPair::generate().map_err(crypto)?;
         let mut params = authority_params(cluster);
         let now = SystemTime::now();
-        set_validity(&mut params, now - CLOCK_SKEW, now + AUTHORITY_LIFE);
+        set_validity(&mut params, now - CLOCK_SKEW, now + AUTHORITY_VALIDITY);
         let certificate = params.self_signed(&key).map_err(crypto)?;
         Ok(Authority { cluster, certificate_pem: certificate.pem(), certificate: certificate.into(), key })
     }
 
-    /// The cluster it stands for.
+    /// The authority's cluster.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -202,15 +201,15 @@ impl Authority {
         Credential::from_parts(&certificate.pem(), &key.serialize_pem(), &self.certificate_pem)
     }
 
-    /// Certifies a key that somebody else holds, for ten years; the certificate in text form.
+    /// Certifies another machine's key for ten years, and returns the certificate in PEM form.
     ///
-    /// That the holder has the private half is proven by every handshake made with the
-    /// certificate, so it isn't asked for here.
+    /// No proof of the private key is needed here, because every TLS handshake with the certificate gives one.
     pub fn certify(&self, role: Role, key: &PublicKey) -> Result<String, CredentialError> {
         Ok(self.certify_as((role, key.node()), Restrictions::default(), key)?.0)
     }
 
-    /// The same for a given node and with restrictions. It also returns what the certificate says.
+    /// Like [`Authority::certify`], for a given node and with restrictions. It also returns the certificate's
+    /// content.
     pub fn certify_as(
         &self,
         holder: (Role, NodeId),
@@ -218,13 +217,13 @@ impl Authority {
         key: &PublicKey,
     ) -> Result<(String, Holder), CredentialError> {
         if !key.is_well_formed() {
-            return Err(malformed("certificate", "this is not a public key of the kind that is certified"));
+            return Err(malformed("certificate", "the public key is not an uncompressed P-256 point"));
         }
-        let certificate = self.sign(&Foreign(key), holder, restrictions, from_now())?;
+        let certificate = self.sign(&RemoteKey(key), holder, restrictions, from_now())?;
         Ok((certificate.pem(), Holder::of(certificate.der())?))
     }
 
-    /// The authority's own certificate, in text form.
+    /// The authority's own certificate, in PEM form.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
@@ -244,7 +243,7 @@ impl Authority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // Every holder calls, and most also serve; what a role may do is not decided by TLS.
+        // Every holder is a client, and most are also servers. TLS does not decide what a role may do.
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
         let issuer = Issuer::new(authority_params(self.cluster), &self.key);
@@ -265,7 +264,7 @@ impl Authority {
     pub fn from_pem(text: &str) -> Result<Authority, CredentialError> {
         let what = "authority";
         check_header(text, what, AUTHORITY_HEADER)?;
-        let cluster: ClusterId = fact(text, what, "cluster")?
+        let cluster: ClusterId = header_field(text, what, "cluster")?
             .parse()
             .map_err(|error: crate::id::ParseIdError| malformed(what, error.to_string()))?;
         let certificate_pem = pem_block(text, what, "CERTIFICATE", 0)?;
@@ -274,7 +273,7 @@ impl Authority {
         let key = KeyPair::from_pem(&pem_block(text, what, "PRIVATE KEY", 0)?)
             .map_err(|error| malformed(what, format!("bad private key: {error}")))?;
         let authority = Authority { cluster, certificate, certificate_pem, key };
-        // A key that is not the certificate's would issue credentials nobody accepts.
+        // With a key that does not match the certificate, the authority would issue invalid credentials.
         authority.issue(Role::Admin, NodeId([0; 16])).and_then(|probe| {
             super::crypto::check_signed(&probe, &authority.certificate)
                 .map_err(|error| malformed(what, error))
@@ -287,16 +286,16 @@ impl Authority {
         Authority::from_pem(&read_text(path)?).map_err(|error| error.in_file(path))
     }
 
-    /// Writes it to a file, whole or not at all, readable by its owner only.
+    /// Writes it atomically to a file that only its owner can read.
     pub fn save(&self, path: &Path) -> Result<(), CredentialError> {
         write_private(path, &self.to_pem())
     }
 }
 
-/// Somebody else's key, of which the public half is known.
-struct Foreign<'a>(&'a PublicKey);
+/// The public half of another machine's key.
+struct RemoteKey<'a>(&'a PublicKey);
 
-impl PublicKeyData for Foreign<'_> {
+impl PublicKeyData for RemoteKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         &self.0.0
     }
@@ -306,12 +305,12 @@ impl PublicKeyData for Foreign<'_> {
     }
 }
 
-/// The key a joiner has made for itself. Kept in a file until the certificate is there, so that
-/// asking again after a lost answer is the same request.
+/// The key that a joining machine generates. It stays in a file until the certificate arrives, so that a retry after
+/// a lost reply is the same request.
 pub struct JoinKey(KeyPair);
 
 impl JoinKey {
-    /// Reads the key from a file, or makes one and writes it there, for its owner only.
+    /// Reads the key from a file. If there is none, generates a key and writes it, readable only by its owner.
     pub fn load_or_create(path: &Path) -> Result<JoinKey, CredentialError> {
         match read_text(path) {
             Ok(text) => Ok(JoinKey(
@@ -326,17 +325,17 @@ impl JoinKey {
         }
     }
 
-    /// Makes a key.
+    /// Generates a key.
     pub fn create() -> Result<JoinKey, CredentialError> {
         Ok(JoinKey(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(crypto)?))
     }
 
-    /// What may be told.
+    /// The public half.
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.public_key_raw().to_vec())
     }
 
-    /// The credential that the key and an answer to joining make.
+    /// Combines the key with the certificates from a join reply, and verifies them.
     pub(crate) fn credential(
         &self,
         certificate: &str,
@@ -345,7 +344,7 @@ impl JoinKey {
     ) -> Result<Credential, CredentialError> {
         let credential = Credential::from_parts(certificate, &self.0.serialize_pem(), authority)?;
         if credential.fingerprint() != trusted {
-            return Err(malformed("credential", "it is of another authority than the join token's"));
+            return Err(malformed("credential", "its authority does not match the join token"));
         }
         super::crypto::check_signed(&credential, &credential.authority)
             .map_err(|error| malformed("credential", error))?;
@@ -353,8 +352,8 @@ impl JoinKey {
     }
 }
 
-/// What a program needs to take part: its certificate and key, and the authority's certificate.
-/// It may say where the namespace answers, so that a file of it is all that an administrator needs.
+/// A program's certificate and private key, and the authority's certificate. It can also list the namespace's
+/// addresses, so that an administrator needs only this file.
 pub struct Credential {
     holder: Holder,
     namespaces: Vec<Endpoint>,
@@ -407,12 +406,12 @@ impl Credential {
         })
     }
 
-    /// Whom it names.
+    /// The identity in its certificate.
     pub fn identity(&self) -> Identity {
         self.holder.identity
     }
 
-    /// Everything that its certificate says.
+    /// The content of its certificate.
     pub fn holder(&self) -> Holder {
         self.holder
     }
@@ -432,12 +431,12 @@ impl Credential {
         Ok(renewed.with_namespaces(self.namespaces.clone()))
     }
 
-    /// Where the namespace answered when the credential was written; empty if it does not say.
+    /// The namespace's addresses when the credential was written. Empty if it lists none.
     pub fn namespaces(&self) -> &[Endpoint] {
         &self.namespaces
     }
 
-    /// The same, saying where the namespace answers.
+    /// The same credential with these namespace addresses.
     pub fn with_namespaces(mut self, namespaces: Vec<Endpoint>) -> Credential {
         let (head, blocks) = match self.text.find("-----") {
             Some(at) => self.text.split_at(at),
@@ -458,7 +457,7 @@ impl Credential {
         self
     }
 
-    /// Of its authority.
+    /// The fingerprint of its authority.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.authority)
     }
@@ -491,16 +490,16 @@ impl Credential {
         )?;
         super::crypto::check_signed(&credential, &credential.authority)
             .map_err(|error| malformed(what, error))?;
-        // The facts above the blocks are for people; they must not lie.
+        // The fields above the PEM blocks are only informative, but they must match the certificate.
         let Identity { cluster, node, role } = credential.identity();
         for (name, value) in
             [("cluster", cluster.to_string()), ("node", node.to_string()), ("role", role.to_string())]
         {
-            if fact(text, what, name)? != value {
+            if header_field(text, what, name)? != value {
                 return Err(malformed(what, format!("its certificate is for {name} {value}")));
             }
         }
-        let Ok(list) = fact(text, what, "namespaces") else { return Ok(credential) };
+        let Ok(list) = header_field(text, what, "namespaces") else { return Ok(credential) };
         let namespaces = list
             .split(',')
             .map(str::parse)
@@ -514,7 +513,7 @@ impl Credential {
         Credential::from_pem(&read_text(path)?).map_err(|error| error.in_file(path))
     }
 
-    /// Writes it to a file, whole or not at all, readable by its owner only.
+    /// Writes it atomically to a file that only its owner can read.
     pub fn save(&self, path: &Path) -> Result<(), CredentialError> {
         write_private(path, &self.text)
     }
@@ -525,7 +524,7 @@ fn check_header(text: &str, what: &'static str, ours: &'static str) -> Result<()
     if found == ours {
         return Ok(());
     }
-    // All but the version is as it should be: say so instead of calling it garbage.
+    // If only the version differs, report that instead of a malformed file.
     let name = ours.trim_end_matches(|c: char| c.is_ascii_digit());
     if found.strip_prefix(name).is_some_and(|rest| rest.parse::<u32>().is_ok()) {
         return Err(CredentialError::OtherFormat { what, found: found.to_owned(), ours });
@@ -533,7 +532,7 @@ fn check_header(text: &str, what: &'static str, ours: &'static str) -> Result<()
     Err(malformed(what, format!("the first line is not {ours:?}")))
 }
 
-fn fact<'a>(text: &'a str, what: &'static str, name: &str) -> Result<&'a str, CredentialError> {
+fn header_field<'a>(text: &'a str, what: &'static str, name: &str) -> Result<&'a str, CredentialError> {
     text.lines()
         .take_while(|line| !line.starts_with("-----"))
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
@@ -565,7 +564,7 @@ fn read_text(path: &Path) -> Result<String, CredentialError> {
     fs::read_to_string(path).map_err(failed)
 }
 
-/// Writes beside, syncs, renames over, syncs the directory: whole or not at all.
+/// Replaces a file atomically: writes and syncs a temporary file, renames it, and syncs the directory.
 fn write_private(path: &Path, text: &str) -> Result<(), CredentialError> {
     let attempt = || -> io::Result<()> {
         let parent = match path.parent() {
@@ -573,21 +572,21 @@ fn write_private(path: &Path, text: &str) -> Result<(), CredentialError> {
             _ => Path::new("."),
         };
         fs::DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(format!(".new.{}", std::process::id()));
-        let beside = PathBuf::from(beside);
-        match fs::remove_file(&beside) {
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(format!(".new.{}", std::process::id()));
+        let temporary = PathBuf::from(temporary);
+        match fs::remove_file(&temporary) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
         let written = file
             .write_all(text.as_bytes())
             .and_then(|()| file.sync_all())
-            .and_then(|()| fs::rename(&beside, path));
+            .and_then(|()| fs::rename(&temporary, path));
         if let Err(error) = written {
-            // The first error is the one to tell; a leftover is harmless and owner-only.
-            let _ = fs::remove_file(&beside);
+            // Report the first error. A leftover file is harmless, because only its owner can read it.
+            let _ = fs::remove_file(&temporary);
             return Err(error);
         }
         fs::File::open(parent)?.sync_all()
@@ -606,9 +605,9 @@ mod tests {
         ClusterId([7; 16])
     }
 
-    /// What is issued names its holder, also by an authority that was written and read.
+    /// An authority that was saved and loaded issues valid credentials with the requested identity.
     #[test]
-    fn an_authority_issues_the_same_after_a_round_trip() {
+    fn reloaded_authority_issues_valid_credentials() {
         let authority = Authority::create(cluster()).unwrap();
         let again = Authority::from_pem(&authority.to_pem()).unwrap();
         for role in Role::ALL {
@@ -619,9 +618,8 @@ mod tests {
         }
     }
 
-    /// A credential comes back from its file as it was, and nobody else may read the file.
     #[test]
-    fn a_saved_credential_is_private_and_loads_again() {
+    fn saved_credential_is_private_and_loads_again() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("sub/node.cred");
         let credential = Authority::create(cluster()).unwrap().issue(Role::Brick, NodeId([3; 16])).unwrap();
@@ -636,9 +634,9 @@ mod tests {
         assert!(absent.to_string().contains("absent"), "{absent}");
     }
 
-    /// Later formats are named, other texts are called what they are, lies are found.
+    /// The error names a later format. Garbage and fields that contradict the certificate are malformed.
     #[test]
-    fn files_of_another_version_are_refused() {
+    fn invalid_and_newer_files_are_rejected() {
         let authority = Authority::create(cluster()).unwrap();
         let text = authority.issue(Role::Client, NodeId([3; 16])).unwrap().to_pem().to_owned();
         let later = text.replacen("credential 1", "credential 2", 1);
@@ -663,7 +661,7 @@ mod tests {
             let error = Credential::from_pem(&broken).unwrap_err();
             assert!(matches!(error, CredentialError::Malformed { .. }), "{error}");
         }
-        // An authority whose key is another's would issue credentials nobody accepts.
+        // The key belongs to another authority.
         let other = Authority::create(cluster()).unwrap();
         let mixed = authority.to_pem().replace(&authority.key.serialize_pem(), &other.key.serialize_pem());
         assert!(matches!(Authority::from_pem(&mixed), Err(CredentialError::Malformed { .. })));

@@ -1,12 +1,11 @@
-//! The connections of a net: made on demand, shared by all calls, made anew after a failure.
+//! The connection pool of a `Net`. It connects on demand, shares connections among calls, and reconnects after a
+//! failure.
 //!
-//! 1. However many calls want the same connection, it is dialled once
-//!    (`concurrent_first_calls_connect_once`).
-//! 2. A caller that goes away while it waits for a connection does not end the attempt for
-//!    the others: dialling is a task of its own, bounded by `connect_timeout`.
-//! 3. A call made while a failed connection waits for its next attempt fails at once with the
-//!    last error, so that a caller with another choice loses no time. That wait is counted from when the failed attempt began: one that
-//!    took long was wait enough.
+//! 1. Concurrent calls that need the same connection dial it once (`concurrent_first_calls_connect_once`).
+//! 2. A cancelled call does not abort the attempt for the others: dialling is a separate task, bounded by
+//!    `connect_timeout`.
+//! 3. During the backoff after a failed attempt, a call fails at once with the last error, so that a caller with an
+//!    alternative loses no time. The backoff counts from the start of the attempt, so a slow attempt adds little.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,8 +24,8 @@ use crate::net::quic::QuicLink;
 use crate::net::tls::TlsLink;
 use crate::net::{BULK_BYTES, Context};
 
-/// Peers whose connections are remembered before those long unused are forgotten.
-const MAX_REMEMBERED: usize = 1024;
+/// At this number of entries, the pool evicts those that have been unused for long.
+const MAX_PEERS: usize = 1024;
 
 /// One open connection, whatever its transport.
 pub(crate) enum Link {
@@ -71,20 +70,20 @@ impl Link {
 
 type Dialled = Option<Result<Arc<Link>, NetError>>;
 
-/// One place for a connection to a peer.
+/// The state of one of the connections to a peer.
 #[derive(Default)]
 enum Slot {
     #[default]
     Empty,
     Dialling {
         result: watch::Receiver<Dialled>,
-        /// How long to wait after this attempt, should it fail.
+        /// The pause after this attempt, if it fails.
         backoff: Duration,
     },
     Open(Arc<Link>),
     Failed {
         error: NetError,
-        again_at: Instant,
+        retry_at: Instant,
         backoff: Duration,
     },
 }
@@ -104,7 +103,7 @@ pub(crate) enum Lane {
 impl Lane {
     const ALL: [Lane; 2] = [Lane::Small, Lane::Bulk];
 
-    /// The lane of a call whose request or reply has a payload of so many bytes.
+    /// The lane of a call whose request or reply has a payload of this size.
     pub(crate) fn of(payload_bytes: usize) -> Lane {
         if payload_bytes < BULK_BYTES { Lane::Small } else { Lane::Bulk }
     }
@@ -117,7 +116,7 @@ pub(crate) struct Pool {
     peers: Arc<Mutex<HashMap<Key, Slots>>>,
 }
 
-/// What a call found: a connection, or an attempt to wait for.
+/// An open connection, or an attempt to wait for.
 enum Found {
     Open(Arc<Link>),
     Dialling(watch::Receiver<Dialled>),
@@ -136,7 +135,7 @@ impl Pool {
         self.peers().clear();
     }
 
-    /// Forgets failures to connect to a peer.
+    /// Clears the cached failures to connect to a peer.
     pub(crate) fn try_again(&self, to: &Endpoint, service: Service) {
         for lane in Lane::ALL {
             if let Some(entry) = self.peers().get_mut(&(*to, service, lane)) {
@@ -164,23 +163,22 @@ impl Pool {
                     .map_err(late)?
                     .ok()
                     .and_then(|dialled| dialled.clone());
-                // The sender is gone without a word only when the runtime ends.
+                // The sender is dropped without a result only when the runtime shuts down.
                 dialled.ok_or_else(|| NetError::Closed {
                     to: *to,
                     delivery: Delivery::NotSent,
-                    detail: "the attempt to connect was given up".to_owned(),
+                    detail: "the attempt to connect was aborted".to_owned(),
                 })??
             }
         };
         link.call(request, deadline).await
     }
 
-    /// The least busy connection to a peer, or the attempt to make one. Takes and releases
-    /// the lock, never waits.
+    /// The least busy connection to a peer, or the attempt to open one. It never waits for I/O.
     fn find(&self, key: Key) -> Result<Found, NetError> {
         let ((to, service, _), now) = (&key, Instant::now());
         let mut peers = self.peers();
-        if peers.len() >= MAX_REMEMBERED && !peers.contains_key(&key) {
+        if peers.len() >= MAX_PEERS && !peers.contains_key(&key) {
             let unused = 12 * self.context.config.idle_timeout;
             peers.retain(|_, slots| now.duration_since(slots.last_use) < unused);
         }
@@ -192,8 +190,8 @@ impl Pool {
         entry.last_use = now;
         entry.slots.resize_with(wanted, Slot::default);
 
-        // An idle connection; else a place that is free to be dialled; else the least busy
-        // one; else an attempt under way; else the failure to report.
+        // The order of preference: the least busy connection, an attempt in progress, a cached failure, a new
+        // attempt. If all connections are busy, a free slot is dialled in the background.
         let mut best: Option<(usize, Arc<Link>)> = None;
         let mut free: Option<(usize, Duration)> = None;
         let mut dialling: Option<watch::Receiver<Dialled>> = None;
@@ -213,8 +211,8 @@ impl Pool {
                 Slot::Dialling { result, .. } => {
                     dialling.get_or_insert_with(|| result.clone());
                 }
-                Slot::Failed { error, again_at, backoff } => {
-                    if now >= *again_at {
+                Slot::Failed { error, retry_at, backoff } => {
+                    if now >= *retry_at {
                         let next = (*backoff * 2).min(self.context.config.backoff_most);
                         free.get_or_insert((index, next));
                     } else {
@@ -225,8 +223,8 @@ impl Pool {
         }
         match (best, free, dialling, failure) {
             (Some((0, link)), ..) => Ok(Found::Open(link)),
-            // More connections only help a peer that is reachable; while the first attempt
-            // is under way or has failed, nobody makes a second one.
+            // More connections help only if the peer is reachable, so no attempt starts while another is in progress
+            // or has failed.
             (Some((_, link)), Some((index, backoff)), None, None) => {
                 self.dial(&mut entry.slots[index], key, backoff);
                 Ok(Found::Open(link))
@@ -235,7 +233,7 @@ impl Pool {
             (None, _, Some(result), _) => Ok(Found::Dialling(result)),
             (None, _, None, Some(error)) => Err(error),
             (None, Some((index, backoff)), None, None) if matches!(to, Endpoint::Memory(_)) => {
-                // Nothing to wait for; and those who call at once stay in their order.
+                // Connecting in memory is synchronous, which keeps concurrent calls in order.
                 self.connect_in_memory(&mut entry.slots[index], to, *service, backoff).map(Found::Open)
             }
             (None, Some((index, backoff)), None, None) => {
@@ -243,7 +241,7 @@ impl Pool {
             }
             // Every slot is one of the above, and there is at least one.
             (None, None, None, None) => {
-                Err(NetError::Unreachable { to: *to, detail: "no place for a connection".to_owned() })
+                Err(NetError::Unreachable { to: *to, detail: "no connection slot is available".to_owned() })
             }
         }
     }
@@ -258,7 +256,7 @@ impl Pool {
         let made = match *to {
             Endpoint::Memory(number) => MemoryLink::connect(&self.context, number, service),
             Endpoint::Quic(_) | Endpoint::Tls(_) => {
-                Err(NetError::Unreachable { to: *to, detail: "it is not in memory".to_owned() })
+                Err(NetError::Unreachable { to: *to, detail: "not an in-memory endpoint".to_owned() })
             }
         };
         match made {
@@ -270,15 +268,15 @@ impl Pool {
             }
             Err(error) => {
                 self.context.counters.connections_failed.add(1);
-                *slot = Slot::Failed { error: error.clone(), again_at: Instant::now() + backoff, backoff };
+                *slot = Slot::Failed { error: error.clone(), retry_at: Instant::now() + backoff, backoff };
                 Err(error)
             }
         }
     }
 
-    /// Starts to connect, for the calls that wait and those to come.
+    /// Starts a task that connects. Both waiting and later calls use its result.
     fn dial(&self, slot: &mut Slot, key: Key, backoff: Duration) -> watch::Receiver<Dialled> {
-        let (tell, result) = watch::channel(None);
+        let (sender, result) = watch::channel(None);
         *slot = Slot::Dialling { result: result.clone(), backoff };
         let (context, (to, service, _), begun) = (self.context.clone(), key, Instant::now());
         let peers = Arc::downgrade(&self.peers);
@@ -303,7 +301,7 @@ impl Pool {
             }
             if let Some(peers) = peers.upgrade() {
                 let mut peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
-                // The net may have been told to disconnect in between.
+                // `Net::disconnect` may have removed the slot meanwhile.
                 let slot = peers.get_mut(&key).and_then(|entry| {
                     entry.slots.iter_mut().find(
                         |slot| matches!(slot, Slot::Dialling { result, .. } if result.same_channel(&ours)),
@@ -317,32 +315,32 @@ impl Pool {
                     *slot = match &dialled {
                         Ok(link) => Slot::Open(link.clone()),
                         Err(error) => {
-                            let again_at =
+                            let retry_at =
                                 (begun + backoff).max(Instant::now() + context.config.backoff_first);
-                            Slot::Failed { error: error.clone(), again_at, backoff }
+                            Slot::Failed { error: error.clone(), retry_at, backoff }
                         }
                     };
                 }
             }
-            tell.send_replace(Some(dialled));
+            sender.send_replace(Some(dialled));
         });
         result
     }
 }
 
-/// A caller's side of the handshake: what the answer means. `certified` is what the server's
-/// certificate says, where there is one.
-pub(crate) fn judge_answer(
+/// The caller's side of the handshake: checks the server's answer. `certified` is the identity in the server's
+/// certificate, if the transport has certificates.
+pub(crate) fn check_answer(
     to: &Endpoint,
     hello: &Hello,
     answer: &[u8],
     certified: Option<&Identity>,
 ) -> Result<(), NetError> {
-    let odd = |detail: String| NetError::Protocol { to: *to, delivery: Delivery::NotSent, detail };
+    let violation = |detail: String| NetError::Protocol { to: *to, delivery: Delivery::NotSent, detail };
     match Answer::decode(answer, hello.version) {
         Ok(Answer::Welcome(identity)) => {
             if certified.is_some_and(|certified| *certified != identity) {
-                return Err(odd("its answer contradicts its certificate".to_owned()));
+                return Err(violation("its answer contradicts its certificate".to_owned()));
             }
             if identity.cluster != hello.caller.cluster {
                 return Err(NetError::OtherCluster {
@@ -360,6 +358,6 @@ pub(crate) fn judge_answer(
             Err(NetError::Refused { to: *to, refusal, explanation: refusal.explain(hello) })
         }
         Err(error @ (HandshakeError::NotBrickyard | HandshakeError::Malformed))
-        | Err(error @ HandshakeError::OtherVersion { .. }) => Err(odd(error.to_string())),
+        | Err(error @ HandshakeError::OtherVersion { .. }) => Err(violation(error.to_string())),
     }
 }

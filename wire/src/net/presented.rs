@@ -16,7 +16,7 @@ impl Presented {
         Arc::new(Presented(RwLock::new(Arc::new(key))))
     }
 
-    /// New handshakes use this chain. Open connections go on.
+    /// New handshakes use this chain. Open connections are not affected.
     pub(super) fn replace(&self, key: CertifiedKey) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(key);
     }

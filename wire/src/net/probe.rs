@@ -1,5 +1,5 @@
-//! Whether anybody listens at an address, asked without the pool: a remembered failure or a
-//! connection that is still open would be yesterday's answer.
+//! Checks whether a service listens at an address. The probe bypasses the pool, whose cached failures and open
+//! connections may be stale.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use tokio::time::timeout;
 use crate::net::endpoint::Endpoint;
 use crate::net::{Context, Net};
 
-/// What a probe found.
+/// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probed {
-    /// Somebody listens.
+    /// A listener accepted the connection.
     Listens,
-    /// The machine says that nobody listens there.
+    /// Nothing listens at the address.
     Refused,
-    /// No answer in time, or the transport cannot tell.
+    /// The probe timed out or failed for another reason, or the transport cannot be probed.
     Unknown,
 }
 
 impl Net {
-    /// Connects once, without a handshake, and hangs up.
+    /// Connects once, without a handshake, and disconnects.
     pub async fn probe(&self, to: &Endpoint, within: Duration) -> Probed {
         let context: &Context = &self.inner.context;
         match *to {
@@ -33,7 +33,7 @@ impl Net {
                 Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Probed::Refused,
                 Ok(Err(_)) | Err(_) => Probed::Unknown,
             },
-            // A datagram to a closed port is answered by ICMP, which the socket does not show.
+            // A closed UDP port answers with an ICMP message, which the socket does not report.
             Endpoint::Quic(_) => Probed::Unknown,
         }
     }

@@ -1,10 +1,8 @@
-//! QUIC: settings of both ends, and the caller's end. One stream carries one call.
+//! The QUIC transport: the settings of both ends, and the caller's end. Each call uses one stream.
 //!
-//! 1. A request whose sender goes away before its last byte is reset, never finished: the
-//!    service runs a call only after the end of its stream
-//!    (`a_request_cut_short_is_never_executed`).
-//! 2. A restarted service is recognised by its callers at their next sign of life
-//!    (`a_restarted_service_is_recognised_at_once`).
+//! 1. A caller that abandons a request resets its stream, and the service runs a call only after the stream has ended
+//!    normally (`truncated_request_is_never_executed`).
+//! 2. Callers detect a restarted service with their next keepalive (`restarted_service_is_detected_at_once`).
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -34,39 +32,39 @@ use crate::net::error::{Delivery, NetError};
 use crate::net::holder::Holder;
 use crate::net::memory::Decrement;
 use crate::net::pki::CredentialError;
-use crate::net::pool::judge_answer;
+use crate::net::pool::check_answer;
 use crate::net::serving::kibibytes;
 use crate::net::stream::{read_message, write_message};
 
-/// Application error codes on streams and connections. They travel: add only at the end.
+/// Application error codes of streams and connections. They are part of the protocol: add codes only at the end.
 pub(crate) mod code {
     use quinn::VarInt;
 
-    /// Nothing wrong: the connection is no longer needed, or the service has stopped.
+    /// A normal close: the connection is no longer needed, or the service has stopped.
     pub(crate) const DONE: VarInt = VarInt::from_u32(0);
-    /// The call was not begun and will not be.
+    /// The service has not begun the call and never will.
     pub(crate) const DECLINED: VarInt = VarInt::from_u32(1);
-    /// The call was begun and its reply was lost in the service.
+    /// The service began the call, but cannot deliver a reply.
     pub(crate) const LOST: VarInt = VarInt::from_u32(2);
-    /// The bytes made no sense.
+    /// The message is malformed.
     pub(crate) const MALFORMED: VarInt = VarInt::from_u32(3);
-    /// The sender gave up in the middle.
+    /// The sender abandoned the message.
     pub(crate) const ABANDONED: VarInt = VarInt::from_u32(4);
-    /// The handshake ended in a refusal.
+    /// The server rejected the hello.
     pub(crate) const REFUSED: VarInt = VarInt::from_u32(5);
 }
 
-/// The least a QUIC packet must be able to carry.
+/// QUIC's minimum UDP payload size.
 const MIN_MTU_BYTES: u16 = 1200;
-/// Ten packets of this size are the most that one send of the kernel takes.
+/// One send call of the kernel takes at most ten packets of this size.
 const MAX_MTU_BYTES: u16 = 6550;
 
 fn mtu(config: &NetConfig) -> u16 {
     config.quic_mtu_bytes.clamp(MIN_MTU_BYTES, MAX_MTU_BYTES)
 }
 
-/// How connections over QUIC behave, at both ends. `local` says that peers are on this
-/// machine, where large packets need no probing.
+/// The transport settings of both ends. `local` means that the peers are on this machine, so large packets need no
+/// MTU discovery.
 pub(crate) fn transport(config: &NetConfig, local: bool) -> Arc<TransportConfig> {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu(config));
@@ -94,17 +92,17 @@ fn apply_mtu(endpoint: &mut EndpointConfig, config: &NetConfig) -> io::Result<()
     Ok(())
 }
 
-/// Draws connection ids that say nothing about their life: a keyed hash of a count.
+/// Generates connection ids that are not tied to an incarnation: a keyed hash of a counter.
 #[derive(Default)]
 struct ConnectionIds {
     key: RandomState,
-    drawn: u64,
+    generated: u64,
 }
 
 impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        self.drawn += 1;
-        ConnectionId::new(&self.key.hash_one(self.drawn).to_le_bytes())
+        self.generated += 1;
+        ConnectionId::new(&self.key.hash_one(self.generated).to_le_bytes())
     }
 
     fn cid_len(&self) -> usize {
@@ -116,26 +114,24 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 }
 
-/// The settings of a listening socket. Callers of an earlier life of the same service are
-/// told at once that it has forgotten them.
+/// The settings of a listening socket. Callers of the service's previous incarnation get a stateless reset.
 pub(crate) fn listener_config(config: &NetConfig, reset_key: Arc<dyn HmacKey>) -> io::Result<EndpointConfig> {
     let mut endpoint = EndpointConfig::new(reset_key);
-    // The library's default generator signs its ids with a secret of this life, and ids of
-    // an earlier one would be ignored in place of being reset.
+    // The default generator signs its ids with a per-process secret. The endpoint would then ignore the ids of a
+    // previous incarnation instead of resetting them.
     endpoint.cid_generator(|| Box::<ConnectionIds>::default());
     apply_mtu(&mut endpoint, config)?;
     Ok(endpoint)
 }
 
-/// A socket with room for bursts.
+/// Binds a socket with buffers large enough for bursts.
 pub(crate) fn bind(address: SocketAddr, config: &NetConfig) -> io::Result<UdpSocket> {
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(address),
         socket2::Type::DGRAM,
         Some(socket2::Protocol::UDP),
     )?;
-    // The kernel grants less than asked for where its administrator says so; that costs
-    // speed only.
+    // The kernel may cap these sizes, which only costs speed.
     socket.set_recv_buffer_size(config.udp_buffer_bytes)?;
     socket.set_send_buffer_size(config.udp_buffer_bytes)?;
     socket.set_nonblocking(true)?;
@@ -143,7 +139,7 @@ pub(crate) fn bind(address: SocketAddr, config: &NetConfig) -> io::Result<UdpSoc
     Ok(socket.into())
 }
 
-/// Who is at the other end, by its certificate.
+/// The holder of the peer's certificate.
 pub(crate) fn certified_peer(connection: &Connection) -> Result<Holder, CredentialError> {
     let chain = connection
         .peer_identity()
@@ -151,8 +147,7 @@ pub(crate) fn certified_peer(connection: &Connection) -> Result<Holder, Credenti
     peer_holder(chain.as_deref().map(Vec::as_slice))
 }
 
-/// The sockets from which this program calls, one for each family of addresses, opened when
-/// first needed.
+/// The sockets for outgoing connections: one for each address family, opened on first use.
 #[derive(Default)]
 pub(crate) struct QuicDialer {
     endpoints: Mutex<[Option<quinn::Endpoint>; 2]>,
@@ -175,18 +170,18 @@ impl QuicDialer {
     }
 }
 
-/// What happened to a connection, for people.
+/// Describes why a connection ended.
 fn describe(error: &ConnectionError) -> String {
     match error {
-        ConnectionError::TimedOut => "nothing was heard for too long".to_owned(),
+        ConnectionError::TimedOut => "it was idle for too long".to_owned(),
         ConnectionError::ApplicationClosed(_) => "the peer closed it".to_owned(),
         ConnectionError::LocallyClosed => "it is no longer needed".to_owned(),
-        ConnectionError::Reset => "the peer was started anew".to_owned(),
+        ConnectionError::Reset => "the peer has restarted".to_owned(),
         other => other.to_string(),
     }
 }
 
-/// The TLS alert in a connection's end, if that is what ended it.
+/// The TLS alert that closed a connection, if any.
 fn alert(error: &ConnectionError) -> Option<u8> {
     let ConnectionError::ConnectionClosed(close) = error else { return None };
     let code = u64::from(close.error_code);
@@ -194,14 +189,14 @@ fn alert(error: &ConnectionError) -> Option<u8> {
     (0x100..0x200).contains(&code).then_some((code & 0xff) as u8)
 }
 
-/// A caller's end of a connection.
+/// The caller's end of a QUIC connection.
 pub(crate) struct QuicLink {
     to: Endpoint,
     connection: Connection,
-    leaving: AtomicBool,
+    peer_stopping: AtomicBool,
     in_flight: AtomicUsize,
-    room: Semaphore,
-    room_kibibytes: u32,
+    window: Semaphore,
+    window_kibibytes: u32,
 }
 
 impl Drop for QuicLink {
@@ -211,7 +206,7 @@ impl Drop for QuicLink {
 }
 
 impl QuicLink {
-    /// Connects and shakes hands. The caller bounds the time.
+    /// Connects and performs the handshake. The caller sets the time limit.
     pub(crate) async fn connect(
         context: &Context,
         address: SocketAddr,
@@ -240,15 +235,15 @@ impl QuicLink {
             .map_err(|error| unreachable(&error))?
             .await
             .map_err(broken)?;
-        // From here on, leaving early closes the connection.
-        let room_kibibytes = kibibytes(context.config.quic_receive_window_bytes as usize / 2);
+        // From here on, an early return drops the link and closes the connection.
+        let window_kibibytes = kibibytes(context.config.quic_receive_window_bytes as usize / 2);
         let link = QuicLink {
             to,
             connection,
-            leaving: AtomicBool::new(false),
+            peer_stopping: AtomicBool::new(false),
             in_flight: AtomicUsize::new(0),
-            room: Semaphore::new(room_kibibytes as usize),
-            room_kibibytes,
+            window: Semaphore::new(window_kibibytes as usize),
+            window_kibibytes,
         };
         let hello = Hello { version: context.config.protocol_version, service, caller: context.identity };
         let exchange = async {
@@ -267,12 +262,12 @@ impl QuicLink {
             }
         };
         let certified = certified_peer(&link.connection)?.identity;
-        judge_answer(&to, &hello, &answer, Some(&certified))?;
+        check_answer(&to, &hello, &answer, Some(&certified))?;
         Ok(link)
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        !self.leaving.load(Ordering::Relaxed) && self.connection.close_reason().is_none()
+        !self.peer_stopping.load(Ordering::Relaxed) && self.connection.close_reason().is_none()
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -292,14 +287,14 @@ impl QuicLink {
             Err(_) => Err(NetError::Deadline { to, delivery: delivery() }),
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(Broken::Stream(code))) if code == code::DECLINED => {
-                self.leaving.store(true, Ordering::Relaxed);
+                self.peer_stopping.store(true, Ordering::Relaxed);
                 Err(NetError::Stopping { to })
             }
             Ok(Err(Broken::Stream(code))) => {
                 let detail = match code {
                     code::LOST => "the service lost the call".to_owned(),
                     code::MALFORMED => "the peer did not understand the request".to_owned(),
-                    code => format!("the peer gave the call up (code {code})"),
+                    code => format!("the peer aborted the call (code {code})"),
                 };
                 Err(NetError::Closed { to, delivery: delivery(), detail })
             }
@@ -311,11 +306,11 @@ impl QuicLink {
     }
 
     async fn exchange(&self, request: Frame, delivered: &AtomicBool) -> Result<Frame, Broken> {
-        // Requests under way never fill the service's window: those that wait for its budget
-        // would keep out the rest of those that have it.
-        let share = kibibytes(request.len()).min(self.room_kibibytes);
-        let _room = self
-            .room
+        // Requests in flight must not fill the service's receive window. Otherwise requests that wait for the
+        // service's budget would block the remaining bytes of those that hold it.
+        let share = kibibytes(request.len()).min(self.window_kibibytes);
+        let _permit = self
+            .window
             .acquire_many(share)
             .await
             .map_err(|_| Broken::Connection("it was closed".to_owned()))?;
@@ -323,12 +318,11 @@ impl QuicLink {
         let mut sending = Sending(Some(send));
         match sending.frame(FrameKind::Request, &request).await {
             Ok(()) => {
-                // Only the end of the stream makes the service begin.
+                // The service begins the call only when the stream ends.
                 delivered.store(true, Ordering::Relaxed);
                 sending.finish();
             }
-            // The service turned the request away before its end, and says why on its side of
-            // the stream or by this code.
+            // The service rejected the request before its end. The code gives the reason.
             Err(WriteError::Stopped(code)) => return Err(Broken::Stream(code)),
             Err(WriteError::ConnectionLost(error)) => return Err(error.into()),
             Err(error) => return Err(Broken::Connection(error.to_string())),
@@ -340,14 +334,14 @@ impl QuicLink {
     }
 }
 
-/// Why a frame did not come or go over a stream.
+/// Why a frame could not be sent or received.
 #[derive(Debug)]
 pub(crate) enum Broken {
     /// The other end stopped or reset the stream with this code.
     Stream(VarInt),
     /// The connection ended.
     Connection(String),
-    /// The bytes are no frame.
+    /// The bytes are not a valid frame.
     Malformed(String),
 }
 
@@ -373,8 +367,8 @@ impl From<FrameError> for Broken {
     }
 }
 
-/// The sending half of a stream; reset when dropped before its end, since dropping the bare
-/// half would look like a proper end to the other side.
+/// The sending half of a stream. It resets an unfinished stream when dropped, because dropping a bare `SendStream`
+/// looks like a normal end to the peer.
 pub(crate) struct Sending(pub(crate) Option<SendStream>);
 
 impl Sending {
@@ -387,18 +381,18 @@ impl Sending {
         send.write_all_chunks(&mut [front.freeze(), frame.payload.clone()]).await
     }
 
-    /// Ends the stream properly.
+    /// Ends the stream normally.
     pub(crate) fn finish(&mut self) -> Option<SendStream> {
         let mut send = self.0.take()?;
-        // Fails when the other end has stopped the stream, which reading will tell.
+        // Fails if the peer has stopped the stream. The next read reports that.
         let _ = send.finish();
         Some(send)
     }
 
-    /// Ends the stream with a code.
+    /// Resets the stream with a code.
     pub(crate) fn reset(&mut self, code: VarInt) {
         if let Some(mut send) = self.0.take() {
-            // Fails when it has ended already.
+            // Fails if the stream has already ended.
             let _ = send.reset(code);
         }
     }
@@ -436,7 +430,7 @@ pub(crate) async fn receive_body(receive: &mut RecvStream, head: &Head) -> Resul
     }
 }
 
-/// Receives exactly that many bytes: pieces of a packet each, copied once into their place.
+/// Receives exactly `length` bytes. They arrive one packet at a time, and are copied at most once.
 async fn receive_part(receive: &mut RecvStream, length: usize) -> Result<Bytes, Broken> {
     let mut part = BytesMut::new();
     while part.len() < length {

@@ -1,4 +1,4 @@
-//! The service's end of QUIC.
+//! The server's end of the QUIC transport.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,13 +17,15 @@ use crate::net::Peer;
 use crate::net::quic::{
     Broken, Sending, bind, certified_peer, code, listener_config, receive_body, receive_head, transport,
 };
-use crate::net::serving::{Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, reached};
+use crate::net::serving::{
+    Budget, CLOSE_TIMEOUT, ConnectionCount, Outcome, Phase, ServingShared, wait_for_phase,
+};
 use crate::net::stream::{read_message, write_message};
 
-/// How often to look whether the port is free after a stop.
+/// The interval at which a stopped service checks whether its port is free.
 const PORT_CHECK: Duration = Duration::from_millis(1);
 
-/// Opens the listener and serves it in a task of its own.
+/// Opens the listener and serves it in a separate task.
 pub(crate) fn listen(
     shared: Arc<ServingShared>,
     address: SocketAddr,
@@ -42,7 +44,7 @@ pub(crate) fn listen(
     Ok((address, tokio::spawn(accept(shared, endpoint, port))))
 }
 
-/// Closes the endpoint with its owner, also when that is aborted.
+/// Closes the endpoint when dropped, also if the owning task is aborted.
 struct Close(quinn::Endpoint);
 
 impl Drop for Close {
@@ -57,14 +59,14 @@ async fn accept(shared: Arc<ServingShared>, endpoint: quinn::Endpoint, port: Wea
     let mut phase = shared.phase();
     loop {
         tokio::select! {
-            () = reached(&mut phase, Phase::Draining) => break,
+            () = wait_for_phase(&mut phase, Phase::Draining) => break,
             _ = connections.join_next(), if !connections.is_empty() => {}
             incoming = endpoint.0.accept() => match incoming {
                 Some(incoming) if connections.len() < shared.config().connections_most.max(1) => {
                     connections.spawn(serve_connection(shared.clone(), incoming));
                 }
                 Some(incoming) => {
-                    shared.turned_away(incoming.remote_address(), "too many connections");
+                    shared.reject(incoming.remote_address(), "too many connections");
                     incoming.refuse();
                 }
                 None => break,
@@ -72,20 +74,19 @@ async fn accept(shared: Arc<ServingShared>, endpoint: quinn::Endpoint, port: Wea
         }
     }
     endpoint.0.set_server_config(None);
-    // Each connection sees the phase itself and says goodbye.
+    // Each connection watches the phase and closes itself.
     while connections.join_next().await.is_some() {}
     endpoint.0.close(code::DONE, b"the service has stopped");
-    // Best effort: peers that miss the goodbye notice the silence.
-    let _ = timeout(GOODBYE, endpoint.0.wait_idle()).await;
+    // Best effort: a peer that misses the close frame times out.
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.0.wait_idle()).await;
     drop(endpoint);
-    // The library closes the socket in tasks of its own and tells nobody; but who has stopped
-    // a service may want its port at once.
+    // quinn closes the socket in its own tasks, without notification. The caller of `stop` may need the port at once.
     let closed = async {
         while port.strong_count() > 0 {
             tokio::time::sleep(PORT_CHECK).await;
         }
     };
-    if timeout(GOODBYE, closed).await.is_err() {
+    if timeout(CLOSE_TIMEOUT, closed).await.is_err() {
         warn!("the port of a stopped service is still held");
     }
 }
@@ -94,11 +95,11 @@ async fn serve_connection(shared: Arc<ServingShared>, incoming: Incoming) {
     let from = incoming.remote_address();
     let limit = shared.config().handshake_timeout;
     let mut phase = shared.phase();
-    let met = tokio::select! {
-        met = timeout(limit, meet(&shared, incoming, from)) => met,
-        () = reached(&mut phase, Phase::Closed) => return,
+    let result = tokio::select! {
+        result = timeout(limit, handshake(&shared, incoming, from)) => result,
+        () = wait_for_phase(&mut phase, Phase::Closed) => return,
     };
-    match met {
+    match result {
         Ok(Some((connection, peer))) => {
             let _counted = ConnectionCount::new(&shared);
             let number = peer.connection;
@@ -106,12 +107,12 @@ async fn serve_connection(shared: Arc<ServingShared>, incoming: Incoming) {
             debug!(connection = number, why, "a connection ended");
         }
         Ok(None) => {}
-        Err(_) => shared.turned_away(from, "no handshake in time"),
+        Err(_) => shared.reject(from, "the handshake timed out"),
     }
 }
 
-/// TLS and handshake. `None` when the caller was turned away, which has been logged.
-async fn meet(
+/// Performs the TLS handshake and Brickyard's. `None` if the caller was rejected, which is already logged.
+async fn handshake(
     shared: &Arc<ServingShared>,
     incoming: Incoming,
     from: SocketAddr,
@@ -120,27 +121,27 @@ async fn meet(
     let connection = match connected.await {
         Ok(connection) => connection,
         Err(error) => {
-            shared.turned_away(from, &error.to_string());
+            shared.reject(from, &error.to_string());
             return None;
         }
     };
     let certified = match certified_peer(&connection) {
         Ok(holder) => holder,
         Err(error) => {
-            shared.turned_away(from, &error.to_string());
+            shared.reject(from, &error.to_string());
             return None;
         }
     };
     let exchange = async {
         let (mut send, mut receive) = connection.accept_bi().await?;
         let hello = read_message(&mut receive).await?;
-        let answer = shared.judge(&hello, &certified.identity, &from.to_string());
+        let answer = shared.answer_hello(&hello, &certified.identity, &from.to_string());
         if let Some(answer) = &answer {
             write_message(&mut send, &answer.encode(shared.version())).await?;
             let _ = send.finish();
             if matches!(answer, Answer::Refused(_)) {
-                // Closing at once would overtake the answer.
-                let _ = timeout(GOODBYE, send.stopped()).await;
+                // An immediate close could overtake the answer.
+                let _ = timeout(CLOSE_TIMEOUT, send.stopped()).await;
             }
         }
         io::Result::Ok(answer)
@@ -152,21 +153,21 @@ async fn meet(
             None
         }
         Err(error) => {
-            shared.turned_away(from, &error.to_string());
+            shared.reject(from, &error.to_string());
             connection.close(code::MALFORMED, b"");
             None
         }
     }
 }
 
-/// Begins the calls that arrive until the connection ends; says why it did.
+/// Starts a task for each incoming call until the connection ends. Returns the reason why it ended.
 async fn drive(shared: &Arc<ServingShared>, connection: Connection, peer: Arc<Peer>) -> String {
     let budget = Arc::new(Budget::new(shared.config()));
     let mut phase = shared.phase();
     loop {
         let accepted = tokio::select! {
             accepted = connection.accept_bi() => accepted,
-            () = reached(&mut phase, Phase::Closed) => {
+            () = wait_for_phase(&mut phase, Phase::Closed) => {
                 connection.close(code::DONE, b"the service has stopped");
                 return "the service stopped".to_owned();
             }
@@ -205,7 +206,7 @@ async fn serve_call(
         Ok(Err(error)) => {
             if let Broken::Malformed(why) = error {
                 debug!(connection = peer.connection, why, "a malformed request");
-                // Fails when the stream has ended already.
+                // Fails if the stream has already ended.
                 let _ = receive.stop(code::MALFORMED);
                 sending.reset(code::MALFORMED);
             }
@@ -229,13 +230,13 @@ async fn serve_call(
             return;
         }
     };
-    // Fails when the caller is gone and nobody wants the reply.
+    // Fails if the caller has abandoned the call.
     if sending.frame(FrameKind::Reply, &reply).await.is_ok() {
         drop(share);
         if let Some(send) = sending.finish() {
-            // The call counts as running until the caller has its reply, because closing the
-            // connection would overtake it.
-            let _ = timeout(GOODBYE, send.stopped()).await;
+            // The call counts as running until the caller has its reply, because closing the connection could
+            // overtake the reply.
+            let _ = timeout(CLOSE_TIMEOUT, send.stopped()).await;
         }
     }
     drop(work);

@@ -1,9 +1,8 @@
-//! A service being offered: what its listener, its connections and its calls share, and how
-//! it stops.
+//! A running service: the state that its listener, connections and calls share, and its shutdown.
 //!
-//! A service goes through three phases: it runs; it drains (no new connections, new calls are
-//! declined, running ones finish); it is closed (connections end, calls that still ran are
-//! given up).
+//! A service has three phases. While *running*, it accepts connections and calls. While *draining*, it accepts no
+//! connections, declines new calls and finishes running ones. Once *closed*, it ends its connections and aborts the
+//! remaining calls.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,15 +20,15 @@ use tokio::time::timeout;
 use tracing::{debug, error, info};
 
 use crate::frame::{Frame, MAX_PAYLOAD_BYTES};
-use crate::handshake::{Answer, Doorkeeper, Identity, Service};
+use crate::handshake::{Answer, HandshakeServer, Identity, Service};
 use crate::net::config::NetConfig;
 use crate::net::counters::Counters;
 use crate::net::endpoint::Endpoint;
 use crate::net::error::NetError;
 use crate::net::{Arriving, Context, CutShort, Handler, Holder, Joiner, Peer, quic_server, tls_server};
 
-/// How long closing connections may take to say goodbye.
-pub(crate) const GOODBYE: Duration = Duration::from_secs(1);
+/// The time limit for each step of closing a connection gracefully.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 static NEXT_CONNECTION: AtomicU64 = AtomicU64::new(1);
 
@@ -40,26 +39,26 @@ pub(crate) enum Phase {
     Closed,
 }
 
-/// Returns when a service has come that far.
-pub(crate) async fn reached(phase: &mut watch::Receiver<Phase>, this: Phase) {
-    // The guard must not be held any longer, and without a sender the service is gone.
+/// Waits until the service is in phase `this` or a later one.
+pub(crate) async fn wait_for_phase(phase: &mut watch::Receiver<Phase>, this: Phase) {
+    // The returned guard must be dropped at once. An error means that the service no longer exists.
     let _ = phase.wait_for(|phase| *phase >= this).await;
 }
 
-/// What became of a call that was begun.
+/// The outcome of a call that was begun.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Reply(Frame),
-    /// The handler panicked or its reply may not travel.
+    /// The handler panicked, or its reply exceeds the frame limits.
     Lost,
-    /// The service was closed before the handler was done, or the connection before the request was whole.
+    /// The service closed before the handler finished, or the connection closed before the request was complete.
     Stopped,
 }
 
-/// What listener, connections and calls of one service share.
+/// The state that the listener, the connections and the calls of one service share.
 pub(crate) struct ServingShared {
     context: Arc<Context>,
-    doorkeeper: Doorkeeper,
+    handshake: HandshakeServer,
     handler: Arc<dyn Handler>,
     joiner: Option<Arc<dyn Joiner>>,
     phase: watch::Sender<Phase>,
@@ -76,7 +75,7 @@ impl ServingShared {
         &self.context.config
     }
 
-    /// Who decides about callers that want to join, where they can.
+    /// The handler of join requests, if the service accepts them.
     pub(crate) fn joiner(&self) -> Option<Arc<dyn Joiner>> {
         self.joiner.clone()
     }
@@ -86,7 +85,7 @@ impl ServingShared {
     }
 
     pub(crate) fn version(&self) -> u16 {
-        self.doorkeeper.version
+        self.handshake.version
     }
 
     pub(crate) fn phase(&self) -> watch::Receiver<Phase> {
@@ -97,39 +96,39 @@ impl ServingShared {
         *self.phase.borrow() == Phase::Running
     }
 
-    /// Judges a hello and logs a refusal. `None`: the caller speaks another language and gets
-    /// no answer.
-    pub(crate) fn judge(&self, hello: &[u8], certified: &Identity, from: &str) -> Option<Answer> {
+    /// Answers a hello, and logs a rejection. `None` means that the caller gets no answer: the bytes are not a hello,
+    /// or the service is stopping.
+    pub(crate) fn answer_hello(&self, hello: &[u8], certified: &Identity, from: &str) -> Option<Answer> {
         if !self.is_running() {
             return None;
         }
-        let answer = self.doorkeeper.judge(hello, certified);
+        let answer = self.handshake.answer_hello(hello, certified);
         match &answer {
             Ok(Answer::Welcome(_)) => return answer.ok(),
             Ok(Answer::Refused(refusal)) => {
                 info!(from, node = %certified.node, role = %certified.role, ?refusal,
-                    service = %self.doorkeeper.service, "refused a caller");
+                    service = %self.handshake.service, "rejected a caller");
             }
-            Err(error) => info!(from, %error, "turned a caller away"),
+            Err(error) => info!(from, %error, "rejected a caller"),
         }
         self.counters().callers_refused.add(1);
         answer.ok()
     }
 
-    /// A handshake that failed. Who hangs up in it may only have looked whether somebody listens, as [`Net::probe`](crate::net::Net::probe)
-    /// does.
-    pub(crate) fn fell(&self, from: SocketAddr, error: &io::Error) {
+    /// Logs a failed TLS handshake. A caller that disconnects is not counted as rejected, because it may be a
+    /// [`Net::probe`](crate::net::Net::probe).
+    pub(crate) fn handshake_failed(&self, from: SocketAddr, error: &io::Error) {
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            debug!(%from, service = %self.doorkeeper.service, "a caller hung up in the handshake");
+            debug!(%from, service = %self.handshake.service, "a caller disconnected during the handshake");
         } else {
-            self.turned_away(from, &error.to_string());
+            self.reject(from, &error.to_string());
         }
     }
 
     /// Counts and logs a caller that failed before its hello.
-    pub(crate) fn turned_away(&self, from: SocketAddr, why: &str) {
+    pub(crate) fn reject(&self, from: SocketAddr, why: &str) {
         self.counters().callers_refused.add(1);
-        info!(%from, why, service = %self.doorkeeper.service, "turned a caller away");
+        info!(%from, why, service = %self.handshake.service, "rejected a caller");
     }
 
     pub(crate) fn new_peer(&self, holder: Holder, address: String) -> Arc<Peer> {
@@ -137,14 +136,14 @@ impl ServingShared {
         let connection = NEXT_CONNECTION.fetch_add(1, Ordering::Relaxed);
         self.counters().connections_taken.add(1);
         debug!(connection, address, node = %identity.node, role = %identity.role,
-            service = %self.doorkeeper.service, "took a connection");
+            service = %self.handshake.service, "accepted a connection");
         Arc::new(Peer { identity, restrictions, expires_s, address, connection })
     }
 
     /// Begins a call, unless the service is stopping.
     pub(crate) fn begin(self: &Arc<Self>) -> Option<Work> {
-        // Counted first and looked second: whoever drains sets the phase first and looks at
-        // the count second, so one of both sees the other.
+        // This increments the count and then reads the phase. `stop` sets the phase and then reads the count. At
+        // least one of them therefore sees the other.
         self.active.fetch_add(1, Ordering::SeqCst);
         let work = Work { shared: self.clone() };
         self.counters().serving_now.add(1);
@@ -155,7 +154,7 @@ impl ServingShared {
         None
     }
 
-    /// Runs the handler to its end, or until the service is closed.
+    /// Runs the handler to completion, or until the service closes.
     pub(crate) async fn run(&self, peer: Arc<Peer>, request: Frame) -> Outcome {
         self.guard(peer.connection, request.len(), async {
             Ok(self.handler.clone().handle(peer, request).await)
@@ -163,7 +162,7 @@ impl ServingShared {
         .await
     }
 
-    /// The same while the payload still comes in.
+    /// Like `run`, while the payload is still arriving.
     pub(crate) async fn run_arriving(&self, peer: Arc<Peer>, header: Bytes, payload: Arriving) -> Outcome {
         let (connection, bytes) = (peer.connection, header.len() + payload.total_bytes());
         self.guard(connection, bytes, async {
@@ -192,7 +191,7 @@ impl ServingShared {
         let reply = tokio::select! {
             biased;
             reply = guarded => reply,
-            () = reached(&mut phase, Phase::Closed) => return Outcome::Stopped,
+            () = wait_for_phase(&mut phase, Phase::Closed) => return Outcome::Stopped,
         };
         let reply = match reply {
             Some(Ok(reply)) => reply,
@@ -209,12 +208,12 @@ impl ServingShared {
     }
 
     fn lost(&self, connection: u64, why: &str) -> Outcome {
-        error!(connection, service = %self.doorkeeper.service, why, "lost a call");
+        error!(connection, service = %self.handshake.service, why, "a call ended without a reply");
         Outcome::Lost
     }
 }
 
-/// A call in progress, until its reply is on its way. Draining waits for it.
+/// A call in progress, until its reply is sent. Draining waits for it.
 pub(crate) struct Work {
     shared: Arc<ServingShared>,
 }
@@ -228,7 +227,7 @@ impl Drop for Work {
     }
 }
 
-/// Counts a connection for as long as it lives.
+/// Counts a connection in `connections_now` until dropped.
 pub(crate) struct ConnectionCount<'a>(&'a ServingShared);
 
 impl<'a> ConnectionCount<'a> {
@@ -244,7 +243,7 @@ impl Drop for ConnectionCount<'_> {
     }
 }
 
-/// A listener and its connections; ends, without ceremony, when dropped.
+/// A listener and its connections. Dropping it closes them without draining.
 pub struct Serving {
     endpoint: Endpoint,
     shared: Arc<ServingShared>,
@@ -257,24 +256,24 @@ impl std::fmt::Debug for Serving {
     }
 }
 
-/// How a service ended.
+/// The result of stopping a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drained {
-    /// Calls that were still running at the deadline and were given up.
+    /// The number of calls that were still running at the deadline and were aborted.
     pub calls_given_up: usize,
 }
 
 impl Serving {
-    /// Where it is reached: the real port, where 0 was asked for.
+    /// The service's address, with the actual port if port 0 was requested.
     pub fn endpoint(&self) -> Endpoint {
         self.endpoint
     }
 
-    /// Stops: takes no further connections and calls, lets running calls finish for at most
-    /// `patience`, then closes the connections. Takes at most four seconds longer than that.
+    /// Stops accepting connections and calls, waits up to `patience` for running calls, and closes the connections.
+    /// It takes at most four seconds longer than `patience`.
     pub async fn stop(mut self, patience: Duration) -> Drained {
         self.shared.phase.send_replace(Phase::Draining);
-        self.unlist();
+        self.unregister();
         let all_done = async {
             loop {
                 let idle = self.shared.idle.notified();
@@ -286,19 +285,19 @@ impl Serving {
                 idle.await;
             }
         };
-        // What is still running then is counted and told to the caller.
+        // A timeout is not an error: the result reports the calls that still run.
         let _ = timeout(patience, all_done).await;
         let calls_given_up = self.shared.active.load(Ordering::SeqCst);
         self.shared.phase.send_replace(Phase::Closed);
         if let Some(mut listener) = self.listener.take()
-            && timeout(4 * GOODBYE, &mut listener).await.is_err()
+            && timeout(4 * CLOSE_TIMEOUT, &mut listener).await.is_err()
         {
             listener.abort();
         }
         Drained { calls_given_up }
     }
 
-    fn unlist(&self) {
+    fn unregister(&self) {
         if let Endpoint::Memory(number) = self.endpoint {
             self.shared.context.hub.remove(number, &self.shared);
         }
@@ -307,7 +306,7 @@ impl Serving {
 
 impl Drop for Serving {
     fn drop(&mut self) {
-        self.unlist();
+        self.unregister();
         self.shared.phase.send_replace(Phase::Closed);
         if let Some(listener) = &self.listener {
             listener.abort();
@@ -323,7 +322,7 @@ pub(crate) async fn serve(
     joiner: Option<Arc<dyn Joiner>>,
 ) -> Result<Serving, NetError> {
     let shared = Arc::new(ServingShared {
-        doorkeeper: Doorkeeper {
+        handshake: HandshakeServer {
             version: context.config.protocol_version,
             identity: context.identity,
             service,
@@ -345,12 +344,12 @@ pub(crate) async fn serve(
         }
         Endpoint::Tls(address) => {
             let (address, listener) =
-                tls_server::listen(shared.clone(), address).map_err(|e| cannot(listen, &e))?;
+                tls_server::listen(shared.clone(), address).map_err(|e| listen_error(listen, &e))?;
             (Endpoint::Tls(address), Some(listener))
         }
         Endpoint::Quic(address) => {
             let (address, listener) =
-                quic_server::listen(shared.clone(), address).map_err(|e| cannot(listen, &e))?;
+                quic_server::listen(shared.clone(), address).map_err(|e| listen_error(listen, &e))?;
             (Endpoint::Quic(address), Some(listener))
         }
     };
@@ -358,20 +357,20 @@ pub(crate) async fn serve(
     Ok(Serving { endpoint, shared, listener })
 }
 
-/// Whether somebody could listen there now: it is tried, and given up again.
+/// Checks that a listener could be opened at `listen` now, by binding the address and releasing it.
 ///
 /// # Errors
-/// As of listening.
+/// The same as [`Net::serve`](crate::net::Net::serve).
 pub fn check_listen(listen: &Endpoint) -> Result<(), NetError> {
     let tried = match listen {
         Endpoint::Tls(address) => std::net::TcpListener::bind(address).map(drop),
         Endpoint::Quic(address) => std::net::UdpSocket::bind(address).map(drop),
         Endpoint::Memory(_) => Ok(()),
     };
-    tried.map_err(|error| cannot(listen, &error))
+    tried.map_err(|error| listen_error(listen, &error))
 }
 
-fn cannot(listen: &Endpoint, error: &std::io::Error) -> NetError {
+fn listen_error(listen: &Endpoint, error: &std::io::Error) -> NetError {
     if error.kind() == std::io::ErrorKind::AddrInUse {
         return NetError::AddressInUse { listen: *listen };
     }
@@ -387,21 +386,21 @@ fn cannot(listen: &Endpoint, error: &std::io::Error) -> NetError {
     NetError::Listen { listen: *listen, detail }
 }
 
-/// What one connection may have in progress: calls, and bytes of their payloads.
+/// The limits on one connection's calls in progress: their number, and the size of their payloads.
 pub(crate) struct Budget {
     calls: Arc<Semaphore>,
     kibibytes: Arc<Semaphore>,
 }
 
-/// One call's part of a [`Budget`], given back when dropped.
+/// One call's part of a [`Budget`], released when dropped.
 pub(crate) struct Share {
     _call: OwnedSemaphorePermit,
     _kibibytes: OwnedSemaphorePermit,
 }
 
-/// Bytes in the unit of budgets, rounded up.
+/// Converts bytes to KiB, the unit of budgets, rounding up.
 pub(crate) fn kibibytes(bytes: usize) -> u32 {
-    // Frames end at a few MiB, so this is far from overflowing.
+    // A frame has at most a few MiB, so this cannot overflow.
     bytes.div_ceil(1024) as u32
 }
 
@@ -414,7 +413,7 @@ impl Budget {
         }
     }
 
-    /// A share, if it is to be had at once.
+    /// Takes a share if one is available at once.
     pub(crate) fn try_take(&self, payload_bytes: usize) -> Option<Share> {
         Some(Share {
             _call: self.calls.clone().try_acquire_owned().ok()?,
@@ -422,7 +421,7 @@ impl Budget {
         })
     }
 
-    /// A share, when there is one.
+    /// Waits for a share.
     pub(crate) async fn take(&self, payload_bytes: usize) -> Share {
         loop {
             let call = self.calls.clone().acquire_owned().await;

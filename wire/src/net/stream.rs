@@ -1,12 +1,9 @@
-//! What connections over a byte stream have in common at both ends: reading and writing
-//! frames, and noticing that the other end is gone.
+//! Framing on a byte stream, for both ends: reading and writing frames, and detecting a dead peer.
 //!
-//! 1. A part of a frame is allocated once, at its exact length, after its head was found
-//!    within the limits.
-//! 2. Header and payload are handed to the transport as they are, never copied together.
-//! 3. A connection ends when nothing was heard for `idle_timeout` although we listened, or
-//!    when nothing could be written for that long although we did not
-//!    (`a_silent_peer_is_noticed`).
+//! 1. The reader allocates each part of a frame once, after it has checked the head against the limits.
+//! 2. The writer passes header and payload to the transport separately, without concatenating them.
+//! 3. A connection ends if it receives nothing for `idle_timeout`. While reading is paused, it ends if a write makes
+//!    no progress for that long (`unresponsive_peer_is_detected`).
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -23,7 +20,7 @@ use crate::handshake::MAX_HANDSHAKE_BYTES;
 use crate::net::records::Sealer;
 use crate::net::serving::Work;
 
-/// Frames written with one call of the transport, so that small ones share a TLS record.
+/// The most frames in one write to the transport. Batching lets small frames share a TLS record.
 const BATCH_FRAMES: usize = 16;
 
 /// Writes one message of the handshake.
@@ -41,13 +38,13 @@ pub(crate) async fn read_message<R: AsyncRead + Unpin>(reader: &mut R) -> io::Re
     read_message_up_to(reader, MAX_HANDSHAKE_BYTES).await
 }
 
-/// Reads one message of at most so many bytes.
+/// Reads one length-prefixed message of at most `max_bytes`.
 pub(crate) async fn read_message_up_to<R: AsyncRead + Unpin>(
     reader: &mut R,
-    most: usize,
+    max_bytes: usize,
 ) -> io::Result<Vec<u8>> {
     let length = usize::from(reader.read_u16_le().await?);
-    if length > most {
+    if length > max_bytes {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the peer does not speak Brickyard's protocol",
@@ -58,12 +55,12 @@ pub(crate) async fn read_message_up_to<R: AsyncRead + Unpin>(
     Ok(message)
 }
 
-/// When the other end was last heard, and whether writing to it makes progress.
+/// Tracks when a connection last received data, and whether its writes make progress.
 pub(crate) struct Liveness {
     start: Instant,
-    heard_ms: AtomicU64,
-    listening: AtomicBool,
-    /// When the write under way began, plus one; 0 while there is none.
+    received_ms: AtomicU64,
+    reading: AtomicBool,
+    /// When the current write last made progress, plus one. 0 if no write is in progress.
     writing_since_ms: AtomicU64,
 }
 
@@ -71,8 +68,8 @@ impl Liveness {
     pub(crate) fn new() -> Liveness {
         Liveness {
             start: Instant::now(),
-            heard_ms: AtomicU64::new(0),
-            listening: AtomicBool::new(true),
+            received_ms: AtomicU64::new(0),
+            reading: AtomicBool::new(true),
             writing_since_ms: AtomicU64::new(0),
         }
     }
@@ -81,19 +78,19 @@ impl Liveness {
         self.start.elapsed().as_millis() as u64
     }
 
-    fn heard(&self) {
-        self.heard_ms.store(self.now_ms(), Ordering::Relaxed);
+    fn note_received(&self) {
+        self.received_ms.store(self.now_ms(), Ordering::Relaxed);
     }
 
-    /// We stop reading, to hold the peer back: its silence means nothing now.
+    /// Records that reading has paused for backpressure. The peer's silence means nothing until it resumes.
     pub(crate) fn pause(&self) {
-        self.listening.store(false, Ordering::Relaxed);
+        self.reading.store(false, Ordering::Relaxed);
     }
 
-    /// We read again.
+    /// Records that reading has resumed.
     pub(crate) fn resume(&self) {
-        self.heard();
-        self.listening.store(true, Ordering::Relaxed);
+        self.note_received();
+        self.reading.store(true, Ordering::Relaxed);
     }
 
     fn write_begins(&self) {
@@ -104,13 +101,13 @@ impl Liveness {
         self.writing_since_ms.store(0, Ordering::Relaxed);
     }
 
-    /// Returns when the other end must be taken for gone.
-    pub(crate) async fn gone(&self, idle_timeout: Duration) {
+    /// Waits until the peer must be considered dead.
+    pub(crate) async fn timed_out(&self, idle_timeout: Duration) {
         let limit = (idle_timeout.as_millis() as u64).max(1);
         loop {
             let now = self.now_ms();
-            let quiet_since = if self.listening.load(Ordering::Relaxed) {
-                self.heard_ms.load(Ordering::Relaxed)
+            let quiet_since = if self.reading.load(Ordering::Relaxed) {
+                self.received_ms.load(Ordering::Relaxed)
             } else {
                 match self.writing_since_ms.load(Ordering::Relaxed) {
                     0 => now,
@@ -143,7 +140,7 @@ pub(crate) async fn read_head<R: AsyncRead + Unpin>(
         }
         filled += read;
     }
-    alive.heard();
+    alive.note_received();
     Head::decode(&head).map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
@@ -175,21 +172,21 @@ async fn read_payload<R: AsyncRead + Unpin>(
 async fn fill<R: AsyncRead + Unpin>(reader: &mut R, part: &mut [u8], alive: &Liveness) -> io::Result<()> {
     let mut filled = 0;
     while filled < part.len() {
-        filled += more(reader.read(&mut part[filled..]).await?, alive)?;
+        filled += note_read(reader.read(&mut part[filled..]).await?, alive)?;
     }
     Ok(())
 }
 
-/// Takes note of a read of so many bytes within a frame.
-fn more(bytes: usize, alive: &Liveness) -> io::Result<usize> {
+/// Records a read in the middle of a frame, where the end of the stream is an error.
+fn note_read(bytes: usize, alive: &Liveness) -> io::Result<usize> {
     if bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    alive.heard();
+    alive.note_received();
     Ok(bytes)
 }
 
-/// Reads a header. Parts of it may be kept for long, so it has memory of its own.
+/// Reads a header. It gets its own allocation, because slices of it may live long.
 pub(crate) async fn read_header<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
@@ -200,27 +197,27 @@ pub(crate) async fn read_header<R: AsyncRead + Unpin>(
     Ok(header.into())
 }
 
-/// Reads a payload that is not empty, and hands on each piece as it comes. The pieces lie side by side in memory.
+/// Reads a non-empty payload, and passes on each piece as it arrives. The pieces are contiguous in memory.
 pub(crate) async fn read_in_pieces<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
     alive: &Liveness,
-    mut hand_on: impl FnMut(BytesMut),
+    mut on_piece: impl FnMut(BytesMut),
 ) -> io::Result<()> {
     let mut rest = buffer::divisible(length);
     loop {
-        let read = more(reader.read(&mut rest).await?, alive)?;
+        let read = note_read(reader.read(&mut rest).await?, alive)?;
         if read == rest.len() {
-            // With an empty rest left here, who joins them would not have the memory for himself.
-            hand_on(rest);
+            // An empty remainder would keep the memory shared, and the rejoined pieces could not own it.
+            on_piece(rest);
             return Ok(());
         }
-        hand_on(rest.split_to(read));
+        on_piece(rest.split_to(read));
     }
 }
 
-/// How far a request has come, agreed between its caller and the writer: once the writer has
-/// begun it, the service may get it; once the caller has withdrawn it, it is never written.
+/// The state of a queued request, shared by its caller and the writer. Once the writer has begun it, the service may
+/// receive it. Once the caller has withdrawn it, it is never written.
 #[derive(Default)]
 pub(crate) struct Stage(AtomicU8);
 
@@ -233,7 +230,7 @@ impl Stage {
         self.0.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// The caller gives up. Whether the request certainly never leaves.
+    /// Withdraws the request if it is still queued. Returns whether it will certainly never be sent.
     pub(crate) fn withdraw(&self) -> bool {
         self.advance(WITHDRAWN) || self.0.load(Ordering::Acquire) == WITHDRAWN
     }
@@ -250,8 +247,7 @@ pub(crate) struct Outgoing {
     pub(crate) _work: Option<Work>,
 }
 
-/// Writes what comes through the queue until its senders are gone, and a sign of life when
-/// nothing did for `keepalive`.
+/// Writes the queued frames until all senders are dropped. It sends a keepalive after `keepalive` without a frame.
 pub(crate) async fn write_frames<W: AsyncWrite + Unpin>(
     mut writer: Sealer<W>,
     mut queue: mpsc::Receiver<Outgoing>,

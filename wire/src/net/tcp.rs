@@ -1,15 +1,15 @@
-//! What both ends set on a TCP connection.
+//! The socket options that both ends of a TCP connection set.
 
 use std::io;
 
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-/// Frames go out at once, and not at the pace of BBR.
+/// Disables Nagle's algorithm, and replaces BBR with Cubic.
 ///
-/// Several bricks that answer one reader overflow the queue of its switch port. BBR may take the trickle after such a loss for the speed of
-/// the link, and hold the rest back for seconds (`docs/internals/network.md`). Any other congestion control of the machine is kept; so is
-/// BBR where Cubic may not be had.
+/// Several bricks that reply to one reader overflow the queue of its switch port. BBR can mistake the low rate after
+/// such a loss for the link's speed, and delay the remaining data for seconds (`docs/internals/network.md`). Any
+/// other congestion control stays, and so does BBR if Cubic is not available.
 ///
 /// # Errors
 /// If the connection is broken.
@@ -35,7 +35,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let socket = SockRef::from(&stream);
         for (before, after) in [("reno", "reno"), ("bbr", "cubic")] {
-            // Only Reno is in every kernel, and allowed to everybody.
+            // Only Reno is in every kernel and allowed for every user.
             match [after, before].iter().try_for_each(|name| socket.set_tcp_congestion(name.as_bytes())) {
                 Err(error) if before != "reno" => return eprintln!("not tried with {before}: {error}"),
                 set => set.unwrap(),

@@ -1,4 +1,4 @@
-//! The caller's end of TLS over TCP: many calls on one connection, told apart by number.
+//! The caller's end of the TLS transport. Many calls share one TCP connection, and an id identifies each.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,20 +23,20 @@ use crate::net::crypto::{Failure, peer_holder};
 use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::memory::Decrement;
-use crate::net::pool::judge_answer;
+use crate::net::pool::check_answer;
 use crate::net::records::{ByRecord, Opener, Sealer, Secrets, take_over};
 use crate::net::stream::{
     Liveness, Outgoing, Stage, read_body, read_head, read_message, write_frames, write_message,
 };
 use crate::net::tcp::tune;
 
-/// See [`TlsLink::connect`]. Longer than a handshake takes on any link that files are used over.
-const ANOTHER_AFTER: Duration = Duration::from_secs(1);
+/// The interval between parallel attempts to connect. It exceeds a handshake on any link that suits file access.
+const ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A connection whose ends have greeted each other.
+/// The two halves of a connection that has completed the handshake.
 pub(crate) type Halves = (Opener<OwnedReadHalf>, Sealer<OwnedWriteHalf>);
 
-/// The failure inside an I/O error of a TLS stream.
+/// The TLS failure inside an I/O error, if there is one.
 pub(crate) fn tls_failure(error: &io::Error) -> Option<Failure> {
     error.get_ref()?.downcast_ref::<rustls::Error>().map(Failure::from)
 }
@@ -44,8 +44,8 @@ pub(crate) fn tls_failure(error: &io::Error) -> Option<Failure> {
 /// Calls that wait for their replies.
 struct Calls {
     waiting: Mutex<Waiting>,
-    /// The service has said that it is stopping.
-    leaving: AtomicBool,
+    /// Whether the service has declined a call because it is stopping.
+    peer_stopping: AtomicBool,
 }
 
 struct Waiting {
@@ -69,7 +69,7 @@ impl Calls {
     fn answer(&self, call: u64, replied: Replied) {
         let waiter = self.waiting().calls.remove(&call);
         if let Some(waiter) = waiter {
-            // A caller that gave up in this moment needs no answer.
+            // Fails if the caller has just abandoned the call.
             let _ = waiter.send(replied);
         }
     }
@@ -86,7 +86,7 @@ impl Calls {
     }
 }
 
-/// A caller's end of a connection.
+/// The caller's end of a TLS connection.
 pub(crate) struct TlsLink {
     to: Endpoint,
     calls: Arc<Calls>,
@@ -103,17 +103,17 @@ impl Drop for TlsLink {
 }
 
 impl TlsLink {
-    /// Connects and shakes hands. The caller bounds the time.
+    /// Connects and performs the handshake. The caller sets the time limit.
     ///
-    /// What gets no answer is sent again by the system after ever longer times. Where a link is back it is used within a second: another
-    /// attempt begins each [`ANOTHER_AFTER`], and the first one that comes to something counts.
+    /// TCP retransmits with exponential backoff, so one attempt notices a restored link late. A further attempt
+    /// therefore begins after each [`ATTEMPT_INTERVAL`], up to three, and the first one to finish decides.
     pub(crate) async fn connect(
         context: &Context,
         address: SocketAddr,
         service: Service,
     ) -> Result<TlsLink, NetError> {
         let later = |turns: u32| async move {
-            sleep(ANOTHER_AFTER * turns).await;
+            sleep(ATTEMPT_INTERVAL * turns).await;
             Self::attempt(context, address, service).await
         };
         tokio::select! {
@@ -135,9 +135,10 @@ impl TlsLink {
             None if error.kind() == io::ErrorKind::InvalidData => {
                 context.crypto.explain(&to, &verdict, Failure::Other(error.to_string()))
             }
-            None if error.kind() == io::ErrorKind::UnexpectedEof => {
-                NetError::Unreachable { to, detail: "it hung up during the handshake".to_owned() }
-            }
+            None if error.kind() == io::ErrorKind::UnexpectedEof => NetError::Unreachable {
+                to,
+                detail: "it closed the connection during the handshake".to_owned(),
+            },
             None => NetError::Unreachable { to, detail: error.to_string() },
         };
         tune(&tcp).map_err(broken)?;
@@ -150,12 +151,12 @@ impl TlsLink {
         write_message(&mut stream, &hello.encode()).await.map_err(broken)?;
         let answer = read_message(&mut stream).await.map_err(broken)?;
         let certified = peer_holder(stream.get_ref().1.peer_certificates())?.identity;
-        judge_answer(&to, &hello, &answer, Some(&certified))?;
+        check_answer(&to, &hello, &answer, Some(&certified))?;
         let halves = take_over(stream.into_inner(), &secrets, TcpStream::into_split).map_err(broken)?;
 
         let calls = Arc::new(Calls {
             waiting: Mutex::new(Waiting { calls: HashMap::new(), ended: None }),
-            leaving: AtomicBool::new(false),
+            peer_stopping: AtomicBool::new(false),
         });
         let (queue, queued) = mpsc::channel(context.config.queue_frames.max(1));
         let driver = tokio::spawn(drive(halves, queued, calls.clone(), context.config.clone()));
@@ -163,7 +164,7 @@ impl TlsLink {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        !self.queue.is_closed() && !self.calls.leaving.load(Ordering::Relaxed)
+        !self.queue.is_closed() && !self.calls.peer_stopping.load(Ordering::Relaxed)
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -184,8 +185,8 @@ impl TlsLink {
             }
             waiting.calls.insert(call, waiter);
         }
-        let place = Place { calls: &self.calls, call, stage: Arc::default() };
-        let delivery = || match place.stage.withdraw() {
+        let pending = PendingCall { calls: &self.calls, call, stage: Arc::default() };
+        let delivery = || match pending.stage.withdraw() {
             true => Delivery::NotSent,
             false => Delivery::Sent,
         };
@@ -193,7 +194,7 @@ impl TlsLink {
             kind: FrameKind::Request,
             call,
             frame: request,
-            stage: Some(place.stage.clone()),
+            stage: Some(pending.stage.clone()),
             _work: None,
         };
         let exchange = async {
@@ -219,21 +220,21 @@ impl TlsLink {
     }
 }
 
-/// A call's place among those that wait; given up when dropped.
-struct Place<'a> {
+/// Withdraws a call and removes it from the waiting calls when dropped.
+struct PendingCall<'a> {
     calls: &'a Calls,
     call: u64,
     stage: Arc<Stage>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         self.stage.withdraw();
         self.calls.waiting().calls.remove(&self.call);
     }
 }
 
-/// Owns the connection: reads, writes and watches it until one of them ends.
+/// Owns the connection: runs the reader, the writer and the idle timeout until one of them ends.
 async fn drive(
     (mut reader, writer): Halves,
     queue: mpsc::Receiver<Outgoing>,
@@ -247,14 +248,14 @@ async fn drive(
             Ok(()) => "it is no longer needed".to_owned(),
             Err(error) => error.to_string(),
         },
-        () = alive.gone(config.idle_timeout) => {
-            format!("nothing was heard for {} ms", config.idle_timeout.as_millis())
+        () = alive.timed_out(config.idle_timeout) => {
+            format!("nothing was received for {} ms", config.idle_timeout.as_millis())
         }
     };
     calls.end(why);
 }
 
-/// Hands replies to their callers until the stream fails; returns how it did.
+/// Passes replies to their callers until the stream fails, and returns the error.
 async fn read_replies<R: tokio::io::AsyncRead + Unpin>(
     reader: &mut R,
     calls: &Calls,
@@ -272,7 +273,7 @@ async fn read_replies<R: tokio::io::AsyncRead + Unpin>(
             Ok((head, frame)) => match head.kind {
                 FrameKind::Reply => calls.answer(head.call, Replied::Reply(frame)),
                 FrameKind::Declined => {
-                    calls.leaving.store(true, Ordering::Relaxed);
+                    calls.peer_stopping.store(true, Ordering::Relaxed);
                     calls.answer(head.call, Replied::Declined);
                 }
                 FrameKind::Lost => calls.answer(head.call, Replied::Lost),

@@ -1,4 +1,4 @@
-//! The service's end of TLS over TCP.
+//! The server's end of the TLS transport.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use crate::join::{
 use crate::net::crypto::{ALPN_JOIN, peer_holder};
 use crate::net::records::{ByRecord, Secrets, take_over};
 use crate::net::serving::{
-    Budget, ConnectionCount, GOODBYE, Outcome, Phase, ServingShared, Share, Work, reached,
+    Budget, CLOSE_TIMEOUT, ConnectionCount, Outcome, Phase, ServingShared, Share, Work, wait_for_phase,
 };
 use crate::net::stream::{
     Liveness, Outgoing, read_body, read_head, read_header, read_in_pieces, read_message, read_message_up_to,
@@ -33,18 +33,18 @@ use crate::net::tcp::tune;
 use crate::net::tls::Halves;
 use crate::net::{Arriving, CUT_THROUGH_BYTES, Joiner, Peer};
 
-/// Connections the kernel keeps ready for us to accept.
+/// The length of the kernel's queue of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
-/// How long to wait after a failed accept, such as when there are no descriptors left.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// The pause after a failed accept, for example when the process has no free descriptors.
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Joiners of one listener at the same time; each may cost a flush of the disk.
-const JOINING: usize = 16;
+/// The limit on one listener's concurrent join requests. Each may cost a disk flush.
+const MAX_CONCURRENT_JOINS: usize = 16;
 
-/// A connection until its ends have greeted each other.
-type Greeting = TlsStream<ByRecord<TcpStream>>;
+/// A connection before it has completed the handshake.
+type HandshakeStream = TlsStream<ByRecord<TcpStream>>;
 
-/// Opens the listener and serves it in a task of its own.
+/// Opens the listener and serves it in a separate task.
 pub(crate) fn listen(
     shared: Arc<ServingShared>,
     address: SocketAddr,
@@ -54,8 +54,8 @@ pub(crate) fn listen(
         socket2::Type::STREAM,
         Some(socket2::Protocol::TCP),
     )?;
-    // A restarted service takes its port back although old connections linger there; a port
-    // that somebody listens at is still refused.
+    // A restarted service can bind its port while old connections linger. Binding still fails if another socket
+    // listens there.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -67,107 +67,111 @@ pub(crate) fn listen(
 
 async fn accept(shared: Arc<ServingShared>, listener: TcpListener) {
     let acceptor = Acceptor {
-        members: shared.context().crypto.server(),
+        certified: shared.context().crypto.server(),
         joiners: shared.joiner().map(|joiner| (shared.context().crypto.joining(), joiner)),
-        joining: Arc::new(Semaphore::new(JOINING)),
+        joining: Arc::new(Semaphore::new(MAX_CONCURRENT_JOINS)),
     };
-    let places = Arc::new(Semaphore::new(shared.config().connections_most.max(1)));
+    let permits = Arc::new(Semaphore::new(shared.config().connections_most.max(1)));
     let mut connections = JoinSet::new();
     let mut phase = shared.phase();
     loop {
         tokio::select! {
-            () = reached(&mut phase, Phase::Draining) => break,
+            () = wait_for_phase(&mut phase, Phase::Draining) => break,
             _ = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => match places.clone().try_acquire_owned() {
-                    Ok(place) => {
+                Ok((stream, from)) => match permits.clone().try_acquire_owned() {
+                    Ok(permit) => {
                         let (shared, acceptor) = (shared.clone(), acceptor.clone());
                         connections.spawn(async move {
                             serve_connection(shared, acceptor, stream, from).await;
-                            drop(place);
+                            drop(permit);
                         });
                     }
-                    Err(_) => shared.turned_away(from, "too many connections"),
+                    Err(_) => shared.reject(from, "too many connections"),
                 },
                 Err(error) => {
-                    warn!(%error, "could not take a connection");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    warn!(%error, "could not accept a connection");
+                    tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
                 }
             },
         }
     }
     drop(listener);
-    // Each connection sees the phase itself and says goodbye in bounded time.
+    // Each connection watches the phase and closes itself in bounded time.
     while connections.join_next().await.is_some() {}
 }
 
-/// How a connection begins: as a member's, or as that of somebody who wants to become one.
+/// Accepts TLS connections from certified peers and from joining machines.
 #[derive(Clone)]
 struct Acceptor {
-    members: Arc<ServerConfig>,
+    certified: Arc<ServerConfig>,
     joiners: Option<(Arc<ServerConfig>, Arc<dyn Joiner>)>,
     joining: Arc<Semaphore>,
 }
 
-/// Why a connection goes no further.
-enum Unmet {
-    /// Turned away, which has been logged.
-    Silent,
-    /// The same, after last words on this socket.
-    Spoken(ByRecord<TcpStream>),
+/// How a connection ended that will carry no calls.
+enum NotAdmitted {
+    /// The caller was rejected, which is already logged. The socket is closed.
+    Closed,
+    /// The server has sent its last message: a rejection, or the answer to a join request. The socket must linger.
+    Answered(ByRecord<TcpStream>),
 }
 
 impl Acceptor {
-    /// TLS. Those who want to join are served to the end here.
+    /// Performs the TLS handshake. A join request is served to its end here.
     async fn accept(
         self,
         shared: &ServingShared,
         stream: ByRecord<TcpStream>,
         secrets: &Arc<Secrets>,
         from: SocketAddr,
-    ) -> Result<Greeting, Unmet> {
-        let members = secrets.server(&self.members);
-        let fallen = |(error, socket): (io::Error, _)| {
-            shared.fell(from, &error);
-            Unmet::Spoken(socket)
+    ) -> Result<HandshakeStream, NotAdmitted> {
+        let certified = secrets.server(&self.certified);
+        let failed = |(error, socket): (io::Error, _)| {
+            shared.handshake_failed(from, &error);
+            NotAdmitted::Answered(socket)
         };
         let Some((config, joiner)) = self.joiners else {
-            return TlsAcceptor::from(members).accept(stream).into_fallible().await.map_err(fallen);
+            return TlsAcceptor::from(certified).accept(stream).into_fallible().await.map_err(failed);
         };
         let mut hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
         let start = match (&mut hello).await {
             Ok(start) => start,
             Err(error) => {
-                shared.fell(from, &error);
-                return Err(hello.take_io().map_or(Unmet::Silent, Unmet::Spoken));
+                shared.handshake_failed(from, &error);
+                return Err(hello.take_io().map_or(NotAdmitted::Closed, NotAdmitted::Answered));
             }
         };
         let joins = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == ALPN_JOIN));
         if !joins {
-            return start.into_stream(members).into_fallible().await.map_err(fallen);
+            return start.into_stream(certified).into_fallible().await.map_err(failed);
         }
-        let Ok(_place) = self.joining.try_acquire() else {
-            shared.turned_away(from, "too many want to join at the same time");
-            return Err(Unmet::Silent);
+        let Ok(_permit) = self.joining.try_acquire() else {
+            shared.reject(from, "too many concurrent join requests");
+            return Err(NotAdmitted::Closed);
         };
-        let mut stream = start.into_stream(config).into_fallible().await.map_err(fallen)?;
-        match take_in(&mut stream, joiner, from).await {
-            Ok(()) => Err(Unmet::Spoken(stream.into_inner().0)),
+        let mut stream = start.into_stream(config).into_fallible().await.map_err(failed)?;
+        match serve_join(&mut stream, joiner, from).await {
+            Ok(()) => Err(NotAdmitted::Answered(stream.into_inner().0)),
             Err(error) => {
-                shared.turned_away(from, &error.to_string());
-                Err(Unmet::Silent)
+                shared.reject(from, &error.to_string());
+                Err(NotAdmitted::Closed)
             }
         }
     }
 }
 
-/// Hears one request to join and answers it.
-async fn take_in(stream: &mut Greeting, joiner: Arc<dyn Joiner>, from: SocketAddr) -> io::Result<()> {
-    let asked = read_message_up_to(stream, MAX_JOIN_BYTES).await?;
-    let answer = match decode::<JoinRequest>(&asked) {
-        // In a task of its own: a certificate that was begun is counted, whoever still waits.
+/// Reads one join request and answers it.
+async fn serve_join(
+    stream: &mut HandshakeStream,
+    joiner: Arc<dyn Joiner>,
+    from: SocketAddr,
+) -> io::Result<()> {
+    let message = read_message_up_to(stream, MAX_JOIN_BYTES).await?;
+    let answer = match decode::<JoinRequest>(&message) {
+        // A separate task completes the request, so the token's use is recorded even if the caller disconnects.
         Ok(request) => tokio::spawn(joiner.join(request, from.to_string())).await.unwrap_or_else(|error| {
-            error!(%error, "could not answer a joiner");
+            error!(%error, "could not answer a join request");
             JoinAnswer::Refused(JoinRefusal::Busy)
         }),
         Err(JoinMessageError::OtherVersion { .. }) => {
@@ -188,47 +192,47 @@ async fn serve_connection(
 ) {
     let mut phase = shared.phase();
     let limit = shared.config().handshake_timeout;
-    let met = tokio::select! {
-        met = timeout(limit, meet(&shared, acceptor, stream, from)) => met,
-        () = reached(&mut phase, Phase::Closed) => return,
+    let result = tokio::select! {
+        result = timeout(limit, handshake(&shared, acceptor, stream, from)) => result,
+        () = wait_for_phase(&mut phase, Phase::Closed) => return,
     };
-    match met {
+    match result {
         Ok(Ok((halves, peer))) => {
             let _counted = ConnectionCount::new(&shared);
             let why = drive(&shared, halves, peer.clone()).await;
             debug!(connection = peer.connection, why, "a connection ended");
         }
-        // Turned away in time: being slow to hang up is no second offence.
-        Ok(Err(Unmet::Spoken(socket))) => linger(socket.into_inner()).await,
-        Ok(Err(Unmet::Silent)) => {}
-        Err(_) => shared.turned_away(from, "no handshake in time"),
+        // This is outside the handshake's timeout, so that a caller that is slow to close is not counted twice.
+        Ok(Err(NotAdmitted::Answered(socket))) => linger(socket.into_inner()).await,
+        Ok(Err(NotAdmitted::Closed)) => {}
+        Err(_) => shared.reject(from, "the handshake timed out"),
     }
 }
 
-/// TLS and handshake.
-async fn meet(
+/// Performs the TLS handshake and Brickyard's.
+async fn handshake(
     shared: &Arc<ServingShared>,
     acceptor: Acceptor,
     stream: TcpStream,
     from: SocketAddr,
-) -> Result<(Halves, Arc<Peer>), Unmet> {
-    let turned_away = |why: &dyn std::fmt::Display| shared.turned_away(from, &why.to_string());
+) -> Result<(Halves, Arc<Peer>), NotAdmitted> {
+    let reject = |why: &dyn std::fmt::Display| shared.reject(from, &why.to_string());
     if let Err(error) = tune(&stream) {
-        turned_away(&error);
-        return Err(Unmet::Silent);
+        reject(&error);
+        return Err(NotAdmitted::Closed);
     }
     let secrets = Arc::default();
     let mut stream = acceptor.accept(shared, ByRecord::new(stream), &secrets, from).await?;
     let certified = match peer_holder(stream.get_ref().1.peer_certificates()) {
         Ok(holder) => holder,
         Err(error) => {
-            turned_away(&error);
-            return Err(Unmet::Silent);
+            reject(&error);
+            return Err(NotAdmitted::Closed);
         }
     };
     let exchange = async {
         let hello = read_message(&mut stream).await?;
-        let answer = shared.judge(&hello, &certified.identity, &from.to_string());
+        let answer = shared.answer_hello(&hello, &certified.identity, &from.to_string());
         if let Some(answer) = &answer {
             write_message(&mut stream, &answer.encode(shared.version())).await?;
         }
@@ -239,20 +243,20 @@ async fn meet(
     };
     let halves = match exchange.await {
         Ok(Some(Answer::Welcome(_))) => take_over(stream.into_inner(), &secrets, TcpStream::into_split),
-        Ok(_) => return Err(Unmet::Spoken(stream.into_inner().0)),
+        Ok(_) => return Err(NotAdmitted::Answered(stream.into_inner().0)),
         Err(error) => Err(error),
     };
     match halves {
         Ok(halves) => Ok((halves, shared.new_peer(certified, from.to_string()))),
         Err(error) => {
-            turned_away(&error);
-            Err(Unmet::Silent)
+            reject(&error);
+            Err(NotAdmitted::Closed)
         }
     }
 }
 
-/// Waits a moment for the caller to hang up, so that our last words are not destroyed by the
-/// reset that closing a socket with unread bytes causes.
+/// Waits briefly for the caller to close. Closing a socket with unread bytes sends a reset, which could destroy the
+/// server's last message.
 async fn linger(mut socket: TcpStream) {
     let drain = async {
         let _ = socket.shutdown().await;
@@ -265,17 +269,17 @@ async fn linger(mut socket: TcpStream) {
             }
         }
     };
-    let _ = timeout(GOODBYE, drain).await;
+    let _ = timeout(CLOSE_TIMEOUT, drain).await;
 }
 
-/// Owns the connection until it ends; says why it did.
+/// Owns the connection until it ends. Returns the reason why it ended.
 async fn drive(shared: &Arc<ServingShared>, (reader, writer): Halves, peer: Arc<Peer>) -> String {
     let config = shared.config();
     let (replies, queue) = mpsc::channel(config.queue_frames.max(1));
     let alive = Liveness::new();
     let mut phase = shared.phase();
     let mut writing = std::pin::pin!(write_frames(writer, queue, &alive, config.keepalive));
-    // Reading owns the sender of replies, beside the calls it began.
+    // The reader and the calls that it starts own all senders of replies.
     let reading = read_requests(shared, reader, peer, replies, &alive);
     tokio::select! {
         ended = reading => match ended {
@@ -286,17 +290,17 @@ async fn drive(shared: &Arc<ServingShared>, (reader, writer): Halves, peer: Arc<
             Ok(()) => return "it is no longer needed".to_owned(),
             Err(error) => return error.to_string(),
         },
-        () = alive.gone(config.idle_timeout) => {
-            return format!("nothing was heard for {} ms", config.idle_timeout.as_millis());
+        () = alive.timed_out(config.idle_timeout) => {
+            return format!("nothing was received for {} ms", config.idle_timeout.as_millis());
         }
-        () = reached(&mut phase, Phase::Closed) => {}
+        () = wait_for_phase(&mut phase, Phase::Closed) => {}
     }
-    // Replies that are ready still leave; the peer may be gone, so only for a moment.
-    let _ = timeout(GOODBYE, writing).await;
+    // Send the queued replies, with a time limit because the peer may be dead.
+    let _ = timeout(CLOSE_TIMEOUT, writing).await;
     "the service stopped".to_owned()
 }
 
-/// Begins the calls that arrive, as fast as the budget allows.
+/// Starts a task for each incoming call, as fast as the budget allows.
 async fn read_requests<R: AsyncRead + Unpin>(
     shared: &Arc<ServingShared>,
     mut reader: R,
@@ -329,17 +333,17 @@ async fn read_requests<R: AsyncRead + Unpin>(
             tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
         } else {
             let header = read_header(&mut reader, head.header_bytes, alive).await?;
-            let (inlet, payload) = Arriving::expect(head.payload_bytes);
+            let (sender, payload) = Arriving::expect(head.payload_bytes);
             let run = async move { service.run_arriving(peer, header, payload).await };
             tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
-            // Nobody takes what comes of a call that was declined.
-            read_in_pieces(&mut reader, head.payload_bytes, alive, |piece| _ = inlet.send(piece)).await?;
+            // Sending fails if the call was declined. Its payload is then discarded.
+            read_in_pieces(&mut reader, head.payload_bytes, alive, |piece| _ = sender.send(piece)).await?;
         }
     }
     Ok(())
 }
 
-/// Runs a call if it was begun, and has its reply written.
+/// Runs a call unless it was declined, and queues the reply.
 async fn answer(
     call: u64,
     work: Option<Work>,
@@ -355,6 +359,6 @@ async fn answer(
             Outcome::Stopped => return,
         },
     };
-    // Fails when the caller is gone and nobody wants the reply.
+    // Fails if the connection has ended.
     let _ = replies.send(Outgoing { kind, call, frame, stage: None, _work: work }).await;
 }

@@ -1,7 +1,7 @@
-//! Calls with types: a protocol's requests and replies instead of bytes.
+//! Typed RPC: a protocol's requests and replies instead of bytes.
 //!
-//! The header of a request is the postcard of [`Protocol::Request`]; that of a reply is the
-//! postcard of `Result<Protocol::Reply, Status>`. Payloads pass through untouched.
+//! A request's header is a [`Protocol::Request`], and a reply's header is a `Result<Protocol::Reply, Status>`. Both
+//! are encoded with postcard. Payloads pass through unchanged.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::net::{Arriving, BoxFuture, CutShort, Delivery, Endpoint, Handler, Net
 use crate::status::{Advice, Status};
 use crate::trace;
 
-/// The calls one service understands.
+/// The requests and replies of one service.
 pub trait Protocol: 'static {
     /// The service.
     const SERVICE: Service;
-    /// What is asked.
+    /// The request type.
     type Request: Serialize + DeserializeOwned + Send + 'static;
-    /// What is answered when it was done.
+    /// The reply to a successful request.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
     /// The name of a request in metrics and logs.
@@ -31,7 +31,7 @@ pub trait Protocol: 'static {
         "call"
     }
 
-    /// The bytes of payload that a request asks for.
+    /// The expected size of the reply's payload, which decides whether the call is a bulk transfer.
     fn reply_bytes(_request: &Self::Request) -> usize {
         0
     }
@@ -40,11 +40,11 @@ pub trait Protocol: 'static {
 /// A typed call failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// The net could not carry it.
+    /// The transport failed.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// The service answered that it did not do it.
-    // The message has the status in it, which is no cause of its own then.
+    /// The service returned an error status.
+    // The message includes the status, so it is not also a `source`.
     #[error("the service answered: {0}")]
     Status(Status),
     /// The request could not be encoded, or the reply not decoded.
@@ -52,7 +52,7 @@ pub enum CallError {
     Malformed {
         /// `request` or `reply`.
         what: &'static str,
-        /// What the encoding says.
+        /// The codec's error.
         detail: String,
     },
 }
@@ -64,8 +64,8 @@ impl From<Status> for CallError {
 }
 
 impl CallError {
-    /// Whether the service may have begun the call. A [`Status`] is an answer: what it means
-    /// for the call is the status' own matter, and it counts as sent.
+    /// Whether the service may have begun the call. A [`Status`] counts as sent, and itself says whether the call had
+    /// an effect.
     pub fn delivery(&self) -> Delivery {
         match self {
             CallError::Net(error) => error.delivery(),
@@ -77,7 +77,7 @@ impl CallError {
         }
     }
 
-    /// The status, if the service gave one.
+    /// The status, if the service returned one.
     pub fn status(&self) -> Option<Status> {
         match self {
             CallError::Status(status) => Some(*status),
@@ -85,9 +85,8 @@ impl CallError {
         }
     }
 
-    /// What to do about it. For failures of the net, [`Advice::Retry`] means that another
-    /// attempt may reach the service; look at [`CallError::delivery`] before repeating a call
-    /// that must not be done twice.
+    /// How the caller should react. For a transport error, [`Advice::Retry`] means that another attempt may reach the
+    /// service. Check [`CallError::delivery`] before repeating a call that is not idempotent.
     pub fn advice(&self) -> Advice {
         match self {
             CallError::Net(error) if error.is_transient() => Advice::Retry,
@@ -102,7 +101,7 @@ fn malformed(what: &'static str, error: &postcard::Error) -> CallError {
 }
 
 impl Net {
-    /// Makes one typed call; see [`Net::call`] for what is promised.
+    /// Makes one typed call, with the guarantees of [`Net::call`].
     pub async fn request<P: Protocol>(
         &self,
         to: &Endpoint,
@@ -115,26 +114,25 @@ impl Net {
         let frame = Frame { header: header.into(), payload };
         let reply = self.call_in(to, (P::SERVICE, lane), frame, deadline).await?;
         let decoded: Result<P::Reply, Status> =
-            from_whole(&reply.header).map_err(|e| malformed("reply", &e))?;
+            decode_exact(&reply.header).map_err(|e| malformed("reply", &e))?;
         Ok((decoded?, reply.payload))
     }
 }
 
-/// Decodes a value that must fill the bytes to the end.
-fn from_whole<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, postcard::Error> {
+/// Decodes a value, and rejects trailing bytes.
+fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, postcard::Error> {
     match postcard::take_from_bytes(bytes)? {
         (value, []) => Ok(value),
         _ => Err(postcard::Error::DeserializeBadEncoding),
     }
 }
 
-/// What a service answers, and the payload beside it.
+/// A service's reply or status, and its payload.
 pub type Answered<P> = (Result<<P as Protocol>::Reply, Status>, Bytes);
 
-/// Answers the calls of one protocol.
+/// Handles the calls of one protocol.
 pub trait TypedHandler<P: Protocol>: Send + Sync + 'static {
-    /// Answers one call; see [`Handler::handle`]. The payload travels with errors, too, and
-    /// should be empty then.
+    /// Handles one call, like [`Handler::handle`]. The payload is sent with an error too, and should then be empty.
     fn handle(
         self: Arc<Self>,
         peer: Arc<Peer>,
@@ -153,8 +151,8 @@ pub trait TypedHandler<P: Protocol>: Send + Sync + 'static {
     }
 }
 
-/// Makes a [`Handler`] of a [`TypedHandler`]: requests that are no such request are answered
-/// with [`Status::Malformed`] and never seen by it.
+/// Adapts a [`TypedHandler`] to a [`Handler`]. It answers an undecodable request with [`Status::Malformed`], without
+/// calling the handler.
 pub struct Typed<P, H> {
     handler: Arc<H>,
     protocol: PhantomData<fn() -> P>,
@@ -171,17 +169,17 @@ fn reply_frame<R: Serialize>(reply: &Result<R, Status>, payload: Bytes) -> Frame
     match postcard::to_stdvec(reply) {
         Ok(header) => Frame { header: header.into(), payload },
         Err(error) => {
-            // A reply that can't be encoded is a mistake in its type; the caller finds the
-            // empty header malformed, and this line says whose fault it was.
+            // This is a bug in the reply's type. The caller rejects the empty header as malformed, and this line
+            // records the cause.
             tracing::error!(%error, "could not encode a reply");
             Frame::default()
         }
     }
 }
 
-/// The request in a header, or the answer to one that is none.
-fn understand<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request, Frame> {
-    from_whole(header).map_err(|error| {
+/// Decodes a request. The error is the reply to a malformed one.
+fn decode_request<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request, Frame> {
+    decode_exact(header).map_err(|error| {
         tracing::info!(service = %P::SERVICE, from = peer.address, %error, "answered a malformed request");
         reply_frame::<P::Reply>(&Err(Status::Malformed), Bytes::new())
     })
@@ -189,9 +187,9 @@ fn understand<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request, Fra
 
 impl<P: Protocol, H: TypedHandler<P>> Handler for Typed<P, H> {
     fn handle(self: Arc<Self>, peer: Arc<Peer>, request: Frame) -> BoxFuture<'static, Frame> {
-        let decoded = match understand::<P>(&peer, &request.header) {
+        let decoded = match decode_request::<P>(&peer, &request.header) {
             Ok(decoded) => decoded,
-            Err(refused) => return Box::pin(std::future::ready(refused)),
+            Err(rejection) => return Box::pin(std::future::ready(rejection)),
         };
         let operation = P::operation(&decoded);
         let answer = self.handler.clone().handle(peer, decoded, request.payload);
@@ -208,9 +206,9 @@ impl<P: Protocol, H: TypedHandler<P>> Handler for Typed<P, H> {
         payload: Arriving,
     ) -> BoxFuture<'static, Result<Frame, CutShort>> {
         Box::pin(async move {
-            let decoded = match understand::<P>(&peer, &header) {
+            let decoded = match decode_request::<P>(&peer, &header) {
                 Ok(decoded) => decoded,
-                Err(refused) => return Ok(refused),
+                Err(rejection) => return Ok(rejection),
             };
             let operation = P::operation(&decoded);
             let answer = self.handler.clone().handle_arriving(peer, decoded, payload);

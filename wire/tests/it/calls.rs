@@ -1,4 +1,4 @@
-//! Calls that succeed, alone and together.
+//! Successful calls, single and concurrent.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -16,9 +16,8 @@ fn pattern(length: usize) -> Bytes {
     (0..length).map(|i| (i * 31 + i / 251) as u8).collect::<Vec<_>>().into()
 }
 
-/// What is sent arrives, and what is answered comes back, at every size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn frames_of_every_size_come_back_as_they_went() {
+async fn frames_of_every_size_round_trip() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         for (header, payload) in
@@ -36,9 +35,9 @@ async fn frames_of_every_size_come_back_as_they_went() {
     }
 }
 
-/// Many calls at once share few connections and get each its own reply.
+/// Concurrent calls share a few connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_at_once_get_each_its_own_reply() {
+async fn concurrent_calls_get_their_own_replies() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         let mut calls = JoinSet::new();
@@ -65,15 +64,14 @@ async fn calls_at_once_get_each_its_own_reply() {
     }
 }
 
-/// A crowd that finds no connection makes one attempt, not one each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_first_calls_connect_once() {
     for listen in everywhere() {
         let config = NetConfig { tls_connections: 1, ..NetConfig::default() };
         let pair = pair_with(listen, config).await;
-        let crowd: Vec<_> = (0..50).map(|_| pair.echo("me first")).collect();
-        let crowd = crowd.into_iter().map(|call| Box::pin(soon("a crowd", call)));
-        futures_all(crowd).await;
+        let calls: Vec<_> = (0..50).map(|_| pair.echo("me first")).collect();
+        let calls = calls.into_iter().map(|call| Box::pin(soon("concurrent calls", call)));
+        futures_all(calls).await;
         assert_eq!(pair.client.counters().connections_made.get(), 1, "{listen}");
         assert_eq!(pair.brick.counters().connections_taken.get(), 1, "{listen}");
     }
@@ -89,9 +87,9 @@ async fn small_calls_share_no_connection_with_bulk_transfers() {
     assert!(used[0] != used[1] && used[..2] == used[2..], "{used:?}");
 }
 
-/// What is called apart takes no connection that others use, and keeps its own.
+/// `Net::apart` opens its own connection, and reuses it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_net_apart_has_connections_of_its_own() {
+async fn separate_net_has_its_own_connections() {
     for listen in everywhere() {
         let mut pair = pair(listen).await;
         pair.echo("together").await;
@@ -103,7 +101,7 @@ async fn a_net_apart_has_connections_of_its_own() {
     }
 }
 
-/// Polls all of them until all are done, on one task.
+/// Polls all futures to completion on one task.
 async fn futures_all<F: std::future::Future<Output = ()> + Unpin>(all: impl Iterator<Item = F>) {
     let mut open: Vec<F> = all.collect();
     std::future::poll_fn(|cx| {
@@ -113,9 +111,8 @@ async fn futures_all<F: std::future::Future<Output = ()> + Unpin>(all: impl Iter
     .await;
 }
 
-/// The handler learns who calls, from the certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handler_knows_its_caller() {
+async fn handler_gets_callers_certified_identity() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         pair.echo("who am I").await;
@@ -126,9 +123,8 @@ async fn a_handler_knows_its_caller() {
     }
 }
 
-/// What is too large is refused before anything is sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oversize_requests_are_refused_at_home() {
+async fn oversize_request_is_rejected_before_sending() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         let request = Frame::new("x").with_payload(vec![0; MAX_PAYLOAD_BYTES + 1]);
@@ -140,8 +136,7 @@ async fn oversize_requests_are_refused_at_home() {
     }
 }
 
-/// A service takes no more calls from a connection than it is set to; the others wait and
-/// are served in their turn, also when that takes longer than a silence may.
+/// Calls beyond a connection's budget wait and are served later, even if they wait longer than the idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_beyond_the_budget_wait_for_their_turn() {
     for listen in everywhere() {
@@ -156,7 +151,7 @@ async fn calls_beyond_the_budget_wait_for_their_turn() {
         let mut calls = JoinSet::new();
         for number in 0..10 {
             let (client, to) = (pair.client.clone(), pair.to);
-            // The payloads together are more than the sockets' buffers hold.
+            // Together, the payloads exceed the sockets' buffers.
             let request = Frame::new(format!("hold {number}")).with_payload(pattern(1 << 20));
             calls.spawn(async move {
                 client.call(&to, Service::Brick, request, deadline()).await.unwrap();
@@ -164,10 +159,9 @@ async fn calls_beyond_the_budget_wait_for_their_turn() {
         }
         let watched = &pair.watched;
         until("two have begun", || watched.begun() == 2).await;
-        // Long enough for a third to begin, were it let in, and for the silence to be noticed,
-        // were it one.
-        let patience = Instant::now() + Duration::from_millis(900);
-        until("time has passed", || Instant::now() > patience).await;
+        // Long enough for a third call to begin if it were admitted, and for the idle timeout to expire.
+        let end = Instant::now() + Duration::from_millis(900);
+        until("time has passed", || Instant::now() > end).await;
         assert_eq!(watched.begun(), 2, "{listen}");
         watched.open();
         soon("ten calls", async {
@@ -180,7 +174,7 @@ async fn calls_beyond_the_budget_wait_for_their_turn() {
     }
 }
 
-/// In memory a call that takes an hour takes no time: nothing waits for a real clock.
+/// An in-memory call of one hour takes no real time.
 #[tokio::test(start_paused = true)]
 async fn memory_works_under_paused_time() {
     let started = std::time::Instant::now();
@@ -195,10 +189,9 @@ async fn memory_works_under_paused_time() {
     assert!(started.elapsed() < STUCK);
 }
 
-/// More large requests at once than anybody has room for all arrive, none waiting for
-/// another that waits for it.
+/// The requests exceed both the budget and the receive window. They must not deadlock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_large_requests_gets_through() {
+async fn many_large_requests_do_not_deadlock() {
     for listen in sockets() {
         let config = NetConfig {
             payload_in_progress_bytes: MAX_PAYLOAD_BYTES,

@@ -1,4 +1,4 @@
-//! Who is let in, and what those are told who are not.
+//! Which callers a server admits, and the errors that rejected callers get.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,23 +9,23 @@ use wire::net::{Delivery, Endpoint, Net, NetConfig, NetError, Refusal, Role, Ser
 
 use crate::support::*;
 
-async fn refused(client: &Net, to: &Endpoint, service: Service) -> NetError {
+async fn rejected(client: &Net, to: &Endpoint, service: Service) -> NetError {
     let call = client.call(to, service, Frame::new("let me in"), deadline());
-    let error = soon("a refusal", call).await.unwrap_err();
+    let error = soon("a rejection", call).await.unwrap_err();
     assert_eq!(error.delivery(), Delivery::NotSent, "{error}");
     assert!(!error.is_transient(), "{error}");
     error
 }
 
-/// A program of another cluster is told so, whichever side notices first.
+/// The error names both clusters, whichever side notices first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_cluster_is_refused_by_name() {
+async fn foreign_caller_error_names_both_clusters() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         let mut other = Cluster::new(2);
         other.hub = pair.cluster.hub.clone();
-        let stranger = other.net(Role::Client);
-        let error = refused(&stranger, &pair.to, Service::Brick).await;
+        let foreign = other.net(Role::Client);
+        let error = rejected(&foreign, &pair.to, Service::Brick).await;
         let text = error.to_string();
         assert!(text.contains("cluster 0101010101"), "{text}");
         assert!(text.contains("cluster 0202020202"), "{text}");
@@ -34,17 +34,17 @@ async fn another_cluster_is_refused_by_name() {
             assert!(text.contains("belongs to another cluster"), "{text}");
         }
         assert_eq!(pair.watched.begun(), 0);
-        pair.echo("our own are served").await;
+        pair.echo("the cluster's own clients are served").await;
     }
 }
 
-/// Two authorities of the same cluster id are still two clusters.
+/// Another authority with the same cluster id is a different cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forged_authority_is_refused() {
+async fn forged_authority_is_rejected() {
     for listen in sockets() {
         let pair = pair(listen).await;
         let forged = Cluster::new(1).net(Role::Client);
-        let error = refused(&forged, &pair.to, Service::Brick).await;
+        let error = rejected(&forged, &pair.to, Service::Brick).await;
         assert!(matches!(error, NetError::OtherCluster { .. }), "{error:?}");
         assert_eq!(pair.watched.begun(), 0);
     }
@@ -52,13 +52,13 @@ async fn a_forged_authority_is_refused() {
 
 /// A program of protocol 1 or of a later protocol learns both versions, and no request of it is served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_version_is_refused_with_both_numbers() {
+async fn version_mismatch_error_names_both_versions() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         for version in [1, PROTOCOL_VERSION + 1] {
             let config = NetConfig { protocol_version: version, ..NetConfig::default() };
             let other = pair.cluster.net_with(Role::Client, config);
-            let error = refused(&other, &pair.to, Service::Brick).await;
+            let error = rejected(&other, &pair.to, Service::Brick).await;
             let NetError::Refused { refusal, .. } = &error else { panic!("{error:?}") };
             assert_eq!(*refusal, Refusal::OtherVersion { theirs: PROTOCOL_VERSION });
             assert_eq!(
@@ -74,13 +74,13 @@ async fn another_version_is_refused_with_both_numbers() {
     }
 }
 
-/// An address of another service is named as such; a role that may not call is told so; and a
-/// role that may not serve is found out by the caller.
+/// The server rejects a request for another service, and a role that may not call. The caller rejects a server whose
+/// role may not serve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_services_and_roles_are_refused() {
+async fn wrong_services_and_roles_are_rejected() {
     for listen in everywhere() {
         let pair = pair(listen).await;
-        let error = refused(&pair.client, &pair.to, Service::Namespace).await;
+        let error = rejected(&pair.client, &pair.to, Service::Namespace).await;
         assert!(
             error
                 .to_string()
@@ -88,18 +88,18 @@ async fn wrong_services_and_roles_are_refused() {
             "{error}"
         );
         let agent = pair.cluster.net(Role::Agent);
-        let error = refused(&agent, &pair.to, Service::Brick).await;
+        let error = rejected(&agent, &pair.to, Service::Brick).await;
         let NetError::Refused { refusal: Refusal::Forbidden, .. } = error else { panic!("{error:?}") };
-        let posing = pair.client.serve(&listen, Service::Brick, pair.watched.clone()).await.unwrap();
-        let error = refused(&pair.client, &posing.endpoint(), Service::Brick).await;
+        let impostor = pair.client.serve(&listen, Service::Brick, pair.watched.clone()).await.unwrap();
+        let error = rejected(&pair.client, &impostor.endpoint(), Service::Brick).await;
         assert!(matches!(error, NetError::Impostor { role: Role::Client, .. }), "{error:?}");
         assert_eq!(pair.watched.begun(), 0);
     }
 }
 
-/// A certificate that has run out opens no door, on either side.
+/// An expired certificate is rejected on either side.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expired_certificates_are_refused() {
+async fn expired_certificates_are_rejected() {
     let day = Duration::from_secs(86_400);
     for listen in sockets() {
         let pair = pair(listen).await;
@@ -110,24 +110,24 @@ async fn expired_certificates_are_refused() {
                 .authority
                 .issue_between(role, NodeId([9; 16]), now - 3 * day, now - day)
                 .unwrap();
-            // An expired credential still loads: the message belongs to the connection.
+            // An expired credential still loads. The error comes when it connects.
             let text = credential.to_pem().to_owned();
             let credential = wire::net::Credential::from_pem(&text).unwrap();
             Net::new(&credential, pair.cluster.hub.clone(), NetConfig::default()).unwrap()
         };
-        let error = refused(&expired(Role::Client), &pair.to, Service::Brick).await;
+        let error = rejected(&expired(Role::Client), &pair.to, Service::Brick).await;
         assert!(matches!(error, NetError::Expired { whose: Whose::Ours, .. }), "{error:?}");
-        until("the refusal is counted", || pair.brick.counters().callers_refused.get() == 1).await;
+        until("the rejection is counted", || pair.brick.counters().callers_refused.get() == 1).await;
         let old = expired(Role::Brick);
         let serving = old.serve(&listen, Service::Brick, pair.watched.clone()).await.unwrap();
-        let error = refused(&pair.client, &serving.endpoint(), Service::Brick).await;
+        let error = rejected(&pair.client, &serving.endpoint(), Service::Brick).await;
         assert!(matches!(error, NetError::Expired { whose: Whose::Theirs, .. }), "{error:?}");
         assert_eq!(pair.watched.begun(), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_renewed_certificate_is_presented_without_a_restart() {
+async fn renewed_certificate_is_presented_without_restart() {
     let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
     for listen in sockets() {
         let pair = pair(listen).await;
@@ -149,9 +149,9 @@ async fn a_renewed_certificate_is_presented_without_a_restart() {
     }
 }
 
-/// A port somebody listens at is named, and becomes free with its service.
+/// The error names the address. The port is free again once its service has stopped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_in_use_is_named() {
+async fn port_in_use_is_reported() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         let again = pair.brick.serve(&pair.to, Service::Brick, pair.watched.clone()).await;

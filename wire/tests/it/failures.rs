@@ -1,4 +1,4 @@
-//! Calls and connections that break, and what is promised about them.
+//! The guarantees for calls and connections that fail.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,8 +16,8 @@ use wire::net::{Delivery, Endpoint, Net, NetConfig, NetError, Role, Service};
 
 use crate::support::*;
 
-/// Short times, so that what takes seconds in a cluster takes less here.
-fn hasty() -> NetConfig {
+/// Short timeouts, to keep the tests fast.
+fn short_timeouts() -> NetConfig {
     NetConfig {
         keepalive: Duration::from_millis(50),
         idle_timeout: Duration::from_millis(400),
@@ -26,9 +26,9 @@ fn hasty() -> NetConfig {
     }
 }
 
-/// A stopping service finishes what runs, declines what comes, and then is gone.
+/// A stopping service finishes running calls, declines new ones, and then closes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_service_finishes_its_calls() {
+async fn stopping_service_finishes_its_calls() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         let (client, to, watched) = (pair.client.clone(), pair.to, pair.watched.clone());
@@ -60,7 +60,7 @@ async fn a_stopping_service_finishes_its_calls() {
         }
         let drained = soon("the stop", stopping).await.unwrap();
         assert_eq!(drained.calls_given_up, 0, "{listen}");
-        // A connection whose end is not noticed yet takes a call, and says so.
+        // Until the caller notices the closed connection, a call may still count as sent.
         soon("the end to be noticed", async {
             while call("anyone there").await.unwrap_err().delivery() != Delivery::NotSent {}
         })
@@ -70,9 +70,9 @@ async fn a_stopping_service_finishes_its_calls() {
     }
 }
 
-/// A stop does not wait for ever, and says how many calls it gave up.
+/// The result reports how many calls were aborted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_gives_up_calls_that_take_too_long() {
+async fn stop_aborts_calls_at_its_deadline() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         let (client, to) = (pair.client.clone(), pair.to);
@@ -88,21 +88,23 @@ async fn a_stop_gives_up_calls_that_take_too_long() {
     }
 }
 
-/// A runtime of its own, which ends without a goodbye, stands in for a process.
+/// A separate runtime stands in for a process: shutting it down closes nothing gracefully.
 fn process() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }
 
-/// A service whose process dies in the middle of a call: the caller learns in bounded time,
-/// and finds the next one at the same address without being told.
+/// A service's process dies during a call. The call fails in bounded time, and the caller reconnects to the next
+/// process at that address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_service_is_noticed_and_found_again() {
+async fn killed_service_is_detected_and_reconnected() {
     for listen in sockets() {
         let cluster = Cluster::new(1);
-        let (brick, client) =
-            (cluster.net_with(Role::Brick, hasty()), cluster.net_with(Role::Client, hasty()));
+        let (brick, client) = (
+            cluster.net_with(Role::Brick, short_timeouts()),
+            cluster.net_with(Role::Client, short_timeouts()),
+        );
         let watched = Arc::new(Watched::default());
-        // A runtime of its own that ends without a goodbye stands in for the process.
+        // Shutting this runtime down stands in for killing the process.
         let process =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (net, handler) = (brick.clone(), watched.clone());
@@ -142,20 +144,19 @@ async fn a_killed_service_is_noticed_and_found_again() {
     }
 }
 
-/// A service that dies and comes back has forgotten its callers, and they learn it at their
-/// next sign of life, long before the silence would tell them.
+/// Callers detect a restart with their next keepalive, long before the idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_service_is_recognised_at_once() {
+async fn restarted_service_is_detected_at_once() {
     for listen in sockets() {
-        let config = NetConfig { idle_timeout: 3 * STUCK, ..hasty() };
+        let config = NetConfig { idle_timeout: 3 * STUCK, ..short_timeouts() };
         let cluster = Cluster::new(1);
         let client = cluster.net_with(Role::Client, config.clone());
-        // The next life has the same credential, as from a file.
+        // The next incarnation has the same credential, as if loaded from a file.
         let credential = cluster.credential(Role::Brick);
-        let life = || Net::new(&credential, cluster.hub.clone(), config.clone()).unwrap();
+        let incarnation = || Net::new(&credential, cluster.hub.clone(), config.clone()).unwrap();
         let watched = Arc::new(Watched::default());
         let process = process();
-        let (net, handler) = (life(), watched.clone());
+        let (net, handler) = (incarnation(), watched.clone());
         let serving = process
             .spawn(async move { net.serve(&listen, Service::Brick, handler).await.unwrap() })
             .await
@@ -169,7 +170,7 @@ async fn a_restarted_service_is_recognised_at_once() {
         until("it has begun", || watched.begun() == 1).await;
         std::mem::forget(serving);
         process.shutdown_background();
-        let next = life();
+        let next = incarnation();
         let _serving = soon("its port", async {
             loop {
                 match next.serve(&to, Service::Brick, watched.clone()).await {
@@ -186,9 +187,9 @@ async fn a_restarted_service_is_recognised_at_once() {
     }
 }
 
-/// A caller that gives up harms neither the connection nor the call it made.
+/// A cancelled call still runs to completion on the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_call_leaves_the_connection_usable() {
+async fn cancelled_call_leaves_connection_usable() {
     for listen in everywhere() {
         let config = NetConfig { tls_connections: 1, ..NetConfig::default() };
         let pair = pair_with(listen, config).await;
@@ -201,7 +202,7 @@ async fn a_cancelled_call_leaves_the_connection_usable() {
         until("it has begun", || pair.watched.begun() == 2).await;
         abandoned.abort();
         assert!(abandoned.await.unwrap_err().is_cancelled());
-        // Given up at every point of the way out.
+        // The deadlines expire at every stage of sending.
         for micros in 0..100 {
             let request = Frame::new("hasty").with_payload(vec![1; 300_000]);
             let soon = Instant::now() + Duration::from_micros(10 * micros);
@@ -217,11 +218,12 @@ async fn a_cancelled_call_leaves_the_connection_usable() {
     }
 }
 
-/// Whatever moment a call fails at: if it is said not to have been sent, it never ran.
+/// The calls time out at many different stages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_was_not_sent_was_not_executed() {
+async fn unsent_call_is_never_executed() {
     for listen in everywhere() {
-        let config = NetConfig { queue_frames: 2, tls_connections: 1, calls_in_progress: 4, ..hasty() };
+        let config =
+            NetConfig { queue_frames: 2, tls_connections: 1, calls_in_progress: 4, ..short_timeouts() };
         let pair = pair_with(listen, config).await;
         let mut calls = JoinSet::new();
         for number in 0..300u64 {
@@ -229,7 +231,7 @@ async fn a_call_that_was_not_sent_was_not_executed() {
             calls.spawn(async move {
                 let name = Bytes::from(format!("nap 1 {number}"));
                 let request = Frame::new(name.clone()).with_payload(vec![2; 20_000]);
-                // From hopeless to generous.
+                // The deadlines range from too short to generous.
                 let soon = Instant::now() + Duration::from_micros(number * number / 2);
                 let result = client.call(&to, Service::Brick, request, soon).await;
                 (name, result.map_err(|error| error.delivery()))
@@ -246,7 +248,7 @@ async fn a_call_that_was_not_sent_was_not_executed() {
                 }
             }
         }
-        // One more through the same connection: what was under way before it has arrived.
+        // After one more call on the same connection, all earlier requests have arrived.
         pair.echo("the last").await;
         until("all have ended", || pair.watched.ended() == pair.watched.begun()).await;
         assert!(!not_sent.is_empty(), "{listen}: {answered} answered");
@@ -256,9 +258,9 @@ async fn a_call_that_was_not_sent_was_not_executed() {
     }
 }
 
-/// A handler that fails is one lost call, told at once, and nothing more.
+/// A panic or an oversize reply fails that call at once, and affects no other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failing_handler_loses_one_call() {
+async fn handler_failure_affects_only_its_call() {
     for listen in everywhere() {
         let pair = pair(listen).await;
         for word in ["panic", "huge"] {
@@ -273,22 +275,21 @@ async fn a_failing_handler_loses_one_call() {
     }
 }
 
-/// Long calls outlive the idle time-out: signs of life keep the connection.
+/// Keepalives hold the connection open during a call that outlasts the idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_call_keeps_its_connection() {
+async fn long_call_keeps_its_connection() {
     for listen in sockets() {
-        let pair = pair_with(listen, hasty()).await;
+        let pair = pair_with(listen, short_timeouts()).await;
         pair.call(Frame::new("nap 1500")).await.unwrap();
         assert_eq!(pair.client.counters().connections_made.get(), 1, "{listen}");
     }
 }
 
-/// Nobody at the address: an error soon, another soon after, and a connection once there is
-/// somebody.
+/// Calls to an address without a listener fail quickly. They succeed once a service listens there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_there_is_told_at_once() {
+async fn call_without_listener_fails_quickly() {
     for listen in everywhere() {
-        let pair = pair_with(listen, hasty()).await;
+        let pair = pair_with(listen, short_timeouts()).await;
         let to = pair.to;
         pair.serving.stop(STUCK).await;
         let call = || async { pair.client.call(&to, Service::Brick, Frame::new("hello"), deadline()).await };
@@ -309,8 +310,8 @@ async fn nobody_there_is_told_at_once() {
     }
 }
 
-/// A wire that can be cut: passes bytes between a caller and a service until told not to.
-async fn wire_to(service: Endpoint, cut: Arc<AtomicBool>, tasks: &mut JoinSet<()>) -> Endpoint {
+/// A proxy that forwards bytes between a caller and a service, and drops them while `partitioned` is set.
+async fn proxy_to(service: Endpoint, partitioned: Arc<AtomicBool>, tasks: &mut JoinSet<()>) -> Endpoint {
     let target = service.address().unwrap();
     let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
     match service {
@@ -323,12 +324,12 @@ async fn wire_to(service: Endpoint, cut: Arc<AtomicBool>, tasks: &mut JoinSet<()
                     let far = TcpStream::connect(target).await.unwrap();
                     let (near, far) = (near.into_split(), far.into_split());
                     for (mut from, mut into) in [(near.0, far.1), (far.0, near.1)] {
-                        let cut = cut.clone();
+                        let partitioned = partitioned.clone();
                         pumps.spawn(async move {
                             let mut buffer = vec![0; 65_536];
                             while let Ok(read @ 1..) = from.read(&mut buffer).await {
-                                if cut.load(Ordering::SeqCst) {
-                                    // Swallowed, and both sides stay connected.
+                                if partitioned.load(Ordering::SeqCst) {
+                                    // The bytes are dropped, and both sides stay connected.
                                     continue;
                                 }
                                 if into.write_all(&buffer[..read]).await.is_err() {
@@ -361,7 +362,7 @@ async fn wire_to(service: Endpoint, cut: Arc<AtomicBool>, tasks: &mut JoinSet<()
                             (&near, caller.unwrap(), &outward[..length])
                         }
                     };
-                    if !cut.load(Ordering::SeqCst) {
+                    if !partitioned.load(Ordering::SeqCst) {
                         let _ = socket.send_to(bytes, to).await;
                     }
                 }
@@ -371,15 +372,14 @@ async fn wire_to(service: Endpoint, cut: Arc<AtomicBool>, tasks: &mut JoinSet<()
     }
 }
 
-/// A peer that falls silent without a word is given up by both sides within the idle
-/// time-out, and a call in between ends.
+/// Both sides close a silent connection within the idle timeout, and the running call fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_peer_is_noticed() {
+async fn unresponsive_peer_is_detected() {
     for listen in sockets() {
-        let pair = pair_with(listen, hasty()).await;
+        let pair = pair_with(listen, short_timeouts()).await;
         let mut tasks = JoinSet::new();
-        let cut = Arc::new(AtomicBool::new(false));
-        let to = wire_to(pair.to, cut.clone(), &mut tasks).await;
+        let partitioned = Arc::new(AtomicBool::new(false));
+        let to = proxy_to(pair.to, partitioned.clone(), &mut tasks).await;
         let call = |text: &'static str| {
             let client = pair.client.clone();
             async move { client.call(&to, Service::Brick, Frame::new(text), deadline()).await }
@@ -387,11 +387,11 @@ async fn a_silent_peer_is_noticed() {
         call("hello").await.unwrap();
         let interrupted = tokio::spawn(call("hold on"));
         until("it has begun", || pair.watched.begun() == 2).await;
-        cut.store(true, Ordering::SeqCst);
+        partitioned.store(true, Ordering::SeqCst);
         let error = soon("the interrupted call", interrupted).await.unwrap().unwrap_err();
         assert!(matches!(error, NetError::Closed { delivery: Delivery::Sent, .. }), "{listen}: {error:?}");
         until("the service has noticed", || pair.brick.counters().connections_now.get() == 0).await;
-        cut.store(false, Ordering::SeqCst);
+        partitioned.store(false, Ordering::SeqCst);
         soon("a new connection", async {
             while call("hello again").await.is_err() {
                 sleep(Duration::from_millis(10)).await;

@@ -1,4 +1,4 @@
-//! Bytes of strangers: understood or refused, and never more than that.
+//! Fuzzes the decoders: arbitrary bytes are either decoded or rejected.
 
 use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Change, WriterId};
 use wire::chunk::ChunkKey;
@@ -12,7 +12,7 @@ use wire::status::Status;
 
 const VERSION: u16 = wire::handshake::PROTOCOL_VERSION;
 
-/// What is understood says the same when it is said again.
+/// A value that decodes must survive a round trip.
 fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
     let Ok((value, _)) = postcard::take_from_bytes::<T>(bytes) else { return };
     let again = postcard::to_stdvec(&value).unwrap();
@@ -20,7 +20,7 @@ fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + st
 }
 
 #[test]
-fn mangled_messages_are_understood_or_refused() {
+fn mangled_messages_are_decoded_or_rejected() {
     let chain = ChainRef { id: ChainId(3), epoch: ChainEpoch(300) };
     let key = ChunkKey { ino: Ino(70_000), index: 5 };
     let writer = WriterId { session: SessionId(9), seq: CallSeq(1 << 40) };
@@ -46,7 +46,7 @@ fn mangled_messages_are_understood_or_refused() {
         round_trip::<BrickCall>(&bytes);
         round_trip::<Result<BrickReply, Status>>(&bytes);
         round_trip::<Result<MetaReply, Status>>(&bytes);
-        // Understood or not: neither may panic, nor take memory for what is not there.
+        // Neither decoder may panic, or allocate memory for data that is not there.
         let _ = Hello::decode(&bytes, VERSION);
         let _ = Answer::decode(&bytes, VERSION);
     }

@@ -1,4 +1,4 @@
-//! How a machine without a certificate gets one, and what those get who should not.
+//! The join protocol: how a machine obtains a certificate, and how invalid requests are rejected.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,18 +16,18 @@ use crate::support::*;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Takes in whoever has the secret, as often as it may be used.
-struct Keeper {
+/// Admits the first caller that has the secret and requests the right role.
+struct Issuer {
     authority: Authority,
     secret: Secret,
     role: Role,
     uses: AtomicUsize,
-    heard: Mutex<Vec<JoinRequest>>,
+    requests: Mutex<Vec<JoinRequest>>,
 }
 
-impl Joiner for Keeper {
+impl Joiner for Issuer {
     fn join(self: Arc<Self>, request: JoinRequest, _from: String) -> BoxFuture<'static, JoinAnswer> {
-        self.heard.lock().unwrap().push(request.clone());
+        self.requests.lock().unwrap().push(request.clone());
         let answer = if request.secret != self.secret {
             JoinAnswer::Refused(JoinRefusal::Unknown)
         } else if request.role != self.role {
@@ -44,20 +44,20 @@ impl Joiner for Keeper {
     }
 }
 
-struct House {
+struct Server {
     token: Token,
-    keeper: Arc<Keeper>,
+    issuer: Arc<Issuer>,
     watched: Arc<Watched>,
     serving: Serving,
 }
 
-impl House {
-    async fn new(number: u8, role: Role) -> House {
-        House::since(number, role, SystemTime::now() - DAY).await
+impl Server {
+    async fn new(number: u8, role: Role) -> Server {
+        Server::since(number, role, SystemTime::now() - DAY).await
     }
 
-    /// One whose certificate is valid from that time on.
-    async fn since(number: u8, role: Role, from: SystemTime) -> House {
+    /// A server whose certificate is valid from `from` on.
+    async fn since(number: u8, role: Role, from: SystemTime) -> Server {
         let authority = Authority::create(ClusterId([number; 16])).unwrap();
         let node = wire::id::NodeId([1; 16]);
         let credential = authority.issue_between(Role::Namespace, node, from, from + 3 * DAY).unwrap();
@@ -65,13 +65,18 @@ impl House {
         let token = Token { cluster: authority.cluster(), authority: credential.fingerprint(), secret };
         let net = Net::new(&credential, MemoryHub::new(), NetConfig::default()).unwrap();
         let watched = Arc::new(Watched::default());
-        let keeper =
-            Arc::new(Keeper { authority, secret, role, uses: AtomicUsize::new(0), heard: Mutex::default() });
+        let issuer = Arc::new(Issuer {
+            authority,
+            secret,
+            role,
+            uses: AtomicUsize::new(0),
+            requests: Mutex::default(),
+        });
         let serving = net
-            .serve_and_take_in(&any_tls(), Service::Namespace, watched.clone(), keeper.clone())
+            .serve_and_take_in(&any_tls(), Service::Namespace, watched.clone(), issuer.clone())
             .await
             .unwrap();
-        House { token, keeper, watched, serving }
+        Server { token, issuer, watched, serving }
     }
 
     fn address(&self) -> std::net::SocketAddr {
@@ -83,140 +88,137 @@ impl House {
     }
 }
 
-/// A token becomes a credential that opens the doors its role may open; it survives its file and
-/// says where the namespace is.
+/// The credential admits its holder to the service, survives its text form, and lists the namespace's address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_becomes_a_credential() {
-    let house = House::new(1, Role::Brick).await;
+async fn token_is_exchanged_for_credential() {
+    let server = Server::new(1, Role::Brick).await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("key");
     let key = JoinKey::load_or_create(&file).unwrap();
     assert_eq!(JoinKey::load_or_create(&file).unwrap().public(), key.public());
-    let credential = house.join(&house.token, Role::Brick, &key).await.unwrap();
+    let credential = server.join(&server.token, Role::Brick, &key).await.unwrap();
     assert_eq!(credential.identity().node, key.public().node());
     assert_eq!(credential.identity().role, Role::Brick);
-    assert_eq!(credential.namespaces(), [house.serving.endpoint()]);
+    assert_eq!(credential.namespaces(), [server.serving.endpoint()]);
     let again = Credential::from_pem(credential.to_pem()).unwrap();
     assert_eq!(again.namespaces(), credential.namespaces());
     assert_eq!(again.to_pem(), credential.to_pem());
     let net = Net::new(&again, MemoryHub::new(), NetConfig::default()).unwrap();
     let frame = wire::frame::Frame::new("hello");
-    let reply = net.call(&house.serving.endpoint(), Service::Namespace, frame.clone(), deadline()).await;
+    let reply = net.call(&server.serving.endpoint(), Service::Namespace, frame.clone(), deadline()).await;
     assert_eq!(reply.unwrap(), frame);
-    assert_eq!(house.keeper.heard.lock().unwrap()[0].host, "somewhere");
+    assert_eq!(server.issuer.requests.lock().unwrap()[0].host, "somewhere");
 }
 
-/// Who lives in another year is told so, and not to try again; the token's secret is not said.
+/// The error is permanent and blames the clock. The token's secret is not sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_clock_is_named() {
-    let house = House::since(1, Role::Brick, SystemTime::now() + 400 * DAY).await;
-    let error = house.join(&house.token, Role::Brick, &JoinKey::create().unwrap()).await.unwrap_err();
+async fn wrong_clock_is_reported() {
+    let server = Server::since(1, Role::Brick, SystemTime::now() + 400 * DAY).await;
+    let error = server.join(&server.token, Role::Brick, &JoinKey::create().unwrap()).await.unwrap_err();
     assert!(!error.is_transient() && error.to_string().contains("set the clock"), "{error}");
-    assert!(house.keeper.heard.lock().unwrap().is_empty());
+    assert!(server.issuer.requests.lock().unwrap().is_empty());
 }
 
-/// What the cluster says is what the joiner is told.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_are_told() {
-    let house = House::new(1, Role::Brick).await;
+async fn rejections_reach_the_caller() {
+    let server = Server::new(1, Role::Brick).await;
     let key = JoinKey::create().unwrap();
     let refusal = |joined: Result<Credential, JoinError>| match joined {
         Err(JoinError::Refused(refusal)) => refusal,
         other => panic!("{other:?}"),
     };
-    let wrong = Token { secret: Secret([9; 16]), ..house.token };
-    assert_eq!(refusal(house.join(&wrong, Role::Brick, &key).await), JoinRefusal::Unknown);
-    let role = refusal(house.join(&house.token, Role::Client, &key).await);
+    let wrong = Token { secret: Secret([9; 16]), ..server.token };
+    assert_eq!(refusal(server.join(&wrong, Role::Brick, &key).await), JoinRefusal::Unknown);
+    let role = refusal(server.join(&server.token, Role::Client, &key).await);
     assert_eq!(role, JoinRefusal::OtherRole { theirs: Role::Brick });
-    house.join(&house.token, Role::Brick, &key).await.unwrap();
-    assert_eq!(refusal(house.join(&house.token, Role::Brick, &key).await), JoinRefusal::UsedUp);
+    server.join(&server.token, Role::Brick, &key).await.unwrap();
+    assert_eq!(refusal(server.join(&server.token, Role::Brick, &key).await), JoinRefusal::UsedUp);
 }
 
-/// The joiner finds out before it has said anything, and both clusters are named.
+/// The client detects the mismatch before it sends the secret.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_of_another_cluster_is_refused_by_name() {
-    let house = House::new(1, Role::Brick).await;
-    let other = House::new(2, Role::Brick).await;
+async fn foreign_token_error_names_both_clusters() {
+    let server = Server::new(1, Role::Brick).await;
+    let other = Server::new(2, Role::Brick).await;
     let key = JoinKey::create().unwrap();
-    // The second is of the same cluster by name only: the fingerprint decides.
-    let forged = Token { cluster: house.token.cluster, ..other.token };
+    // This token has the right cluster id but another authority's fingerprint.
+    let forged = Token { cluster: server.token.cluster, ..other.token };
     for token in [other.token, forged] {
-        let error = house.join(&token, Role::Brick, &key).await.unwrap_err();
+        let error = server.join(&token, Role::Brick, &key).await.unwrap_err();
         assert!(matches!(error, JoinError::OtherCluster { .. }), "{error:?}");
         assert!(error.to_string().contains(&token.cluster.to_string()), "{error}");
-        assert!(error.to_string().contains(&house.token.cluster.to_string()), "{error}");
+        assert!(error.to_string().contains(&server.token.cluster.to_string()), "{error}");
         assert!(!error.is_transient());
     }
-    assert!(house.keeper.heard.lock().unwrap().is_empty(), "a secret was told to a stranger");
+    assert!(server.issuer.requests.lock().unwrap().is_empty(), "the secret was sent to another cluster");
 }
 
-/// Whoever is not the namespace, or does not take anybody in, is called so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_do_not_take_in() {
-    let house = House::new(1, Role::Brick).await;
+async fn only_namespace_accepts_join_requests() {
+    let server = Server::new(1, Role::Brick).await;
     let key = JoinKey::create().unwrap();
     let pair = pair(any_tls()).await;
     let address = [pair.to.address().unwrap()];
-    let error = soon("an answer", join(&address, &house.token, Role::Brick, &key, "h")).await.unwrap_err();
+    let error = soon("an answer", join(&address, &server.token, Role::Brick, &key, "h")).await.unwrap_err();
     assert!(matches!(error, JoinError::NotNamespace { .. }), "{error:?}");
-    // A brick that would like to hear secrets is found out by its certificate.
-    let credential = house.keeper.authority.issue(Role::Brick, wire::id::NodeId([2; 16])).unwrap();
+    // A brick that offers the join protocol is rejected because of the role in its certificate.
+    let credential = server.issuer.authority.issue(Role::Brick, wire::id::NodeId([2; 16])).unwrap();
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default()).unwrap();
-    let posing = net
-        .serve_and_take_in(&any_tls(), Service::Brick, house.watched.clone(), house.keeper.clone())
+    let impostor = net
+        .serve_and_take_in(&any_tls(), Service::Brick, server.watched.clone(), server.issuer.clone())
         .await
         .unwrap();
-    let address = [posing.endpoint().address().unwrap()];
-    let error = soon("an answer", join(&address, &house.token, Role::Brick, &key, "h")).await.unwrap_err();
+    let address = [impostor.endpoint().address().unwrap()];
+    let error = soon("an answer", join(&address, &server.token, Role::Brick, &key, "h")).await.unwrap_err();
     assert!(matches!(error, JoinError::NotNamespace { .. }), "{error:?}");
-    // Nobody there: the next address is asked.
+    // After an unreachable address, the client tries the next one.
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let addresses = [closed, house.address()];
-    soon("joining", join(&addresses, &house.token, Role::Brick, &key, "h")).await.unwrap();
-    let error = soon("an answer", join(&[closed], &house.token, Role::Brick, &key, "h")).await.unwrap_err();
+    let addresses = [closed, server.address()];
+    soon("joining", join(&addresses, &server.token, Role::Brick, &key, "h")).await.unwrap();
+    let error = soon("an answer", join(&[closed], &server.token, Role::Brick, &key, "h")).await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains(&closed.to_string()), "{error}");
 }
 
-/// The door for joiners leads nowhere else: garbage, calls and silence end the connection, and a
-/// service that takes people in still wants to see the certificates of all others.
+/// On a join connection, garbage, a hello and an empty stream all end the connection. The service still requires a
+/// certificate on all other connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joiners_get_nothing_but_an_answer() {
-    let house = House::new(1, Role::Brick).await;
-    let stranger = Cluster::new(2).net(Role::Client);
+async fn join_connection_serves_only_join_requests() {
+    let server = Server::new(1, Role::Brick).await;
+    let foreign = Cluster::new(2).net(Role::Client);
     let frame = wire::frame::Frame::new("let me in");
     let error =
-        stranger.call(&house.serving.endpoint(), Service::Namespace, frame, deadline()).await.unwrap_err();
+        foreign.call(&server.serving.endpoint(), Service::Namespace, frame, deadline()).await.unwrap_err();
     assert!(matches!(error, NetError::OtherCluster { .. }), "{error:?}");
     for message in [&b"\x04\x00BRYJ"[..], b"\x08\x00BRYD\x01\x00\x00\x00", b"\xff\xff", b"\x00\x00", b""] {
-        let mut stream = joining_stream(&house).await;
+        let mut stream = joining_stream(&server).await;
         stream.write_all(message).await.unwrap();
         stream.shutdown().await.unwrap();
         let mut answer = Vec::new();
-        // Ends, with an answer that is a refusal or with none; an abrupt end is an end, too.
+        // The connection ends, normally or not, after a rejection or no answer.
         let _ = soon("an end", stream.read_to_end(&mut answer)).await;
         assert!(answer.len() < 32, "{answer:?}");
     }
-    assert_eq!(house.watched.begun(), 0);
-    assert!(house.keeper.heard.lock().unwrap().is_empty());
+    assert_eq!(server.watched.begun(), 0);
+    assert!(server.issuer.requests.lock().unwrap().is_empty());
 }
 
-/// A TLS connection as a joiner makes it, by hand.
-async fn joining_stream(house: &House) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
+/// Opens a join connection with rustls alone.
+async fn joining_stream(server: &Server) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
     let mut config =
         rustls::ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
-            .with_root_certificates(house_roots(house))
+            .with_root_certificates(server_roots(server))
             .with_no_client_auth();
     config.alpn_protocols = vec![b"brickyard-join".to_vec()];
-    let tcp = tokio::net::TcpStream::connect(house.address()).await.unwrap();
-    let name = format!("{}.brickyard", house.token.cluster).try_into().unwrap();
+    let tcp = tokio::net::TcpStream::connect(server.address()).await.unwrap();
+    let name = format!("{}.brickyard", server.token.cluster).try_into().unwrap();
     tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap()
 }
 
-fn house_roots(house: &House) -> rustls::RootCertStore {
+fn server_roots(server: &Server) -> rustls::RootCertStore {
     use rustls::pki_types::pem::PemObject;
-    let pem = house.keeper.authority.certificate_pem();
+    let pem = server.issuer.authority.certificate_pem();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(rustls::pki_types::CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()).unwrap();
     roots

@@ -1,4 +1,4 @@
-//! Finding the leader when the one that led has fallen silent.
+//! Leader discovery when the old leader is unresponsive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use crate::support::*;
 const OLD: Endpoint = Endpoint::Memory(1);
 const NEW: Endpoint = Endpoint::Memory(2);
 
-enum Member {
-    Silent,
+enum Server {
+    Unresponsive,
     LeadsFrom(Instant),
 }
 
-impl TypedHandler<MetaProtocol> for Member {
+impl TypedHandler<MetaProtocol> for Server {
     fn handle(
         self: Arc<Self>,
         _peer: Arc<Peer>,
@@ -30,33 +30,33 @@ impl TypedHandler<MetaProtocol> for Member {
         _payload: Bytes,
     ) -> BoxFuture<'static, (Result<MetaReply, Status>, Bytes)> {
         let answer = match *self {
-            Member::Silent => return Box::pin(std::future::pending()),
-            Member::LeadsFrom(then) if Instant::now() < then => Err(Status::NotLeader(Some(OLD))),
-            Member::LeadsFrom(_) => Ok(MetaReply::Cluster(ClusterReply::Done)),
+            Server::Unresponsive => return Box::pin(std::future::pending()),
+            Server::LeadsFrom(then) if Instant::now() < then => Err(Status::NotLeader(Some(OLD))),
+            Server::LeadsFrom(_) => Ok(MetaReply::Cluster(ClusterReply::Done)),
         };
         Box::pin(std::future::ready((answer, Bytes::new())))
     }
 }
 
-/// Whether calls may take a second, as a brick's, or long: the new leader is found a moment after it is chosen.
+/// The caller finds the new leader soon after the election, with a brick's 1 s deadline and with a long one.
 #[tokio::test(start_paused = true)]
-async fn who_was_silent_is_not_waited_for_again() {
-    for patience in [1, 30].map(Duration::from_secs) {
+async fn unresponsive_server_is_suspected_at_once() {
+    for timeout in [1, 30].map(Duration::from_secs) {
         let cluster = Cluster::new(1);
-        let (masters, brick) = (cluster.net(Role::Namespace), cluster.net(Role::Brick));
-        let chosen = Instant::now() + Duration::from_millis(1300);
+        let (namespace, brick) = (cluster.net(Role::Namespace), cluster.net(Role::Brick));
+        let elected = Instant::now() + Duration::from_millis(1300);
         let mut serving = Vec::new();
-        for (at, member) in [(OLD, Member::Silent), (NEW, Member::LeadsFrom(chosen))] {
-            let handler = Typed::<MetaProtocol, _>::handler(Arc::new(member));
-            serving.push(masters.serve(&at, MetaProtocol::SERVICE, handler).await.unwrap());
+        for (at, server) in [(OLD, Server::Unresponsive), (NEW, Server::LeadsFrom(elected))] {
+            let handler = Typed::<MetaProtocol, _>::handler(Arc::new(server));
+            serving.push(namespace.serve(&at, MetaProtocol::SERVICE, handler).await.unwrap());
         }
-        let members = Members::new(vec![OLD, NEW]);
+        let servers = Members::new(vec![OLD, NEW]);
         let request = MetaRequest::Cluster(ClusterRequest::Members);
         let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-        while let Err(error) = members.ask(&brick, &call, Bytes::new(), Instant::now() + patience).await {
+        while let Err(error) = servers.ask(&brick, &call, Bytes::new(), Instant::now() + timeout).await {
             assert!(Members::is_elsewhere(&error), "{error}");
-            assert!(chosen.elapsed() < Duration::from_millis(300), "{:?} late", chosen.elapsed());
+            assert!(elected.elapsed() < Duration::from_millis(300), "{:?} late", elected.elapsed());
         }
-        assert!(chosen.elapsed() < Duration::from_millis(300), "answered {:?} late", chosen.elapsed());
+        assert!(elected.elapsed() < Duration::from_millis(300), "answered {:?} late", elected.elapsed());
     }
 }

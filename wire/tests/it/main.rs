@@ -1,7 +1,7 @@
-//! The transports as the rooms use them: real sockets on loopback, real certificates.
+//! Tests the transports through the public API, with loopback sockets and real certificates.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-// The other rooms know the crate by this name.
+// The other crates import it under this name.
 extern crate brickyard_wire as wire;
 
 mod calls;

@@ -1,5 +1,4 @@
-//! Callers that do not keep to the rules: what the transports do with them. They speak TLS
-//! and QUIC with the libraries alone.
+//! Callers that violate the protocol. They use rustls and quinn directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,63 +63,62 @@ async fn quic(
     (endpoint, connecting.await)
 }
 
-/// Reads whatever the service says until it hangs up.
-async fn all_it_says(stream: &mut TlsStream<TcpStream>) -> Vec<u8> {
-    let mut said = Vec::new();
-    // Ends in an error where the service cuts the connection.
-    let _ = soon("the service hangs up", stream.read_to_end(&mut said)).await;
-    said
+/// Reads until the service closes the connection.
+async fn read_until_closed(stream: &mut TlsStream<TcpStream>) -> Vec<u8> {
+    let mut received = Vec::new();
+    // The read fails if the service closes abruptly.
+    let _ = soon("the service closes the connection", stream.read_to_end(&mut received)).await;
+    received
 }
 
-/// Without a certificate of the cluster there is not one byte of an answer: not over TLS, not
-/// over QUIC, and not to those who do not even speak TLS.
+/// A caller without a certificate of the cluster gets no reply over TLS, QUIC or plain TCP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_get_no_answer() {
+async fn uncertified_callers_get_no_reply() {
     let over_tls = pair(any_tls()).await;
-    let member = over_tls.cluster.credential(Role::Client);
-    let refusals = || over_tls.brick.counters().callers_refused.get();
-    if let Ok(mut stream) = tls(&over_tls, client_config(&member, false)).await {
-        let _ = stream.write_all(&hello(&member)).await;
-        assert_eq!(all_it_says(&mut stream).await, b"");
+    let credential = over_tls.cluster.credential(Role::Client);
+    let rejections = || over_tls.brick.counters().callers_refused.get();
+    if let Ok(mut stream) = tls(&over_tls, client_config(&credential, false)).await {
+        let _ = stream.write_all(&hello(&credential)).await;
+        assert_eq!(read_until_closed(&mut stream).await, b"");
     }
-    until("the refusal is counted", || refusals() == 1).await;
+    until("the rejection is counted", || rejections() == 1).await;
 
     let mut plain = TcpStream::connect(over_tls.to.address().unwrap()).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\nHost: brick\r\n\r\n").await.unwrap();
-    let mut said = Vec::new();
-    let _ = soon("the service hangs up", plain.read_to_end(&mut said)).await;
-    // At most the alert with which TLS ends: a record of type 21.
-    assert!(said.is_empty() || said[0] == 21, "{said:?}");
-    until("the refusal is counted", || refusals() == 2).await;
+    let mut received = Vec::new();
+    let _ = soon("the service closes the connection", plain.read_to_end(&mut received)).await;
+    // The only possible reply is a TLS alert, which is a record of type 21.
+    assert!(received.is_empty() || received[0] == 21, "{received:?}");
+    until("the rejection is counted", || rejections() == 2).await;
     assert_eq!(over_tls.watched.begun(), 0);
-    over_tls.echo("members are served").await;
+    over_tls.echo("certified callers are served").await;
 
     let over_quic = pair(any_quic()).await;
-    let member = over_quic.cluster.credential(Role::Client);
-    let (_endpoint, connected) = quic(&over_quic, client_config(&member, false)).await;
+    let credential = over_quic.cluster.credential(Role::Client);
+    let (_endpoint, connected) = quic(&over_quic, client_config(&credential, false)).await;
     if let Ok(connection) = connected {
-        let closed = soon("the service hangs up", connection.closed()).await;
+        let closed = soon("the service closes the connection", connection.closed()).await;
         assert!(matches!(closed, quinn::ConnectionError::ConnectionClosed(_)), "{closed:?}");
     }
-    until("the refusal is counted", || over_quic.brick.counters().callers_refused.get() == 1).await;
+    until("the rejection is counted", || over_quic.brick.counters().callers_refused.get() == 1).await;
     assert_eq!(over_quic.watched.begun(), 0);
-    over_quic.echo("members are served").await;
+    over_quic.echo("certified callers are served").await;
 }
 
-/// A member that does not finish its handshake is let go after a while, one that speaks
-/// nonsense in it at once; others are served meanwhile.
+/// The server closes an unfinished handshake after the timeout, and an invalid one at once. It serves other callers
+/// meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handshakes_end() {
+async fn stalled_and_invalid_handshakes_are_closed() {
     let config = wire::net::NetConfig { handshake_timeout: Duration::from_millis(300), ..Default::default() };
     let pair = pair_with(any_tls(), config).await;
-    let member = pair.cluster.credential(Role::Client);
-    let mut mute = tls(&pair, client_config(&member, true)).await.unwrap();
-    let mut rude = tls(&pair, client_config(&member, true)).await.unwrap();
-    rude.write_all(b"\x05\x00hello").await.unwrap();
+    let credential = pair.cluster.credential(Role::Client);
+    let mut silent = tls(&pair, client_config(&credential, true)).await.unwrap();
+    let mut garbled = tls(&pair, client_config(&credential, true)).await.unwrap();
+    garbled.write_all(b"\x05\x00hello").await.unwrap();
     pair.echo("served meanwhile").await;
-    assert_eq!(all_it_says(&mut rude).await, b"");
-    assert_eq!(all_it_says(&mut mute).await, b"");
-    until("both refusals are counted", || pair.brick.counters().callers_refused.get() == 2).await;
+    assert_eq!(read_until_closed(&mut garbled).await, b"");
+    assert_eq!(read_until_closed(&mut silent).await, b"");
+    until("both rejections are counted", || pair.brick.counters().callers_refused.get() == 2).await;
 }
 
 fn request_bytes(text: &'static str, payload: usize) -> Vec<u8> {
@@ -131,32 +129,32 @@ fn request_bytes(text: &'static str, payload: usize) -> Vec<u8> {
     bytes
 }
 
-/// Half a request is never run, however it ends; a whole one from the same caller is.
+/// A truncated request never runs, however its stream ends. A complete one from the same caller does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_cut_short_is_never_executed() {
+async fn truncated_request_is_never_executed() {
     let whole = request_bytes("whole", 50_000);
     let over_tls = pair(any_tls()).await;
-    let member = over_tls.cluster.credential(Role::Client);
+    let credential = over_tls.cluster.credential(Role::Client);
     let large = request_bytes("handed over as it comes", CUT_THROUGH_BYTES);
     let lengths = |request: &[u8]| [1, 16, 17, 20, 30_000, request.len() - 1];
-    for cut in
+    for truncated in
         [&whole, &large].into_iter().flat_map(|request| lengths(request).map(|length| &request[..length]))
     {
-        let mut stream = tls(&over_tls, client_config(&member, true)).await.unwrap();
-        stream.write_all(&hello(&member)).await.unwrap();
-        stream.write_all(cut).await.unwrap();
-        // A proper end of TLS, as a program that exits in order would send.
+        let mut stream = tls(&over_tls, client_config(&credential, true)).await.unwrap();
+        stream.write_all(&hello(&credential)).await.unwrap();
+        stream.write_all(truncated).await.unwrap();
+        // A normal TLS close, as from a program that exits cleanly.
         stream.shutdown().await.unwrap();
-        all_it_says(&mut stream).await;
+        read_until_closed(&mut stream).await;
     }
     assert_eq!(over_tls.watched.begun(), 0);
 
     let over_quic = pair(any_quic()).await;
-    let member = over_quic.cluster.credential(Role::Client);
-    let (_endpoint, connection) = quic(&over_quic, client_config(&member, true)).await;
+    let credential = over_quic.cluster.credential(Role::Client);
+    let (_endpoint, connection) = quic(&over_quic, client_config(&credential, true)).await;
     let connection = connection.unwrap();
     let (mut send, mut receive) = connection.open_bi().await.unwrap();
-    send.write_all(&hello(&member)).await.unwrap();
+    send.write_all(&hello(&credential)).await.unwrap();
     send.finish().unwrap();
     receive.read_to_end(1000).await.unwrap();
     for (length, finish) in [
@@ -187,10 +185,10 @@ async fn a_request_cut_short_is_never_executed() {
     assert_eq!(over_quic.watched.begun(), 1);
 }
 
-/// Members that send nonsense after the handshake lose their connection or their call; no
-/// memory is set aside for what they claim, and others go on.
+/// An invalid frame ends the sender's connection or call. The server allocates nothing for the claimed length, and
+/// serves other callers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nonsense_costs_the_sender_only() {
+async fn invalid_frames_affect_only_their_sender() {
     let claims_too_much = {
         let mut head = request_bytes("x", 0)[..17].to_vec();
         head[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -206,26 +204,26 @@ async fn nonsense_costs_the_sender_only() {
         bytes[16] = FrameKind::Reply as u8;
         bytes
     };
-    for nonsense in [claims_too_much, unknown_kind, reply] {
+    for invalid in [claims_too_much, unknown_kind, reply] {
         let over_tls = pair(any_tls()).await;
-        let member = over_tls.cluster.credential(Role::Client);
-        let mut stream = tls(&over_tls, client_config(&member, true)).await.unwrap();
-        stream.write_all(&hello(&member)).await.unwrap();
-        stream.write_all(&nonsense).await.unwrap();
-        all_it_says(&mut stream).await;
+        let credential = over_tls.cluster.credential(Role::Client);
+        let mut stream = tls(&over_tls, client_config(&credential, true)).await.unwrap();
+        stream.write_all(&hello(&credential)).await.unwrap();
+        stream.write_all(&invalid).await.unwrap();
+        read_until_closed(&mut stream).await;
         over_tls.echo("unharmed").await;
         assert_eq!(over_tls.watched.begun(), 1);
 
         let over_quic = pair(any_quic()).await;
-        let member = over_quic.cluster.credential(Role::Client);
-        let (_endpoint, connection) = quic(&over_quic, client_config(&member, true)).await;
+        let credential = over_quic.cluster.credential(Role::Client);
+        let (_endpoint, connection) = quic(&over_quic, client_config(&credential, true)).await;
         let connection = connection.unwrap();
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
-        send.write_all(&hello(&member)).await.unwrap();
+        send.write_all(&hello(&credential)).await.unwrap();
         send.finish().unwrap();
         receive.read_to_end(1000).await.unwrap();
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
-        send.write_all(&nonsense).await.unwrap();
+        send.write_all(&invalid).await.unwrap();
         let _ = send.finish();
         assert!(soon("a reset", receive.read_to_end(1000)).await.is_err());
         over_quic.echo("unharmed").await;

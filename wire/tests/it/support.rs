@@ -1,4 +1,4 @@
-//! A cluster's credentials, handlers that can be watched, and waiting with a deadline.
+//! Test fixtures: a cluster's credentials, a recording handler, and waits with a deadline.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -16,14 +16,14 @@ use wire::net::{
     Serving,
 };
 
-/// Longest time anything in these tests may take before it counts as stuck.
+/// A wait that takes longer fails the test.
 pub const STUCK: Duration = Duration::from_secs(20);
 
 pub fn deadline() -> Instant {
     Instant::now() + STUCK
 }
 
-/// Awaits something that must happen.
+/// Awaits a future, and panics after [`STUCK`].
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     timeout(STUCK, future).await.unwrap_or_else(|_| panic!("stuck: {what}"))
 }
@@ -117,9 +117,8 @@ impl Pair {
     }
 }
 
-/// Echoes, and on headers that begin with a word of its own does worse:
-/// `hold ...` waits for a permit first, `panic`, `huge` (a reply that may not travel),
-/// `nap MS` (sleeps).
+/// Records and echoes requests. The header's first word can select another behaviour: `hold` waits for a permit,
+/// `panic` panics, `huge` returns an oversize reply, and `nap MS` sleeps.
 pub struct Watched {
     pub begun: AtomicUsize,
     pub ended: AtomicUsize,
@@ -170,7 +169,7 @@ impl Handler for Watched {
                     self.gate.acquire().await.unwrap().forget();
                     request
                 }
-                Some("panic") => panic!("as the test asked for"),
+                Some("panic") => panic!("the test requested a panic"),
                 Some("huge") => Frame::new(vec![0; wire::frame::MAX_HEADER_BYTES + 1]),
                 Some("nap") => {
                     let ms = words.next().unwrap().parse().unwrap();

@@ -1,4 +1,4 @@
-//! Calls with types.
+//! Typed RPC.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use crate::support::*;
 struct Sums;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-enum Ask {
+enum Request {
     Add(u32, u32),
     Fail,
 }
 
 impl Protocol for Sums {
     const SERVICE: Service = Service::Brick;
-    type Request = Ask;
+    type Request = Request;
     type Reply = u32;
 }
 
@@ -31,20 +31,19 @@ impl TypedHandler<Sums> for Adder {
     fn handle(
         self: Arc<Self>,
         _peer: Arc<Peer>,
-        request: Ask,
+        request: Request,
         payload: Bytes,
     ) -> BoxFuture<'static, (Result<u32, Status>, Bytes)> {
         Box::pin(async move {
             match request {
-                Ask::Add(a, b) => (Ok(a + b), payload),
-                Ask::Fail => (Err(Status::DiskFailed), Bytes::new()),
+                Request::Add(a, b) => (Ok(a + b), payload),
+                Request::Fail => (Err(Status::DiskFailed), Bytes::new()),
             }
         })
     }
 }
 
-/// Replies and statuses come back as what they are; bytes that are no request are answered
-/// as malformed.
+/// The server also answers an undecodable request with `Status::Malformed`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn typed_calls_carry_replies_and_statuses() {
     for listen in everywhere() {
@@ -55,10 +54,10 @@ async fn typed_calls_carry_replies_and_statuses() {
         let to = serving.endpoint();
         let payload = Bytes::from_static(b"untouched");
         let (sum, back) =
-            client.request::<Sums>(&to, &Ask::Add(2, 40), payload.clone(), deadline()).await.unwrap();
+            client.request::<Sums>(&to, &Request::Add(2, 40), payload.clone(), deadline()).await.unwrap();
         assert_eq!((sum, back), (42, payload));
 
-        let failed = client.request::<Sums>(&to, &Ask::Fail, Bytes::new(), deadline()).await;
+        let failed = client.request::<Sums>(&to, &Request::Fail, Bytes::new(), deadline()).await;
         let failed = failed.unwrap_err();
         assert_eq!(failed.status(), Some(Status::DiskFailed));
         assert_eq!(failed.advice(), Advice::TryOtherCopy);
@@ -70,13 +69,16 @@ async fn typed_calls_carry_replies_and_statuses() {
     }
 }
 
-/// A reply that is no reply is the caller's error, and counts as carried out.
+/// An undecodable reply is an error at the caller, and the call counts as sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_garbled_reply_is_malformed() {
+async fn undecodable_reply_is_malformed() {
     let pair = pair(any_memory()).await;
-    // The echo of a request is no reply.
-    let error =
-        pair.client.request::<Sums>(&pair.to, &Ask::Add(1, 2), Bytes::new(), deadline()).await.unwrap_err();
+    // The echoed request is not a valid reply.
+    let error = pair
+        .client
+        .request::<Sums>(&pair.to, &Request::Add(1, 2), Bytes::new(), deadline())
+        .await
+        .unwrap_err();
     assert!(matches!(error, CallError::Malformed { what: "reply", .. }), "{error}");
     assert_eq!(error.delivery(), Delivery::Sent);
 }

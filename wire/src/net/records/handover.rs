@@ -1,4 +1,4 @@
-//! From rustls to here: its secrets, the numbers of its next records, and what it has read and not handed out.
+//! Takes a connection over from rustls: its secrets, its next sequence numbers, and its buffered plaintext.
 
 use std::io::{self, IoSlice, Read};
 use std::pin::Pin;
@@ -13,20 +13,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::keys::{Keys, secret_of};
 use super::{HEAD_BYTES, Opener, Sealer, invalid, length_of};
 
-/// The first traffic secrets of one connection, the client's and the server's. Later keys are derived from them, and rustls tells them to
-/// nobody but a log of keys.
+/// The first traffic secrets of one connection: the client's and the server's. Later keys derive from them, and
+/// rustls reveals them only to a key log.
 #[derive(Debug, Default)]
 pub(crate) struct Secrets(Mutex<[Option<Prk>; 2]>);
 
 impl Secrets {
-    /// The configuration for the one connection whose secrets these are to be.
+    /// A configuration for one client connection, which records its secrets here.
     pub(crate) fn client(self: &Arc<Self>, config: &ClientConfig) -> Arc<ClientConfig> {
         let mut config = config.clone();
         (config.key_log, config.enable_secret_extraction) = (self.clone(), true);
         Arc::new(config)
     }
 
-    /// The same at the other end.
+    /// A configuration for one server connection, which records its secrets here.
     pub(crate) fn server(self: &Arc<Self>, config: &ServerConfig) -> Arc<ServerConfig> {
         let mut config = config.clone();
         (config.key_log, config.enable_secret_extraction) = (self.clone(), true);
@@ -37,24 +37,24 @@ impl Secrets {
 impl KeyLog for Secrets {
     fn log(&self, label: &str, _client_random: &[u8], secret: &[u8]) {
         let labels = ["CLIENT_TRAFFIC_SECRET_0", "SERVER_TRAFFIC_SECRET_0"];
-        if let Some(whose) = labels.iter().position(|known| *known == label) {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner)[whose] = Some(secret_of(secret));
+        if let Some(side) = labels.iter().position(|known| *known == label) {
+            self.0.lock().unwrap_or_else(PoisonError::into_inner)[side] = Some(secret_of(secret));
         }
     }
 }
 
-/// Takes a connection over whose last read has returned, and which is flushed. `split` makes two halves of its socket.
+/// Takes over a connection that is flushed and has no read in progress. `split` splits its socket into two halves.
 ///
 /// # Errors
-/// If the peer has said something else than data since the handshake.
+/// The peer has sent anything but data since the TLS handshake.
 pub(crate) fn take_over<S, R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     (socket, session): (ByRecord<S>, impl Into<Connection>),
     secrets: &Secrets,
     split: impl FnOnce(S) -> (R, W),
 ) -> io::Result<(Opener<R>, Sealer<W>)> {
     let mut session = session.into();
-    if socket.of_head > 0 || socket.left > 0 {
-        return Err(invalid("a record was cut in two by the end of the greeting"));
+    if socket.head_filled > 0 || socket.left > 0 {
+        return Err(invalid("the handshake ended in the middle of a record"));
     }
     let mut first = Vec::new();
     match session.reader().read_to_end(&mut first) {
@@ -70,24 +70,27 @@ pub(crate) fn take_over<S, R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     };
     let state = session.dangerous_extract_secrets().map_err(|error| invalid(&error.to_string()))?;
     let (ours, theirs) = (Keys::resume(ours, state.tx)?, Keys::resume(theirs, state.rx)?);
-    let ((reader, writer), asked) = (split(socket.socket), Arc::new(AtomicBool::new(false)));
-    Ok((Opener::new(reader, theirs, asked.clone(), &first), Sealer::new(writer, ours, asked)))
+    let ((reader, writer), update_requested) = (split(socket.socket), Arc::new(AtomicBool::new(false)));
+    Ok((
+        Opener::new(reader, theirs, update_requested.clone(), &first),
+        Sealer::new(writer, ours, update_requested),
+    ))
 }
 
-/// A socket of which no read goes beyond the end of a record: what rustls has read it does not give back.
+/// A socket whose reads never cross a record boundary, because rustls cannot return bytes that it has read.
 #[derive(Debug)]
 pub(crate) struct ByRecord<S> {
     socket: S,
-    /// The head that is being read, and how much of it is.
+    /// The head that is being read. `head_filled` of its bytes have arrived.
     head: [u8; HEAD_BYTES],
-    of_head: usize,
-    /// Bytes that are left of the record after that.
+    head_filled: usize,
+    /// The unread bytes of the current record's body.
     left: usize,
 }
 
 impl<S> ByRecord<S> {
     pub(crate) fn new(socket: S) -> Self {
-        ByRecord { socket, head: [0; HEAD_BYTES], of_head: 0, left: 0 }
+        ByRecord { socket, head: [0; HEAD_BYTES], head_filled: 0, left: 0 }
     }
 
     pub(crate) fn into_inner(self) -> S {
@@ -98,17 +101,17 @@ impl<S> ByRecord<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for ByRecord<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let most = if this.left > 0 { this.left } else { HEAD_BYTES - this.of_head };
-        let mut part = ReadBuf::new(out.initialize_unfilled_to(most.min(out.remaining())));
+        let limit = if this.left > 0 { this.left } else { HEAD_BYTES - this.head_filled };
+        let mut part = ReadBuf::new(out.initialize_unfilled_to(limit.min(out.remaining())));
         ready!(Pin::new(&mut this.socket).poll_read(cx, &mut part))?;
         let read = part.filled().len();
         if this.left > 0 {
             this.left -= read;
         } else {
-            this.head[this.of_head..][..read].copy_from_slice(part.filled());
-            this.of_head += read;
-            if this.of_head == HEAD_BYTES {
-                (this.of_head, this.left) = (0, length_of(&this.head));
+            this.head[this.head_filled..][..read].copy_from_slice(part.filled());
+            this.head_filled += read;
+            if this.head_filled == HEAD_BYTES {
+                (this.head_filled, this.left) = (0, length_of(&this.head));
             }
         }
         out.advance(read);

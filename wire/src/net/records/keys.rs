@@ -9,23 +9,23 @@ use zeroize::Zeroizing;
 
 use super::invalid;
 
-/// Both suites hash with SHA-256.
+/// Both cipher suites use SHA-256.
 const SECRET_BYTES: usize = 32;
 
-/// See the module's head.
+/// The current key of one direction.
 pub(super) struct Keys {
     secret: Prk,
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
-    /// Records so far, and so the number of the next.
+    /// The number of records so far, which is also the next sequence number.
     used: u64,
 }
 
 impl Keys {
-    /// Goes on where rustls has stopped. `secret` is the direction's first traffic secret.
+    /// Continues at rustls's sequence number. `secret` is the direction's first traffic secret.
     ///
     /// # Errors
-    /// If rustls has gone on to another key: its number of the next record says nothing of this one.
+    /// rustls has already updated the key, so its sequence number does not belong to this secret.
     pub(super) fn resume(secret: Prk, (used, state): (u64, ConnectionTrafficSecrets)) -> io::Result<Keys> {
         let (cipher, iv) = match &state {
             ConnectionTrafficSecrets::Aes128Gcm { iv, .. } => (&AES_128_GCM, iv),
@@ -34,27 +34,27 @@ impl Keys {
         };
         let keys = Keys::of(secret, cipher)?;
         if keys.iv != iv.as_ref() {
-            return Err(invalid("keys were replaced during the greeting"));
+            return Err(invalid("keys were replaced during the handshake"));
         }
         Ok(Keys { used, ..keys })
     }
 
-    /// The key that a traffic secret gives, unused.
+    /// Derives a fresh key from a traffic secret.
     pub(super) fn of(secret: Prk, cipher: &'static Algorithm) -> io::Result<Keys> {
         let (mut key, mut iv) = (Zeroizing::new([0; SECRET_BYTES]), [0; NONCE_LEN]);
         let key = &mut key[..cipher.key_len()];
         expand_label(&secret, b"key", key)?;
         expand_label(&secret, b"iv", &mut iv)?;
-        let key = UnboundKey::new(cipher, key).map_err(|_| invalid("a key that its cipher does not take"))?;
+        let key = UnboundKey::new(cipher, key).map_err(|_| invalid("the cipher rejected the key"))?;
         Ok(Keys { secret, key: LessSafeKey::new(key), iv, used: 0 })
     }
 
-    /// Records that the key has served for.
+    /// The number of records that this key has protected.
     pub(super) fn used(&self) -> u64 {
         self.used
     }
 
-    /// What the next record is sealed with.
+    /// The key and nonce for the next record.
     pub(super) fn next(&mut self) -> (&LessSafeKey, Nonce) {
         let mut nonce = self.iv;
         let number = self.used.to_be_bytes();
@@ -63,7 +63,7 @@ impl Keys {
         (&self.key, Nonce::assume_unique_for_key(nonce))
     }
 
-    /// Goes on to the next key.
+    /// Switches to the next key.
     pub(super) fn update(&mut self) -> io::Result<()> {
         let mut next = Zeroizing::new([0; SECRET_BYTES]);
         expand_label(&self.secret, b"traffic upd", &mut *next)?;
@@ -72,12 +72,12 @@ impl Keys {
     }
 }
 
-/// A traffic secret.
+/// Wraps the bytes of a traffic secret.
 pub(super) fn secret_of(bytes: &[u8]) -> Prk {
     Prk::new_less_safe(HKDF_SHA256, bytes)
 }
 
-/// HKDF-Expand-Label (7.1) without a context, of fewer than 256 bytes.
+/// HKDF-Expand-Label (7.1) with an empty context, for outputs below 256 bytes.
 fn expand_label(secret: &Prk, label: &[u8], out: &mut [u8]) -> io::Result<()> {
     struct Length(usize);
     impl KeyType for Length {

@@ -22,59 +22,63 @@ use crate::buffer::Buffer;
 pub(crate) struct Opener<R> {
     socket: R,
     keys: Keys,
-    /// Tells the sending half that the other end has asked for a new key.
-    asked: Arc<AtomicBool>,
+    /// Signals the sending half that the peer has requested a key update.
+    update_requested: Arc<AtomicBool>,
     pub(super) buffer: Buffer,
-    /// What of it was opened and is not handed out yet,
+    /// The range of `buffer` that is decrypted but not yet returned.
     plain: Range<usize>,
-    /// and what has arrived after that.
+    /// The range of `buffer` that is received but not yet decrypted.
     sealed: Range<usize>,
-    /// Nothing more is opened.
+    /// How the stream ended. No record is decrypted after that.
     end: Option<io::Result<()>>,
 }
 
-/// What an authentic record says.
-enum Said {
-    /// So many bytes at its beginning are the stream's.
+/// The content of an authentic record.
+enum Content {
+    /// This many bytes of application data, at the start of the plaintext.
     Data(usize),
-    NewKey {
-        wants_one: bool,
+    KeyUpdate {
+        requested: bool,
     },
     Closed,
 }
 
-impl Said {
-    /// Content, its type, and perhaps zeros.
-    fn by(plain: &[u8]) -> io::Result<Said> {
+impl Content {
+    /// Parses a plaintext: the content, its type, and optional zero padding.
+    fn parse(plain: &[u8]) -> io::Result<Content> {
         let length =
-            plain.iter().rposition(|byte| *byte != 0).ok_or_else(|| invalid("a record of no type"))?;
+            plain.iter().rposition(|byte| *byte != 0).ok_or_else(|| invalid("a record has no type"))?;
         match (plain[length], &plain[..length]) {
-            (DATA, _) => Ok(Said::Data(length)),
-            (HANDSHAKE, message) if message == KEY_UPDATE => Ok(Said::NewKey { wants_one: false }),
-            (HANDSHAKE, message) if message == KEY_UPDATE_REQUESTED => Ok(Said::NewKey { wants_one: true }),
-            (ALERT, message) if message == CLOSE_NOTIFY => Ok(Said::Closed),
-            (ALERT, [_, what]) => Err(invalid(&format!("the peer says {:?}", AlertDescription::from(*what)))),
-            _ => Err(invalid("a message that was not expected")),
+            (DATA, _) => Ok(Content::Data(length)),
+            (HANDSHAKE, message) if message == KEY_UPDATE => Ok(Content::KeyUpdate { requested: false }),
+            (HANDSHAKE, message) if message == KEY_UPDATE_REQUESTED => {
+                Ok(Content::KeyUpdate { requested: true })
+            }
+            (ALERT, message) if message == CLOSE_NOTIFY => Ok(Content::Closed),
+            (ALERT, [_, what]) => {
+                Err(invalid(&format!("the peer sent the alert {:?}", AlertDescription::from(*what))))
+            }
+            _ => Err(invalid("an unexpected message")),
         }
     }
 }
 
 impl<R: AsyncRead + Unpin> Opener<R> {
-    /// `first` is handed out before all else.
-    pub(super) fn new(socket: R, keys: Keys, asked: Arc<AtomicBool>, first: &[u8]) -> Self {
+    /// `first` is plaintext that precedes all records.
+    pub(super) fn new(socket: R, keys: Keys, update_requested: Arc<AtomicBool>, first: &[u8]) -> Self {
         let mut buffer = Buffer::any(BUFFER_BYTES.max(first.len()));
         buffer[..first.len()].copy_from_slice(first);
-        Opener { socket, keys, asked, buffer, plain: 0..first.len(), sealed: 0..0, end: None }
+        Opener { socket, keys, update_requested, buffer, plain: 0..first.len(), sealed: 0..0, end: None }
     }
 
-    /// Opens the next record, straight into `out` if it fits there. Whether it had arrived.
+    /// Decrypts the next record, directly into `out` if it fits. Returns `false` if the record is incomplete.
     fn open(&mut self, out: &mut ReadBuf<'_>) -> io::Result<bool> {
         let Some((&mut head, rest)) = self.buffer[self.sealed.clone()].split_first_chunk_mut() else {
             return Ok(false);
         };
         let length = length_of(&head);
         if head != head_of(length) || !(TAIL_BYTES..=CONTENT_BYTES + TAIL_BYTES).contains(&length) {
-            return Err(invalid("bytes that are no record"));
+            return Err(invalid("an invalid record head"));
         }
         let Some(body) = rest.get_mut(..length) else { return Ok(false) };
         let (text, tag) = body.split_at_mut(length - TAG_BYTES);
@@ -86,23 +90,23 @@ impl<R: AsyncRead + Unpin> Opener<R> {
         } else {
             key.open_in_place_separate_tag(nonce, head, tag, text)
         };
-        let said = Said::by(plain.map_err(|_| invalid("a record was changed on its way"))?)?;
+        let content = Content::parse(plain.map_err(|_| invalid("a record failed authentication"))?)?;
         let start = self.sealed.start + HEAD_BYTES;
         self.sealed.start = start + length;
-        match said {
-            Said::Data(bytes) if fits => out.advance(bytes),
-            Said::Data(bytes) => self.plain = start..start + bytes,
-            Said::NewKey { wants_one } => {
-                self.asked.fetch_or(wants_one, Ordering::Relaxed);
+        match content {
+            Content::Data(bytes) if fits => out.advance(bytes),
+            Content::Data(bytes) => self.plain = start..start + bytes,
+            Content::KeyUpdate { requested } => {
+                self.update_requested.fetch_or(requested, Ordering::Relaxed);
                 self.keys.update()?;
             }
-            Said::Closed => self.end = Some(Ok(())),
+            Content::Closed => self.end = Some(Ok(())),
         }
         Ok(true)
     }
 
-    /// Hands out what has arrived, as far as it fits.
-    fn hand_out(&mut self, out: &mut ReadBuf<'_>) {
+    /// Fills `out` from the records that have arrived.
+    fn deliver(&mut self, out: &mut ReadBuf<'_>) {
         while out.remaining() > 0 {
             if !self.plain.is_empty() {
                 let bytes = self.plain.len().min(out.remaining());
@@ -120,7 +124,7 @@ impl<R: AsyncRead + Unpin> Opener<R> {
         }
     }
 
-    /// Reads on behind what is there, which is less than a record.
+    /// Reads more bytes from the socket. The buffer holds less than one record.
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.buffer.is_empty() {
             self.buffer = Buffer::any(BUFFER_BYTES);
@@ -138,7 +142,8 @@ impl<R: AsyncRead + Unpin> Opener<R> {
         }
         ready!(polled)?;
         if read == 0 {
-            self.end = Some(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer hung up")));
+            self.end =
+                Some(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")));
         }
         Poll::Ready(Ok(()))
     }
@@ -152,7 +157,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Opener<R> {
     ) -> Poll<io::Result<()>> {
         let before = out.filled().len();
         loop {
-            self.hand_out(out);
+            self.deliver(out);
             if out.filled().len() > before || out.remaining() == 0 {
                 return Poll::Ready(Ok(()));
             }

@@ -14,31 +14,33 @@ use super::{
 };
 use crate::buffer::Buffer;
 
-/// A key is replaced after so many records: a third of what AES-GCM is good for (RFC 8446, 5.5).
-const RECORDS_A_KEY: u64 = 1 << 23;
+/// A key is replaced after this many records: a third of the limit for AES-GCM (RFC 8446, 5.5).
+const RECORDS_PER_KEY: u64 = 1 << 23;
 
-/// Writes records. After a write that has failed or was given up, the other end can't open later ones.
+/// Writes records. After a failed or cancelled write, the peer cannot decrypt later records.
 pub(crate) struct Sealer<W> {
     socket: W,
     pub(super) keys: Keys,
-    pub(super) records_a_key: u64,
-    /// The other end has asked for a new key.
-    asked: Arc<AtomicBool>,
+    pub(super) records_per_key: u64,
+    /// Whether the peer has requested a key update.
+    update_requested: Arc<AtomicBool>,
 }
 
 impl<W: AsyncWrite + Unpin> Sealer<W> {
-    pub(super) fn new(socket: W, keys: Keys, asked: Arc<AtomicBool>) -> Self {
-        Sealer { socket, keys, records_a_key: RECORDS_A_KEY, asked }
+    pub(super) fn new(socket: W, keys: Keys, update_requested: Arc<AtomicBool>) -> Self {
+        Sealer { socket, keys, records_per_key: RECORDS_PER_KEY, update_requested }
     }
 
-    /// Writes all parts; short ones share a record. `moves` is called whenever the socket has taken something.
-    pub(crate) async fn write(&mut self, parts: &[&[u8]], moves: impl Fn()) -> io::Result<()> {
+    /// Writes all parts. Short parts share a record. Calls `on_progress` whenever the socket accepts bytes.
+    pub(crate) async fn write(&mut self, parts: &[&[u8]], on_progress: impl Fn()) -> io::Result<()> {
         let mut parts = parts.iter().copied().filter(|part| !part.is_empty());
         let mut part = parts.next().unwrap_or_default();
         let mut buffer = Buffer::any(BUFFER_BYTES);
         while !part.is_empty() {
             let mut end = 0;
-            if self.asked.swap(false, Ordering::Relaxed) || self.keys.used() >= self.records_a_key {
+            if self.update_requested.swap(false, Ordering::Relaxed)
+                || self.keys.used() >= self.records_per_key
+            {
                 end = self.seal(&mut buffer, HANDSHAKE, KEY_UPDATE.len(), Some(&KEY_UPDATE))?;
                 self.keys.update()?;
             }
@@ -61,13 +63,13 @@ impl<W: AsyncWrite + Unpin> Sealer<W> {
                 if self.socket.write_buf(&mut sealed).await? == 0 {
                     return Err(io::ErrorKind::WriteZero.into());
                 }
-                moves();
+                on_progress();
             }
         }
         Ok(())
     }
 
-    /// Ends the stream in good order.
+    /// Ends the stream normally.
     pub(crate) async fn close(&mut self) -> io::Result<()> {
         let mut record = [0; HEAD_BYTES + CLOSE_NOTIFY.len() + TAIL_BYTES];
         self.seal(&mut record, ALERT, CLOSE_NOTIFY.len(), Some(&CLOSE_NOTIFY))?;
@@ -75,20 +77,15 @@ impl<W: AsyncWrite + Unpin> Sealer<W> {
         self.socket.shutdown().await
     }
 
-    /// Makes the next record at the beginning of `room`, of `length` bytes that are `elsewhere` or else in their place there. Returns its size.
-    fn seal(
-        &mut self,
-        room: &mut [u8],
-        kind: u8,
-        length: usize,
-        elsewhere: Option<&[u8]>,
-    ) -> io::Result<usize> {
-        let record = &mut room[..HEAD_BYTES + length + TAIL_BYTES];
+    /// Encrypts the next record into the start of `out`, and returns the record's size. Its `length` bytes of content
+    /// are in `source`, or else already in place in `out`.
+    fn seal(&mut self, out: &mut [u8], kind: u8, length: usize, source: Option<&[u8]>) -> io::Result<usize> {
+        let record = &mut out[..HEAD_BYTES + length + TAIL_BYTES];
         let head = head_of(length + TAIL_BYTES);
         record[..HEAD_BYTES].copy_from_slice(&head);
         let (content, tail) = record[HEAD_BYTES..].split_at_mut(length);
         let ((key, nonce), head) = (self.keys.next(), Aad::from(head));
-        let sealed = match elsewhere {
+        let sealed = match source {
             Some(plain) => key.seal_out_of_place_scatter(nonce, head, plain, content, &[kind], tail),
             None => key.seal_in_place_scatter(nonce, head, content, &[kind], tail),
         };

@@ -1,4 +1,4 @@
-//! Against rustls at the other end, and against whoever changes bytes on their way.
+//! Tests the record layer against rustls, and against corrupted streams.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::Cell;
@@ -24,7 +24,7 @@ type Halves = (Opener<ReadHalf<DuplexStream>>, Sealer<WriteHalf<DuplexStream>>);
 const SUITES: [fn() -> SupportedCipherSuite; 2] =
     [|| TLS13_AES_128_GCM_SHA256, || TLS13_CHACHA20_POLY1305_SHA256];
 
-/// An end that has shaken hands.
+/// One end of a connection after the TLS handshake.
 struct End {
     stream: TlsStream<ByRecord<DuplexStream>>,
     secrets: Arc<Secrets>,
@@ -38,7 +38,7 @@ impl End {
         }
     }
 
-    /// Goes on to its next key, and asks for the same.
+    /// Updates its key, and asks the peer to do the same.
     async fn update_keys(&mut self) {
         match &mut self.stream {
             TlsStream::Client(stream) => stream.get_mut().1.refresh_traffic_keys().unwrap(),
@@ -48,7 +48,7 @@ impl End {
     }
 }
 
-/// Client and server, with a pipe between them that holds so many bytes.
+/// A client and a server, joined by a pipe with this capacity.
 async fn ends(suite: SupportedCipherSuite, pipe_bytes: usize) -> [End; 2] {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let provider = Arc::new(CryptoProvider { cipher_suites: vec![suite], ..provider });
@@ -78,37 +78,37 @@ async fn ends(suite: SupportedCipherSuite, pipe_bytes: usize) -> [End; 2] {
 fn bytes(length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
-    // As those at the end of a record are, which are not content.
+    // Runs of zeros look like the padding at the end of a record.
     bytes.chunks_mut(5000).step_by(2).for_each(|part| part.fill(0));
     bytes
 }
 
-/// Around the sizes at which something else happens.
-fn some_size(dice: &mut Campaign) -> usize {
-    let near = *dice.pick(&[3, 100, CONTENT_BYTES, 2 * CONTENT_BYTES, 15 * CONTENT_BYTES, 400_000]);
-    near - 2 + dice.below(5) as usize
+/// A size near one of the boundaries of records and buffers.
+fn some_size(rng: &mut Campaign) -> usize {
+    let near = *rng.pick(&[3, 100, CONTENT_BYTES, 2 * CONTENT_BYTES, 15 * CONTENT_BYTES, 400_000]);
+    near - 2 + rng.below(5) as usize
 }
 
 async fn write_in_parts(sealer: &mut Sealer<impl AsyncWrite + Unpin>, mut rest: &[u8]) {
-    let mut dice = Campaign::of(0);
+    let mut rng = Campaign::of(0);
     while !rest.is_empty() {
         let mut parts: Vec<&[u8]> = vec![&[]];
-        for _ in 0..=dice.below(4) {
-            parts.push(rest.split_off(..some_size(&mut dice).min(rest.len())).unwrap());
+        for _ in 0..=rng.below(4) {
+            parts.push(rest.split_off(..some_size(&mut rng).min(rest.len())).unwrap());
         }
         sealer.write(&parts, || {}).await.unwrap();
     }
     sealer.close().await.unwrap();
 }
 
-/// All that comes, and how it ends.
+/// Reads until the stream ends. Returns the data and how the stream ended.
 async fn read_in_parts(
     reader: &mut (impl AsyncRead + Unpin),
-    dice: &mut Campaign,
+    rng: &mut Campaign,
 ) -> (Vec<u8>, io::Result<()>) {
     let (mut all, mut part) = (Vec::new(), vec![0; 500_000]);
     loop {
-        match reader.read(&mut part[..some_size(dice)]).await {
+        match reader.read(&mut part[..some_size(rng)]).await {
             Ok(0) => return (all, Ok(())),
             Ok(read) => all.extend_from_slice(&part[..read]),
             Err(error) => return (all, Err(error)),
@@ -116,41 +116,41 @@ async fn read_in_parts(
     }
 }
 
-/// Both say much at the same time, and end.
-async fn converse((mut opener, mut sealer): Halves, other: End) -> Halves {
-    let (said, (mut reader, mut writer)) = (bytes(3_000_000), split(other.stream));
-    let (mut dice, mut more_dice) = (Campaign::of(0), Campaign::of(0));
+/// Both ends send 3 MB at the same time, and close.
+async fn exchange((mut opener, mut sealer): Halves, other: End) -> Halves {
+    let (sent, (mut reader, mut writer)) = (bytes(3_000_000), split(other.stream));
+    let (mut rng, mut other_rng) = (Campaign::of(0), Campaign::of(0));
     let ((), (), ours, theirs) = tokio::join!(
-        write_in_parts(&mut sealer, &said),
+        write_in_parts(&mut sealer, &sent),
         async {
-            writer.write_all(&said).await.unwrap();
+            writer.write_all(&sent).await.unwrap();
             writer.shutdown().await.unwrap();
         },
-        read_in_parts(&mut opener, &mut dice),
-        read_in_parts(&mut reader, &mut more_dice),
+        read_in_parts(&mut opener, &mut rng),
+        read_in_parts(&mut reader, &mut other_rng),
     );
-    for (heard, end) in [ours, theirs] {
+    for (received, end) in [ours, theirs] {
         end.unwrap();
-        assert!(heard == said);
+        assert!(received == sent);
     }
     (opener, sealer)
 }
 
 #[tokio::test]
-async fn rustls_understands_and_is_understood() {
+async fn interoperates_with_rustls() {
     for suite in SUITES {
         for pipe_bytes in [2003, 1 << 20] {
             let [client, server] = ends(suite(), pipe_bytes).await;
-            converse(client.taken_over().unwrap(), server).await;
+            exchange(client.taken_over().unwrap(), server).await;
             let [client, server] = ends(suite(), pipe_bytes).await;
-            converse(server.taken_over().unwrap(), client).await;
+            exchange(server.taken_over().unwrap(), client).await;
         }
     }
 }
 
-/// Whether it is in the record of the greeting or in later ones.
+/// The data may be in the handshake's last record or in later ones.
 #[tokio::test]
-async fn what_follows_the_greeting_at_once_is_not_lost() {
+async fn data_right_after_handshake_is_not_lost() {
     let [mut client, mut server] = ends(SUITES[0](), 1 << 20).await;
     for record in [&b"hello, and"[..], b" more", b" and more"] {
         client.stream.write_all(record).await.unwrap();
@@ -167,14 +167,14 @@ async fn keys_are_replaced_in_time() {
     for suite in SUITES {
         let [client, server] = ends(suite(), 1 << 20).await;
         let (opener, mut sealer) = client.taken_over().unwrap();
-        sealer.records_a_key = 20;
-        let (_, sealer) = converse((opener, sealer), server).await;
+        sealer.records_per_key = 20;
+        let (_, sealer) = exchange((opener, sealer), server).await;
         assert!(sealer.keys.used() <= 20 + 15, "of some 200 records, {}", sealer.keys.used());
     }
 }
 
 #[tokio::test]
-async fn who_asks_for_a_new_key_gets_one() {
+async fn requested_key_update_is_performed() {
     let [mut client, server] = ends(SUITES[0](), 1 << 20).await;
     let (mut opener, mut sealer) = server.taken_over().unwrap();
     for round in 0..3 {
@@ -186,9 +186,9 @@ async fn who_asks_for_a_new_key_gets_one() {
     }
 }
 
-/// Numbers would be used a second time with the first key.
+/// Taking them over would reuse sequence numbers with the first key.
 #[tokio::test]
-async fn keys_that_were_replaced_before_are_not_taken_over() {
+async fn takeover_fails_after_key_update() {
     let [mut client, mut server] = ends(SUITES[0](), 1 << 20).await;
     client.update_keys().await;
     client.stream.write_u8(7).await.unwrap();
@@ -198,7 +198,7 @@ async fn keys_that_were_replaced_before_are_not_taken_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_rests_holds_no_buffer() {
+async fn idle_connection_holds_no_buffer() {
     let [(_, mut sealer), (mut opener, _)] =
         ends(SUITES[0](), 1 << 20).await.map(|end| end.taken_over().unwrap());
     sealer.write(&[&bytes(100_000)], || {}).await.unwrap();
@@ -207,16 +207,16 @@ async fn who_rests_holds_no_buffer() {
     assert_eq!(opener.buffer.len(), 0);
 }
 
-/// Else a peer behind a slow link would be taken for gone.
+/// Otherwise a peer on a slow link would be considered dead.
 #[tokio::test]
-async fn each_step_of_a_slow_write_is_told() {
+async fn slow_write_reports_progress() {
     let [(_, mut sealer), (mut opener, _)] =
         ends(SUITES[0](), 2000).await.map(|end| end.taken_over().unwrap());
-    let (said, mut heard, steps) = (bytes(100_000), vec![0; 100_000], Cell::new(0));
-    let parts = [&*said];
-    tokio::try_join!(sealer.write(&parts, || steps.set(steps.get() + 1)), opener.read_exact(&mut heard))
+    let (sent, mut received, steps) = (bytes(100_000), vec![0; 100_000], Cell::new(0));
+    let parts = [&*sent];
+    tokio::try_join!(sealer.write(&parts, || steps.set(steps.get() + 1)), opener.read_exact(&mut received))
         .unwrap();
-    assert!(steps.get() >= 50 && heard == said, "{steps:?}");
+    assert!(steps.get() >= 50 && received == sent, "{steps:?}");
 }
 
 fn keys() -> Keys {
@@ -230,10 +230,10 @@ fn opener(wire: &[u8]) -> Opener<&[u8]> {
 /// Only the whole stream ends without an error.
 #[tokio::test]
 async fn mangled_records_give_no_wrong_byte() {
-    let (said, mut wire) = (bytes(600), Vec::new());
+    let (sent, mut wire) = (bytes(600), Vec::new());
     let mut sealer = Sealer::new(&mut wire, keys(), Arc::default());
-    sealer.records_a_key = 4;
-    for part in said.chunks(60) {
+    sealer.records_per_key = 4;
+    for part in sent.chunks(60) {
         sealer.write(&[part], || {}).await.unwrap();
     }
     sealer.close().await.unwrap();
@@ -246,27 +246,28 @@ async fn mangled_records_give_no_wrong_byte() {
     while campaign.goes_on() {
         let mangled = given.next().unwrap_or_else(|| campaign.spoil(&messages));
         let mut opener = opener(&mangled);
-        let (heard, end) = read_in_parts(&mut opener, &mut campaign).await;
-        assert!(said.starts_with(&heard));
+        let (received, end) = read_in_parts(&mut opener, &mut campaign).await;
+        assert!(sent.starts_with(&received));
         assert_eq!(end.is_ok(), mangled.starts_with(&wire));
-        assert!(end.is_err() || heard == said);
-        assert!(!matches!(opener.read(&mut [0; 100]).await, Ok(1..)), "it goes on after its end");
+        assert!(end.is_err() || received == sent);
+        assert!(!matches!(opener.read(&mut [0; 100]).await, Ok(1..)), "data follows the end of the stream");
     }
 }
 
-/// Of what a member may seal that we never do: padding and empty records are passed over, all else is an error.
+/// A peer may send records that this writer never produces. Padding and empty records are skipped, and all others are
+/// errors.
 #[tokio::test]
-async fn odd_records_are_understood_or_refused() {
+async fn unusual_records_are_skipped_or_rejected() {
     let too_long = [&[1; CONTENT_BYTES + 1][..], &[DATA]].concat();
     for (plain, outcome) in [
         (&[b'a', 0, DATA, 0, 0][..], Ok("a\0z")),
         (&[DATA], Ok("z")),
         (&[0, 0], Err("no type")),
-        (&[], Err("no record")),
-        (&too_long, Err("no record")),
+        (&[], Err("invalid record head")),
+        (&too_long, Err("invalid record head")),
         (&[2, 40, ALERT], Err("HandshakeFailure")),
-        (&[24, 0, 0, 1, 2, HANDSHAKE], Err("not expected")),
-        (&[1, 20], Err("not expected")),
+        (&[24, 0, 0, 1, 2, HANDSHAKE], Err("unexpected message")),
+        (&[1, 20], Err("unexpected message")),
     ] {
         let (mut keys, mut wire) = (keys(), Vec::new());
         for plain in [plain, &[b'z', DATA], &[1, 0, ALERT]] {
@@ -275,10 +276,12 @@ async fn odd_records_are_understood_or_refused() {
             key.seal_in_place_append_tag(nonce, Aad::from(head), &mut body).unwrap();
             wire.extend([&head[..], &body].concat());
         }
-        let mut heard = String::new();
-        match (opener(&wire).read_to_string(&mut heard).await, outcome) {
-            (Ok(_), Ok(all)) => assert_eq!(heard, all),
-            (Err(error), Err(why)) => assert!(error.to_string().contains(why) && heard.is_empty(), "{error}"),
+        let mut received = String::new();
+        match (opener(&wire).read_to_string(&mut received).await, outcome) {
+            (Ok(_), Ok(all)) => assert_eq!(received, all),
+            (Err(error), Err(why)) => {
+                assert!(error.to_string().contains(why) && received.is_empty(), "{error}")
+            }
             (end, _) => panic!("{end:?} instead of {outcome:?}"),
         }
     }
