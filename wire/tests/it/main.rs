@@ -4,8 +4,8 @@
 // The other crates import it under this name.
 extern crate brickyard_wire as wire;
 
+mod admission;
 mod calls;
-mod doors;
 mod failures;
 mod fuzz;
 mod joining;
