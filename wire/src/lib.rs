@@ -21,6 +21,7 @@ pub mod chunk;
 mod deflated;
 pub mod durability;
 pub mod ended;
+mod endpoint;
 pub mod frame;
 pub mod fuzz;
 pub mod handshake;

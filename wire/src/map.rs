@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::ended::EndedSessions;
+use crate::endpoint::Endpoint;
+use crate::handshake::{Identity, Role};
 use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, StoreId};
 use crate::layout::TableVersion;
-use crate::net::{Endpoint, Identity, Role};
 
 pub use change::MapChange;
 pub use compact::CompactTables;

@@ -27,10 +27,10 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::endpoint::Endpoint;
 use crate::id::ChainId;
 use crate::layout::TableVersion;
 use crate::map::{BrickInfo, Chain, ClusterMap, MemberState};
-use crate::net::Endpoint;
 
 /// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::endpoint::Endpoint;
 use crate::id::{ChainEpoch, ChunkVersion, MapEpoch};
-use crate::net::Endpoint;
 
 /// What the caller should do about a [`Status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,9 +21,9 @@ use rustls::{
     SignatureScheme,
 };
 
+use crate::endpoint::Endpoint;
 use crate::id::ClusterId;
 use crate::join::{Fingerprint, Token};
-use crate::net::endpoint::Endpoint;
 use crate::net::error::{NetError, Whose};
 use crate::net::holder::{Holder, cluster_name};
 use crate::net::pki::{Credential, CredentialError};

@@ -1,9 +1,9 @@
 //! The errors of calls, connections and listeners.
 
+use crate::endpoint::Endpoint;
 use crate::frame::FrameError;
 use crate::handshake::Refusal;
 use crate::id::ClusterId;
-use crate::net::endpoint::Endpoint;
 use crate::net::pki::CredentialError;
 
 /// Whether the service may have begun a call that failed.

@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use crate::endpoint::Endpoint;
 use crate::handshake::Role;
 use crate::id::ClusterId;
 use crate::join::{
@@ -23,7 +24,6 @@ use crate::join::{
 };
 use crate::net::BoxFuture;
 use crate::net::crypto::{BadCertificate, Failure, JoinTrust, peer_holder};
-use crate::net::endpoint::Endpoint;
 use crate::net::holder::cluster_name;
 use crate::net::pki::{Credential, CredentialError, JoinKey};
 use crate::net::stream::{read_message_up_to, write_message};

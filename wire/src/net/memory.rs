@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::endpoint::Endpoint;
 use crate::frame::Frame;
 use crate::handshake::{Answer, Hello, Identity, Service};
-use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::pool::check_answer;
 use crate::net::serving::{Outcome, ServingShared};

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+pub use crate::endpoint::Endpoint;
 use crate::frame::Frame;
 pub use crate::handshake::{Identity, Refusal, Role, Service};
 
@@ -33,7 +34,6 @@ mod arriving;
 mod config;
 mod counters;
 mod crypto;
-mod endpoint;
 mod error;
 mod holder;
 mod joining;
@@ -55,7 +55,6 @@ pub mod typed;
 pub use arriving::{Arriving, CUT_THROUGH_BYTES, CutShort};
 pub use config::NetConfig;
 pub use counters::{Counter, Counters};
-pub use endpoint::Endpoint;
 pub use error::{Delivery, NetError, Whose};
 pub use holder::{Holder, Restrictions};
 pub use joining::{JoinError, Joiner, join, join_in_place_of};

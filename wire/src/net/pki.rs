@@ -23,10 +23,10 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::endpoint::Endpoint;
 use crate::handshake::{Identity, Role};
 use crate::id::{ClusterId, NodeId};
 use crate::join::{Fingerprint, PublicKey};
-use crate::net::endpoint::Endpoint;
 use crate::net::holder::{self, Holder, Restrictions};
 
 const CREDENTIAL_HEADER: &str = "brickyard credential 1";

@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::debug;
 
+use crate::endpoint::Endpoint;
 use crate::frame::Frame;
 use crate::handshake::{Answer, HandshakeError, Hello, Identity, Service};
-use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::memory::MemoryLink;
 use crate::net::quic::QuicLink;

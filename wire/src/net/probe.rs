@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::net::endpoint::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::net::{Context, Net};
 
 /// The result of a probe.

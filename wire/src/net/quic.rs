@@ -22,12 +22,12 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
+use crate::endpoint::Endpoint;
 use crate::frame::{Frame, FrameError, FrameKind, HEAD_BYTES, Head};
 use crate::handshake::{Hello, Service};
 use crate::net::Context;
 use crate::net::config::NetConfig;
 use crate::net::crypto::{Failure, peer_holder};
-use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::holder::Holder;
 use crate::net::memory::Decrement;

@@ -19,11 +19,11 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::{debug, error, info};
 
+use crate::endpoint::Endpoint;
 use crate::frame::{Frame, MAX_PAYLOAD_BYTES};
 use crate::handshake::{Answer, HandshakeServer, Identity, Service};
 use crate::net::config::NetConfig;
 use crate::net::counters::Counters;
-use crate::net::endpoint::Endpoint;
 use crate::net::error::NetError;
 use crate::net::{Arriving, Context, CutShort, Handler, Holder, Joiner, Peer, quic_server, tls_server};
 

@@ -15,12 +15,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::TlsConnector;
 
+use crate::endpoint::Endpoint;
 use crate::frame::{Frame, FrameKind};
 use crate::handshake::{Hello, Service};
 use crate::net::Context;
 use crate::net::config::NetConfig;
 use crate::net::crypto::{Failure, peer_holder};
-use crate::net::endpoint::Endpoint;
 use crate::net::error::{Delivery, NetError};
 use crate::net::memory::Decrement;
 use crate::net::pool::check_answer;
