@@ -85,6 +85,10 @@ number_id!(
     MapEpoch(u64), "map epoch"
 );
 number_id!(
+    /// The version of a chain table. A file's layout refers to one table.
+    TableVersion(u32), "table version"
+);
+number_id!(
     /// The session of one mount or other client with the namespace. Never reused.
     SessionId(u64), "session number"
 );

@@ -8,12 +8,9 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::chunk::{ChunkKey, DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
+pub use crate::id::TableVersion;
 use crate::id::{ChainId, Ino};
 use crate::map::ClusterMap;
-
-/// The version of a chain table. A file's layout refers to one table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct TableVersion(pub u32);
 
 /// How a file is divided into chunks and striped over chains. It is fixed when the file is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -20,8 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::ended::EndedSessions;
 use crate::endpoint::Endpoint;
 use crate::handshake::{Identity, Role};
-use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, StoreId};
-use crate::layout::TableVersion;
+use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, StoreId, TableVersion};
 
 pub use change::MapChange;
 pub use compact::CompactTables;

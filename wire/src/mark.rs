@@ -28,8 +28,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
-use crate::id::ChainId;
-use crate::layout::TableVersion;
+use crate::id::{ChainId, TableVersion};
 use crate::map::{BrickInfo, Chain, ClusterMap, MemberState};
 
 /// A 64-bit hash of a cluster map that is stable across versions.

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BrickInfo, Chain, ClusterMap};
 use crate::ended::EndedSessions;
-use crate::id::{BrickId, ChainId, MapEpoch, NodeId};
-use crate::layout::TableVersion;
+use crate::id::{BrickId, ChainId, MapEpoch, NodeId, TableVersion};
 
 /// The difference between a map and a later one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,8 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::ChainId;
-use crate::layout::TableVersion;
+use crate::id::{ChainId, TableVersion};
 
 #[derive(Debug, Serialize, Deserialize)]
 struct CompactTable {
