@@ -3,6 +3,9 @@
 //! A [`Schema`] has one line for each struct and each enum variant that a type can contain. Postcard writes
 //! fields by position and variants by index, so equal lines mean equal bytes.
 //!
+//! A type appears under its serde name, without its module. Moving it, or renaming it with `#[serde(rename)]`, changes
+//! no line (`renamed_type_keeps_its_serde_name`).
+//!
 //! The description comes from running a type's `Deserialize` until every variant was visited. The crate
 //! `serde-reflection` works the same way, but cannot describe two instances of one generic type, such as `Result`.
 
@@ -16,14 +19,16 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, Error as _, Visitor};
 /// Set this variable to let a test write its pinned file, where the rules allow the change.
 pub const UPDATE_VARIABLE: &str = "BRICKYARD_PIN";
 
-/// Contents for byte strings, by where they stand: a valid file name, and the DEFLATE of an empty list.
+/// Sample byte strings: a valid file name, and for the `deflated` module a compressed empty list.
 const BYTES_SAMPLES: [&[u8]; 2] = [b"a", &[0x63, 0, 0]];
 
 /// The encodings of some types.
 #[derive(Debug, Default)]
 pub struct Schema {
-    /// The description of each struct, and of each variant by its index.
+    /// The description of each struct, and of each variant by its index. Types appear with their full Rust paths.
     lines: BTreeMap<(&'static str, Option<u32>), String>,
+    /// The serde name of each type, by its Rust path without generic arguments.
+    serde_names: BTreeMap<&'static str, &'static str>,
     /// For each enum, how many of its variants are described with everything they contain.
     finished: BTreeMap<&'static str, u32>,
     /// The types that enclose the value being described.
@@ -58,10 +63,13 @@ impl Schema {
 
     /// The sorted lines.
     pub fn lines(&self) -> Vec<String> {
-        let mut lines: Vec<_> =
-            self.lines.iter().map(|((name, index), shape)| (short(name), index, shape)).collect();
+        let mut lines: Vec<_> = self
+            .lines
+            .iter()
+            .map(|((name, index), shape)| (self.with_serde_names(name), index, self.with_serde_names(shape)))
+            .collect();
         lines.sort();
-        let line = |(name, index, shape): (String, &Option<u32>, &String)| match index {
+        let line = |(name, index, shape): (String, &Option<u32>, String)| match index {
             Some(index) => format!("{name} #{index} {shape}"),
             None => format!("{name} {shape}"),
         };
@@ -89,7 +97,7 @@ impl Schema {
         compare(&pinned, &current, allowed).map_err(|changes| {
             format!(
                 "the encoding differs from {}:\n{changes}Raise the number in \"{version}\", then run this test with \
-                 {UPDATE_VARIABLE}=1. If only names have changed, edit the file.",
+                 {UPDATE_VARIABLE}=1. If only a name has changed, keep the old one with #[serde(rename)].",
                 file.display()
             )
         })?;
@@ -97,6 +105,28 @@ impl Schema {
             return Err(format!("{} is out of date: run this test with {UPDATE_VARIABLE}=1", file.display()));
         }
         std::fs::write(file, current).map_err(|error| format!("{}: {error}", file.display()))
+    }
+
+    /// Records the serde name of `T`, and returns its full Rust name.
+    fn register<T>(&mut self, serde_name: &'static str) -> &'static str {
+        let name = type_name::<T>();
+        self.serde_names.insert(name.split_once('<').map_or(name, |(path, _)| path), serde_name);
+        name
+    }
+
+    /// Replaces each Rust path in `text` by its serde name, or by its last segment if it has none, like `Vec`.
+    ///
+    /// `Range` is decoded through a tuple. A tuple's name is not a path, so it stays.
+    fn with_serde_names(&self, text: &str) -> String {
+        let is_separator = |char: char| !(char.is_alphanumeric() || matches!(char, '_' | ':'));
+        let mut replaced = String::new();
+        for piece in text.split_inclusive(is_separator) {
+            let path = piece.trim_end_matches(is_separator);
+            let last_segment = path.rsplit("::").next().unwrap_or(path);
+            replaced.push_str(self.serde_names.get(path).copied().unwrap_or(last_segment));
+            replaced.push_str(&piece[path.len()..]);
+        }
+        replaced
     }
 
     /// Runs `describe` inside the type `name`.
@@ -126,12 +156,6 @@ fn compare(pinned: &str, current: &str, allowed: Allowed) -> Result<(), String> 
     Err(removed.chain(new.difference(&old).map(|line| format!("+ {line}\n"))).collect())
 }
 
-/// A type's name without module paths, so that moving a type changes no line.
-fn short(name: &str) -> String {
-    let is_separator = |char: char| !(char.is_alphanumeric() || matches!(char, '_' | ':'));
-    name.split_inclusive(is_separator).map(|path| path.rsplit("::").next().unwrap_or(path)).collect()
-}
-
 /// A deserializer that makes up a value and appends its shape to a text.
 struct Probe<'a> {
     schema: &'a mut Schema,
@@ -155,9 +179,13 @@ impl Probe<'_> {
     }
 
     /// Describes a struct on a line of its own, and refers to it by name.
-    fn named<T>(self, describe: impl FnOnce(Probe<'_>) -> Result<T, Error>) -> Result<T, Error> {
-        let (name, mut shape) = (type_name::<T>(), String::new());
-        self.shape.push_str(&short(name));
+    fn named<T>(
+        self,
+        serde_name: &'static str,
+        describe: impl FnOnce(Probe<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let (name, mut shape) = (self.schema.register::<T>(serde_name), String::new());
+        self.shape.push_str(name);
         let value = self.schema.inside(name, |schema| describe(Probe { schema, shape: &mut shape }))?;
         self.schema.lines.insert((name, None), shape);
         Ok(value)
@@ -237,47 +265,48 @@ impl<'de> de::Deserializer<'de> for Probe<'_> {
 
     fn deserialize_unit_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        serde_name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Error> {
+        self.schema.register::<V::Value>(serde_name);
         self.deserialize_unit(visitor)
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        serde_name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.named(|probe| visitor.visit_newtype_struct(probe))
+        self.named(serde_name, |probe| visitor.visit_newtype_struct(probe))
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        serde_name: &'static str,
         count: usize,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.named(|probe| probe.deserialize_tuple(count, visitor))
+        self.named(serde_name, |probe| probe.deserialize_tuple(count, visitor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        serde_name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.named(|probe| de::VariantAccess::struct_variant(probe, fields, visitor))
+        self.named(serde_name, |probe| de::VariantAccess::struct_variant(probe, fields, visitor))
     }
 
     /// Visits the first variant that still has something to describe.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        serde_name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let (name, count) = (type_name::<V::Value>(), variants.len() as u32);
-        self.shape.push_str(&short(name));
+        let (name, count) = (self.schema.register::<V::Value>(serde_name), variants.len() as u32);
+        self.shape.push_str(name);
         let finished = self.schema.finished.get(name).copied().unwrap_or(0);
         let index = if finished < count { finished } else { 0 };
         let mut shape =
@@ -420,6 +449,35 @@ Request #1 Put { items: [?Inner], done: Result<u8, bool> }
 Result<u8, bool> #0 Ok u8
 Result<u8, bool> #1 Err bool";
         assert_eq!(pinned::text(1), expected);
+    }
+
+    #[test]
+    fn renamed_type_keeps_its_serde_name() {
+        #[derive(Deserialize)]
+        #[serde(rename = "OldId")]
+        struct Id(u8);
+
+        #[derive(Deserialize)]
+        #[serde(rename = "OldEntry")]
+        struct Entry {
+            id: Id,
+            range: std::ops::Range<u64>,
+        }
+
+        #[derive(Deserialize)]
+        #[serde(rename = "OldReply")]
+        enum Reply<T> {
+            #[serde(rename = "OldFound")]
+            Found(T),
+        }
+
+        let expected = [
+            "(u64, u64) { start: u64, end: u64 }",
+            "OldEntry { id: OldId, range: (u64, u64) }",
+            "OldId u8",
+            "OldReply<Vec<OldEntry>> #0 OldFound [OldEntry]",
+        ];
+        assert_eq!(Schema::default().add::<Reply<Vec<Entry>>>().unwrap().lines(), expected);
     }
 
     #[test]
