@@ -13,14 +13,14 @@ use wire::id::{BrickId, ChainId, ClusterId, MapEpoch};
 use wire::map::{Chain, ClusterMap};
 use wire::mark::MapMark;
 
-use super::rules::{self, ReplicaStates};
+use super::rules::{self, LocalReplicas};
 
 /// What it knows of the cluster.
 struct View {
     map: Arc<ClusterMap>,
     /// The map's fingerprint; `None` before the first map.
     mark: Option<MapMark>,
-    states: ReplicaStates,
+    states: LocalReplicas,
 }
 
 /// The current map.
@@ -45,7 +45,7 @@ impl Maps {
         Maps {
             brick,
             switch: RwLock::new(()),
-            view: Mutex::new(View { map: Arc::new(map), mark: None, states: ReplicaStates::new() }),
+            view: Mutex::new(View { map: Arc::new(map), mark: None, states: LocalReplicas::new() }),
             epoch: watch::Sender::new(MapEpoch(0)),
             changed: Notify::new(),
             wake: Notify::new(),
@@ -68,7 +68,7 @@ impl Maps {
     }
 
     /// Calls `by` with the map and the replica states that belong to it.
-    pub(crate) fn with_states<T>(&self, by: impl FnOnce(&Arc<ClusterMap>, &ReplicaStates) -> T) -> T {
+    pub(crate) fn with_states<T>(&self, by: impl FnOnce(&Arc<ClusterMap>, &LocalReplicas) -> T) -> T {
         let view = self.view();
         by(&view.map, &view.states)
     }

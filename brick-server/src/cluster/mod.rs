@@ -40,7 +40,7 @@ use fence::Fence;
 use maps::Maps;
 use namespace::NamespaceClient;
 use reachability::Reachability;
-use rules::{Access, ReplicaStates};
+use rules::{Access, LocalReplicas};
 use saved_map::SavedMap;
 
 /// A chain as it was when a request was admitted.
@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     /// The brick's replica state in each of its chains.
-    pub fn states(&self) -> ReplicaStates {
+    pub fn states(&self) -> LocalReplicas {
         self.maps.with_states(|_, states| states.clone())
     }
 

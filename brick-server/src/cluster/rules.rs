@@ -27,7 +27,7 @@ pub enum Access {
 
 /// A brick's state in one chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplicaState {
+pub struct LocalReplica {
     /// The chain's epoch.
     pub epoch: ChainEpoch,
     /// The brick is a serving replica.
@@ -39,10 +39,10 @@ pub struct ReplicaState {
 }
 
 /// A brick's state in each of its chains.
-pub type ReplicaStates = BTreeMap<ChainId, ReplicaState>;
+pub type LocalReplicas = BTreeMap<ChainId, LocalReplica>;
 
 /// The replica states under a new map.
-pub fn next_states(old: &ReplicaStates, map: &ClusterMap, me: BrickId) -> ReplicaStates {
+pub fn next_states(old: &LocalReplicas, map: &ClusterMap, me: BrickId) -> LocalReplicas {
     map.chains_of(me)
         .map(|chain| {
             let serving = chain.state_of(me) == Some(MemberState::Serving);
@@ -55,7 +55,7 @@ pub fn next_states(old: &ReplicaStates, map: &ClusterMap, me: BrickId) -> Replic
                 s.epoch == chain.epoch || (s.epoch.0 + 1 == chain.epoch.0 && (s.head || !head))
             });
             let peered = alone || (serving && unbroken);
-            (chain.id, ReplicaState { epoch: chain.epoch, serving, head, peered })
+            (chain.id, LocalReplica { epoch: chain.epoch, serving, head, peered })
         })
         .collect()
 }
@@ -76,7 +76,7 @@ pub fn takes_changes(state: MemberState) -> bool {
 }
 
 /// Whether `me` may serve this kind of request in `chain`.
-pub fn may(chain: &Chain, replica: Option<&ReplicaState>, me: BrickId, access: Access) -> Result<(), Status> {
+pub fn may(chain: &Chain, replica: Option<&LocalReplica>, me: BrickId, access: Access) -> Result<(), Status> {
     let state = chain.state_of(me).ok_or(Status::WrongMember)?;
     let peered = replica.is_some_and(|s| s.peered && s.epoch == chain.epoch);
     let is_head = chain.head() == Some(me);
@@ -116,7 +116,7 @@ mod tests {
         map
     }
 
-    fn peered(states: &ReplicaStates) -> bool {
+    fn peered(states: &LocalReplicas) -> bool {
         states[&CHAIN].peered
     }
 
@@ -125,13 +125,13 @@ mod tests {
     fn peering_lasts_only_through_unbroken_service() {
         use MemberState::{Offline, Serving, Syncing};
         let both = map(3, &[(ME, Serving), (OTHER, Serving)]);
-        let fresh = next_states(&ReplicaStates::new(), &both, ME);
+        let fresh = next_states(&LocalReplicas::new(), &both, ME);
         assert!(!peered(&fresh));
         let mut compared = fresh;
         compared.get_mut(&CHAIN).unwrap().peered = true;
         let alone = map(4, &[(ME, Serving), (OTHER, Offline)]);
         assert!(peered(&next_states(&compared, &alone, ME)));
-        assert!(peered(&next_states(&ReplicaStates::new(), &alone, ME)));
+        assert!(peered(&next_states(&LocalReplicas::new(), &alone, ME)));
         let syncing = map(4, &[(OTHER, Serving), (ME, Syncing)]);
         let gone = next_states(&compared, &syncing, ME);
         assert!(!peered(&gone));
@@ -140,7 +140,7 @@ mod tests {
         assert!(!peered(&next_states(&compared, &back, ME)), "it missed an epoch");
         assert!(peered(&next_states(&compared, &map(4, &[(ME, Serving), (OTHER, Serving)]), ME)));
         let mut follower =
-            next_states(&ReplicaStates::new(), &map(3, &[(OTHER, Serving), (ME, Serving)]), ME);
+            next_states(&LocalReplicas::new(), &map(3, &[(OTHER, Serving), (ME, Serving)]), ME);
         follower.get_mut(&CHAIN).unwrap().peered = true;
         let third = (BrickId(3), Serving);
         assert!(
@@ -170,7 +170,7 @@ mod tests {
         let map =
             map(3, &[(OTHER, Serving), (ME, Serving), (BrickId(3), Syncing), (BrickId(4), Offline), leaves]);
         let chain = &map.chains[&CHAIN];
-        let replica = |peered| ReplicaState { epoch: ChainEpoch(3), serving: true, head: false, peered };
+        let replica = |peered| LocalReplica { epoch: ChainEpoch(3), serving: true, head: false, peered };
         let (yes, no) = (replica(true), replica(false));
         assert_eq!(may(chain, Some(&yes), OTHER, Access::Write), Ok(()));
         assert_eq!(may(chain, Some(&no), OTHER, Access::Write), Err(Status::Busy));
