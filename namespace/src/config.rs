@@ -4,12 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use wire::meta::SessionClass;
 use wire::net::{Authority, Endpoint};
 use wire::timing::BrickTiming;
 
-use crate::log::raft::disk::{Disk, RealDisk};
-use crate::log::raft::{MemberId, Timing};
-use crate::soft::sessions::Ttls;
+use crate::disk::{Disk, RealDisk};
+
+/// The longest time for which the leader quiesces truncations.
+pub const QUIESCE_LONGEST: Duration = Duration::from_secs(1);
+
+/// The pause after a quiesce is this many times its duration.
+pub const QUIESCE_REST: u32 = 10;
+
+/// A brick that waits for a lull has had one after so long.
+pub const QUIESCED_WITHIN: Duration = QUIESCE_LONGEST.saturating_mul(QUIESCE_REST + 3);
 
 /// Memory of the database for changes that are not in sorted files yet, in bytes.
 pub const WRITE_BUFFER_BYTES: usize = 8 << 20;
@@ -219,7 +227,7 @@ impl Config {
             stall: Duration::from_secs(1),
             call_back: Duration::from_secs(1),
             trim_timeout: Duration::from_secs(5),
-            freeing_patience: crate::cuts::lull::HAD_WITHIN,
+            freeing_patience: QUIESCED_WITHIN,
             trim_wait: Duration::from_secs(8),
             sweep: Duration::from_secs(2),
             collect: Duration::from_secs(3600),
@@ -236,5 +244,60 @@ impl Config {
     /// How long sessions live without being heard.
     pub fn session_ttls(&self) -> Ttls {
         Ttls { standard: self.session_ttl, ha: self.ha_session_ttl }
+    }
+}
+
+/// How a member keeps in touch.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// The leader says that it leads this often. Default 100 ms.
+    pub heartbeat: Duration,
+    /// Silence of the leader before a member wants to lead itself: at least this long beyond
+    /// `election_most`. Default 400 ms.
+    pub election_least: Duration,
+    /// At most so long beyond itself; also how long a leader may count on a majority's answer.
+    /// Default 700 ms.
+    pub election_most: Duration,
+    /// Entries after which a snapshot is made. Default 50,000.
+    pub snapshot_every: u64,
+    /// Entries kept behind a snapshot for members that are a little behind. Default 10,000.
+    pub keep_entries: u64,
+    /// Bytes of entries at which half of them are cut away, however few they are. Default 256 MiB.
+    pub most_log_bytes: u64,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            heartbeat: Duration::from_millis(100),
+            election_least: Duration::from_millis(400),
+            election_most: Duration::from_millis(700),
+            snapshot_every: 50_000,
+            keep_entries: 10_000,
+            most_log_bytes: 256 << 20,
+        }
+    }
+}
+
+/// Names a member for good: a random number, made with its directory. One that lost its directory is
+/// another member, since it may have promised things that it knows nothing of.
+pub type MemberId = u64;
+
+/// How long sessions live without being heard.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Ttls {
+    /// Of the standard class.
+    pub standard: Duration,
+    /// Of class `ha`.
+    pub ha: Duration,
+}
+
+impl Ttls {
+    /// The time to live of a class.
+    pub fn of(&self, class: SessionClass) -> Duration {
+        match class {
+            SessionClass::Standard => self.standard,
+            SessionClass::Ha => self.ha,
+        }
     }
 }

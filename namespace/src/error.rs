@@ -7,7 +7,9 @@ use wire::id::ClusterId;
 use wire::net::NetError;
 use wire::status::Status;
 
-use crate::log::raft::journal::{self, JournalError};
+/// What to do about a journal that lacks something.
+pub const JOURNAL_ADVICE: &str = "remove this member and have an empty directory join in its place; where it is the only one, put its backup back, or go \
+                      on with what is left: `brickyard namespace recover`";
 
 /// A failure of the service itself; what a rule of the filesystem forbids is a [`Status`].
 #[derive(Debug, thiserror::Error)]
@@ -136,7 +138,7 @@ impl Error {
                 Some(about_file(source))
             }
             Error::Journal(JournalError::Refused { detail, .. }) => {
-                (!detail.contains(journal::ADVICE)).then_some(MEND)
+                (!detail.contains(JOURNAL_ADVICE)).then_some(MEND)
             }
             // Of a member whose log is gone it says more.
             Error::NotNamespace { detail, .. } if detail.contains("backup") => None,
@@ -167,4 +169,25 @@ impl From<&Error> for Status {
     fn from(_: &Error) -> Status {
         Status::DiskFailed
     }
+}
+
+/// Why a journal cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum JournalError {
+    /// The disk failed.
+    #[error("{}: {source}", path.display())]
+    Io {
+        /// File or directory.
+        path: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
+    /// It is somebody else's, or damaged. It is left as it is.
+    #[error("{}: {detail}", path.display())]
+    Refused {
+        /// File.
+        path: PathBuf,
+        /// What is wrong.
+        detail: String,
+    },
 }

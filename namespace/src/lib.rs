@@ -1,44 +1,60 @@
-//! The metadata service: names, inodes, sessions, who is alive, the cluster map.
+//! The namespace: the metadata service that stores directories, inodes, sessions and the cluster map.
 //!
-//! - [`server`]: accepts calls, hands them to [`ops`], stops
-//! - [`ops`]: one group of verbs a file; `background`: one loop a file; [`cuts`]: how bricks are brought to cut files
-//! - [`log`]: puts commands in order and makes them durable; [`machine`]: the law, commands
-//!   in and changes out; [`chain`]: the law of replica chains; [`soft`]: what is in memory only
-//! - [`mod@recover`]: of the one member that is left, a cluster of one; `removed`: whether the others have taken this one out
-//! - [`restrictions`]: what a restricted client may ask
-//! - [`store`]: what lies on disk; [`verify`]: whether it is consistent
+//! It never reads or writes a chunk, and it leaves the permissions of users to the client's kernel.
 //!
-//! Invariants, beside those of the rooms:
+//! Each module imports only modules that are above it in this table.
 //!
-//! 1. An answer to a call that changes something means: flushed (`answers_survive_a_crash`).
-//! 2. A file without a name lives while any session has it open, and its space comes back
-//!    when none has (`unlinked_files_live_while_open`).
-//! 3. Bytes cut off a file are never seen again: the cut is answered when no living brick has
-//!    them, and a dead one gives them up before it is in a chain again
-//!    (`a_dead_brick_cuts_before_it_is_back`).
+//! | module | owns |
+//! |---|---|
+//! | [`config`], [`error`], [`metrics`], [`disk`], [`clock`], [`sync`] | settings, errors, counters and small helpers |
+//! | [`store`] | the database, its keys and its records |
+//! | [`command`], [`txn`] | the commands of the log, and the transaction that applies a batch of them |
+//! | [`log`], [`context`] | the interface of the log, and the handles that all concepts share |
+//! | [`bricks`] | bricks, chains, the cluster map and pending truncations |
+//! | [`tree`] | directories, inodes, the trash, quotas and the change journal |
+//! | [`coherence`] | sessions, locks, leases and delegations |
+//! | [`reclaim`], [`auth`], [`fsck`] | freeing space; credentials and access control; check and repair |
+//! | [`machine`] | the state machine, which passes each command to its concept |
+//! | [`raft`] | the replicated log and the set of namespace servers |
+//! | [`server`] | start and stop, the dispatch of requests, and leader terms |
 //!
-//! Not here: file data, the permissions of users (the kernel that asks decides them), caching. This room
-//! never reads or writes a chunk; it only has bricks cut them.
+//! A concept has up to four folders:
+//!
+//! - `replicated`: its part of the state machine. This code reads no clock and does no I/O.
+//! - `leader`: state that only the leader's memory holds. Clients and bricks rebuild it after an election.
+//! - `requests`: the handlers, which read the state or propose commands.
+//! - `loops`: the background work.
+//!
+//! Invariants of the whole service:
+//!
+//! 1. The leader replies to a mutation only after it is durable (`answers_survive_a_crash`).
+//! 2. A file without a link exists while a session has it open, and is freed afterwards
+//!    (`unlinked_files_live_while_open`).
+//! 3. Truncated bytes never reappear. The leader replies to a truncation when no live brick has them, and a dead brick
+//!    frees them before it rejoins a chain (`a_dead_brick_cuts_before_it_is_back`).
 
-pub mod background;
-pub mod chain;
+pub mod auth;
+pub mod bricks;
+mod clock;
+pub mod coherence;
+pub mod command;
 pub mod config;
-pub mod cuts;
+pub mod context;
+pub mod disk;
 pub mod error;
+pub mod fsck;
 pub mod log;
 pub mod machine;
 pub mod metrics;
-pub mod namespace;
-pub mod ops;
-pub mod recover;
-mod removed;
-pub mod restrictions;
+pub mod raft;
+pub mod reclaim;
 pub mod server;
-pub mod soft;
 pub mod store;
-pub mod verify;
+mod sync;
+pub mod tree;
+pub mod txn;
 
 pub use config::Config;
 pub use error::Error;
-pub use recover::recover;
+pub use raft::recover::recover;
 pub use server::{Running, start};

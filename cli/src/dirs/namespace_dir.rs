@@ -17,8 +17,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use namespace::config::MemberConfig;
-use namespace::log::raft::MemberId;
+use namespace::config::{MemberConfig, MemberId};
 use serde::{Deserialize, Serialize};
 use wire::id::{ClusterId, NodeId};
 use wire::net::pki::random_id;

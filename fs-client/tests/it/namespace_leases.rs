@@ -1,4 +1,4 @@
-//! The mock namespace's stored state of opens and write leases. It follows `namespace/src/machine/file_leases.rs`.
+//! The mock namespace's stored state of opens and write leases. It follows `namespace/src/coherence/replicated/write_leases.rs`.
 
 use wire::chunk::BLOCK_BYTES;
 use wire::id::{CallSeq, DataVersion, Ino, SessionId};

@@ -1,4 +1,4 @@
-//! The mock namespace's recalls and glimpses. They follow `namespace/src/ops/{file_leases,glimpse}.rs`.
+//! The mock namespace's recalls and glimpses. They follow `namespace/src/coherence/requests/{write_leases,glimpse}.rs`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

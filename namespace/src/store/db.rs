@@ -14,17 +14,16 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, Direction, IteratorMode, Options, ReadOptions,
     WriteBatch, WriteOptions,
 };
-
 use wire::id::Ino;
 use wire::reached::Reached;
 
 use crate::config::{BLOCK_CACHE_BYTES, WRITE_BUFFER_BYTES};
 use crate::error::Error;
-use crate::namespace::lock;
 use crate::store::hold::Hold;
 use crate::store::recent::Recent;
 use crate::store::resident::{PAGE_RECORDS, Resident};
 use crate::store::{Changes, Read, Visit, Witness, Write, identity, keys};
+use crate::sync::lock;
 
 /// File that names the directory of the database, where it is not [`identity::DB`].
 pub const POINTER: &str = "CURRENT-DB";

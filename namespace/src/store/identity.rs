@@ -8,7 +8,6 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-
 use wire::id::ClusterId;
 
 use crate::error::Error;

@@ -13,7 +13,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-
 use wire::ended::EndedSessions;
 use wire::id::{BrickId, ChainId, ClusterId, MapEpoch, SessionId};
 use wire::layout::TableVersion;

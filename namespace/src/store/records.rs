@@ -11,10 +11,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-
+use serde::{Deserialize, Serialize};
 use wire::handshake::Role;
 use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId};
 use wire::layout::FileLayout;

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use namespace::machine::command::{Op, Outcome};
-use namespace::machine::inodes;
-use namespace::machine::lineage::{self, knows};
-use namespace::machine::trims::useless;
+use namespace::bricks::replicated::map_history::{self, knows};
+use namespace::command::{Op, Outcome};
+use namespace::machine::adoption;
+use namespace::reclaim::replicated::garbage::useless;
 use namespace::store::records::Counters;
 use namespace::store::{Write, keys};
+use namespace::tree::replicated::inode_numbers;
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, Ino, MapEpoch, NodeId, SessionId, StoreId};
 use wire::map::{ClusterMap, LOST_EPOCHS};
@@ -49,7 +50,7 @@ fn is_known(world: &World, saw: MapMemory) -> bool {
 }
 
 fn counters(world: &World) -> Counters {
-    namespace::machine::txn::load(&**world.machine.store(), keys::COUNTERS).unwrap().unwrap()
+    namespace::txn::load(&**world.machine.store(), keys::COUNTERS).unwrap().unwrap()
 }
 
 /// Whether what a brick has of an inode is to be cut.
@@ -106,12 +107,12 @@ fn a_state_that_was_set_back_and_went_on_knows_what_it_does_not() {
 fn marks_are_kept_for_long_and_not_for_ever() {
     let mut world = with_bricks(2);
     let first = saw(&world);
-    for _ in 0..lineage::MARKS + 10 {
+    for _ in 0..map_history::MARKS + 10 {
         let session = world.open_session(9);
         world.op(Op::EndSession { session, clean: true }).unwrap();
     }
     let marks = world.machine.store().dump().into_keys().filter(|key| key.starts_with(keys::MARKS)).count();
-    assert_eq!(marks as u64, lineage::MARKS);
+    assert_eq!(marks as u64, map_history::MARKS);
     assert!(is_known(&world, first) && is_known(&world, saw(&world)));
 }
 
@@ -145,11 +146,11 @@ fn no_lost_number_is_given_again() {
         let known = map_before.chains[id].epoch.max(chain.epoch);
         assert!(map.chains[id].epoch.0 >= known.0 + LOST_EPOCHS);
     }
-    assert_eq!(after.next_ino, newest.inodes_below + lineage::LOST_INODES);
+    assert_eq!(after.next_ino, newest.inodes_below + inode_numbers::LOST_INODES);
     assert!(map.inodes_below > after.next_ino);
     assert!(lost_file.0 >= before.next_ino && lost_file.0 < after.next_ino);
     let new_session = back.open_session(8);
-    assert!(new_session.0 >= before.next_session + lineage::LOST_SESSIONS && new_session > lost_session);
+    assert!(new_session.0 >= before.next_session + adoption::LOST_SESSIONS && new_session > lost_session);
     for over in [ended, lost_session, SessionId(new_session.0 - 1)] {
         assert!(map.blocked.contains_key(&over), "{over} may write");
     }
@@ -177,10 +178,8 @@ fn what_lost_names_had_is_kept() {
     back.op(Op::Reclaim(vec![gone])).unwrap();
     back.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
     assert!(!is_useless(&back, lost), "nobody knows whether it is of use");
-    let owed = namespace::machine::txn::load::<namespace::store::records::Trim>(
-        &**back.machine.store(),
-        &keys::trim(gone),
-    );
+    let owed =
+        namespace::txn::load::<namespace::store::records::Trim>(&**back.machine.store(), &keys::trim(gone));
     assert_eq!(owed.unwrap().unwrap().owed.len(), 2, "all bricks cut what was removed before");
     assert_eq!(back.op(Op::Collect(vec![ChunkKey { ino: lost, index: 0 }])), Ok(Outcome::Collected(0)));
     back.op(Op::FreeLost).unwrap();
@@ -332,7 +331,7 @@ fn what_was_made_with_numbers_given_ahead_is_kept() {
 
     skip(&mut back);
     let lost = [ino(2), ino(3), later];
-    let told = inodes::lost(&**back.machine.store()).unwrap();
+    let told = inode_numbers::lost(&**back.machine.store()).unwrap();
     let is_told = |ino: Ino| told.iter().any(|(first, last)| (*first..=*last).contains(&ino));
     assert!(lost.iter().all(|ino| is_told(*ino) && !is_useless(&back, *ino)), "{told:?}");
     assert!(is_useless(&back, ino(0)) && !is_told(ino(0)), "it was removed before the backup");
@@ -355,10 +354,10 @@ fn what_was_made_with_numbers_given_ahead_is_kept() {
 fn unused_numbers_are_remembered_for_long_and_not_for_ever() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let given: Vec<Ino> = (0..inodes::MOST_UNUSED + 2).map(|_| world.estate(dir, 1)).collect();
+    let given: Vec<Ino> = (0..inode_numbers::MOST_UNUSED + 2).map(|_| world.estate(dir, 1)).collect();
     skip(&mut world);
-    let lost = inodes::lost(&**world.machine.store()).unwrap();
-    assert_eq!(lost.len(), inodes::MOST_UNUSED + 1, "and what was skipped");
+    let lost = inode_numbers::lost(&**world.machine.store()).unwrap();
+    assert_eq!(lost.len(), inode_numbers::MOST_UNUSED + 1, "and what was skipped");
     assert_eq!(lost[0], (given[2], given[2]));
     world.sound();
 }
@@ -388,19 +387,19 @@ fn a_state_that_gave_more_than_its_map_allowed_had_another_map() {
     let mut back = copy(&world);
     let allowed = world.machine.map().inodes_below;
     // Nearly half of what is allowed was made.
-    let given = Counters { next_ino: allowed - inodes::BLOCK / 2 - 5, ..counters(&world) };
+    let given = Counters { next_ino: allowed - inode_numbers::BLOCK / 2 - 5, ..counters(&world) };
     let given = namespace::store::records::encode(&given).unwrap();
     world.machine.store().write(&[(keys::COUNTERS.to_vec(), Some(given))].into()).unwrap();
     world.reopen();
     let before = saw(&world);
     let files: Vec<Ino> = (0..10).map(|number| world.file(ROOT, &format!("file{number}"))).collect();
     assert_eq!(saw(&world).epoch.0, before.epoch.0 + 1, "bricks see it long before it matters");
-    assert!(files[9].0 + inodes::BLOCK / 4 < allowed && !is_known(&back, saw(&world)));
+    assert!(files[9].0 + inode_numbers::BLOCK / 4 < allowed && !is_known(&back, saw(&world)));
     skip(&mut back);
     assert!(!is_known(&back, saw(&world)), "what it has of that epoch now is another map");
     back.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
     let new = back.file(ROOT, "new");
-    assert!(new.0 > world.machine.map().inodes_below + lineage::LOST_INODES - 1);
+    assert!(new.0 > world.machine.map().inodes_below + inode_numbers::LOST_INODES - 1);
     back.sound();
 }
 
@@ -412,23 +411,23 @@ fn skips_are_remembered_for_long_and_not_for_ever() {
         world.file(ROOT, "file");
         world.unlink(ROOT, "file").unwrap();
     };
-    for _ in 0..inodes::MOST_SKIPS {
+    for _ in 0..inode_numbers::MOST_SKIPS {
         file(&mut world);
         skip(&mut world);
         skip(&mut world);
     }
-    let lost = |world: &World| inodes::lost(&**world.machine.store()).unwrap();
-    assert_eq!(lost(&world).len(), inodes::MOST_SKIPS, "twice in a row is once");
+    let lost = |world: &World| inode_numbers::lost(&**world.machine.store()).unwrap();
+    assert_eq!(lost(&world).len(), inode_numbers::MOST_SKIPS, "twice in a row is once");
     assert_eq!(lost(&world)[0].0, Ino(first + 1));
     let seen = ClusterMap { epoch: MapEpoch(1 << 40), ..world.machine.map().as_ref().clone() };
     world.op(Op::Adopt(Box::new(seen))).unwrap();
     let kept = lost(&world);
-    for _ in 0..inodes::MOST_SKIPS + 2 {
+    for _ in 0..inode_numbers::MOST_SKIPS + 2 {
         file(&mut world);
         skip(&mut world);
     }
     let now = lost(&world);
-    assert_eq!(now.len(), inodes::MOST_SKIPS + 1);
+    assert_eq!(now.len(), inode_numbers::MOST_SKIPS + 1);
     assert_eq!(now.first(), kept.last(), "what was adopted is kept");
     world.sound();
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use namespace::chain::plan::Step;
-use namespace::machine::command::{CutAck, Op, Outcome, TrimAck};
-use namespace::machine::reached::{is_taken_back, noted};
-use namespace::machine::txn::load;
+use namespace::bricks::replicated::high_water::{is_taken_back, noted};
+use namespace::command::bricks::{CutAck, Step, TrimAck};
+use namespace::command::{Op, Outcome};
 use namespace::store::keys;
 use namespace::store::records::Trim;
+use namespace::txn::load;
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, Ino, StoreId};
 use wire::map::MemberState;
@@ -256,7 +256,7 @@ fn a_replaced_disk_is_synced_or_given_up() {
     assert_eq!(states(&world, 1), BTreeSet::from([MemberState::LastServing]));
     world.op(replace(98, true)).unwrap();
     let (at, op) = (world.at(), register);
-    let applied = world.batch(vec![namespace::machine::command::Command { at, who: None, op }]);
+    let applied = world.batch(vec![namespace::command::Command { at, who: None, op }]);
     assert!(!applied.effects.lost.is_empty());
     let map = world.machine.map();
     assert!(map.chains.values().all(|c| c.head() == Some(BrickId(0))));

@@ -1,7 +1,7 @@
 //! Inline data under the write lease.
 
 use bytes::Bytes;
-use namespace::machine::command::Op;
+use namespace::command::Op;
 use wire::id::Ino;
 use wire::meta::*;
 use wire::status::{FsError, Status};

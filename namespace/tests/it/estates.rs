@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use namespace::machine::command::Op;
-use namespace::machine::{inodes, tellers};
+use namespace::coherence::replicated::dedup;
+use namespace::command::Op;
 use namespace::store::records::{Teller, encode};
 use namespace::store::{Read, keys};
+use namespace::tree::replicated::inode_numbers;
 use tokio::time::timeout;
 use wire::fuzz::Campaign;
 use wire::id::{BootId, DataVersion, DirCookie, Ino, MapEpoch, NodeId, SessionId};
@@ -131,7 +132,9 @@ fn an_estate_is_changed_by_its_session_only() {
     world.fs(FsRequest::Rmdir { parent: dir, name: name("d") }).unwrap();
     world.estate(dir, 0);
     world.fs(remove()).unwrap();
-    assert!(namespace::machine::estates::read(&**world.machine.store()).unwrap().is_empty());
+    assert!(
+        namespace::coherence::replicated::delegations::read(&**world.machine.store()).unwrap().is_empty()
+    );
     world.sound();
 }
 
@@ -665,8 +668,8 @@ fn tellers_are_forgotten() {
         id[..8].copy_from_slice(&(number as u64).to_be_bytes());
         NodeId(id)
     };
-    for number in 0..tellers::MOST {
-        let at = at((tellers::MOST - number) as i64);
+    for number in 0..dedup::MOST {
+        let at = at((dedup::MOST - number) as i64);
         let teller = Teller { life: BootId(1), upto: 1, refused: Vec::new(), at };
         world.machine.store().spoil(&keys::teller(client(number)), Some(encode(&teller).unwrap()));
     }
@@ -674,10 +677,10 @@ fn tellers_are_forgotten() {
     for step in [1, 2] {
         let deeds = [create(dir, &format!("b{step}"), Ino(first.0 + 1), false)];
         world.follow_once(world.session, (8, step), &deeds);
-        assert_eq!(known(&world), tellers::MOST);
+        assert_eq!(known(&world), dedup::MOST);
     }
     let is_known = |number| world.machine.store().get(&keys::teller(client(number))).unwrap().is_some();
-    assert!(!is_known(tellers::MOST - 1) && is_known(tellers::MOST - 2) && is_known(0));
+    assert!(!is_known(dedup::MOST - 1) && is_known(dedup::MOST - 2) && is_known(0));
 }
 
 /// Numbers of steps that nobody could go on from.
@@ -728,7 +731,7 @@ fn numbers_given_ahead_are_given_once() {
     world.sound();
     // What is left is this session's, until it says that it needs no more.
     let left = [Ino(first.0 + 1), Ino(second.0 + 99)];
-    let is_ahead = |world: &World, ino: Ino| inodes::is_ahead(&**world.machine.store(), ino).unwrap();
+    let is_ahead = |world: &World, ino: Ino| inode_numbers::is_ahead(&**world.machine.store(), ino).unwrap();
     assert!(left.iter().all(|ino| is_ahead(&world, *ino)) && !is_ahead(&world, first));
     world.op(Op::EndSession { session: world.session, clean: true }).unwrap();
     assert!(!left.iter().any(|ino| is_ahead(&world, *ino)));

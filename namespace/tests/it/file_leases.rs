@@ -1,6 +1,6 @@
 //! Write leases in the state machine: grants, attribute flushes and releases.
 
-use namespace::machine::command::Op;
+use namespace::command::Op;
 use wire::id::{DataVersion, Ino};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::WriteMode::{Exclusive, Shared};

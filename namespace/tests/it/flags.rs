@@ -1,6 +1,6 @@
 //! The immutable and append-only flags in the state machine. The tables give what ext4 does for the same system calls.
 
-use namespace::machine::command::{Op, Outcome};
+use namespace::command::{Op, Outcome};
 use wire::id::Ino;
 use wire::meta::RenameMode::{Exchange, NoReplace, Replace, Whiteout};
 use wire::meta::*;

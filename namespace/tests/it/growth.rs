@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use namespace::chain::plan::{Facts, Space, plan};
-use namespace::chain::tables;
-use namespace::machine::command::{Op, Outcome};
-use namespace::soft::map_changes::MapChanges;
+use namespace::bricks::chain::plan::{Facts, Space, plan};
+use namespace::bricks::chain::tables;
+use namespace::command::{Op, Outcome};
+use namespace::context::map_changes::MapChanges;
 use namespace::store::{Read, keys};
 use wire::frame::MAX_HEADER_BYTES;
 use wire::id::{BootId, BrickId, ChainId, Ino, NodeId, StoreId};

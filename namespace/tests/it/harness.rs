@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use namespace::coherence::replicated::queries::look;
+use namespace::coherence::replicated::write_leases;
+use namespace::command::{Answer, Applied, Caller, Command, LogIndex, Op, Outcome};
+use namespace::fsck::scan::verify;
 use namespace::machine::Machine;
-use namespace::machine::command::{Answer, Applied, Caller, Command, LogIndex, Op, Outcome};
-use namespace::machine::file_leases;
-use namespace::machine::looks::{look, path};
-use namespace::machine::txn::Fail;
 use namespace::store::Write;
-use namespace::verify::verify;
+use namespace::tree::replicated::queries::path;
+use namespace::txn::Fail;
 use wire::id::{BootId, BrickId, CallSeq, ClusterId, DataVersion, Ino, NodeId, SessionId, StoreId};
 use wire::meta::*;
 use wire::net::Endpoint;
@@ -211,7 +212,7 @@ impl<S: Write> World<S> {
     }
 
     pub fn lease(&self, ino: Ino) -> FileLease {
-        file_leases::get(&**self.machine.store(), ino).unwrap()
+        write_leases::get(&**self.machine.store(), ino).unwrap()
     }
 
     /// The grant under which the current session holds the write lease.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use namespace::command::{Command, LogIndex, Op, Outcome};
 use namespace::machine::Machine;
-use namespace::machine::command::{Command, LogIndex, Op, Outcome};
-use namespace::machine::journal::{TRIM_EVERY, changes};
-use namespace::machine::txn::{Fail, load};
 use namespace::store::{Read, keys};
+use namespace::tree::replicated::journal::{TRIM_EVERY, changes};
+use namespace::txn::{Fail, load};
 use proptest::prelude::*;
 use wire::id::{DirCookie, Ino, JournalIndex};
 use wire::meta::*;
@@ -373,7 +373,8 @@ fn the_whole_journal_is_read_in_pages() {
     world.file(ROOT, "other");
     let read = |after, most| {
         let page =
-            namespace::machine::journal::page(world.store(), wire::id::JournalIndex(after), most).unwrap();
+            namespace::tree::replicated::journal::page(world.store(), wire::id::JournalIndex(after), most)
+                .unwrap();
         page.entries.into_iter().map(|(dir, change)| (dir, change.name)).collect::<Vec<_>>()
     };
     assert_eq!(read(0, 2), [(ROOT, name("dir")), (dir, name("file"))]);

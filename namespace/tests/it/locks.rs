@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use namespace::machine::command::{Command, Op};
-use namespace::machine::locks::recalls;
+use namespace::coherence::replicated::locks::recalls;
+use namespace::command::{Command, Op};
 use proptest::prelude::*;
 use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
 use wire::meta::*;

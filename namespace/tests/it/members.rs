@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use namespace::log::raft::Timing;
+use namespace::config::Timing;
 use namespace::{Config, recover, start};
 use tokio::time::{Instant, sleep};
 use wire::brick::BrickProtocol;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use namespace::chain::growth::{self, HEADS_A_BRICK, MOST_CHAINS_A_BRICK};
-use namespace::chain::plan::Step;
-use namespace::machine::command::{Op, Outcome};
+use namespace::bricks::chain::growth::{self, HEADS_A_BRICK, MOST_CHAINS_A_BRICK};
+use namespace::command::bricks::Step;
+use namespace::command::{Op, Outcome};
 use wire::id::{BootId, BrickId, ChainId, StoreId};
 use wire::map::MemberState;
 use wire::meta::*;
@@ -35,7 +35,8 @@ fn come_up(world: &mut World, id: u32, host: &str) {
 }
 
 fn wishes(world: &World) -> Wishes {
-    namespace::machine::wishes::read(&**world.machine.store(), &world.machine.map()).unwrap()
+    namespace::bricks::replicated::desired_state::read(&**world.machine.store(), &world.machine.map())
+        .unwrap()
 }
 
 /// Who asks between the two steps, storing a command and publishing its map, has an old map and new wishes.
@@ -44,7 +45,8 @@ fn a_brick_that_was_just_added_does_not_pass_for_removed() {
     let mut world = World::new();
     let published = world.machine.map();
     let brick = add(&mut world, 100, "new");
-    let (map, wishes) = namespace::machine::wishes::with_map(&**world.machine.store(), published).unwrap();
+    let (map, wishes) =
+        namespace::bricks::replicated::desired_state::with_map(&**world.machine.store(), published).unwrap();
     assert!(brick.0 < wishes.next_brick && map.bricks.contains_key(&brick));
 }
 

@@ -1,7 +1,7 @@
 //! Verbs to the letter, one story each.
 
 use bytes::Bytes;
-use namespace::machine::command::Op;
+use namespace::command::Op;
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::Ino;
 use wire::meta::*;
@@ -357,7 +357,7 @@ fn extended_attributes_have_limits() {
     assert_eq!(refused, Status::Fs(FsError::AttributeTooLarge));
     assert!(list < 300);
     world.unlink(ROOT, "f").unwrap();
-    world.op(namespace::machine::command::Op::Reclaim(vec![file])).unwrap();
+    world.op(namespace::command::Op::Reclaim(vec![file])).unwrap();
     assert!(!world.machine.store().dump().keys().any(|k| k[0] == b'X'));
     world.sound();
 }
@@ -454,7 +454,7 @@ fn inode_numbers_are_never_reused() {
         assert!(file > last);
         last = file;
         world.unlink(ROOT, "f").unwrap();
-        world.op(namespace::machine::command::Op::Reclaim(vec![file])).unwrap();
+        world.op(namespace::command::Op::Reclaim(vec![file])).unwrap();
         world.reopen();
     }
     world.sound();
@@ -463,8 +463,8 @@ fn inode_numbers_are_never_reused() {
 /// The check finds what is wrong: a lost inode, listing, orphan record, a wrong count.
 #[test]
 fn the_check_finds_damage() {
+    use namespace::fsck::scan::verify;
     use namespace::store::keys;
-    use namespace::verify::verify;
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let file = world.file(dir, "f");

@@ -3,17 +3,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use namespace::log::raft::disk::RealDisk;
-use namespace::log::raft::journal::Owner;
-use namespace::log::raft::replica::{Beginning, Replica};
-use namespace::log::raft::snapshot::{self, Incoming, Place};
-use namespace::log::raft::store::Store;
-use namespace::log::raft::types::{Entry, LogId, Types, Vote};
-use namespace::machine::command::{Command, Op};
-use namespace::machine::{Birth, Machine};
+use namespace::command::{Command, Op};
+use namespace::disk::RealDisk;
+use namespace::machine::Machine;
 use namespace::metrics::Metrics;
+use namespace::raft::journal::Owner;
+use namespace::raft::log_store::Store;
+use namespace::raft::snapshot::{self, Incoming, Place};
+use namespace::raft::state_machine::{Beginning, Replica};
+use namespace::raft::types::{Entry, LogId, Types, Vote};
 use namespace::store::db::{Db, Durability};
 use namespace::store::hold::Hold;
+use namespace::tree::replicated::mkfs::Birth;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};

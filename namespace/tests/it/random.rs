@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use namespace::machine::command::{Answer, Command, Op, Outcome};
-use namespace::machine::txn::load;
+use namespace::command::{Answer, Command, Op, Outcome};
 use namespace::store::db::Db;
 use namespace::store::records::Inode;
 use namespace::store::{Write, keys};
+use namespace::txn::load;
 use proptest::prelude::*;
 use wire::id::{CallSeq, DataVersion, Ino, SessionId};
 use wire::meta::*;

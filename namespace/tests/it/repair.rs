@@ -1,13 +1,13 @@
 //! States that are damaged on purpose, and mended while they are in use.
 
-use namespace::machine::command::{Op, Outcome};
-use namespace::machine::repair::flaw::{Count, LostDir};
-use namespace::machine::repair::{Flaw, lost_found};
-use namespace::machine::txn::load;
+use namespace::command::inconsistency::{Count, Flaw, LostDir};
+use namespace::command::{Op, Outcome};
+use namespace::fsck::scan::verify;
 use namespace::store::db::Db;
 use namespace::store::records::{Entry, Inode, encode};
 use namespace::store::{Read, Write, keys};
-use namespace::verify::verify;
+use namespace::tree::replicated::lost_found::lost_found;
+use namespace::txn::load;
 use wire::id::*;
 use wire::meta::*;
 use wire::net::Role;

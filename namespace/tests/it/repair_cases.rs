@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use namespace::machine::inodes;
-use namespace::machine::repair::lost_found;
-use namespace::machine::txn::load;
 use namespace::store::records::{Counters, Cut, Entry, Listed, Owned, Place, Tree as Sums, Trim};
 use namespace::store::{Read, keys};
+use namespace::tree::replicated::inode_numbers;
+use namespace::tree::replicated::lost_found::lost_found;
+use namespace::txn::load;
 use wire::id::*;
 use wire::meta::*;
 use wire::status::FsError;
@@ -83,7 +83,7 @@ pub const NAMES: &[Case] = &[
         "was removed",
         |world, tree| {
             assert_eq!(world.lookup(tree.sub, "deep").unwrap_err(), FsError::NotFound.into());
-            let lost = inodes::lost(world.store()).unwrap();
+            let lost = inode_numbers::lost(world.store()).unwrap();
             assert_eq!(lost, [(tree.deep, tree.deep)], "what bricks have of it is kept");
         },
     ),
@@ -409,7 +409,7 @@ pub const NUMBERS: &[Case] = &[
         "numbers that the map does not allow",
         |world, _| {
             let mut counters: Counters = load(world.store(), keys::COUNTERS).unwrap().unwrap();
-            counters.next_ino += 10 * inodes::BLOCK;
+            counters.next_ino += 10 * inode_numbers::BLOCK;
             world.spoil(keys::COUNTERS.to_vec(), &counters);
         },
         "the map allows them below",

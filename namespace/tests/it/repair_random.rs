@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use namespace::machine::txn::load;
+use namespace::fsck::scan::{verify, verify_in_pages};
 use namespace::store::records::{Counters, Entry, Inode, Place, decode, encode};
 use namespace::store::{Read, keys};
-use namespace::verify::{verify, verify_in_pages};
+use namespace::txn::load;
 use proptest::prelude::*;
 use wire::id::*;
 use wire::meta::*;

@@ -1,8 +1,8 @@
 //! The requests of restricted clients, by inode number and without a kernel in between.
 
 use bytes::Bytes;
-use namespace::machine::txn::Fail;
-use namespace::restrictions::Guard;
+use namespace::auth::restrictions::Guard;
+use namespace::txn::Fail;
 use wire::id::{DirCookie, Ino};
 use wire::meta::*;
 use wire::net::Restrictions;

@@ -1,7 +1,7 @@
 //! The commands, stored answers and records of protocol 1. The expected values are those of release 0.1.0.
 
 use bytes::Bytes;
-use namespace::machine::command::{Op, Outcome};
+use namespace::command::{Op, Outcome};
 use namespace::store::{Read, keys};
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{CallSeq, Ino, MapEpoch, SessionId};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use namespace::fsck::scan::verify;
 use namespace::machine::Machine;
 use namespace::store::db::Db;
-use namespace::verify::verify;
 use wire::id::Ino;
 use wire::meta::*;
 use wire::net::Role;

@@ -1,6 +1,6 @@
 //! Sessions, as the state machine sees them.
 
-use namespace::machine::command::Op;
+use namespace::command::Op;
 use wire::meta::Sharing;
 use wire::status::Status;
 

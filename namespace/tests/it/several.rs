@@ -8,12 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use namespace::config::MemberConfig;
-use namespace::log::raft::Timing;
-use namespace::log::raft::disk::{Disk, RealDisk};
+use namespace::config::{MemberConfig, Timing};
+use namespace::disk::{Disk, RealDisk};
+use namespace::fsck::scan::verify;
 use namespace::store::Read;
 use namespace::store::db::Db;
-use namespace::verify::verify;
 use namespace::{Config, Running, start};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -1,8 +1,7 @@
 //! Join tokens: who is taken in, and until when.
 
+use namespace::command::{NewToken, Op, Outcome};
 use namespace::config::TOKEN_KEPT_S;
-use namespace::machine::command::{Op, Outcome};
-use namespace::machine::tokens::NewToken;
 use namespace::store::{Read, keys};
 use proptest::prelude::*;
 use wire::id::NodeId;

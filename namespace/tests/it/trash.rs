@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use namespace::machine::command::{Op, Outcome};
-use namespace::machine::dirs::MAX_DIR_LINKS;
-use namespace::machine::trash::read;
+use namespace::command::{Op, Outcome};
 use namespace::store::records::{Inode, Trashes};
 use namespace::store::{Read, keys};
+use namespace::tree::replicated::dirs::MAX_DIR_LINKS;
+use namespace::tree::replicated::trash::read;
 use proptest::prelude::*;
 use std::sync::atomic::Ordering;
 use wire::id::{DirCookie, Ino};
@@ -470,12 +470,12 @@ proptest! {
 }
 
 fn inode(world: &World, ino: Ino) -> Inode {
-    namespace::machine::txn::load(&**world.machine.store(), &keys::inode(ino)).unwrap().unwrap()
+    namespace::txn::load(&**world.machine.store(), &keys::inode(ino)).unwrap().unwrap()
 }
 
 fn place(world: &World, ino: Ino) -> Ino {
     let place: namespace::store::records::Place =
-        namespace::machine::txn::load(&**world.machine.store(), &keys::place(ino)).unwrap().unwrap();
+        namespace::txn::load(&**world.machine.store(), &keys::place(ino)).unwrap().unwrap();
     place.parent
 }
 

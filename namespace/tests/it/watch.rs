@@ -137,7 +137,7 @@ async fn follow(caller: Caller, mut after: JournalIndex, last: &str) -> Vec<(Jou
 /// and in order, by whoever leads; and members have the same journal to the byte, also one that was filled from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_are_told_once_over_leaders() {
-    let few = |timing: &mut namespace::log::raft::Timing| {
+    let few = |timing: &mut namespace::config::Timing| {
         timing.snapshot_every = 100;
         timing.keep_entries = 20;
     };

@@ -11,10 +11,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::run::Done;
 use brickyard_tests::{Cluster, Options, seed};
-use namespace::machine::txn::load;
 use namespace::store::db::Db;
 use namespace::store::records::{Entry, Inode, encode};
 use namespace::store::{Read, Write, keys};
+use namespace::txn::load;
 use wire::id::Ino;
 use wire::meta::{FileKind, Name};
 

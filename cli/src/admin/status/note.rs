@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use namespace::chain::plan::Space;
-use namespace::chain::tables;
+use namespace::bricks::chain::plan::Space;
+use namespace::bricks::chain::tables;
 use wire::id::{BootId, BrickId, ChainId};
 use wire::map::{BrickInfo, Chain, ClusterMap, MemberState};
 use wire::meta::{ClusterStatus, RefusedBrick, Stuck};

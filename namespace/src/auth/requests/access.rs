@@ -1,0 +1,161 @@
+//! Who may make which call: by revocation, by role and by the restrictions of a credential.
+
+use wire::id::{Ino, NodeId, SessionId};
+use wire::meta::{Beside, ClusterRequest, CredentialRequest, Keeper, MetaCall, MetaRequest, Sharing};
+use wire::net::{Peer, Role};
+use wire::status::Status;
+
+use crate::auth::Auth;
+use crate::auth::restrictions::Guard;
+use crate::coherence::requests::delegations;
+use crate::store::{Read, keys};
+use crate::txn::{Do, load};
+
+/// Who may make a call. Owners and modes are the kernels' matter.
+fn may(role: Role, request: &MetaRequest) -> bool {
+    use ClusterRequest as C;
+    let client = matches!(role, Role::Client | Role::Admin);
+    match request {
+        MetaRequest::Fs(_) | MetaRequest::LookBack(_) => client,
+        MetaRequest::Check(_) => role == Role::Admin,
+        MetaRequest::Peer => false,
+        MetaRequest::Cluster(C::OpenSession { .. } | C::Renew { .. } | C::CloseSession) => client,
+        MetaRequest::Cluster(
+            C::ComeUp { .. }
+            | C::NextMap { .. }
+            | C::Saw { .. }
+            | C::Heartbeat { .. }
+            | C::Carried { .. }
+            | C::SyncDone { .. }
+            | C::AddBrick(_)
+            | C::Farewell { .. }
+            | C::Paths(_)
+            | C::Unreachable { .. }
+            | C::Holdings { .. }
+            | C::ReplaceBrick { .. },
+        ) => {
+            matches!(role, Role::Brick | Role::Admin)
+        }
+        MetaRequest::Cluster(C::Suspect { .. }) => matches!(role, Role::Brick | Role::Client | Role::Admin),
+        MetaRequest::Cluster(
+            C::AddBricks(_)
+            | C::MakeToken { .. }
+            | C::DrainBrick { .. }
+            | C::RemoveBrick { .. }
+            | C::Rebalance { .. }
+            | C::Configure(_)
+            | C::Adopt { .. }
+            | C::FreeLost
+            | C::TakeBack(_)
+            | C::EndSession(_)
+            | C::RemoveMember { .. }
+            | C::Lead { .. }
+            | C::ReadJournal(_)
+            | C::Journal(_),
+        ) => role == Role::Admin,
+        MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,
+        MetaRequest::Cluster(C::Credentials(_)) => role == Role::Admin,
+        MetaRequest::Cluster(C::AddMember { .. }) => matches!(role, Role::Namespace | Role::Admin),
+        MetaRequest::Cluster(C::Members | C::Hears { .. }) => true,
+        MetaRequest::Cluster(C::Authority) => role == Role::Namespace,
+        MetaRequest::Cluster(C::GetMap { .. } | C::Status | C::LockWaiters) => true,
+    }
+}
+
+impl Auth {
+    /// Refuses a call, or fits it and its payload to the caller's restrictions.
+    pub(crate) async fn admit(
+        &self,
+        peer: &Peer,
+        call: &mut MetaCall,
+        payload: &mut &[u8],
+    ) -> Result<(), Status> {
+        use ClusterRequest as C;
+        if self.ctx.map().refuses(&peer.identity) {
+            return Err(Status::Revoked);
+        }
+        if !may(peer.identity.role, &call.request) {
+            return Err(Status::Forbidden);
+        }
+        if !peer.restrictions.any() {
+            return Ok(());
+        }
+        let session = call.session;
+        match &mut call.request {
+            // Every server answers these two, and neither uses the session.
+            MetaRequest::Cluster(C::Members | C::Hears { .. }) => Ok(()),
+            MetaRequest::LookBack(request) => self.guard(peer, None, |guard| guard.admit(request)),
+            MetaRequest::Fs(request) => {
+                self.own_session(peer, session)?;
+                // Another client's delegation may hide a change of mode or name.
+                self.coherence.until_everybodys(session, &delegations::concerned(request)).await?;
+                self.guard(peer, session, |guard| guard.admit(request))?;
+                if !self.may_cache(peer, session, payload)? {
+                    *payload = &[];
+                }
+                Ok(())
+            }
+            MetaRequest::Cluster(request) => {
+                self.own_session(peer, session)?;
+                self.restrict_cluster(peer, session, request)
+            }
+            MetaRequest::Check(_) | MetaRequest::Peer => Err(Status::Denied),
+        }
+    }
+
+    fn restrict_cluster(
+        &self,
+        peer: &Peer,
+        session: Option<SessionId>,
+        request: &mut ClusterRequest,
+    ) -> Result<(), Status> {
+        match request {
+            ClusterRequest::OpenSession { sharing: Sharing::Sole, .. } => Err(Status::Denied),
+            ClusterRequest::OpenSession { client, .. } => {
+                // A new session ends the earlier one of the same client, so the name must be no other client's.
+                *client = peer.identity.node.for_purpose(&format!("restricted client {client}"));
+                Ok(())
+            }
+            ClusterRequest::Renew { open: Some(open), .. } => {
+                self.guard(peer, session, |guard| guard.admit_opens(open))
+            }
+            ClusterRequest::LockWaiters if peer.restrictions.dir.is_some() => Err(Status::Denied),
+            _ => Ok(()),
+        }
+    }
+
+    /// Session numbers are easy to guess, so a restricted client is held to those that it has opened.
+    fn own_session(&self, peer: &Peer, session: Option<SessionId>) -> Result<(), Status> {
+        self.ctx.leads()?;
+        let Some(session) = session else { return Ok(()) };
+        let owner: Option<NodeId> =
+            load(&*self.ctx.db, &keys::owner(session)).map_err(|error| self.ctx.failed(&error))?;
+        if owner == Some(peer.identity.node) { Ok(()) } else { Err(Status::SessionGone) }
+    }
+
+    /// Whether the reply may grant read leases. Under one, a client opens a file without asking. The reply also shows the
+    /// attributes of the inodes that the client gives back.
+    fn may_cache(&self, peer: &Peer, session: Option<SessionId>, payload: &[u8]) -> Result<bool, Status> {
+        let given_back = Keeper::of_payload(payload)?.unwrap_or_default().given_back;
+        let sees = |ino: &Ino| self.guard(peer, session, |guard| guard.see(*ino)).is_ok();
+        Ok(!peer.restrictions.no_root && given_back.iter().all(sees))
+    }
+
+    fn guard(
+        &self,
+        peer: &Peer,
+        session: Option<SessionId>,
+        check: impl FnOnce(&Guard<'_>) -> Do<()>,
+    ) -> Result<(), Status> {
+        let is_open = |ino| {
+            let Some(session) = session else { return Ok(false) };
+            let is_open = self.coherence.opens().has_open(session, ino);
+            Ok(is_open || self.ctx.db.get(&keys::writer(ino, session))?.is_some())
+        };
+        self.ctx.told(check(&Guard {
+            state: &*self.ctx.db,
+            restrictions: peer.restrictions,
+            is_open: &is_open,
+        }))
+    }
+}

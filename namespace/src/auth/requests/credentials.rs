@@ -1,0 +1,94 @@
+//! Lists, issues, renews and revokes credentials.
+
+use wire::id::NodeId;
+use wire::join::{MAX_HOST_BYTES, PublicKey};
+use wire::meta::{AuthorityText, ClusterReply, CredentialInfo, CredentialRequest};
+use wire::net::{Holder, Peer, Restrictions, Role};
+use wire::status::Status;
+
+use crate::auth::Auth;
+use crate::auth::replicated::credentials;
+use crate::command::{NewToken, Op};
+use crate::store::keys;
+use crate::txn::load;
+
+impl Auth {
+    /// Answers a request that the caller's role allows.
+    pub(crate) async fn credentials(
+        &self,
+        peer: &Peer,
+        request: CredentialRequest,
+    ) -> Result<ClusterReply, Status> {
+        match request {
+            CredentialRequest::List { after } => {
+                self.ctx.log.read_barrier().await?;
+                // `brickyard init` issues these two before there is a register.
+                self.note_caller(peer, "").await;
+                self.note_unregistered(self.ctx.net.holder(), "").await;
+                let page =
+                    credentials::list(&*self.ctx.db, after).map_err(|error| self.ctx.failed(&error))?;
+                Ok(ClusterReply::Credentials(page))
+            }
+            CredentialRequest::Revoke(node) if node == peer.identity.node => Err(Status::Malformed),
+            CredentialRequest::Revoke(node) => self.ctx.order(Op::Revoke(node)).await,
+            CredentialRequest::Renew(key) => {
+                let holder = (peer.identity.role, peer.identity.node);
+                self.issue(holder, peer.restrictions, &key, "").await.map(ClusterReply::Certificate)
+            }
+            CredentialRequest::MakeToken { hash, ttl_s, uses, restrictions } => {
+                self.make_token(NewToken { hash, role: Role::Client, ttl_s, uses }, restrictions).await
+            }
+        }
+    }
+
+    /// Signs a certificate and registers it.
+    pub(super) async fn issue(
+        &self,
+        holder: (Role, NodeId),
+        restrictions: Restrictions,
+        key: &PublicKey,
+        host: &str,
+    ) -> Result<String, Status> {
+        let authority = self.ctx.config.authority.as_ref().ok_or(Status::Forbidden)?;
+        let (certificate, holder) = authority.certify_as(holder, restrictions, key).map_err(|error| {
+            tracing::error!(%error, "could not sign a certificate");
+            Status::Malformed
+        })?;
+        self.ctx.propose(Op::NoteCredential(info(holder, host))).await?;
+        Ok(certificate)
+    }
+
+    /// Registers the caller's credential if 0.1.0 or somebody with the authority's key has issued it.
+    pub(crate) async fn note_caller(&self, peer: &Peer, host: &str) {
+        let Peer { identity, restrictions, expires_s, .. } = *peer;
+        self.note_unregistered(Holder { identity, restrictions, expires_s }, host).await;
+    }
+
+    async fn note_unregistered(&self, holder: Holder, host: &str) {
+        // Without an authority, as in `brickyard up`, the processes make their own credentials at every start.
+        if self.ctx.config.authority.is_none() {
+            return;
+        }
+        let known = load::<CredentialInfo>(&*self.ctx.db, &keys::credential(holder.identity.node));
+        let noted = match known {
+            Ok(Some(known)) if host.is_empty() || !known.host.is_empty() => return,
+            Ok(_) => self.ctx.propose(Op::NoteCredential(info(holder, host))).await.map(drop),
+            Err(error) => Err(self.ctx.failed(&error)),
+        };
+        if let Err(status) = noted {
+            tracing::debug!(%status, "could not register a credential; its next use will");
+        }
+    }
+
+    /// What certifies those who join.
+    pub(crate) fn authority(&self) -> Result<ClusterReply, Status> {
+        let authority = self.ctx.config.authority.as_ref().ok_or(Status::Forbidden)?;
+        Ok(ClusterReply::Authority(AuthorityText(authority.to_pem())))
+    }
+}
+
+fn info(holder: Holder, host: &str) -> CredentialInfo {
+    let Holder { identity, restrictions, expires_s } = holder;
+    let host = host.char_indices().take_while(|(at, _)| *at < MAX_HOST_BYTES).map(|(_, char)| char).collect();
+    CredentialInfo { node: identity.node, role: identity.role, restrictions, expires_s, host }
+}

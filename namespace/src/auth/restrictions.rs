@@ -1,0 +1,359 @@
+//! What a restricted client may ask about files (`docs/admin/credentials.md`).
+//!
+//! A request names inodes and no user, so every inode in it is checked, whether or not the client looked it up.
+//!
+//! - **A directory.** An inode is within reach if one of its names is below that directory. An inode without a name
+//!   counts as being where it was made. A file that the session has open stays within reach when it is moved away.
+//! - **No root.** The client may still act as any other user. On an inode that root owns it therefore has the rights
+//!   that the mode and the ACL give to somebody else. An inode is within reach only through directories that it may
+//!   search.
+
+use bytes::Bytes;
+use wire::id::Ino;
+use wire::meta::{
+    ACL_ACCESS, Access, AttrChanges, FLAGS_XATTR, FileKind, FsRequest, LeaseRequest, Name, NewInode, QuotaOf,
+};
+use wire::net::Restrictions;
+use wire::status::{FsError, Status};
+
+use crate::store::records::{Entry, Inode, Place};
+use crate::store::{Read, keys};
+use crate::tree::replicated::acl::Acl;
+use crate::txn::{Do, Fail, load};
+
+/// The user and the group that own what root creates without its rights.
+const NOBODY: u32 = 65534;
+/// A longer path is a ring, which `check` finds.
+const MAX_DEPTH: usize = 1 << 16;
+const CAPABILITY_XATTR: &[u8] = b"security.capability";
+
+const READ: u16 = 4;
+const WRITE: u16 = 2;
+const EXECUTE: u16 = 1;
+const STICKY: u16 = 0o1000;
+const SET_GID: u16 = 0o2000;
+const SET_UID: u16 = 0o4000;
+
+/// Checks the requests of one restricted client.
+pub struct Guard<'a> {
+    /// The namespace's state.
+    pub state: &'a dyn Read,
+    /// The restrictions of the client's credential.
+    pub restrictions: Restrictions,
+    /// Whether the client's session has an inode open.
+    pub is_open: &'a dyn Fn(Ino) -> Do<bool>,
+}
+
+fn allow(is_allowed: bool) -> Do<()> {
+    if is_allowed { Ok(()) } else { Err(Status::Denied.into()) }
+}
+
+/// Refuses what takes root's privileges, with the error that a local filesystem gives.
+fn unprivileged(is_unprivileged: bool) -> Do<()> {
+    if is_unprivileged { Ok(()) } else { Err(FsError::NotPermitted.into()) }
+}
+
+/// Keeps the items that pass a check.
+fn retain<T>(items: &mut Vec<T>, check: impl Fn(&T) -> Do<()>) -> Do<()> {
+    for item in std::mem::take(items) {
+        match check(&item) {
+            Ok(()) => items.push(item),
+            Err(Fail::Status(_)) => {}
+            Err(fail) => return Err(fail),
+        }
+    }
+    Ok(())
+}
+
+/// Whether a request changes a file or a directory. A lock does not.
+fn writes(request: &FsRequest) -> bool {
+    use FsRequest as F;
+    match request {
+        F::Lock(_) | F::Unlock { .. } | F::DropLocks { .. } => false,
+        F::Lease(LeaseRequest::Open { access, .. }) => *access == Access::Write,
+        request => request.is_change(),
+    }
+}
+
+impl Guard<'_> {
+    /// Refuses a request, or adjusts it: it replaces root as the owner of a new inode, and drops the forbidden files of
+    /// a batch.
+    pub fn admit(&self, request: &mut FsRequest) -> Do<()> {
+        use FsRequest as F;
+        if self.restrictions.read_only && writes(request) {
+            return Err(FsError::ReadOnly.into());
+        }
+        match request {
+            F::Lookup { parent, name } => self.look_up(*parent, name),
+            F::GetAttr { ino } | F::LookupParent { ino } if self.leads_to_top(*ino)? => Ok(()),
+            F::GetAttr { ino }
+            | F::LookupParent { ino }
+            | F::Readlink { ino }
+            | F::ListXattr { ino }
+            | F::ListLocks { ino }
+            | F::Room { ino }
+            | F::GetQuota(QuotaOf::Dir(ino))
+            | F::ListTrashes { of: Some(ino) } => self.see(*ino),
+            F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => self.need(*ino, READ | EXECUTE).map(drop),
+            F::List(list) => self.need(list.dir, READ | EXECUTE).map(drop),
+            F::GetContent { ino } => self.need(*ino, READ).map(drop),
+            F::GetInline(files) => retain(files, |ino| self.need(*ino, READ).map(drop)),
+            F::GetXattr { ino, name } => self.get_xattr(*ino, name),
+
+            F::Create { parent, name, new, exclusive, access } => {
+                if !*exclusive && let Some(entry) = self.entry(*parent, name)? {
+                    self.open(entry.ino, *access)?;
+                }
+                self.create(*parent, new)
+            }
+            F::Mknod { parent, new, kind, .. } => {
+                let is_device = matches!(kind, FileKind::BlockDevice | FileKind::CharDevice);
+                unprivileged(!(self.restrictions.no_root && is_device))?;
+                self.create(*parent, new)
+            }
+            F::Mkdir { parent, new, .. }
+            | F::Symlink { parent, new, .. }
+            | F::CreateUnnamed { parent, new } => self.create(*parent, new),
+            F::Link { ino, parent, .. } => {
+                self.need(*ino, READ | WRITE)?;
+                self.need(*parent, WRITE | EXECUTE).map(drop)
+            }
+            F::Unlink { parent, name } | F::Rmdir { parent, name } => self.remove(*parent, name, false),
+            F::Rename { parent, name, new_parent, new_name, .. } => {
+                self.remove(*parent, name, parent != new_parent)?;
+                self.remove(*new_parent, new_name, parent != new_parent)
+            }
+            F::SetAttr { ino, changes } => self.set_attr(*ino, changes),
+            F::SetXattr { ino, name, .. } => {
+                unprivileged(!(self.restrictions.no_root && name == CAPABILITY_XATTR))?;
+                self.change_xattr(*ino, name)
+            }
+            F::RemoveXattr { ino, name } => self.change_xattr(*ino, name),
+            F::BreakLock { ino, .. } => self.own(*ino),
+
+            F::Lease(request) => self.lease(request),
+            F::Lock(wish) | F::TestLock(wish) | F::AwaitLock { wish, .. } => {
+                self.need_any(wish.ino, READ | WRITE)
+            }
+
+            // These concern only the client's own session, or show no names.
+            F::Unlock { .. }
+            | F::DropLocks { .. }
+            | F::MayDropLocks { .. }
+            | F::AwaitRecall { .. }
+            | F::StatFs
+            | F::GetQuota(_) => Ok(()),
+            F::ListQuotas | F::ListTrashes { of: None } => allow(self.restrictions.dir.is_none()),
+            // The operations under a delegation would reach the namespace only after they have returned.
+            F::TakeEstate { .. } | F::GiveEstate { .. } | F::Follow { .. } | F::FollowOnce { .. } => {
+                allow(false)
+            }
+            // These could lift what the administrator has set.
+            F::SetQuota { .. } | F::SetTrash { .. } => allow(false),
+            F::Open { .. }
+            | F::Close { .. }
+            | F::CloseAll(_)
+            | F::ReportWrite { .. }
+            | F::KeepContent { .. }
+            | F::TakeContent { .. }
+            | F::DropContent { .. }
+            | F::TakeEnd { .. }
+            | F::GiveEnd { .. }
+            | F::GetCuts { .. }
+            | F::NoteHole { .. } => Err(Status::Malformed.into()),
+        }
+    }
+
+    /// Drops the files that the client cannot have open from its report.
+    pub fn admit_opens(&self, opens: &mut Vec<(Ino, Access)>) -> Do<()> {
+        retain(opens, |(ino, _)| self.need_any(*ino, READ | WRITE | EXECUTE))
+    }
+
+    /// Refuses an inode that is out of reach.
+    pub fn see(&self, ino: Ino) -> Do<()> {
+        self.need(ino, 0).map(drop)
+    }
+
+    fn lease(&self, request: &mut LeaseRequest) -> Do<()> {
+        match request {
+            LeaseRequest::Open { ino, access } => self.open(*ino, *access),
+            LeaseRequest::Opens { opened, .. } => self.admit_opens(opened),
+            LeaseRequest::Read { ino } => self.need_any(*ino, READ | WRITE | EXECUTE),
+            LeaseRequest::Acquire { ino, .. } => self.need(*ino, WRITE).map(drop),
+            // The grant proves that the client may write.
+            LeaseRequest::Flush(flush) => match &mut flush.then {
+                Some(then) => self.set_attr(flush.ino, &mut then.changes),
+                None => Ok(()),
+            },
+            LeaseRequest::Release(_) | LeaseRequest::Glimpsed(_) => Ok(()),
+        }
+    }
+
+    fn open(&self, ino: Ino, access: Access) -> Do<()> {
+        match access {
+            Access::Read => self.need_any(ino, READ),
+            Access::Write => self.need_any(ino, WRITE),
+            Access::Execute => self.need_any(ino, EXECUTE),
+        }
+    }
+
+    fn look_up(&self, parent: Ino, name: &Name) -> Do<()> {
+        if self.top() != parent && self.leads_to_top(parent)? {
+            let Some(entry) = self.entry(parent, name)? else { return allow(false) };
+            return allow(self.leads_to_top(entry.ino)?);
+        }
+        self.need(parent, EXECUTE).map(drop)
+    }
+
+    fn create(&self, parent: Ino, new: &mut NewInode) -> Do<()> {
+        let dir = self.need(parent, WRITE | EXECUTE)?;
+        if self.restrictions.no_root {
+            for id in [&mut new.uid, &mut new.gid].into_iter().filter(|id| **id == 0) {
+                *id = NOBODY;
+            }
+            if dir.gid == 0 && dir.mode & SET_GID != 0 {
+                new.mode &= !SET_GID;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the removal or the replacement of a name. `moves`: it goes to another directory.
+    fn remove(&self, parent: Ino, name: &Name, moves: bool) -> Do<()> {
+        let dir = self.need(parent, WRITE | EXECUTE)?;
+        let Some(entry) = self.entry(parent, name)? else { return Ok(()) };
+        let inode = self.inode(entry.ino)?;
+        unprivileged(!(dir.mode & STICKY != 0 && self.is_roots(&dir) && self.is_roots(&inode)))?;
+        allow(!(moves && inode.kind == FileKind::Directory) || self.rights(entry.ino, &inode)? & WRITE != 0)
+    }
+
+    fn set_attr(&self, ino: Ino, changes: &mut AttrChanges) -> Do<()> {
+        let inode = self.need(ino, 0)?;
+        if !self.restrictions.no_root {
+            return Ok(());
+        }
+        unprivileged(changes.uid.is_none_or(|uid| uid == inode.uid))?;
+        unprivileged(changes.gid.is_none_or(|gid| gid == inode.gid || (gid != 0 && inode.uid != 0)))?;
+        if inode.uid == 0 {
+            unprivileged(changes.mode.is_none())?;
+            return allow(self.rights(ino, &inode)? & WRITE != 0);
+        }
+        if changes.gid.unwrap_or(inode.gid) == 0 && inode.kind != FileKind::Directory {
+            changes.mode = changes.mode.map(|mode| mode & !SET_GID);
+        }
+        Ok(())
+    }
+
+    fn get_xattr(&self, ino: Ino, name: &[u8]) -> Do<()> {
+        self.need(ino, if name.starts_with(b"user.") { READ } else { 0 })?;
+        let is_hidden = self.restrictions.no_root && name.starts_with(b"trusted.");
+        if is_hidden { Err(FsError::NoAttribute.into()) } else { Ok(()) }
+    }
+
+    fn change_xattr(&self, ino: Ino, name: &[u8]) -> Do<()> {
+        unprivileged(!(self.restrictions.no_root && (name.starts_with(b"trusted.") || name == FLAGS_XATTR)))?;
+        // The kernel removes the capabilities of a file for whoever writes to it.
+        if name.starts_with(b"user.") || name == CAPABILITY_XATTR {
+            self.need(ino, WRITE).map(drop)
+        } else {
+            self.own(ino)
+        }
+    }
+
+    /// Checks what only an inode's owner may do.
+    fn own(&self, ino: Ino) -> Do<()> {
+        unprivileged(!self.is_roots(&self.need(ino, 0)?))
+    }
+
+    /// An inode that is within reach, and on which the client has all of these rights.
+    fn need(&self, ino: Ino, rights: u16) -> Do<Inode> {
+        let inode = self.inode(ino)?;
+        allow(self.reaches(ino, &inode)? || (self.is_open)(ino)?)?;
+        allow(self.rights(ino, &inode)? & rights == rights)?;
+        Ok(inode)
+    }
+
+    fn need_any(&self, ino: Ino, rights: u16) -> Do<()> {
+        allow(self.rights(ino, &self.need(ino, 0)?)? & rights != 0)
+    }
+
+    fn is_roots(&self, inode: &Inode) -> bool {
+        self.restrictions.no_root && inode.uid == 0
+    }
+
+    fn rights(&self, ino: Ino, inode: &Inode) -> Do<u16> {
+        let rights = if self.is_roots(inode) { self.rights_of_others(ino, inode)? } else { 7 };
+        // A write would keep the bits that make a program run as root.
+        let runs_as_root = inode.kind == FileKind::File
+            && ((inode.uid == 0 && inode.mode & SET_UID != 0)
+                || (inode.gid == 0 && inode.mode & SET_GID != 0));
+        Ok(if self.restrictions.no_root && runs_as_root { rights & !WRITE } else { rights })
+    }
+
+    fn rights_of_others(&self, ino: Ino, inode: &Inode) -> Do<u16> {
+        if inode.xattrs > 0
+            && let Some(value) = load::<Bytes>(self.state, &keys::xattr(ino, ACL_ACCESS))?
+            && let Some(acl) = Acl::decode(&value)?
+        {
+            return Ok(acl.rights_without_root(inode.gid));
+        }
+        let group = if inode.gid == 0 { 0 } else { inode.mode >> 3 };
+        Ok((group | inode.mode) & 7)
+    }
+
+    /// The highest directory within reach.
+    fn top(&self) -> Ino {
+        self.restrictions.dir.unwrap_or(Ino::ROOT)
+    }
+
+    fn reaches(&self, ino: Ino, inode: &Inode) -> Do<bool> {
+        if ino == self.top() || (self.restrictions.dir.is_none() && !self.restrictions.no_root) {
+            return Ok(true);
+        }
+        let newest = load::<Place>(self.state, &keys::place(ino))?;
+        if self.can_enter(newest.map_or(inode.parent, |place| place.parent))? {
+            return Ok(true);
+        }
+        for (key, _) in self.state.all(&keys::other_places(ino))? {
+            if self.can_enter(Ino(keys::second(&key).unwrap_or_default()))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the client may search every directory from the top down to this one.
+    fn can_enter(&self, mut dir: Ino) -> Do<bool> {
+        for _ in 0..MAX_DEPTH {
+            let Some(inode) = load::<Inode>(self.state, &keys::inode(dir))? else { break };
+            if self.rights(dir, &inode)? & EXECUTE == 0 {
+                break;
+            }
+            if dir == self.top() || dir == Ino::ROOT {
+                return Ok(dir == self.top());
+            }
+            dir = inode.parent;
+        }
+        Ok(false)
+    }
+
+    /// Whether an inode is on the path from the root to the top. A mount has to follow that path.
+    fn leads_to_top(&self, ino: Ino) -> Do<bool> {
+        let mut dir = self.top();
+        for _ in 0..MAX_DEPTH {
+            if dir == ino || dir == Ino::ROOT {
+                break;
+            }
+            dir = load::<Inode>(self.state, &keys::inode(dir))?.map_or(Ino::ROOT, |inode| inode.parent);
+        }
+        Ok(dir == ino)
+    }
+
+    fn inode(&self, ino: Ino) -> Do<Inode> {
+        Ok(load(self.state, &keys::inode(ino))?.ok_or(FsError::Stale)?)
+    }
+
+    fn entry(&self, parent: Ino, name: &Name) -> Do<Option<Entry>> {
+        Ok(load(self.state, &keys::entry(parent, name))?)
+    }
+}

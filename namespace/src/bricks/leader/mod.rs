@@ -1,0 +1,116 @@
+//! The leader's volatile state about bricks. Heartbeats rebuild it after an election.
+
+pub mod heartbeats;
+pub mod high_water;
+pub mod partitions;
+pub mod piggyback;
+pub mod quiesce;
+pub mod rejections;
+pub mod rollback;
+pub mod suspects;
+pub mod throttle;
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+use tokio::sync::{Notify, RwLock, mpsc, watch};
+use wire::id::{BrickId, Ino};
+
+use crate::bricks::leader::heartbeats::Heartbeats;
+use crate::bricks::leader::high_water::Reached;
+use crate::bricks::leader::partitions::Apart;
+use crate::bricks::leader::piggyback::Errands;
+use crate::bricks::leader::rejections::Refusals;
+use crate::bricks::leader::rollback::Claims;
+use crate::bricks::leader::suspects::Doubts;
+use crate::command::effects::Effects;
+use crate::config::Config;
+use crate::sync::lock;
+
+/// The tables and signals that the requests and loops of [`crate::bricks`] share.
+pub struct State {
+    /// The last heartbeat and the deadline of each brick.
+    pub(super) heartbeats: Mutex<Heartbeats>,
+    /// Counts heartbeats, registrations and new maps. A request that waits for a brick checks again at each increment.
+    pub(super) heartbeat_events: watch::Sender<u64>,
+    /// The pairs of live bricks that cannot reach each other.
+    pub(super) partitions: Mutex<Apart>,
+    /// The live bricks that were reported unreachable.
+    pub(super) suspects: Mutex<Doubts>,
+    /// Wakes the loop that probes suspects.
+    pub(super) new_suspect: Notify,
+    /// The requests that travel in heartbeat replies.
+    pub(super) piggyback: Mutex<Errands>,
+    /// Recently rejected registrations, for the status.
+    pub(super) rejections: Mutex<Refusals>,
+    /// The maps that bricks have seen, which reveal a rollback of the namespace.
+    pub(super) seen_maps: Mutex<Claims>,
+    /// The high-water marks that bricks have reported.
+    pub(super) high_water: Mutex<Reached>,
+    /// Wakes the planner when a leaving replica reports the newest map.
+    pub(super) replica_informed: Notify,
+    /// The files with pending truncations, for [`crate::reclaim`].
+    pub(super) truncation_queue: mpsc::Sender<Ino>,
+    /// Counts acknowledged truncations and new maps. A request that waits for a truncation checks again at each increment.
+    pub(super) truncation_progress: watch::Sender<u64>,
+    /// Held for writing while the leader records no new truncations, so that bricks can enter chains.
+    pub(super) quiesce: RwLock<()>,
+    /// The bricks that only their pending truncations keep out of a chain, as of the last plan.
+    pub(super) blocked_bricks: watch::Sender<BTreeSet<BrickId>>,
+}
+
+impl State {
+    /// The state before the first heartbeat.
+    pub fn new(config: &Config, truncation_queue: mpsc::Sender<Ino>) -> Self {
+        Self {
+            heartbeats: Mutex::new(Heartbeats::new(config.brick_dead_after, config.brick_grace)),
+            heartbeat_events: watch::Sender::new(0),
+            partitions: Mutex::default(),
+            suspects: Mutex::default(),
+            new_suspect: Notify::new(),
+            piggyback: Mutex::default(),
+            rejections: Mutex::default(),
+            seen_maps: Mutex::default(),
+            high_water: Mutex::default(),
+            replica_informed: Notify::new(),
+            truncation_queue,
+            truncation_progress: watch::Sender::new(0),
+            quiesce: RwLock::default(),
+            blocked_bricks: watch::Sender::default(),
+        }
+    }
+
+    /// Applies the effects of a batch. The caller has published its map.
+    pub fn observe(&self, effects: &Effects) {
+        if effects.map.is_some() {
+            self.truncation_progress.send_modify(|n| *n += 1);
+            self.heartbeat_events.send_modify(|n| *n += 1);
+        }
+        if effects.trimmed {
+            self.truncation_progress.send_modify(|n| *n += 1);
+        }
+        for ino in &effects.trims {
+            // A full queue loses nothing, because the sweep reads the records.
+            if self.truncation_queue.try_send(*ino).is_err() {
+                break;
+            }
+        }
+        for (chain, brick) in &effects.lost {
+            tracing::error!(
+                %chain, %brick,
+                "the disk of a brick was replaced while it was the only one to hold everything of this chain: what it alone \
+                 had is given up, and the chain goes on with what others have"
+            );
+        }
+    }
+
+    pub(super) fn reset(&self, config: &Config, first_number: u64) {
+        *lock(&self.partitions) = Apart::default();
+        *lock(&self.suspects) = Doubts::default();
+        *lock(&self.piggyback) = Errands::after(first_number);
+        *lock(&self.rejections) = Refusals::default();
+        // Another leader may have admitted a disk below the mark that it reported in this server's previous term.
+        *lock(&self.high_water) = Reached::default();
+        *lock(&self.heartbeats) = Heartbeats::new(config.brick_dead_after, config.brick_grace);
+    }
+}

@@ -1,0 +1,7 @@
+//! The replicated state of bricks: the map and its history, the desired state, high-water marks and pending truncations.
+
+pub mod desired_state;
+pub mod high_water;
+pub mod map_history;
+pub mod membership;
+pub mod truncations;

@@ -1,0 +1,62 @@
+//! The part of the cluster status that describes bricks and chains.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use wire::id::{BrickId, Ino};
+use wire::meta::{ClusterStatus, SessionStatus};
+
+use crate::bricks::Bricks;
+use crate::bricks::chain::absence::hindrances;
+use crate::bricks::chain::plan::plan;
+use crate::error::Error;
+use crate::store::records::Counters;
+use crate::sync::lock;
+
+impl Bricks {
+    /// The status of the bricks, joined with the parts that the caller has read.
+    pub(crate) fn cluster_status(
+        &self,
+        counters: &Counters,
+        sessions: Vec<SessionStatus>,
+        lost_inodes: Vec<(Ino, Ino)>,
+    ) -> Result<ClusterStatus, Error> {
+        let ((map, wishes), now) = (self.map_and_wishes()?, Instant::now());
+        let facts = self.facts(&map, &wishes)?;
+        let stuck = plan(&map, &wishes, &facts).stuck;
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let bricks = lock(&self.leader.heartbeats);
+        let apart = lock(&self.leader.partitions).pairs(now);
+        let missed = bricks.missed(&map);
+        let irreplaceable = hindrances(&map, &wishes, &facts, &missed);
+        let held = |brick: &BrickId| bricks.held(&map, *brick, now).map(|left| (*brick, ms(left)));
+        Ok(ClusterStatus {
+            map: map.as_ref().clone(),
+            bricks: bricks.reports(),
+            wishes,
+            stuck,
+            irreplaceable,
+            missed_ms: missed.into_iter().map(|(b, at)| (b, ms(now.saturating_duration_since(at)))).collect(),
+            apart_ms: apart
+                .into_iter()
+                .map(|(pair, at)| (pair, ms(now.saturating_duration_since(at))))
+                .collect(),
+            unreached_ms: lock(&self.leader.suspects)
+                .unreached(now)
+                .into_iter()
+                .map(|((brick, _), at)| (brick, ms(now.saturating_duration_since(at))))
+                .collect(),
+            held_ms: map.bricks.values().filter(|b| !b.alive).filter_map(|b| held(&b.id)).collect(),
+            refused: lock(&self.leader.rejections).lately(now),
+            behind: lock(&self.leader.seen_maps).behind(),
+            lost_inodes,
+            unheard: bricks.unheard(&map),
+            members: self.ctx.members(),
+            damage: self.ctx.store_failure.get().cloned(),
+            sessions,
+            inodes: counters.inodes,
+            orphans: counters.orphans,
+            trims: counters.trims,
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! The leader's volatile state about sessions. Renewals and repeated requests rebuild it after an election.
+
+pub mod closings;
+pub mod delegations;
+pub mod lock_waits;
+pub mod opens;
+pub mod read_leases;
+pub mod recall_notifiers;
+pub mod sessions;
+pub mod write_leases;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use wire::id::{Ino, MapEpoch, SessionId};
+use wire::map::ClusterMap;
+
+use crate::coherence::leader::closings::Closings;
+use crate::coherence::leader::delegations::Estates;
+use crate::coherence::leader::lock_waits::LockWaits;
+use crate::coherence::leader::opens::Opens;
+use crate::coherence::leader::read_leases::Leases;
+use crate::coherence::leader::recall_notifiers::Bells;
+use crate::coherence::leader::sessions::Sessions;
+use crate::coherence::leader::write_leases::FileLeases;
+use crate::coherence::replicated;
+use crate::command::effects::Effects;
+use crate::config::Config;
+use crate::context::Context;
+use crate::error::Error;
+use crate::store::{Read, Witness, keys};
+use crate::sync::lock;
+
+/// A delegated directory counts as needed for this long after the state machine has rejected another session's change to it.
+const NEEDED: Duration = Duration::from_secs(2);
+
+/// The tables and signals that the requests of [`crate::coherence`] share.
+pub struct State {
+    /// The last renewal of each session.
+    pub(super) sessions: Mutex<Sessions>,
+    /// The files that each session has open.
+    pub(super) opens: Mutex<Opens>,
+    /// The requests that wait for a lock.
+    pub(super) lock_waits: Mutex<LockWaits>,
+    /// The open files that hold locks and may just have been closed.
+    pub(super) closings: Mutex<Closings>,
+    /// The sessions that must release a broken lock, each with the time of the first recall.
+    pub(super) broken_locks: Mutex<BTreeMap<SessionId, Instant>>,
+    /// Counts the batches that released locks. A request that waits for a release checks again at each increment.
+    pub(super) locks_released: watch::Sender<u64>,
+    /// The inodes that each session may cache.
+    pub(super) read_leases: Mutex<Leases>,
+    /// Counts acknowledged recalls of read leases. A blocked reply checks its leases again at each increment.
+    pub(super) recalls_acknowledged: watch::Sender<u64>,
+    /// The queues for write leases, and the undelivered recalls and glimpses.
+    pub(super) write_leases: Mutex<FileLeases>,
+    /// The holder of each delegation, and the undelivered recalls.
+    pub(super) delegations: Mutex<Estates>,
+    /// Counts ended sessions, changes of delegations and write leases, and reports of open files. A request that waits
+    /// for another session checks again at each increment.
+    pub(super) releases: watch::Sender<u64>,
+    /// Wakes a session's long poll when it has a recall or a glimpse.
+    pub(super) recall_notifiers: Bells,
+}
+
+impl State {
+    /// The state before the first leader term.
+    pub fn new(config: &Config) -> Self {
+        Self {
+            sessions: Mutex::new(Sessions::new(config.session_ttls(), MapEpoch(0))),
+            opens: Mutex::default(),
+            lock_waits: Mutex::default(),
+            closings: Mutex::default(),
+            broken_locks: Mutex::default(),
+            locks_released: watch::Sender::new(0),
+            read_leases: Mutex::default(),
+            recalls_acknowledged: watch::Sender::new(0),
+            write_leases: Mutex::default(),
+            delegations: Mutex::default(),
+            releases: watch::Sender::new(0),
+            recall_notifiers: Bells::default(),
+        }
+    }
+
+    /// Applies a batch's effects on sessions and on what they hold, before its map is published.
+    pub fn observe_sessions(&self, effects: &Effects, now: Instant) {
+        for &(session, class) in &effects.begun {
+            lock(&self.sessions).began(session, class, now);
+        }
+        for &session in &effects.ended {
+            lock(&self.sessions).ended(session);
+            lock(&self.opens).end(session);
+            lock(&self.write_leases).ended(session);
+        }
+        if let Some(holders) = &effects.estates {
+            lock(&self.delegations).set(holders.clone());
+        }
+        if !effects.ended.is_empty() || effects.estates.is_some() || effects.released {
+            self.releases.send_modify(|n| *n += 1);
+        }
+    }
+
+    /// Applies a batch's effects on locks, recalls and read leases, after its map is published.
+    pub fn observe_conflicts(&self, effects: &Effects, now: Instant) {
+        if !effects.unlocked.is_empty() {
+            self.locks_released.send_modify(|n| *n += 1);
+        }
+        for &ino in &effects.unlocked {
+            lock(&self.lock_waits).changed(ino);
+        }
+        for &session in &effects.recalled {
+            lock(&self.broken_locks).entry(session).or_insert(now);
+            self.recall_notifiers.ring(session);
+        }
+        if !effects.wanted.is_empty() {
+            // The rejected client repeats its request.
+            let holders = lock(&self.delegations).ask(None, &effects.wanted);
+            for holder in holders {
+                lock(&self.sessions).need_estates(holder, now + NEEDED);
+                self.recall_notifiers.ring(holder);
+            }
+        }
+        lock(&self.read_leases).touched(&effects.touched);
+    }
+
+    pub(super) fn reset(&self, ctx: &Context, map: &ClusterMap, first_number: u64) -> Result<(), Error> {
+        let mut sessions = Sessions::new(ctx.config.session_ttls(), map.epoch);
+        for (key, _) in ctx.db.all(b"S")? {
+            let session = SessionId(keys::first(&key).unwrap_or_default());
+            sessions.known(session, replicated::sessions::class(&*ctx.db, session)?, Instant::now());
+        }
+        let mut broken_locks = BTreeMap::new();
+        for (key, _) in ctx.db.all(b"B")? {
+            broken_locks.insert(SessionId(keys::first(&key).unwrap_or_default()), Instant::now());
+        }
+        *lock(&self.broken_locks) = broken_locks;
+        *lock(&self.sessions) = sessions;
+        *lock(&self.write_leases) = FileLeases::after(first_number);
+        lock(&self.read_leases).begin(map.reign);
+        lock(&self.delegations).set(Arc::new(replicated::delegations::read(&*ctx.db)?));
+        *lock(&self.opens) = Opens::default();
+        Ok(())
+    }
+}
+
+impl Witness for State {
+    fn changing(&self, inodes: &BTreeSet<Ino>) {
+        lock(&self.read_leases).changing(inodes, Instant::now());
+    }
+
+    fn changed(&self, inodes: &BTreeSet<Ino>) {
+        lock(&self.read_leases).changed(inodes);
+    }
+}

@@ -1,0 +1,61 @@
+//! Keeps the clients consistent with each other: sessions, open files, locks, read leases, write leases and delegations.
+//!
+//! Every request about files enters here. The leader recalls what conflicts with it, and then reads [`crate::tree`] or
+//! proposes a command.
+
+pub(crate) mod leader;
+pub(crate) mod loops;
+pub mod replicated;
+pub(crate) mod requests;
+
+use std::sync::{Arc, MutexGuard};
+
+use wire::map::ClusterMap;
+
+use crate::bricks::Bricks;
+use crate::coherence::leader::opens::Opens;
+use crate::coherence::leader::read_leases::Leases;
+use crate::coherence::leader::sessions::Sessions;
+use crate::context::Context;
+use crate::error::Error;
+use crate::sync::lock;
+use crate::tree::Tree;
+
+/// Serves the requests of this concept.
+pub(crate) struct Coherence {
+    ctx: Arc<Context>,
+    leader: Arc<leader::State>,
+    bricks: Arc<Bricks>,
+    tree: Arc<Tree>,
+}
+
+impl Coherence {
+    pub(crate) fn new(
+        ctx: Arc<Context>,
+        leader: Arc<leader::State>,
+        bricks: Arc<Bricks>,
+        tree: Arc<Tree>,
+    ) -> Self {
+        Self { ctx, leader, bricks, tree }
+    }
+
+    /// Locks the table of sessions.
+    pub(crate) fn sessions(&self) -> MutexGuard<'_, Sessions> {
+        lock(&self.leader.sessions)
+    }
+
+    /// Locks the table of open files.
+    pub(crate) fn opens(&self) -> MutexGuard<'_, Opens> {
+        lock(&self.leader.opens)
+    }
+
+    /// Locks the table of read leases.
+    pub(crate) fn read_leases(&self) -> MutexGuard<'_, Leases> {
+        lock(&self.leader.read_leases)
+    }
+
+    /// Resets the leader state for a term that begins with `map`. Glimpses get numbers above `first_number`.
+    pub(crate) fn reset(&self, map: &ClusterMap, first_number: u64) -> Result<(), Error> {
+        self.leader.reset(&self.ctx, map, first_number)
+    }
+}

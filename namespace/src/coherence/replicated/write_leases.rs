@@ -1,0 +1,165 @@
+//! Write leases in the replicated state: grants, attribute flushes and releases (`docs/internals/leases.md`).
+//!
+//! A `W ino session` record makes a session a holder, and tells other code that the bricks may have bytes past the
+//! size. The `v ino` record has the versions and the grants. A file whose only holder was its creator has none.
+//!
+//! 1. A flush or release under a grant that the session does not hold changes nothing (`a_late_flush_changes_nothing`).
+//! 2. Every grant writes the inode, so the leader recalls the read leases on it (`a_grant_recalls_read_leases`).
+
+use wire::id::{DataVersion, Ino, MapEpoch, SessionId};
+use wire::meta::{
+    Denial, FileLease, FileState, Flush, FsReply, LeaseRequest, MAX_LEASE_BATCH, Storage, Timestamp,
+    WriteMode, WriteReport, Written,
+};
+use wire::status::{FsError, Status};
+
+use crate::bricks::replicated::truncations;
+use crate::error::Error;
+use crate::store::records::{Content, Inode};
+use crate::store::{Read, keys};
+use crate::tree::replicated::files::{self, is_unleased, regular};
+use crate::tree::replicated::flags;
+use crate::tree::replicated::inline_data::{self, Brought};
+use crate::txn::{Do, Txn, load};
+
+/// The write lease of a file.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn get(state: &dyn Read, ino: Ino) -> Result<FileLease, Error> {
+    let stored: FileLease = load(state, &keys::file_lease(ino))?.unwrap_or_default();
+    let holders = state.all(&keys::writers(ino))?;
+    let holders = holders.iter().filter_map(|(key, _)| keys::second(key).map(SessionId));
+    let grants =
+        holders.map(|holder| (holder, stored.grants.get(&holder).copied().unwrap_or_default())).collect();
+    Ok(FileLease { grants, ..stored })
+}
+
+/// Grants the lease for a delegated create, unless the create is repeated and the file has had another grant since.
+pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> Do<()> {
+    if !is_unleased(txn, ino)? {
+        return Ok(());
+    }
+    files::add_writer(txn, session, ino, inode)?;
+    txn.put_inode(ino, inode)
+}
+
+/// What a session is told about a regular file. `state` must not change meanwhile.
+pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -> Do<FileState> {
+    let (inode, lease) = (regular(state, ino)?, get(state, ino)?);
+    let content: Option<Content> = if inode.is_kept() { load(state, &keys::content(ino))? } else { None };
+    Ok(FileState {
+        attr: inode.attr(ino),
+        versions: lease.versions,
+        mode: lease.mode,
+        others_write: !lease.others(Some(session)).is_empty(),
+        inline: inode.is_kept().then(|| content.map(|content| content.bytes).unwrap_or_default()),
+        flags: flags::of(state, ino, &inode)?,
+        is_full: false,
+        map,
+    })
+}
+
+/// The mode that a client gets: only one holder can move inline data to the bricks.
+pub fn mode_for(inode: &Inode, wanted: WriteMode) -> WriteMode {
+    if inode.is_kept() { WriteMode::Exclusive } else { wanted }
+}
+
+/// Applies a request from the log.
+pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &LeaseRequest) -> Do<FsReply> {
+    match request {
+        LeaseRequest::Acquire { ino, mode, resume } => acquire(txn, session, *ino, *mode, *resume),
+        LeaseRequest::Flush(parts) => flush(txn, session, parts),
+        LeaseRequest::Release(grants) if grants.len() <= MAX_LEASE_BATCH => {
+            for (ino, grant) in grants {
+                if get(txn, *ino)?.holds(session, *grant) {
+                    files::close_for_write(txn, session, *ino)?;
+                }
+            }
+            Ok(FsReply::Done)
+        }
+        _ => Err(Status::Malformed.into()),
+    }
+}
+
+fn reply(txn: &Txn<'_>, session: SessionId, ino: Ino) -> Do<FsReply> {
+    Ok(FsReply::File(Box::new(describe(txn, session, ino, txn.map.epoch)?)))
+}
+
+fn acquire(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    mode: WriteMode,
+    resume: Option<DataVersion>,
+) -> Do<FsReply> {
+    let (mut inode, mut lease) = (regular(txn, ino)?, get(txn, ino)?);
+    match lease.grant(session, mode_for(&inode, mode), resume) {
+        Ok(_) => {}
+        Err(Denial::Superseded) => return Ok(FsReply::Superseded),
+        // The leader recalls conflicting grants before it proposes this, and does so again on the retry.
+        Err(Denial::Conflict(_)) => return Err(Status::Busy.into()),
+    }
+    txn.put(keys::file_lease(ino), &lease)?;
+    files::add_writer(txn, session, ino, &mut inode)?;
+    txn.put_inode(ino, &inode)?;
+    // Requests that wait for an earlier grant of this session now have to recall this one.
+    txn.effects.released = true;
+    reply(txn, session, ino)
+}
+
+fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
+    let Flush { ino, grant, ref storage, written, ref then, release } = *flush;
+    let (inode, mut lease) = (regular(txn, ino)?, get(txn, ino)?);
+    if !lease.holds(session, grant) {
+        return Ok(FsReply::Superseded);
+    }
+    let truncates = then.is_some_and(|then| then.changes.size.is_some());
+    if (truncates || storage.is_some()) && lease.mode == WriteMode::Shared {
+        return Err(Status::Malformed.into());
+    }
+    if matches!(storage, Some(Storage::Inline(_)))
+        && !inline_data::may_keep(txn, session, ino, &inode, inode.ctime)?
+    {
+        return Ok(FsReply::NotKept(inode.attr(ino)));
+    }
+    if truncates {
+        lease.versions.truncations += 1;
+        txn.put(keys::file_lease(ino), &lease)?;
+    }
+    match storage {
+        Some(Storage::Inline(bytes)) => {
+            let mtime = written.map_or(txn.at, |written| written.mtime);
+            let brought = Brought { bytes, of: inode.ctime, mtime, then: then.as_ref(), closes: release };
+            inline_data::keep(txn, session, ino, &brought)?;
+            return reply(txn, session, ino);
+        }
+        Some(Storage::Moving) => drop(inline_data::take(txn, session, ino)?),
+        Some(Storage::Moved) => {
+            // The client may have begun the move in an earlier session, under the grant that it has resumed.
+            inline_data::take(txn, session, ino)?;
+            inline_data::put_on_bricks(txn, session, ino, inode.ctime)?;
+        }
+        Some(Storage::Layout(layout)) => {
+            if inode.is_kept() || !layout.is_valid() || layout.chains(&txn.map).is_none() {
+                return Err(FsError::Invalid.into());
+            }
+            if inode.size > 0 {
+                // The holder has found only zeros, whose chunks would be on the wrong chains.
+                truncations::expect_nothing(txn, ino)?;
+                truncations::record(txn, ino, &inode, 0, truncations::Targets::AllBricks)?;
+            }
+            txn.put_inode(ino, &Inode { layout: *layout, allocated_bytes: 0, ..inode.clone() })?;
+        }
+        None => {}
+    }
+    let report = written.map_or(WriteReport::NOTHING, |written| as_report(written, inode.ctime));
+    files::report(txn, session, ino, &report, then.as_ref(), release)?;
+    reply(txn, session, ino)
+}
+
+/// A change of the mtime recalls the lease, so a holder's writes came after every such change up to `ctime`.
+fn as_report(written: Written, ctime: Timestamp) -> WriteReport {
+    let Written { end, mtime, allocated_delta_bytes } = written;
+    WriteReport { end, mtime, allocated_delta_bytes, knew: ctime }
+}

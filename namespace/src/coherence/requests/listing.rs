@@ -1,0 +1,78 @@
+//! Listings that grant read leases on a directory and its entries.
+//!
+//! 1. An entry has attributes only if it is leased (`a_listing_leases_only_quiet_entries`).
+
+use tokio::time::Instant;
+use wire::id::{Ino, SessionId};
+use wire::meta::{Attr, FileVersions, FsReply, FsRequest, Leased, List, Page};
+use wire::status::{FsError, Status};
+
+use crate::coherence::Coherence;
+use crate::sync::lock;
+
+/// The state of an inode that no other session writes. Only a regular file has versions.
+type Leasable = (Attr, Option<(Ino, FileVersions)>);
+
+impl Coherence {
+    /// Lists a page for a session and its question number.
+    pub(super) async fn list_under_lease(
+        &self,
+        asker: (SessionId, u64),
+        list: &List,
+    ) -> Result<(Box<Page>, Option<Leased>), Status> {
+        let session = self.session(Some(asker.0))?;
+        // A session gets no lease while it owes an acknowledgement, and the reply would wait for that anyway.
+        self.until_forgotten(&[]).await;
+        let read = lock(&self.leader.read_leases).now();
+        let FsReply::Page(mut page) = self.look(&FsRequest::List(list.clone())).await? else {
+            return Err(Status::Malformed);
+        };
+        let is_delegated = lock(&self.leader.delegations).is_of(session, list.dir);
+        if !is_delegated && !lock(&self.leader.read_leases).can_lease(session, list.dir, read, Instant::now())
+        {
+            // The client has to look each entry up anyway.
+            return Ok((page, None));
+        }
+        let wanted = page.entries.iter().filter(|_| list.with_attrs);
+        let states = wanted.map(|entry| self.leasable(session, entry.ino)).collect::<Result<_, _>>()?;
+        let leased = self.lease_page(asker, &mut page, states, read);
+        Ok((page, leased))
+    }
+
+    fn leasable(&self, session: SessionId, ino: Ino) -> Result<Option<Leasable>, Status> {
+        match self.tree.get_attr(ino) {
+            Ok(FsReply::Attr(attr)) => {
+                Ok(self.versions_if_leasable(session, &attr).map(|versions| (attr, versions)))
+            }
+            Ok(_) | Err(Status::Fs(FsError::Stale)) => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Leases the directory and those entries that have not changed since `read`, and adds their attributes to the page.
+    fn lease_page(
+        &self,
+        asker: (SessionId, u64),
+        page: &mut Page,
+        mut states: Vec<Option<Leasable>>,
+        read: u64,
+    ) -> Option<Leased> {
+        // A delegation that is granted after this recalls the leases.
+        let estates = lock(&self.leader.delegations);
+        let (mut leases, now) = (lock(&self.leader.read_leases), Instant::now());
+        let mut is_quiet = |ino| !estates.is_taken(ino) && leases.can_lease(asker.0, ino, read, now);
+        let dir = is_quiet(page.dir.ino).then(|| page.dir.clone());
+        states.iter_mut().for_each(|state| _ = state.take_if(|(attr, _)| !is_quiet(attr.ino)));
+        let attrs = dir.iter().chain(states.iter().flatten().map(|(attr, _)| attr));
+        let inodes: Vec<Ino> = attrs.map(|attr| attr.ino).collect();
+        let row = leases.give(asker, &inodes, read, now)?;
+        let mut leased = Leased { row, inodes: dir.into_iter().collect(), ..Leased::default() };
+        for (entry, state) in page.entries.iter_mut().zip(states) {
+            if let Some((attr, versions)) = state {
+                entry.attr = Some(attr);
+                leased.versions.extend(versions);
+            }
+        }
+        Some(leased)
+    }
+}

@@ -1,0 +1,55 @@
+//! The long poll that brings a client the next map, or the leader's recalls and glimpses.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+use wire::id::{MapEpoch, SessionId};
+use wire::meta::ClusterReply;
+use wire::status::Status;
+
+use crate::coherence::Coherence;
+use crate::coherence::replicated::locks::recalls;
+use crate::config::MAP_WAIT_MS;
+use crate::sync::lock;
+
+impl Coherence {
+    /// The map, once it is newer than `after`, the session is asked for something, or time is over.
+    pub(crate) async fn get_map(
+        &self,
+        session: Option<SessionId>,
+        after: MapEpoch,
+        wait_ms: u32,
+    ) -> Result<ClusterReply, Status> {
+        let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(MAP_WAIT_MS)));
+        let mut map = self.ctx.maps.subscribe();
+        // Without a session nobody is asked for anything.
+        let mut recalled = self.leader.recall_notifiers.hear(session.unwrap_or(SessionId(0)));
+        loop {
+            recalled.borrow_and_update();
+            let recalls = session.map(|session| recalls(&*self.ctx.db, session)).transpose();
+            let recalls = recalls.map_err(|error| self.ctx.failed(&error))?.unwrap_or_default();
+            // `Wanted` carries no map and no locks, and other clients can ask questions without a pause.
+            if let Some(session) = session
+                && self.ctx.map().epoch <= after
+                && (recalls.is_empty() || !lock(&self.leader.write_leases).is_turn_of_locks(session))
+            {
+                let files = lock(&self.leader.write_leases).take(session);
+                let estates = lock(&self.leader.delegations).wanted(session);
+                if !files.is_empty() || !estates.is_empty() {
+                    return Ok(ClusterReply::Wanted { files, estates });
+                }
+            }
+            if !recalls.is_empty() {
+                return Ok(ClusterReply::Recalls { map: self.ctx.map().as_ref().clone(), recalls });
+            }
+            // Late or stopping: whatever it is then.
+            tokio::select! {
+                biased;
+                _ = timeout_at(until, map.wait_for(|m| m.epoch > after)) => break,
+                () = self.ctx.stopped() => break,
+                changed = recalled.changed(), if session.is_some() => if changed.is_err() { break },
+            }
+        }
+        Ok(self.ctx.map_since(after))
+    }
+}

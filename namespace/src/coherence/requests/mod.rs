@@ -1,0 +1,14 @@
+//! The requests of clients. A request about files passes [`read_leases`] first, and then [`dispatch`].
+
+pub mod delegations;
+pub mod dispatch;
+mod glimpse;
+mod listing;
+mod locks;
+mod long_poll;
+mod mutations;
+mod opens;
+mod queries;
+mod read_leases;
+pub mod sessions;
+mod write_leases;

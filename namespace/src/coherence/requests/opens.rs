@@ -1,0 +1,135 @@
+//! Records the files that sessions open and close, and keeps writers away from a file that another session executes.
+
+use tokio::time::{Instant, timeout_at};
+use wire::id::{CallSeq, Ino, SessionId};
+use wire::meta::{Access, FsReply, MAX_LEASE_BATCH};
+use wire::status::{FsError, Status};
+use wire::timing::RELEASED_WITHIN;
+
+use crate::coherence::Coherence;
+use crate::coherence::requests::write_leases::PATIENCE;
+use crate::store::{Read, keys};
+use crate::sync::lock;
+use crate::tree::replicated::{files, usage};
+use crate::txn::Fail;
+
+/// An open that may still fail. It ends when this is dropped.
+struct PendingOpen<'a> {
+    coherence: &'a Coherence,
+    session: SessionId,
+    ino: Ino,
+    access: Access,
+}
+
+impl Drop for PendingOpen<'_> {
+    fn drop(&mut self) {
+        lock(&self.coherence.leader.opens).end_pending(self.session, self.ino, self.access);
+    }
+}
+
+impl Coherence {
+    pub(super) async fn open(
+        &self,
+        session: SessionId,
+        seq: CallSeq,
+        ino: Ino,
+        access: Access,
+    ) -> Result<FsReply, Status> {
+        if !lock(&self.leader.opens).begin_pending(session, ino, access) {
+            return Err(FsError::Stale.into());
+        }
+        let _pending = PendingOpen { coherence: self, session, ino, access };
+        match access {
+            Access::Read => {}
+            Access::Write => self.refuse_if_executed(session, ino).await?,
+            Access::Execute => {
+                // A writer that found no executor before this open has its grant by the time it leaves the queue.
+                drop(self.enter_queue(ino, Instant::now() + PATIENCE).await?);
+                self.recall_writers(Some(session), ino).await?;
+            }
+        }
+        let mut file = self.describe(session, ino)?;
+        if access == Access::Write {
+            file.is_full =
+                self.ctx.told(usage::is_full(&*self.ctx.db, ino, file.attr.uid).map_err(Fail::Store))?;
+        }
+        self.record_open(session, seq, ino, access)?;
+        Ok(FsReply::File(Box::new(file)))
+    }
+
+    /// Records an open that has succeeded.
+    pub(super) fn record_open(
+        &self,
+        session: SessionId,
+        seq: CallSeq,
+        ino: Ino,
+        access: Access,
+    ) -> Result<(), Status> {
+        if !lock(&self.leader.opens).open(session, seq, ino, access) {
+            return Err(FsError::Stale.into());
+        }
+        // The session may have ended while the request waited.
+        self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.leader.opens).end(session))
+    }
+
+    pub(super) fn note_opens(
+        &self,
+        session: SessionId,
+        seq: CallSeq,
+        opened: &[(Ino, Access)],
+        closed: &[(Ino, Access)],
+    ) -> Result<FsReply, Status> {
+        if opened.len() + closed.len() > MAX_LEASE_BATCH {
+            return Err(Status::Malformed);
+        }
+        for (ino, access) in opened {
+            if !lock(&self.leader.opens).open(session, seq, *ino, *access) {
+                tracing::debug!(%session, %ino, "an open file is being freed already");
+            }
+        }
+        for (ino, access) in closed {
+            lock(&self.leader.opens).close(session, seq, *ino, *access);
+            self.reclaim_if_orphan(*ino)?;
+        }
+        if closed.iter().any(|(_, access)| *access == Access::Execute) {
+            self.leader.releases.send_modify(|n| *n += 1);
+        }
+        Ok(FsReply::Done)
+    }
+
+    /// Rule 3 of [`super::write_leases`]. A client reports the exit of a program a moment later, so the refusal waits for that.
+    pub(super) async fn refuse_if_executed(&self, session: SessionId, ino: Ino) -> Result<(), Status> {
+        if self.ctx.told(files::regular(&*self.ctx.db, ino))?.mode & 0o111 != 0 {
+            self.until_opens_are_known().await?;
+        }
+        let until = Instant::now() + RELEASED_WITHIN;
+        let mut changes = self.leader.releases.subscribe();
+        loop {
+            changes.borrow_and_update();
+            let executors = lock(&self.leader.opens).executors(ino);
+            if executors.into_iter().all(|other| other == session || self.is_unresponsive(other)) {
+                return Ok(());
+            }
+            if !matches!(timeout_at(until, changes.changed()).await, Ok(Ok(()))) {
+                return Err(FsError::TextBusy.into());
+            }
+        }
+    }
+
+    /// A new leader learns of open files from the next renewal of each session.
+    async fn until_opens_are_known(&self) -> Result<(), Status> {
+        let (until, mut changes) = (Instant::now() + PATIENCE, self.leader.releases.subscribe());
+        while !lock(&self.leader.sessions).have_responsive_told(Instant::now()) {
+            self.until_something_is_released(&mut changes, until).await?;
+        }
+        Ok(())
+    }
+
+    /// Has an inode freed soon if it has no link.
+    fn reclaim_if_orphan(&self, ino: Ino) -> Result<(), Status> {
+        if self.ctx.db.get(&keys::orphan(ino)).map_err(|error| self.ctx.failed(&error))?.is_some() {
+            self.tree.notify_orphans();
+        }
+        Ok(())
+    }
+}

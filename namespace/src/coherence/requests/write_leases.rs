@@ -1,0 +1,220 @@
+//! Requests about write leases: the leader recalls conflicting grants, and then reads or proposes.
+//!
+//! 1. A reader gets its reply after every grant that existed at its request is released, or its holder is unresponsive
+//!    (`a_reader_waits_for_the_writer`).
+//! 2. Only a writer evicts an unresponsive holder (`only_a_writer_evicts_an_unresponsive_holder`). A client that sets
+//!    file flags counts as a writer (`setting_flags_evicts_an_unresponsive_holder`).
+//! 3. A file that another session executes gets no write lease (`an_executed_file_is_not_written`).
+
+use std::time::Duration;
+
+use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::time::{Instant, timeout_at};
+use wire::id::{DataVersion, Ino, SessionId};
+use wire::meta::{
+    Denial, FileLease, FileState, Flush, FsReply, FsRequest, LeaseRequest, RecalledFor, Storage, WriteMode,
+};
+use wire::status::Status;
+
+use crate::coherence::Coherence;
+use crate::coherence::replicated::write_leases;
+use crate::command::Caller;
+use crate::sync::lock;
+use crate::tree::replicated::files;
+
+/// How long a request waits for other sessions before its client has to repeat it. It is less than a client's timeout.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// A session that has not answered for so long is asked again, because the question may be lost.
+pub(super) const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+type Grants = Vec<(SessionId, DataVersion)>;
+
+impl Coherence {
+    /// Answers a request about a file's data.
+    pub(super) async fn lease_request(&self, who: Caller, request: LeaseRequest) -> Result<FsReply, Status> {
+        let session = who.session;
+        match request {
+            LeaseRequest::Open { ino, access } => self.open(session, who.seq, ino, access).await,
+            LeaseRequest::Opens { opened, closed } => self.note_opens(session, who.seq, &opened, &closed),
+            LeaseRequest::Read { ino } => {
+                self.recall_writers(Some(session), ino).await?;
+                self.ctx.metrics.read();
+                Ok(FsReply::File(Box::new(self.describe(session, ino)?)))
+            }
+            LeaseRequest::Acquire { ino, mode, resume } => self.acquire(who, ino, mode, resume).await,
+            LeaseRequest::Flush(flush) => self.flush(who, flush).await,
+            LeaseRequest::Release(_) => self.change_lease(who, request).await,
+            LeaseRequest::Glimpsed(answers) => {
+                let mut leases = lock(&self.leader.write_leases);
+                answers.into_iter().for_each(|(number, written)| leases.glimpsed(session, number, written));
+                Ok(FsReply::Done)
+            }
+        }
+    }
+
+    /// The write lease of a file, as stored.
+    pub(super) fn file_lease(&self, ino: Ino) -> Result<FileLease, Status> {
+        write_leases::get(&*self.ctx.db, ino).map_err(|error| self.ctx.failed(&error))
+    }
+
+    pub(super) fn describe(&self, session: SessionId, ino: Ino) -> Result<FileState, Status> {
+        // The map is read last, so it blocks every holder that the state shows as evicted.
+        let file =
+            self.ctx.db.at_moment(|state| write_leases::describe(state, session, ino, self.ctx.map().epoch));
+        Ok(FileState { map: self.ctx.map().epoch, ..self.ctx.told(file)? })
+    }
+
+    pub(super) fn is_unresponsive(&self, session: SessionId) -> bool {
+        lock(&self.leader.sessions).is_silent(session, Instant::now())
+    }
+
+    /// Waits for the turn of this request among those that need a file without other writers.
+    pub(super) async fn enter_queue(&self, ino: Ino, until: Instant) -> Result<OwnedMutexGuard<()>, Status> {
+        let queue = lock(&self.leader.write_leases).queue(ino);
+        timeout_at(until, queue.lock_owned()).await.map_err(|_| Status::Busy)
+    }
+
+    /// Rule 1.
+    pub(super) async fn recall_writers(&self, session: Option<SessionId>, ino: Ino) -> Result<(), Status> {
+        self.ctx.log.read_lease().await?;
+        let before = self.file_lease(ino)?.others(session);
+        if before.is_empty() {
+            return Ok(());
+        }
+        // A holder that resumes its lease in the same session has a newer grant for the same writes.
+        let first = before.iter().map(|(_, grant)| *grant).max();
+        let left = |lease: &FileLease| {
+            let is_earlier = |grant| Some(grant) <= first || Some(lease.first) <= first;
+            let mut grants = lease.others(session);
+            grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_unresponsive(*holder));
+            grants
+        };
+        self.recall(ino, RecalledFor::Reader, Instant::now() + PATIENCE, left).await
+    }
+
+    /// Returns when no other session holds the write lease. Later writers wait until the guard is dropped.
+    pub(super) async fn exclude_writers(
+        &self,
+        session: SessionId,
+        ino: Ino,
+    ) -> Result<OwnedMutexGuard<()>, Status> {
+        let until = Instant::now() + PATIENCE;
+        let turn = self.enter_queue(ino, until).await?;
+        self.recall(ino, RecalledFor::Writer, until, |lease| lease.others(Some(session))).await?;
+        Ok(turn)
+    }
+
+    /// Recalls the grants that `in_the_way` finds, until it finds none.
+    async fn recall(
+        &self,
+        ino: Ino,
+        reason: RecalledFor,
+        until: Instant,
+        in_the_way: impl Fn(&FileLease) -> Grants,
+    ) -> Result<(), Status> {
+        let mut changes = self.leader.releases.subscribe();
+        let (mut asked, mut asked_at) = (Grants::new(), Instant::now());
+        loop {
+            changes.borrow_and_update();
+            let (grants, now) = (in_the_way(&self.file_lease(ino)?), Instant::now());
+            if grants.is_empty() {
+                return Ok(());
+            }
+            if now >= asked_at + ASK_AGAIN || grants.iter().any(|grant| !asked.contains(grant)) {
+                for (holder, grant) in &grants {
+                    self.ask_to_release(ino, (*holder, *grant), reason);
+                }
+                (asked, asked_at) = (grants, now);
+            }
+            self.until_something_is_released(&mut changes, until).await?;
+        }
+    }
+
+    /// Sends one recall. Rule 2: the leader evicts an unresponsive session that is marked as needed.
+    pub(crate) fn ask_to_release(
+        &self,
+        ino: Ino,
+        (holder, grant): (SessionId, DataVersion),
+        reason: RecalledFor,
+    ) {
+        if reason == RecalledFor::Writer {
+            lock(&self.leader.sessions).need(holder, Instant::now() + ASK_AGAIN * 2);
+        }
+        lock(&self.leader.write_leases).recall(holder, ino, grant, reason);
+        self.leader.recall_notifiers.ring(holder);
+    }
+
+    /// Returns when a session may have released something, or it is time to ask again.
+    ///
+    /// # Errors
+    /// [`Status::Busy`] after `until`. The client repeats its request.
+    pub(super) async fn until_something_is_released(
+        &self,
+        changes: &mut watch::Receiver<u64>,
+        until: Instant,
+    ) -> Result<(), Status> {
+        tokio::select! {
+            _ = timeout_at(until.min(Instant::now() + ASK_AGAIN), changes.changed()) => {}
+            () = self.ctx.stopped() => return Err(Status::Busy),
+        }
+        if Instant::now() < until { self.ctx.leads() } else { Err(Status::Busy) }
+    }
+
+    async fn acquire(
+        &self,
+        who: Caller,
+        ino: Ino,
+        mode: WriteMode,
+        resume: Option<DataVersion>,
+    ) -> Result<FsReply, Status> {
+        let (session, until) = (who.session, Instant::now() + PATIENCE);
+        // The requests in the queue wait for a holder, so a holder must not wait for them.
+        let is_holder = self.file_lease(ino)?.grants.contains_key(&session);
+        let _turn = if is_holder { None } else { Some(self.enter_queue(ino, until).await?) };
+        // An execution waits for the holder, which may have to resume its lease before it can release it.
+        if !(is_holder && resume.is_some()) {
+            self.refuse_if_executed(session, ino).await?;
+        }
+        let granted = write_leases::mode_for(&self.ctx.told(files::regular(&*self.ctx.db, ino))?, mode);
+        let conflicts = |lease: &FileLease| match lease.clone().grant(session, granted, resume) {
+            Err(Denial::Conflict(grants)) => grants,
+            Ok(_) | Err(Denial::Superseded) => Grants::new(),
+        };
+        self.recall(ino, RecalledFor::Writer, until, conflicts).await?;
+        let reply = self.change_lease(who, LeaseRequest::Acquire { ino, mode, resume }).await?;
+        // A truncation that is still under way would take the new holder's writes with it.
+        self.bricks.wait_for_trims(ino).await?;
+        Ok(reply)
+    }
+
+    async fn flush(&self, who: Caller, flush: Box<Flush>) -> Result<FsReply, Status> {
+        let ino = flush.ino;
+        let has_copies = self.ctx.members().len() >= usize::from(self.ctx.map().replicas);
+        if matches!(flush.storage, Some(Storage::Inline(_))) && !has_copies {
+            return Ok(FsReply::NotKept(self.describe(who.session, ino)?.attr));
+        }
+        let truncates = flush.then.is_some_and(|then| then.changes.size.is_some());
+        if !truncates && !matches!(flush.storage, Some(Storage::Layout(_))) {
+            return self.change_lease(who, LeaseRequest::Flush(flush)).await;
+        }
+        if truncates {
+            self.bricks.after_lull().await;
+        }
+        // A larger size must not bring back bytes that an earlier truncation has yet to remove.
+        self.bricks.wait_for_trims(ino).await?;
+        let mut reply = self.change_lease(who, LeaseRequest::Flush(flush)).await?;
+        self.bricks.wait_for_trims(ino).await?;
+        // The bricks have now said how much of a sparse file is left.
+        if let FsReply::File(file) = &mut reply
+            && let Ok(FsReply::Attr(now)) = self.tree.get_attr(ino)
+            && now.ctime == file.attr.ctime
+        {
+            file.attr.allocated_bytes = now.allocated_bytes;
+        }
+        Ok(reply)
+    }
+
+    async fn change_lease(&self, who: Caller, request: LeaseRequest) -> Result<FsReply, Status> {
+        self.done(who, FsRequest::Lease(request)).await
+    }
+}

@@ -1,0 +1,120 @@
+//! Reading everything to verify it, off the threads that answer calls.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use wire::id::Ino;
+use wire::layout::FileLayout;
+use wire::meta::{CheckReply, CheckRequest, FileKind, InodeSummary};
+use wire::status::Status;
+
+use crate::config::CHECK_FILES;
+use crate::error::Error;
+use crate::fsck::Fsck;
+use crate::fsck::requests::long_checks::{Interest, WhileWanted};
+use crate::fsck::scan::{Report, verify};
+use crate::store::records::{Inode, Trim, decode};
+use crate::store::{Read, keys};
+
+impl Fsck {
+    /// A call of a check.
+    pub(crate) async fn check(self: &Arc<Self>, request: CheckRequest) -> Result<CheckReply, Status> {
+        if !matches!(request, CheckRequest::OwnSurvey | CheckRequest::Await(_)) {
+            self.ctx.log.read_barrier().await?;
+        }
+        let this = self.clone();
+        match request {
+            CheckRequest::Namespace => {
+                self.start_check(|interest| async move {
+                    let Report { inodes, entries, problems, .. } = this.survey(interest).await?;
+                    Ok(CheckReply::Problems { inodes, entries, problems })
+                })
+                .await
+            }
+            CheckRequest::Survey | CheckRequest::OwnSurvey => {
+                self.start_check(|interest| async move {
+                    let report = this.survey(interest).await?;
+                    let mendable = report.mendable();
+                    let Report { inodes, entries, problems, .. } = report;
+                    Ok(CheckReply::Surveyed { inodes, entries, problems, mendable })
+                })
+                .await
+            }
+            CheckRequest::Repair => {
+                self.start_check(|interest| async move { this.repair(interest).await }).await
+            }
+            CheckRequest::Await(number) => self.await_check(number).await,
+            CheckRequest::Files { after, max } => {
+                self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| files(moment, after, max))).await
+            }
+        }
+    }
+
+    /// Verifies a snapshot of this server's state.
+    pub(super) async fn survey(self: &Arc<Self>, interest: Interest) -> Result<Report, Status> {
+        self.ctx
+            .read_aside(move |ctx| {
+                let is_wanted = || interest.lasts() && !*ctx.stopping.borrow();
+                ctx.db.at_moment(|moment| verify(&WhileWanted { state: moment, is_wanted: &is_wanted }))
+            })
+            .await
+    }
+}
+
+/// A page of files, with those that are gone and whose chunks are still being freed.
+fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
+    let max = max.clamp(1, CHECK_FILES) as usize;
+    let Some(first) = after.0.checked_add(1).map(Ino) else {
+        return Ok(CheckReply::Inodes { inodes: Vec::new(), end: true });
+    };
+    let mut inodes = Vec::new();
+    let mut last = None;
+    state.scan(&keys::inode(first), &keys::after(b"I"), &mut |key, value| {
+        let ino = Ino(keys::first(key).unwrap_or_default());
+        let inode: Inode = decode(key, value)?;
+        if inode.kind != FileKind::File {
+            return Ok(ControlFlow::Continue(()));
+        }
+        if inodes.len() == max {
+            return Ok(ControlFlow::Break(()));
+        }
+        inodes.push(InodeSummary {
+            ino,
+            kind: inode.kind,
+            size: inode.size,
+            // Nothing of what is kept here is with bricks.
+            allocated_bytes: if inode.is_kept() { 0 } else { inode.allocated_bytes },
+            layout: inode.layout,
+            open_for_write: inode.dirty_tail || state.any(&keys::writers(ino))?,
+            trimming: state.get(&keys::trim(ino))?.is_some(),
+        });
+        if inodes.len() == max {
+            last = Some(ino);
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    // A full page may be the last one; the next is empty then.
+    let end = last.is_none();
+    let until = last.map_or_else(|| keys::after(b"T"), |ino| keys::trim(Ino(ino.0.saturating_add(1))));
+    let mut gone = Vec::new();
+    state.scan(&keys::trim(first), &until, &mut |key, value| {
+        let ino = Ino(keys::first(key).unwrap_or_default());
+        if state.get(&keys::inode(ino))?.is_none() {
+            let trim: Trim = decode(key, value)?;
+            let layout = FileLayout { chunk_bytes: trim.chunk_bytes, ..FileLayout::default() };
+            gone.push(InodeSummary {
+                ino,
+                kind: FileKind::File,
+                size: 0,
+                allocated_bytes: 0,
+                layout,
+                open_for_write: false,
+                trimming: true,
+            });
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    inodes.extend(gone);
+    inodes.sort_by_key(|i| i.ino);
+    Ok(CheckReply::Inodes { inodes, end })
+}

@@ -1,0 +1,117 @@
+//! Checks that take longer than one call.
+//!
+//! A check reads one snapshot from start to end, which takes as long as the namespace is large. It therefore runs as a
+//! task. A call waits for that task for a while and then returns its number, and the caller asks again.
+//!
+//! 1. A check ends when nobody asks for it any more, or when the server stops (`an_abandoned_check_ends`).
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use wire::meta::CheckReply;
+use wire::status::Status;
+
+use crate::error::Error;
+use crate::fsck::Fsck;
+use crate::store::{Read, Visit};
+use crate::sync::lock;
+
+/// A check is abandoned when its caller has not asked for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+
+/// When a check's caller asked for it last.
+#[derive(Debug, Clone)]
+pub(super) struct Interest(Arc<Mutex<Instant>>);
+
+impl Interest {
+    pub(super) fn lasts(&self) -> bool {
+        lock(&self.0).elapsed() < ABANDONED_AFTER
+    }
+}
+
+#[derive(Debug)]
+struct Check {
+    task: JoinHandle<Result<CheckReply, Status>>,
+    interest: Interest,
+}
+
+/// The checks for which no call is waiting, by their numbers.
+#[derive(Debug, Default)]
+pub struct LongChecks(Mutex<HashMap<u64, Check>>);
+
+impl Fsck {
+    /// Starts a check, and waits for it for a while.
+    pub(super) async fn start_check<F>(&self, check: impl FnOnce(Interest) -> F) -> Result<CheckReply, Status>
+    where
+        F: Future<Output = Result<CheckReply, Status>> + Send + 'static,
+    {
+        lock(&self.long_checks.0).retain(|_, check| check.interest.lasts());
+        let interest = Interest(Arc::new(Mutex::new(Instant::now())));
+        let check = Check { task: tokio::spawn(check(interest.clone())), interest };
+        let [a, b, c, d, e, f, g, h, ..] = wire::net::pki::random_id().map_err(|_| Status::Busy)?;
+        self.wait_for_check(u64::from_le_bytes([a, b, c, d, e, f, g, h]), check).await
+    }
+
+    /// Waits some more for a check.
+    pub(super) async fn await_check(&self, number: u64) -> Result<CheckReply, Status> {
+        let check = lock(&self.long_checks.0).remove(&number).ok_or(Status::Malformed)?;
+        *lock(&check.interest.0) = Instant::now();
+        self.wait_for_check(number, check).await
+    }
+
+    async fn wait_for_check(&self, number: u64, mut check: Check) -> Result<CheckReply, Status> {
+        match timeout(self.ctx.config.check_wait, &mut check.task).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(error)) => {
+                tracing::error!(%error, "a check did not end");
+                Err(Status::Busy)
+            }
+            Err(_) => {
+                lock(&self.long_checks.0).insert(number, check);
+                Ok(CheckReply::Running(number))
+            }
+        }
+    }
+}
+
+/// A state whose scans fail with [`Error::Abandoned`] once nobody wants their result.
+pub(super) struct WhileWanted<'a> {
+    pub(super) state: &'a dyn Read,
+    pub(super) is_wanted: &'a dyn Fn() -> bool,
+}
+
+impl Read for WhileWanted<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        self.state.get(key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
+        self.state.scan(from, to, &mut |key, value| {
+            if (self.is_wanted)() { visit(key, value) } else { Err(Error::Abandoned) }
+        })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use wire::id::ClusterId;
+    use wire::meta::Timestamp;
+
+    use super::*;
+
+    use crate::fsck::scan::verify;
+    use crate::store::db::Db;
+
+    #[test]
+    fn an_abandoned_check_ends() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Arc::new(Db::open(dir.path()).unwrap());
+        crate::tree::replicated::mkfs::create(&*db, ClusterId([1; 16]), 2.into(), Timestamp::now()).unwrap();
+        assert_eq!(verify(&WhileWanted { state: &*db, is_wanted: &|| true }).unwrap().inodes, 1);
+        assert!(matches!(verify(&WhileWanted { state: &*db, is_wanted: &|| false }), Err(Error::Abandoned)));
+    }
+}

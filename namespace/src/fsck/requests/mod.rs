@@ -1,0 +1,5 @@
+//! The administrator's requests to check and to repair.
+
+mod check;
+pub mod long_checks;
+mod repair;

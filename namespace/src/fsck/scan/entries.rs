@@ -1,0 +1,136 @@
+//! Checks every directory entry against its directory, its inode and the listing.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use wire::id::{DirCookie, Ino};
+use wire::meta::{FileKind, Name};
+
+use super::names::Names;
+use super::sums::Sums;
+use super::{Found, Report, each, find, ino_of, inode, record};
+use crate::command::inconsistency::{Flaw, LostDir};
+use crate::error::Error;
+use crate::store::records::{Entry, Inode, Listed, Place};
+use crate::store::{Read, keys};
+use crate::tree::replicated::dirs::FIRST_COOKIE;
+
+/// The name in the key of an entry.
+pub(super) fn name_of(key: &[u8]) -> Option<Name> {
+    Name::new(Bytes::copy_from_slice(keys::rest(key))).ok()
+}
+
+struct Scan<'a, 'r> {
+    names: Names<'a>,
+    /// The directories that do not exist, and that an entry is in or points to.
+    missing: BTreeMap<Ino, LostDir>,
+    report: &'r mut Report,
+    sums: &'r mut Sums,
+}
+
+/// Scans all entries.
+pub(super) fn check<'a>(
+    state: &'a dyn Read,
+    report: &mut Report,
+    sums: &mut Sums,
+) -> Result<Names<'a>, Error> {
+    let names = Names { state, unplaced: BTreeMap::new(), highest: Ino(0), is_blind: false };
+    let mut scan = Scan { names, missing: BTreeMap::new(), report, sums };
+    let mut dir = (Ino::ROOT, inode(state, Ino::ROOT)?);
+    match &dir.1 {
+        Found::Record(Inode { kind: FileKind::Directory, .. }) | Found::Unreadable => {}
+        root => {
+            scan.report.wrong("there is no root directory".to_owned());
+            if !root.exists() {
+                scan.miss(Ino::ROOT);
+            }
+        }
+    }
+    each(state, b"D", |key, value| {
+        let parent = ino_of(key);
+        if dir.0 != parent {
+            dir = (parent, inode(state, parent)?);
+        }
+        scan.entry(key, value, &dir.1)
+    })?;
+    scan.sums.end_directory(state)?;
+    for missing in scan.missing.into_values() {
+        scan.report.flaw(Flaw::Dir(missing));
+    }
+    Ok(scan.names)
+}
+
+impl Scan<'_, '_> {
+    fn miss(&mut self, ino: Ino) -> &mut LostDir {
+        self.missing.entry(ino).or_insert_with(|| LostDir {
+            ino,
+            next_cookie: FIRST_COOKIE,
+            ..LostDir::default()
+        })
+    }
+
+    fn entry(&mut self, key: &[u8], value: &[u8], dir: &Found<Inode>) -> Result<(), Error> {
+        let (state, parent) = (self.names.state, ino_of(key));
+        let path = || format!("{parent}/{}", keys::rest(key).escape_ascii());
+        self.report.entries += 1;
+        let (Some(entry), name) = (record::<Entry>(self.report, key, value), name_of(key)) else {
+            self.names.is_blind = true;
+            return Ok(());
+        };
+        let Some(name) = name else {
+            self.report.wrong(format!("{}: is no name", path()));
+            self.names.is_blind = true;
+            return Ok(());
+        };
+        let flaw = || Flaw::Entry { parent, name: name.clone() };
+        let Entry { ino, kind, cookie } = entry;
+        self.names.highest = self.names.highest.max(ino);
+
+        let found = inode(state, ino)?;
+        match &found {
+            Found::Record(inode) => self.report.should(inode.kind == kind, || {
+                (format!("{}: is {kind:?} by name and {:?} by inode", path(), inode.kind), flaw())
+            }),
+            Found::Unreadable => {}
+            Found::Missing => {
+                self.report.wrong(format!("{}: inode {ino} does not exist", path()));
+                if kind == FileKind::Directory {
+                    self.miss(ino).named.get_or_insert_with(|| (parent, name.clone()));
+                } else {
+                    self.report.flaw(flaw());
+                }
+            }
+        }
+        match dir {
+            Found::Record(dir @ Inode { kind: FileKind::Directory, .. }) => {
+                self.report.should((FIRST_COOKIE..dir.next_cookie).contains(&cookie), || {
+                    (format!("{}: cookie {cookie} was never given", path()), flaw())
+                });
+            }
+            Found::Unreadable => {}
+            dir => {
+                self.report.wrong(format!("{}: {parent} is no directory", path()));
+                if !dir.exists() {
+                    let missing = self.miss(parent);
+                    missing.entries += 1;
+                    missing.subdirs += u32::from(kind == FileKind::Directory);
+                    missing.next_cookie = missing.next_cookie.max(DirCookie(cookie.0.saturating_add(1)));
+                }
+            }
+        }
+
+        let listed = state.get(&keys::listed(parent, cookie))?;
+        let listed = listed.and_then(|value| record::<Listed>(self.report, key, &value));
+        let agrees =
+            listed.is_some_and(|listed| (listed.ino, listed.kind, &listed.name) == (ino, kind, &name));
+        self.report.should(agrees, || (format!("{}: the listing does not have it", path()), flaw()));
+
+        let place = Place { parent, cookie };
+        let is_newest = find(state, &keys::place(ino))?.readable() == Some(place);
+        if !(agrees && (is_newest || state.get(&keys::other_place(ino, place))?.is_some())) {
+            self.names.unplaced.entry(ino).or_default().push((parent, name));
+            self.sums.misplaced(ino);
+        }
+        self.sums.add_entry(state, parent, found.readable().filter(|_| is_newest).map(|inode| (ino, inode)))
+    }
+}

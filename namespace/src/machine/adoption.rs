@@ -1,0 +1,106 @@
+//! Adopts a cluster map that bricks have seen and a rolled-back state does not know. The command touches every concept.
+//!
+//! 1. The adopted state continues above every number that the lost states may have issued: the epochs of the map and of
+//!    chains, and the numbers of inodes, sessions, locks and bricks. A brick therefore never confuses a lost number with a
+//!    new one (`no_lost_number_is_given_again`).
+//! 2. Bricks keep the chunks of inodes that only the lost states knew, until the administrator frees them
+//!    (`what_lost_names_had_is_kept`).
+
+use std::collections::BTreeSet;
+
+use wire::id::{ChainEpoch, LockGeneration, MapEpoch, SessionId, StoreId};
+use wire::map::{ClusterMap, LOST_EPOCHS};
+use wire::mark::MapMark;
+use wire::meta::MapMemory;
+use wire::status::Status;
+
+use crate::bricks::replicated::map_history::knows;
+use crate::bricks::replicated::{desired_state, membership, truncations};
+use crate::coherence::replicated::sessions;
+use crate::command::Outcome;
+use crate::store::records::{Session, decode};
+use crate::store::{Read, keys};
+use crate::tree::replicated::inode_numbers::{self, LOST_INODES};
+use crate::txn::{Do, Txn};
+
+/// Sessions they may have given, and locks: a thousand a second for seven weeks.
+pub const LOST_SESSIONS: u64 = 1 << 32;
+
+/// See [`LOST_SESSIONS`]; locks come as fast as files.
+pub const LOST_LOCKS: u64 = 1 << 44;
+
+/// Goes on with a map that bricks have seen and this state does not know. One that it knows changes nothing.
+pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> Do<Outcome> {
+    let before = txn.map.clone();
+    if newest.cluster != before.cluster || newest.verify().is_err() {
+        return Err(Status::Malformed.into());
+    }
+    let saw = MapMemory { epoch: newest.epoch, mark: MapMark::of(newest) };
+    if knows(txn, &before, saw)? {
+        return Ok(Outcome::Done);
+    }
+    let far = |number: u64, lost: u64| number.checked_add(lost).ok_or(Status::Malformed);
+    let mut map = newest.clone();
+    map.epoch = MapEpoch(far(map.epoch.max(before.epoch).0, LOST_EPOCHS)?);
+    for chain in map.chains.values_mut() {
+        let known = before.chains.get(&chain.id).map_or(0, |known| known.epoch.0);
+        chain.epoch = ChainEpoch(far(chain.epoch.0.max(known), LOST_EPOCHS)?);
+    }
+    let lost = (txn.counters.next_session, far(txn.counters.next_session, LOST_SESSIONS)?);
+    map.blocked.extend(&before.blocked);
+    map.revoked.extend(&before.revoked);
+    map.blocked.insert_all(SessionId(lost.0), SessionId(lost.1 - 1), map.epoch);
+    txn.counters.next_session = lost.1;
+    let next = far(txn.counters.next_ino.max(newest.inodes_below), LOST_INODES)?;
+    inode_numbers::lose(txn, next)?;
+    map.inodes_below = next + inode_numbers::BLOCK;
+    let locks: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
+    txn.put(keys::LOCK_GENERATION.to_vec(), &LockGeneration(far(locks.0, LOST_LOCKS)?))?;
+    // The marks are those of maps that were not seen by those who go on.
+    for (key, _) in txn.all(keys::MARKS)? {
+        txn.delete(key);
+    }
+    *txn.change_map() = map;
+    keep_wishes(txn, &before)?;
+    truncations::renew(txn)?;
+    end_sessions(txn)?;
+    let alive: Vec<_> = txn.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
+    for brick in alive {
+        membership::admit(txn, brick)?;
+    }
+    Ok(Outcome::Done)
+}
+
+/// What was wanted stays wanted of the bricks that are there, and disks that were replaced since do not come back.
+fn keep_wishes(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
+    let map = txn.map.clone();
+    let mut wishes = desired_state::load(txn)?;
+    let above = map.bricks.keys().next_back().map_or(0, |last| last.0.saturating_add(1));
+    wishes.next_brick = wishes.next_brick.max(above);
+    wishes.draining.retain(|brick| map.bricks.contains_key(brick));
+    desired_state::store(txn, &wishes)?;
+    let mut former: BTreeSet<StoreId> = txn.load(keys::FORMER_STORES)?.unwrap_or_default();
+    let replaced = before.bricks.values().filter(|was| {
+        was.store != StoreId([0; 16]) && map.bricks.get(&was.id).is_some_and(|now| now.store != was.store)
+    });
+    former.extend(replaced.map(|was| was.store));
+    // A disk that is in its place now was let in.
+    former.retain(|store| map.bricks.values().all(|brick| brick.store != *store));
+    txn.put(keys::FORMER_STORES.to_vec(), &former)?;
+    txn.delete(keys::GIVEN_UP.to_vec());
+    Ok(())
+}
+
+/// Sessions that have ended since are over here as well.
+fn end_sessions(txn: &mut Txn<'_>) -> Do<()> {
+    let map = txn.map.clone();
+    for (key, value) in txn.all(b"S")? {
+        decode::<Session>(&key, &value)?;
+        if let Some(session) = keys::first(&key).map(SessionId)
+            && map.blocked.contains_key(&session)
+        {
+            sessions::end(txn, session, false)?;
+        }
+    }
+    Ok(())
+}

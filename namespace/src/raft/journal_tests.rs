@@ -1,0 +1,276 @@
+#![allow(clippy::unwrap_used)]
+
+use std::sync::atomic::AtomicBool;
+
+use super::*;
+use crate::disk::RealDisk;
+
+const OURS: Owner = Owner { cluster: ClusterId([7; 16]), member: 3 };
+
+type Found = Vec<(u8, Vec<u8>)>;
+
+fn open(dir: &Path, owner: Owner) -> Result<(Journal, Found), JournalError> {
+    open_as(dir, owner, LostEnd::Refused)
+}
+
+fn open_as(dir: &Path, owner: Owner, lost_end: LostEnd) -> Result<(Journal, Found), JournalError> {
+    let mut found = Vec::new();
+    let journal =
+        Journal::open(dir, owner, Arc::new(RealDisk), Hold::default(), lost_end, |_, kind, body| {
+            found.push((kind, body.to_vec()));
+            Ok(())
+        })?;
+    Ok((journal, found))
+}
+
+/// A directory of a log, in one that is the test's own: what is noted of it lies beside it.
+fn log_dir() -> (tempfile::TempDir, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    (dir, log)
+}
+
+fn wait(journal: &Journal) -> io::Result<()> {
+    let (done, heard) = mpsc::channel();
+    journal.sync(Box::new(move |result| done.send(result).unwrap()));
+    heard.recv().unwrap()
+}
+
+/// Records with a flush after each, so that each knows those before it as durable.
+fn written(dir: &Path, count: u8) -> Vec<Place> {
+    let (journal, _) = open(dir, OURS).unwrap();
+    let mut places = Vec::new();
+    for n in 0..count {
+        places.push(journal.push(1, &[n; 100]).unwrap());
+        wait(&journal).unwrap();
+    }
+    places
+}
+
+fn patch(dir: &Path, segment: u64, at: u64, bytes: &[u8]) {
+    let file = OpenOptions::new().write(true).open(dir.join(file_name(segment))).unwrap();
+    file.write_all_at(bytes, at).unwrap();
+}
+
+/// What was pushed is found again, in order, over several files, and read back by its place.
+#[test]
+fn records_are_found_again() {
+    let (_dir, log) = log_dir();
+    let (journal, _) = open(&log, OURS).unwrap();
+    let mut places = Vec::new();
+    for n in 0..30u8 {
+        if n % 10 == 9 {
+            journal.rotate().unwrap();
+        }
+        places.push(journal.push(n, &[n; 50]).unwrap());
+    }
+    wait(&journal).unwrap();
+    assert_eq!(journal.read(places[17]).unwrap(), [17; 50]);
+    journal.delete_before(places[9].segment).unwrap();
+    drop(journal);
+    let (journal, found) = open(&log, OURS).unwrap();
+    assert_eq!(found, (9..30u8).map(|n| (n, vec![n; 50])).collect::<Vec<_>>());
+    journal.push(99, b"more").unwrap();
+    wait(&journal).unwrap();
+    drop(journal);
+    assert_eq!(open(&log, OURS).unwrap().1.len(), 22);
+}
+
+/// Invariant 1: what a crash left half written at the end is cut, and the journal goes on there.
+#[test]
+fn a_torn_end_is_cut() {
+    let (_dir, log) = log_dir();
+    written(&log, 4);
+    let (journal, _) = open(&log, OURS).unwrap();
+    // Nobody was told that it is durable.
+    let place = journal.push(1, &[4; 100]).unwrap();
+    drop(journal);
+    patch(&log, 1, place.offset + 50, &[9; 10]);
+    let (journal, found) = open(&log, OURS).unwrap();
+    assert_eq!(found.len(), 4);
+    journal.push(2, b"again").unwrap();
+    wait(&journal).unwrap();
+    drop(journal);
+    let found = open(&log, OURS).unwrap().1;
+    assert_eq!((found.len(), found[4].1.as_slice()), (5, b"again".as_slice()));
+}
+
+/// Writes of one flush may come to the disk in any order: a whole record behind a torn one does
+/// not make a journal damaged, if nobody was told that either was durable.
+#[test]
+fn a_flush_torn_in_the_middle_is_cut() {
+    let (_dir, log) = log_dir();
+    let (journal, _) = open(&log, OURS).unwrap();
+    let places: Vec<_> = (0..5u8).map(|n| journal.push(1, &[n; 100]).unwrap()).collect();
+    drop(journal);
+    patch(&log, 1, places[2].offset + 50, &[9; 10]);
+    assert_eq!(open(&log, OURS).unwrap().1.len(), 2);
+}
+
+/// Invariant 1: damage before a record that knows what is damaged as durable is never cut.
+#[test]
+fn damage_in_the_middle_is_refused() {
+    let (_dir, log) = log_dir();
+    let places = written(&log, 5);
+    patch(&log, 1, places[1].offset + 50, &[9; 10]);
+    let before = fs::read(log.join(file_name(1))).unwrap();
+    let refused = open(&log, OURS).err().unwrap().to_string();
+    assert!(refused.contains("damaged at byte"), "{refused}");
+    assert_eq!(fs::read(log.join(file_name(1))).unwrap(), before);
+}
+
+/// Invariant 1: what a journal itself can't show, since nothing stands behind it.
+#[test]
+fn a_journal_that_lost_its_end_is_refused() {
+    let (_dir, log) = log_dir();
+    let places = written(&log, 5);
+    let file = log.join(file_name(1));
+    let whole = fs::read(&file).unwrap();
+    let zeroed = |from: u64| {
+        let mut bytes = whole.clone();
+        bytes[from as usize..].fill(0);
+        bytes
+    };
+    let end = places[3].offset + u64::from(places[3].length);
+    let damaged = [
+        ("its last record is zeros", zeroed(end)),
+        ("half of it is zeros", zeroed(places[2].offset)),
+        ("all of it is zeros", zeroed(0)),
+        ("it was cut", whole[..end as usize].to_vec()),
+        ("it was emptied", Vec::new()),
+        (
+            "its last record is torn",
+            [&whole[..end as usize + 30], &[9; 10], &whole[end as usize + 40..]].concat(),
+        ),
+    ];
+    for (what, bytes) in damaged {
+        fs::write(&file, &bytes).unwrap();
+        let refused = open(&log, OURS).err().unwrap_or_else(|| panic!("{what}, and it is taken")).to_string();
+        assert!(refused.contains("durable") && refused.contains("remove this member"), "{what}: {refused}");
+        if bytes.iter().any(|byte| *byte != 0) {
+            assert_eq!(fs::read(&file).unwrap(), bytes, "{what}: it was changed");
+        }
+    }
+    for removed in [&file, &log] {
+        fs::remove_file(removed).or_else(|_| fs::remove_dir_all(removed)).unwrap();
+        assert!(open(&log, OURS).err().unwrap().to_string().contains("ends with record 0, and record 5 was"));
+    }
+    // Somebody says that it goes on with what is left: from then on that is what it has.
+    fs::write(&file, zeroed(end)).unwrap();
+    let (journal, found) = open_as(&log, OURS, LostEnd::Accepted).unwrap();
+    assert_eq!(found.len(), 4);
+    journal.push(1, b"new").unwrap();
+    wait(&journal).unwrap();
+    drop(journal);
+    assert_eq!(open(&log, OURS).unwrap().1.len(), 5);
+    // One of before that was noted.
+    fs::remove_file(note_of(&log)).unwrap();
+    assert_eq!(open(&log, OURS).unwrap().1.len(), 5);
+}
+
+/// What is much is written though nobody waits for it. It is known durable when a later round has flushed it.
+#[test]
+fn what_a_later_flush_covers_is_durable() {
+    let (_dir, log) = log_dir();
+    let (journal, _) = open(&log, OURS).unwrap();
+    for n in 1..=10 {
+        let place = journal.push(1, &vec![n; PIECE_BYTES]).unwrap();
+        let is_written = || {
+            let mut end = [0; 100];
+            let file = fs::File::open(log.join(file_name(1)))?;
+            file.read_exact_at(&mut end, place.offset + u64::from(place.length) - 100)?;
+            io::Result::Ok(end == [n; 100])
+        };
+        while !is_written().is_ok_and(|written| written) {
+            std::thread::yield_now();
+        }
+        assert_eq!(journal.durable.load(Ordering::Acquire), u64::from(n) - 1);
+        wait(&journal).unwrap();
+        assert_eq!(journal.durable.load(Ordering::Acquire), u64::from(n));
+    }
+}
+
+/// A file that is missing in the middle is noticed.
+#[test]
+fn a_missing_file_is_refused() {
+    let (_dir, log) = log_dir();
+    let (journal, _) = open(&log, OURS).unwrap();
+    for n in 0..3u8 {
+        journal.push(n, b"x").unwrap();
+        journal.rotate().unwrap();
+    }
+    journal.push(3, b"x").unwrap();
+    wait(&journal).unwrap();
+    drop(journal);
+    fs::remove_file(log.join(file_name(2))).unwrap();
+    let refused = open(&log, OURS).err().unwrap().to_string();
+    assert!(refused.contains("file 2 of the log is missing"), "{refused}");
+}
+
+/// Invariant 2.
+#[test]
+fn foreign_journals_are_refused() {
+    let (_dir, log) = log_dir();
+    written(&log, 2);
+    let other = Owner { cluster: ClusterId([8; 16]), ..OURS };
+    assert!(open(&log, other).err().unwrap().to_string().contains("another cluster"));
+    let other = Owner { member: 4, ..OURS };
+    assert!(open(&log, other).err().unwrap().to_string().contains("member 0000000000000003"));
+    patch(&log, 1, 8, &9u32.to_le_bytes());
+    assert!(open(&log, OURS).err().unwrap().to_string().contains("format 9"));
+    patch(&log, 1, 0, b"SOMETHING");
+    assert!(open(&log, OURS).err().unwrap().to_string().contains("no file of a namespace's log"));
+}
+
+struct Failing(AtomicBool);
+
+impl Disk for Failing {
+    fn write(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+        RealDisk.write(file, bytes, offset)
+    }
+
+    fn sync(&self, file: &File) -> io::Result<()> {
+        if self.0.swap(false, Ordering::SeqCst) { Err(io::Error::other("EIO")) } else { RealDisk.sync(file) }
+    }
+}
+
+/// Invariant 3: a flush that failed once is not believed when it works the next time.
+#[test]
+fn after_an_error_nothing_is_durable() {
+    let (_dir, log) = log_dir();
+    let disk = Arc::new(Failing(AtomicBool::new(false)));
+    let journal =
+        Journal::open(&log, OURS, disk.clone(), Hold::default(), LostEnd::Refused, |_, _, _| Ok(())).unwrap();
+    journal.push(1, b"a").unwrap();
+    wait(&journal).unwrap();
+    disk.0.store(true, Ordering::SeqCst);
+    journal.push(1, b"b").unwrap();
+    assert!(wait(&journal).is_err());
+    journal.push(1, b"c").unwrap();
+    assert!(wait(&journal).is_err());
+    drop(journal);
+    assert_eq!(open(&log, OURS).unwrap().1[0].1, b"a");
+}
+
+/// Format 1, byte for byte.
+#[test]
+fn the_layout_is_golden() {
+    let (_dir, log) = log_dir();
+    let (journal, _) = open(&log, OURS).unwrap();
+    journal.push(5, b"hi").unwrap();
+    wait(&journal).unwrap();
+    drop(journal);
+    let bytes = fs::read(log.join("00000000000000000001.log")).unwrap();
+    let mut expected = b"BRYDRLOG\x01\0\0\0".to_vec();
+    expected.extend([7; 16]);
+    expected.extend([3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
+    let sum = crc32c::crc32c(&expected);
+    expected.extend(sum.to_le_bytes());
+    let record = [[1, 0, 0, 0, 0, 0, 0, 0], [0; 8]].concat();
+    let body = [record.as_slice(), &[5], b"hi"].concat();
+    expected.extend(2u32.to_le_bytes());
+    expected.extend(crc32c::crc32c(&body).to_le_bytes());
+    expected.extend(body);
+    assert_eq!(bytes[..expected.len()], expected);
+    assert!(bytes[expected.len()..].iter().all(|b| *b == 0));
+}

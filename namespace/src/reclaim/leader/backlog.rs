@@ -1,0 +1,69 @@
+//! Files whose cuts bricks have missed, and that nobody waits for: what [`crate::reclaim::loops::truncations`] works off while those come back.
+//!
+//! 1. A batch is owed by the same bricks throughout, and fits a call. Bricks take turns, so that none waits for all of another's
+//!    (`bricks_take_turns`).
+//! 2. No more than [`TRIM_QUEUE`] are kept: the state has them all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use wire::brick::MOST_CUTS;
+use wire::id::{BrickId, Ino};
+
+use crate::config::TRIM_QUEUE;
+
+/// See the module's head.
+#[derive(Debug, Default)]
+pub struct Backlog {
+    /// By who has missed them. None of the sets is empty.
+    files: BTreeMap<Vec<BrickId>, BTreeSet<Ino>>,
+    len: usize,
+    last_turn: Vec<BrickId>,
+}
+
+impl Backlog {
+    /// Whether it takes no more.
+    pub fn is_full(&self) -> bool {
+        self.len >= TRIM_QUEUE
+    }
+
+    /// Notes a file, if there is room.
+    pub fn add(&mut self, ino: Ino, missed_by: Vec<BrickId>) {
+        if !self.is_full() {
+            self.len += usize::from(self.files.entry(missed_by).or_default().insert(ino));
+        }
+    }
+
+    /// Takes the next batch out: who has missed it, and its files.
+    pub fn take(&mut self) -> Option<(Vec<BrickId>, Vec<Ino>)> {
+        let later = self.files.range::<Vec<_>, _>((Excluded(&self.last_turn), Unbounded));
+        self.last_turn = later.chain(&self.files).next()?.0.clone();
+        let all = self.files.get_mut(&self.last_turn)?;
+        let batch: Vec<Ino> = std::iter::from_fn(|| all.pop_first()).take(MOST_CUTS).collect();
+        if all.is_empty() {
+            self.files.remove(&self.last_turn);
+        }
+        self.len -= batch.len();
+        Some((self.last_turn.clone(), batch))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bricks_take_turns() {
+        let (mut backlog, one, both) = (Backlog::default(), vec![BrickId(1)], vec![BrickId(1), BrickId(2)]);
+        backlog.add(Ino(0), both.clone());
+        backlog.add(Ino(0), both.clone());
+        for number in 1..=2 * TRIM_QUEUE as u64 {
+            backlog.add(Ino(number), one.clone());
+        }
+        let turns: Vec<_> =
+            std::iter::from_fn(|| backlog.take()).map(|(by, files)| (by, files.len())).collect();
+        assert_eq!(turns[..3], [(one.clone(), MOST_CUTS), (both, 1), (one, MOST_CUTS)]);
+        assert_eq!(turns.iter().map(|(_, files)| files).sum::<usize>(), TRIM_QUEUE);
+        assert!(!backlog.is_full());
+    }
+}

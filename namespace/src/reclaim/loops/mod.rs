@@ -1,0 +1,7 @@
+//! The leader's background work that frees space.
+
+pub mod garbage;
+pub mod orphans;
+pub mod trash;
+pub mod truncation_rounds;
+pub mod truncations;

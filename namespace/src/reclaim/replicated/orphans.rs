@@ -1,0 +1,37 @@
+//! Deletes the records of an orphan, and records the truncation of its chunks.
+
+use wire::id::Ino;
+use wire::meta::FileKind;
+
+use crate::bricks::replicated::truncations::{Targets, record};
+use crate::coherence::replicated::locks;
+use crate::store::records::Inode;
+use crate::store::{Read, keys};
+use crate::txn::{Do, Txn};
+
+/// Frees an inode without a name, unless a session writes to it. Others that have it open
+/// are known to the proposer only, who does not propose it then.
+pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
+    if txn.get(&keys::orphan(ino))?.is_none() || txn.any(&keys::writers(ino))? {
+        return Ok(());
+    }
+    txn.delete(keys::orphan(ino));
+    txn.counters.orphans = txn.counters.orphans.saturating_sub(1);
+    let Some(inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
+    if inode.xattrs > 0 {
+        for (key, _) in txn.all(&keys::xattr(ino, &[]))? {
+            txn.delete(key);
+        }
+    }
+    if inode.is_kept() {
+        txn.delete(keys::content(ino));
+    }
+    if inode.kind == FileKind::File {
+        txn.delete(keys::file_lease(ino));
+    }
+    locks::drop_inode(txn, ino)?;
+    txn.delete(keys::inode(ino));
+    txn.delete(keys::cut(ino));
+    txn.counters.inodes = txn.counters.inodes.saturating_sub(1);
+    record(txn, ino, &inode, 0, Targets::Range(0, inode.size))
+}

@@ -1,0 +1,155 @@
+//! Opens a namespace directory, starts its log and begins to serve.
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+use tracing::info;
+use wire::meta::{MetaProtocol, Timestamp};
+use wire::net::typed::Typed;
+use wire::net::{BoxFuture, Net, Service};
+
+use crate::auth::requests::join::Doorway;
+use crate::config::{Config, TRIM_QUEUE};
+use crate::context::Context;
+use crate::error::Error;
+use crate::log::Log;
+use crate::machine::Machine;
+use crate::metrics::Metrics;
+use crate::raft::journal::Owner;
+use crate::raft::log_store::Store;
+use crate::raft::raft_log::RaftLog;
+use crate::raft::snapshot::Place;
+use crate::raft::state_machine::{Beginning, Replica};
+use crate::raft::{LOG_DIR, SNAPSHOTS_DIR};
+use crate::server::dispatch::Door;
+use crate::server::namespace::Namespace;
+use crate::server::observer::Observer;
+use crate::server::solo::Solo;
+use crate::server::{Order, Running, term};
+use crate::store::db::{Db, Durability, current_dir, peek};
+use crate::store::hold::Hold;
+use crate::store::{Read, identity, keys};
+use crate::tree::replicated::mkfs::Birth;
+
+/// Starts a server on the state of its directory, or on a new filesystem that it creates there. The future is boxed so that
+/// openraft is compiled here, and not in each caller.
+///
+/// # Errors
+/// The directory belongs to another cluster, is in use or cannot be read, or the server cannot listen at its address.
+#[inline(never)]
+pub fn start(config: Config, net: Net) -> BoxFuture<'static, Result<Running, Error>> {
+    Box::pin(open_and_serve(config, net))
+}
+
+/// Opens the state of the directory, or creates a filesystem there, and serves it.
+async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
+    let cluster = net.identity().cluster;
+    let metrics = Arc::new(Metrics::default());
+    let hold = Hold::default();
+    let opened = {
+        let config = config.clone();
+        let held = hold.clone();
+        let birth = Birth { replicas: config.replicas, bricks: config.birth_bricks };
+        tokio::task::spawn_blocking(move || {
+            let dir = &config.dir;
+            identity::claim(dir, cluster)?;
+            let has_log = dir.join(LOG_DIR).exists();
+            let log_is_gone = || Error::NotNamespace {
+                dir: dir.clone(),
+                detail: format!(
+                    "its log ({LOG_DIR}) is gone: it may have promised what is in no state; remove this member and join anew, or, where \
+                     it is the only one, put its backup back"
+                ),
+            };
+            if config.member.is_some() && !has_log && peeked(dir, keys::RAFT)? {
+                return Err(log_is_gone());
+            }
+            let durability = match &config.member {
+                Some(_) => Durability::Log,
+                // Its state may lag behind its log.
+                None if has_log => return Err(Error::NeedsMembers { dir: dir.clone() }),
+                None => Durability::Flush,
+            };
+            let db = Arc::new(Db::open_with(dir, durability, held.clone())?.with_cache(config.cache_bytes));
+            let machine = Machine::open(db.clone(), cluster, birth, Timestamp::now())?;
+            let parts = match &config.member {
+                Some(member) => {
+                    // What the log goes on from.
+                    db.flush()?;
+                    let owner = Owner { cluster, member: member.id };
+                    let store = Store::open(&dir.join(LOG_DIR), owner, member.disk.clone(), held.clone())?;
+                    if store.is_new() && Read::get(&*db, keys::RAFT)?.is_some() {
+                        return Err(log_is_gone());
+                    }
+                    let path = dir.join(SNAPSHOTS_DIR);
+                    let place =
+                        Place::open(path.clone(), held).map_err(|source| Error::Io { path, source })?;
+                    Some((member.clone(), store, Arc::new(place)))
+                }
+                None => None,
+            };
+            Ok::<_, Error>((db, machine, parts))
+        })
+    };
+    let (db, machine, parts) =
+        opened.await.map_err(|error| Error::Thread(std::io::Error::other(error)))??;
+    // Nobody else has the directory, or gives leases by it.
+    let begun_at = Instant::now();
+    let (truncations, truncation_queue) = mpsc::channel(TRIM_QUEUE);
+    let observer = Observer::new(&config, machine.map(), truncations);
+    db.tell(observer.coherence.clone());
+    info!(dir = %config.dir.display(), %cluster, applied = machine.applied().0, "the namespace is open");
+    let observe = {
+        let observer = observer.clone();
+        move |effects| observer.observe(&effects)
+    };
+    let (order, log, raft): (Order, Arc<dyn Log>, _) = match parts {
+        None => {
+            let solo = Arc::new(Solo::start(machine, metrics.clone(), observe)?);
+            (Order::Alone(solo.clone()), solo, None)
+        }
+        Some((member, store, place)) => {
+            let replica = Replica::open(Beginning {
+                machine,
+                cluster,
+                founder: member.founder,
+                snapshots: place.clone(),
+                metrics: metrics.clone(),
+                observe: Box::new(observe),
+            })?;
+            let raft = Arc::new(RaftLog::start(&member, net.clone(), store, replica, place).await?);
+            (Order::Member(raft.clone()), raft.clone(), Some(raft))
+        }
+    };
+    let listen = config.listen;
+    let (maps, store_failure) = (observer.maps.clone(), observer.store_failure.clone());
+    let ctx = Context::new(config, net.clone(), db, log, metrics, maps, store_failure);
+    let namespace = Arc::new(Namespace::new(Arc::new(ctx), observer, raft, truncation_queue));
+    // Who is alone leads from the first moment.
+    let leads = *namespace.ctx.log.leadership().borrow();
+    let begun = match &order {
+        Order::Alone(_) => {
+            term::announce(&namespace).await.map_err(|status| Error::Log(status.to_string()))?;
+            term::outlast(&namespace, begun_at).await?;
+            Some((leads, term::begin(&namespace)?))
+        }
+        Order::Member(_) => None,
+    };
+    let handler = Typed::<MetaProtocol, _>::handler(Arc::new(Door(Arc::downgrade(&namespace))));
+    let serving = if namespace.ctx.config.authority.is_some() {
+        let doorway = Arc::new(Doorway(Arc::downgrade(&namespace.auth)));
+        net.serve_and_take_in(&listen, Service::Namespace, handler, doorway).await?
+    } else {
+        net.serve(&listen, Service::Namespace, handler).await?
+    };
+    let (stop, stopped) = watch::channel(false);
+    let terms = tokio::spawn(term::run(namespace.clone(), begun, stopped));
+    Ok(Running { serving, namespace, order, hold, stop, terms })
+}
+
+/// Whether the database of a directory has a record, where there is a database.
+fn peeked(dir: &std::path::Path, key: &[u8]) -> Result<bool, Error> {
+    let path = current_dir(dir)?;
+    Ok(path.join("CURRENT").exists() && peek(&path, key)?.is_some())
+}

@@ -1,0 +1,22 @@
+//! Assembles the cluster status from the concepts.
+
+use wire::meta::{ClusterReply, ClusterStatus};
+use wire::status::Status;
+
+use crate::error::Error;
+use crate::server::namespace::Namespace;
+use crate::tree::replicated::inode_numbers;
+
+impl Namespace {
+    /// Everything for people.
+    pub(super) fn status(&self) -> Result<ClusterReply, Status> {
+        let status = self.collect().map_err(|error| self.ctx.failed(&error))?;
+        Ok(ClusterReply::Status(Box::new(status)))
+    }
+
+    fn collect(&self) -> Result<ClusterStatus, Error> {
+        let counters = self.ctx.counters()?;
+        let sessions = self.coherence.session_statuses()?;
+        self.bricks.cluster_status(&counters, sessions, inode_numbers::lost(&*self.ctx.db)?)
+    }
+}

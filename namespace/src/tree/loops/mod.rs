@@ -1,0 +1,3 @@
+//! The leader's background work on the tree.
+
+pub mod journal;

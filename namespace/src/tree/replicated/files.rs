@@ -1,0 +1,289 @@
+//! Attributes, and files being written.
+
+use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
+use wire::id::{Ino, SessionId};
+use wire::meta::{
+    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, SetTime, Timestamp, What,
+    WriteReport,
+};
+use wire::status::FsError;
+
+use crate::bricks::replicated::truncations::{self, Targets};
+use crate::store::records::{Freeing, Inode};
+use crate::store::{Read, keys};
+use crate::tree::replicated::{acl, dirs, inline_data, journal, retired};
+use crate::txn::{Do, Txn, load};
+
+/// Something of the inode changed: `ctime` becomes now, or the next point after it was.
+pub fn changed(inode: &mut Inode, at: Timestamp) {
+    inode.ctime = at.max(inode.ctime.next());
+}
+
+/// The content changed: `mtime` too. It is never beyond `ctime` but when set by hand, so it
+/// grows as strictly.
+pub fn modified(inode: &mut Inode, at: Timestamp) {
+    changed(inode, at);
+    inode.mtime = inode.ctime;
+    inode.mtime_set = None;
+}
+
+/// `setattr`.
+pub fn set_attr(txn: &mut Txn<'_>, session: SessionId, ino: Ino, changes: &AttrChanges) -> Do<FsReply> {
+    let mut inode = txn.inode(ino)?;
+    let at = txn.at;
+    changed(&mut inode, at);
+    set_attr_at(txn, session, ino, inode, changes, at)
+}
+
+/// `setattr` of a moment that may be past, of an inode whose `ctime` says so already.
+fn set_attr_at(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    mut inode: Inode,
+    changes: &AttrChanges,
+    at: Timestamp,
+) -> Do<FsReply> {
+    if let Some(size) = changes.size {
+        retired::note_truncation(txn, session, ino, &inode, size)?;
+        resize(txn, session, ino, &mut inode, size)?;
+    }
+    if let Some(mode) = changes.mode {
+        inode.mode = mode & 0o7777;
+        acl::follow_mode(txn, ino, &mut inode)?;
+    }
+    inode.uid = changes.uid.unwrap_or(inode.uid);
+    inode.gid = changes.gid.unwrap_or(inode.gid);
+    match changes.atime {
+        Some(SetTime::Now) => inode.atime = at,
+        Some(SetTime::To(time)) => inode.atime = valid(time)?,
+        None => {}
+    }
+    match changes.mtime {
+        Some(SetTime::Now) => {
+            inode.mtime = inode.ctime;
+            inode.mtime_set = None;
+        }
+        Some(SetTime::To(time)) => {
+            inode.mtime = valid(time)?;
+            inode.mtime_set = Some(inode.ctime);
+        }
+        None => {}
+    }
+    txn.put_inode(ino, &inode)?;
+    let what = if changes.size.is_some() { What::Truncate } else { What::SetAttr };
+    journal::note_inode(txn, ino, inode.kind, what)?;
+    Ok(FsReply::Attr(inode.attr(ino)))
+}
+
+/// Refuses a time whose nanoseconds are a second or more.
+pub fn valid(time: Timestamp) -> Result<Timestamp, FsError> {
+    if time.nanos < 1_000_000_000 { Ok(time) } else { Err(FsError::Invalid) }
+}
+
+/// Another size; what is beyond a smaller one is cut on the bricks.
+fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, size: u64) -> Do<()> {
+    match inode.kind {
+        FileKind::File => {}
+        FileKind::Directory => return Err(FsError::IsDirectory.into()),
+        _ => return Err(FsError::Invalid.into()),
+    }
+    if size > MAX_FILE_BYTES {
+        return Err(FsError::TooLarge.into());
+    }
+    if inode.is_kept() {
+        inline_data::resize(txn, ino, inode, size)?;
+    } else if size < inode.size {
+        let targets = if inode.dirty_tail || txn.any(&keys::writers(ino))? {
+            Targets::AllBricks
+        } else {
+            Targets::Range(size, inode.size)
+        };
+        truncations::record(txn, ino, inode, size, targets)?;
+        let block = u64::from(BLOCK_BYTES);
+        let taken = inode.allocated_bytes.saturating_sub(size.next_multiple_of(block));
+        inode.allocated_bytes -= taken;
+        // Who else writes to it, or died of that, may not have told all that bricks are about to free.
+        if inode.allocated_bytes == 0 || inode.dirty_tail || inline_data::others_write(txn, session, ino)? {
+            truncations::expect_nothing(txn, ino)?;
+        } else {
+            let most = inode.size.next_multiple_of(block) - size / block * block;
+            truncations::expect_freed(txn, ino, Freeing { taken, most })?;
+        }
+    }
+    inode.size = size;
+    inode.mtime = inode.ctime;
+    inode.mtime_set = None;
+    Ok(())
+}
+
+/// `open` with O_CREAT: makes a file, or takes the one that is there.
+pub fn create(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    parent: Ino,
+    name: &Name,
+    new: &NewInode,
+    exclusive: bool,
+    access: Access,
+) -> Do<FsReply> {
+    if let Some(entry) = txn.entry(parent, name)? {
+        match entry.kind {
+            _ if exclusive => return Err(FsError::Exists.into()),
+            FileKind::File => {}
+            FileKind::Directory => return Err(FsError::IsDirectory.into()),
+            _ => return Err(FsError::Exists.into()),
+        }
+        let mut inode = txn.inode(entry.ino)?;
+        if access == Access::Write {
+            add_writer(txn, session, entry.ino, &mut inode)?;
+        }
+        return Ok(FsReply::Created { attr: inode.attr(entry.ino), new: false });
+    }
+    let (ino, mut inode) = dirs::make(txn, parent, name, new, FileKind::File, |_| {})?;
+    if access == Access::Write {
+        add_writer(txn, session, ino, &mut inode)?;
+    }
+    Ok(FsReply::Created { attr: inode.attr(ino), new: true })
+}
+
+/// `open` with O_TMPFILE: a file that has no name until it is linked, and is freed if it is closed before.
+pub fn create_unnamed(txn: &mut Txn<'_>, session: SessionId, parent: Ino, new: &NewInode) -> Do<FsReply> {
+    let dir = txn.live_dir(parent)?;
+    let (ino, mut inode) = dirs::fresh(txn, (parent, &dir), new, FileKind::File, |inode| inode.nlink = 0)?;
+    txn.put_inode(ino, &inode)?;
+    dirs::orphaned(txn, ino, true)?;
+    add_writer(txn, session, ino, &mut inode)?;
+    Ok(FsReply::Created { attr: inode.attr(ino), new: true })
+}
+
+/// Makes a session a holder of the write lease.
+pub fn add_writer(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> Do<()> {
+    txn.put(keys::writer(ino, session), &())?;
+    if !inode.written && !inode.is_kept() {
+        inode.written = true;
+        txn.put_inode(ino, inode)?;
+    }
+    Ok(())
+}
+
+/// Releases the write lease of a session that has flushed all its writes.
+pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> Do<FsReply> {
+    let key = keys::writer(ino, session);
+    if txn.get(&key)?.is_none() {
+        return Ok(FsReply::Done);
+    }
+    txn.delete(key);
+    txn.effects.released = true;
+    if txn.get(&keys::orphan(ino))?.is_some() {
+        txn.effects.orphans = true;
+    }
+    if txn.get(&keys::cut(ino))?.is_some() && !txn.any(&keys::writers(ino))? {
+        txn.delete(keys::cut(ino));
+    }
+    match txn.load::<Inode>(&keys::inode(ino))? {
+        Some(inode) if inode.is_kept() => inline_data::let_go(txn, session, ino)?,
+        Some(mut inode) if inode.dirty_tail && !txn.any(&keys::writers(ino))? => {
+            cut_tail(txn, ino, &mut inode, Targets::AllBricks)?;
+        }
+        _ => {}
+    }
+    Ok(FsReply::Done)
+}
+
+/// Cuts what writers that died may have left beyond the size.
+pub fn cut_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Targets) -> Do<()> {
+    truncations::expect_nothing(txn, ino)?;
+    truncations::record(txn, ino, inode, inode.size, targets)?;
+    if inode.dirty_tail {
+        inode.dirty_tail = false;
+        txn.put_inode(ino, inode)?;
+    }
+    Ok(())
+}
+
+/// What a session has written. The size only grows by it. What others have in memory is outdated by it, so `mtime` moves, unless it was
+/// set by hand after those writes; `ctime` does in any case. `then` is a `setattr` that came after the writes.
+pub fn report(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    report: &WriteReport,
+    then: Option<&LateChanges>,
+    closes: bool,
+) -> Do<FsReply> {
+    let mut inode = txn.inode(ino)?;
+    if inode.kind != FileKind::File {
+        return Err(FsError::Invalid.into());
+    }
+    if report.end > MAX_FILE_BYTES {
+        return Err(FsError::TooLarge.into());
+    }
+    let before = inode.clone();
+    let is_written = *report != WriteReport { knew: report.knew, ..WriteReport::NOTHING };
+    inode.size = inode.size.max(report.end);
+    inode.allocated_bytes = inode.allocated_bytes.saturating_add_signed(report.allocated_delta_bytes);
+    inode.written |= !inode.is_kept();
+    // The caller's clock is not ours; ahead of it nothing has been written yet.
+    let written_at = report.mtime.min(txn.at);
+    // Who knew of the time that was set has written after that, also by a clock that is behind ours. The greatest value says nothing.
+    let knew_of = |set: Timestamp| is_written && (set..WriteReport::NOTHING.knew).contains(&report.knew);
+    match inode.mtime_set {
+        Some(set) if written_at > set || knew_of(set) => {
+            inode.mtime = written_at.max(set.next());
+            inode.mtime_set = None;
+        }
+        Some(_) => {}
+        None if written_at > inode.mtime => inode.mtime = written_at,
+        None if is_written => inode.mtime = inode.mtime.next(),
+        None => {}
+    }
+    // Also where nothing else tells of it: whoever finds the `ctime` that it knows takes the content for what it knows.
+    if is_written || inode != before {
+        // The change was made when it was written, and was seen as such by then; a report of it is
+        // no change of its own.
+        inode.ctime = after_late_steps(txn, written_at)?.max(inode.ctime.next());
+        txn.put_inode(ino, &inode)?;
+        journal::note_inode(txn, ino, inode.kind, What::Write)?;
+    }
+    if let Some(late) = then {
+        // As with the writes: ahead of our clock nothing has happened yet.
+        let at = late.at.min(txn.at);
+        if inode == before {
+            changed(&mut inode, at);
+        } else {
+            // One change with the writes; the later of the two moments is when it was.
+            inode.ctime = inode.ctime.max(at);
+        }
+        set_attr_at(txn, session, ino, inode.clone(), &late.changes, at)?;
+    }
+    if closes {
+        close_for_write(txn, session, ino)?;
+    }
+    if then.is_some() || closes {
+        inode = txn.inode(ino)?;
+    }
+    Ok(FsReply::Attr(inode.attr(ino)))
+}
+
+/// The `ctime` for what was written `at` a time by its writer's clock: later than all steps that may come late, however far that clock is behind
+/// (`what_others_write_is_not_removed_late`).
+pub fn after_late_steps(txn: &Txn<'_>, at: Timestamp) -> Do<Timestamp> {
+    let lost: Option<Timestamp> = txn.load(keys::ESTATES_LOST)?;
+    Ok(lost.filter(|lost| (at..=txn.at).contains(lost)).unwrap_or(at))
+}
+
+/// Whether a file has had no grant but that to its creator.
+pub fn is_unleased(txn: &Txn<'_>, ino: Ino) -> Do<bool> {
+    Ok(txn.get(&keys::file_lease(ino))?.is_none())
+}
+
+/// The inode of a regular file.
+pub fn regular(state: &dyn Read, ino: Ino) -> Do<Inode> {
+    let inode: Inode = load(state, &keys::inode(ino))?.ok_or(FsError::Stale)?;
+    match inode.kind {
+        FileKind::File => Ok(inode),
+        FileKind::Directory => Err(FsError::IsDirectory.into()),
+        _ => Err(FsError::Invalid.into()),
+    }
+}

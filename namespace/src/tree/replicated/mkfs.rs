@@ -1,0 +1,86 @@
+//! Writes the first records of a new filesystem.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use wire::id::{ClusterId, Ino};
+use wire::layout::FileLayout;
+use wire::map::ClusterMap;
+use wire::meta::{FileKind, Timestamp, Wishes};
+
+use crate::command::LogIndex;
+use crate::error::Error;
+use crate::store::maps::encode_map;
+use crate::store::records::{Counters, Inode, encode};
+use crate::store::{Write, keys};
+use crate::tree::replicated::dirs::FIRST_COOKIE;
+use crate::tree::replicated::{inode_numbers, journal};
+
+/// What a new filesystem begins with.
+#[derive(Debug, Clone, Copy)]
+pub struct Birth {
+    /// Copies of everything.
+    pub replicas: u8,
+    /// See [`Wishes::birth_bricks`].
+    pub bricks: u32,
+}
+
+impl From<u8> for Birth {
+    /// As soon as there are enough bricks for so many copies.
+    fn from(replicas: u8) -> Self {
+        Self { replicas, bricks: 0 }
+    }
+}
+
+/// A new filesystem: a root directory and a map without bricks.
+pub(crate) fn create(
+    store: &impl Write,
+    cluster: ClusterId,
+    birth: Birth,
+    at: Timestamp,
+) -> Result<(), Error> {
+    let root = Inode {
+        kind: FileKind::Directory,
+        mode: 0o755,
+        nlink: 2,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        size: 0,
+        allocated_bytes: 0,
+        atime: at,
+        mtime: at,
+        ctime: at,
+        btime: at,
+        mtime_set: None,
+        layout: FileLayout::default(),
+        xattrs: 0,
+        xattr_list_bytes: 0,
+        written: false,
+        dirty_tail: false,
+        parent: Ino::ROOT,
+        next_cookie: FIRST_COOKIE,
+        target: Bytes::new(),
+    };
+    let counters = Counters {
+        next_ino: Ino::ROOT.0 + 1,
+        next_session: 1,
+        inodes: 1,
+        orphans: 0,
+        trims: 0,
+        owed: BTreeMap::new(),
+    };
+    let map = ClusterMap {
+        inodes_below: counters.next_ino + inode_numbers::BLOCK,
+        ..ClusterMap::new(cluster, birth.replicas)
+    };
+    store.write(&BTreeMap::from([
+        (keys::inode(Ino::ROOT), Some(encode(&root)?)),
+        (keys::COUNTERS.to_vec(), Some(encode(&counters)?)),
+        (keys::MAP.to_vec(), Some(encode_map(&map)?)),
+        (keys::JOURNAL.to_vec(), Some(encode(&journal::empty())?)),
+        (keys::WISHES.to_vec(), Some(encode(&Wishes::new(birth.bricks))?)),
+        (keys::COMPACT_TABLES.to_vec(), Some(encode(&())?)),
+        (keys::APPLIED.to_vec(), Some(encode(&LogIndex(0))?)),
+    ]))
+}

@@ -1,0 +1,18 @@
+//! The replicated state of the tree, and the metadata operations that change it.
+
+pub mod acl;
+pub mod dirs;
+pub mod files;
+pub mod flags;
+pub mod inline_data;
+pub mod inode_numbers;
+pub mod journal;
+pub mod lost_found;
+pub mod mkfs;
+pub mod queries;
+pub mod rename;
+pub mod retired;
+pub mod trash;
+pub mod usage;
+pub mod usage_recount;
+pub mod xattrs;

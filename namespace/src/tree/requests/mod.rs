@@ -1,0 +1,4 @@
+//! Requests that read the tree or its change journal, and involve no lease.
+
+mod journal;
+mod queries;

@@ -1,0 +1,61 @@
+//! Reads the attributes, the paths and the free space of inodes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use wire::id::Ino;
+use wire::meta::{BrickReport, ClusterReply, FsReply, FsRequest, MAX_PATHS, StatFs};
+use wire::status::Status;
+
+use crate::bricks::free_space;
+use crate::config::PATHS_BYTES;
+use crate::error::Error;
+use crate::store::Read;
+use crate::tree::Tree;
+use crate::tree::replicated::queries::{self, look};
+use crate::tree::replicated::usage;
+
+impl Tree {
+    /// Paths of inodes.
+    pub(crate) async fn paths(&self, mut inodes: Vec<Ino>) -> Result<ClusterReply, Status> {
+        inodes.truncate(MAX_PATHS);
+        self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| paths(moment, &inodes))).await
+    }
+
+    /// Attributes of an inode.
+    pub(crate) fn get_attr(&self, ino: Ino) -> Result<FsReply, Status> {
+        self.ctx.told(look(&*self.ctx.db, &FsRequest::GetAttr { ino }))
+    }
+
+    /// Space of an inode: of the whole filesystem, or what a limit above it leaves of that.
+    pub(crate) fn statfs(&self, ino: Ino) -> Result<FsReply, Error> {
+        let map = self.ctx.map();
+        let replicas = u64::from(map.replicas.max(1));
+        let reports = self.bricks.heartbeats().reports();
+        let sum = |of: fn(&BrickReport) -> u64| {
+            let known = reports.iter().filter(|(b, _)| map.bricks.contains_key(b));
+            known.map(|(_, report)| of(report)).fold(0u64, u64::saturating_add) / replicas
+        };
+        let (total, free) = (sum(|r| r.total_bytes), free_space::free_bytes(&map, &reports));
+        let (total_bytes, free_bytes) = match usage::room(&*self.ctx.db, ino)? {
+            Some((most, left)) => (total.min(most), free.min(left)),
+            None => (total, free),
+        };
+        Ok(FsReply::StatFs(StatFs { total_bytes, free_bytes, inodes: self.ctx.counters()?.inodes }))
+    }
+}
+
+/// Paths of the first of these, as many as fit into an answer.
+fn paths(state: &dyn Read, inodes: &[Ino]) -> Result<ClusterReply, Error> {
+    let (mut paths, mut bytes) = (Vec::with_capacity(inodes.len()), 0);
+    let mut dirs = BTreeMap::new();
+    for ino in inodes {
+        let path = queries::path(state, *ino, &mut dirs)?;
+        bytes += path.as_ref().map_or(0, Vec::len);
+        if bytes > PATHS_BYTES && !paths.is_empty() {
+            break;
+        }
+        paths.push(path.map(Bytes::from));
+    }
+    Ok(ClusterReply::Paths(paths))
+}
