@@ -6,7 +6,7 @@ use wire::meta::RenameMode::{Exchange, NoReplace, Replace, Whiteout};
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
-use crate::estates::create;
+use crate::delegations::create;
 use crate::harness::{
     APPEND_ONLY, IMMUTABLE, ROOT, World, acquire, name, new, set_flags, truncation, written,
 };

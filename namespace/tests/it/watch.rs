@@ -12,7 +12,7 @@ use wire::status::Status;
 
 use crate::cluster::{Client, Cluster, LONG};
 use crate::harness::{name, new};
-use crate::several::{Caller, Load, Members};
+use crate::raft_harness::{Caller, Load, Members};
 
 fn ask(dir: Ino, after: Option<JournalIndex>, wait_ms: u32) -> FsRequest {
     FsRequest::Watch { dir, after, most: 1000, wait_ms }

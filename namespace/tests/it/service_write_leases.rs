@@ -11,10 +11,10 @@ use wire::meta::*;
 use wire::status::{FsError, Status};
 
 use crate::cluster::{Client, Cluster, LONG, until};
-use crate::estates::create;
+use crate::delegations::create;
 use crate::harness::{ROOT, acquire, empty_flush, file_state, flush, name, new, release, written};
+use crate::raft_harness::Members;
 use crate::service_helpers::{CREATORS_GRANT, close, mkdir, open, read};
-use crate::several::Members;
 
 impl Client {
     /// Sends a request and asks for read leases on the reply.

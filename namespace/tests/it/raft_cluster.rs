@@ -19,7 +19,7 @@ use wire::status::{FsError, Status};
 use crate::cluster::{FakeBrick, net, until};
 use crate::harness::{CLUSTER, name, new, registration};
 
-use crate::several::{Caller, Load, Members, node, number};
+use crate::raft_harness::{Caller, Load, Members, node, number};
 
 /// The leader is killed again and again: what was answered stays, each call is done once, reads see
 /// all answers, and in the end all members are equal to the byte.

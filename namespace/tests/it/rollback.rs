@@ -19,7 +19,7 @@ use wire::net::{Endpoint, Role};
 use wire::status::Status;
 
 use crate::cluster::Cluster;
-use crate::estates::create;
+use crate::delegations::create;
 use crate::harness::{ROOT, World, registration};
 use crate::store::MemStore;
 

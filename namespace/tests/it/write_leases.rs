@@ -8,7 +8,7 @@ use wire::meta::*;
 use wire::net::Endpoint;
 use wire::status::{FsError, Status};
 
-use crate::estates::create;
+use crate::delegations::create;
 use crate::harness::{
     ROOT, World, acquire, empty_flush, file_state, flush, registration, release, truncation, written,
 };

@@ -6,7 +6,7 @@ use wire::meta::*;
 
 use crate::cluster::until;
 
-use crate::several::{LONG, Load, Members};
+use crate::raft_harness::{LONG, Load, Members};
 
 /// A member that does not answer is told to be away, and for how long, also by a leader that has never heard it; when it is back,
 /// it is not.
