@@ -19,7 +19,7 @@ use crate::term::logging::{self, LogOptions};
 use crate::user::{clone, ha, quota, trash, watch};
 use crate::{install, monitor, node_admin, vms};
 
-/// What `--version` says: programs of the same protocol work together, whatever else is new in one.
+/// The text of `--version`. Programs with the same protocol number work together.
 static VERSION: LazyLock<String> =
     LazyLock::new(|| format!("{}, protocol {PROTOCOL_VERSION}", env!("CARGO_PKG_VERSION")));
 
@@ -28,9 +28,9 @@ static VERSION: LazyLock<String> =
     name = "brickyard",
     version = VERSION.as_str(),
     about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
-    after_help = "The commands of the scheduler are subcommands too, and run by their own names where \
-                  they are linked: qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, \
-                  qconf, qrsh, qlogin. Each has its own --help.",
+    after_help = "The scheduler's commands are subcommands too, and also run under their own names where they are linked: \
+         qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qrsh, qlogin. Each has its own \
+         --help.",
     propagate_version = true,
     arg_required_else_help = true
 )]
@@ -45,64 +45,63 @@ struct Cli {
 enum Command {
     /// Run a whole cluster on this machine, in the foreground, and mount it
     ///
-    /// Makes the cluster in DIR the first time and continues it afterwards. Prints
-    /// "ready: MNT" on standard output when the mount is usable, and then the dashboard's address. Ctrl-C or SIGTERM unmounts and
-    /// stops cleanly.
+    /// The first run creates the cluster in DIR, and later runs reopen it. It prints "ready: MNT" on standard output
+    /// when the mount is usable, and then the dashboard's address. Ctrl-C or SIGTERM unmounts and stops it cleanly.
     Up(up::UpOptions),
-    /// Make a cluster of several machines, and exit
+    /// Create a cluster for several machines, and exit
     ///
-    /// DIR gets the cluster's authority, the administrator's credential (DIR/admin.cred) and the
-    /// first namespace member, which `brickyard namespace --dir DIR` runs.
+    /// DIR gets the certificate authority, the administrator's credential (DIR/admin.cred) and the first namespace
+    /// server. Start that server with `brickyard namespace --dir DIR`.
     Init(namespace::InitOptions),
-    /// Make a join token for one more machine, and print it
+    /// Create and print a join token for a new machine
     Token(token::Options),
     /// List, revoke and renew the credentials of machines and administrators
     #[command(subcommand)]
     Credential(credentials::Order),
-    /// Run a namespace member (names, the cluster map, who is alive), or look after those of a running cluster
+    /// Run a namespace server, which stores the metadata and the cluster map, or administer the servers
     ///
-    /// Three or five members go on when one or two are gone. The first is made by `brickyard init`, the
-    /// others by `add`, or by starting them with --listen, --join and --token; from then on --dir is enough.
+    /// Three servers survive the loss of one, and five the loss of two. `brickyard init` creates the first. Create the
+    /// others with `add`, or start them with --listen, --join and --token. Later starts need only --dir.
     Namespace(namespace::NamespaceOptions),
-    /// Serve one or more bricks, or look after those of a running cluster
+    /// Serve one or more bricks, or administer the bricks of a running cluster
     ///
-    /// The first time with --listen, --join and --token; from then on --dir is enough.
+    /// The first start needs --listen, --join and --token. Later starts need only --dir.
     Brick(brick::Options),
     /// Show bricks, chains and mounts of a running cluster
     Status(ClusterOptions),
-    /// Show who waits for which lock, and who holds it
+    /// List the processes that wait for a lock, and the lock holders
     ///
-    /// A lock of a machine that is gone is given up by itself when its time is over; `setfattr -n user.brickyard.lock.break -v GENERATION
-    /// FILE` on a mount breaks one that somebody does not let go. `getfattr --only-values -n user.brickyard.lock FILE` shows all locks on
-    /// a file.
+    /// The locks of a failed machine expire automatically. To break a lock that a running process does not release, run
+    /// `setfattr -n user.brickyard.lock.break -v GENERATION FILE` on a mount. `getfattr --only-values -n
+    /// user.brickyard.lock FILE` lists all locks on a file.
     Stuck(ClusterOptions),
-    /// Show the mounts of a running cluster, and end the session of one that is gone
+    /// List the mounts of a running cluster, or end the session of a failed one
     #[command(subcommand)]
     Session(sessions::Order),
-    /// Show and limit what directories hold in all and users have
+    /// Show and set the quotas of directories and users
     #[command(subcommand)]
     Quota(quota::Order),
     /// Verify the namespace and all bricks of a running cluster against each other
     ///
-    /// Exit code 0: consistent; 1: problems, each listed; 2: it could not be checked; 3: consistent, after
-    /// bad blocks were put right from other copies, or after --repair mended all that was wrong; 4: consistent, but notes
-    /// tell of data that is lost, or may be. Of several the first of 2, 1, 4, 3 that applies.
+    /// Exit code 0: consistent; 1: the listed problems were found; 2: the check failed; 3: consistent after corrupt
+    /// blocks were restored from replicas, or after --repair fixed every problem; 4: consistent, but the notes report
+    /// lost or possibly lost data. If several apply, the order of precedence is 2, 1, 4, 3.
     Check(check::CheckOptions),
-    /// Get plain files off a brick directory, with no cluster
+    /// Extract files from a brick directory without a running cluster
     ///
-    /// For a disk that was pulled, or a cluster that is no more. Exit code 0: everything on this brick
-    /// was salvaged; 1: some of it is lost or may be older than it was, as listed.
+    /// Use it on a disk that was pulled, or after the loss of a cluster. Exit code 0: everything on this brick was
+    /// salvaged; 1: the listed data is lost or may be out of date.
     Salvage(salvage::SalvageOptions),
-    /// Tell what changes in a directory of a mount, one JSON object a line
+    /// Print the changes in a directory of a mount, one JSON object per line
     ///
-    /// Whoever remembers the last index and asks --since it misses nothing and is told nothing twice: a backup, a mirror.
-    /// Exit code 0: ended by a signal, by its reader, or since DIR was removed; 3: changes are missing, since what
-    /// was asked for is not kept any more: look at all of DIR, then go on from the index that the last line tells.
+    /// A backup or mirror that resumes with --since and the last index gets each change exactly once. Exit code 0: a
+    /// signal arrived, the reader closed the pipe, or DIR was removed; 3: the journal no longer has the requested
+    /// changes. In that case rescan DIR, and resume from the index in the last line.
     Watch(watch::WatchOptions),
-    /// Keep removed files for some time, and get them back
+    /// Keep removed files for some time, and restore them
     ///
-    /// A removed file is moved to DIR/.trash/DATE, where DIR is the nearest directory above it of which root has said so (`brickyard trash keep
-    /// DIR --for 30d`). What lies there are ordinary files: ls, cp and mv do as well as these commands.
+    /// A removed file moves to DIR/.trash/DATE. DIR is the nearest directory above it for which root has run `brickyard
+    /// trash keep DIR --for 30d`. The trash holds ordinary files, so ls, cp and mv work too.
     #[command(subcommand)]
     Trash(trash::Order),
     /// Copy a file or a tree within one mount, sharing its blocks
@@ -113,17 +112,17 @@ enum Command {
     /// Like `cp -a`, it keeps modes, times, links, holes, special files, extended attributes and ACLs. It keeps owners when
     /// root runs it. It follows no symbolic link in the tree, and is not a snapshot of a tree that is being changed.
     ///
-    /// Exit code 0: the copy is complete and durable; 1: it was refused, or the listed entries are missing from it.
+    /// Exit code 0: the copy is complete and durable; 1: it was rejected, or the listed entries are missing from it.
     Clone(clone::CloneOptions),
     /// Back up a directory of a mount, incrementally and with dated versions
     Backup(backup::BackupOptions),
     /// Restore files from a backup, or list its versions
     Restore(backup::RestoreOptions),
-    /// Run the scheduler's master, or look after the masters of a cluster
+    /// Run the scheduler's master, or administer the masters of a cluster
     ///
-    /// Run it on two or three machines. One is active, and the others take over when it dies, hangs or is cut off.
+    /// Run it on two or three machines. One is active, and another takes over when it dies, hangs or loses the network.
     Master(scheduler::MasterOptions),
-    /// Run the agent, which runs jobs, services and virtual machines on this machine
+    /// Run the agent, which runs jobs, services and VMs on this host
     Agent(scheduler::AgentOptions),
     /// Keep programs running on a set of hosts, with failover
     #[command(subcommand)]
@@ -131,7 +130,7 @@ enum Command {
     /// Run a command on one of several machines at a time
     #[command(subcommand)]
     Ha(ha::Order),
-    /// List, install, update and switch the cluster's machines, and run commands on them
+    /// List, install, update and power the cluster's nodes, and run commands on them
     Node(node_admin::node::Options),
     /// Boot and install the listed nodes over the network
     ///
@@ -140,13 +139,13 @@ enum Command {
     BootServer(node_admin::boot_server::Options),
     /// Give users one account on all nodes
     User(node_admin::user::Options),
-    /// Build, import, check and export the images of nodes and virtual machines
+    /// Build, import, verify and export the images of nodes and VMs
     Image(vms::image::Options),
-    /// Run and control virtual machines
+    /// Run and control virtual machines (VMs)
     Vm(vms::vm::Options),
-    /// Run a group of virtual machines from one file, or shut the real cluster down
+    /// Run a group of VMs from one file
     Cluster(vms::cluster::Options),
-    /// Give each student of a course an isolated virtual machine
+    /// Give each student of a course an isolated VM
     Lab(vms::lab::Options),
     /// Take a host out of service
     Host(vms::host::Options),
@@ -173,7 +172,7 @@ enum Command {
 /// Parses the arguments and runs the command. `launch` runs the commands that start a server.
 ///
 /// # Errors
-/// What kept it from being done, to be printed in one line.
+/// The command failed. The caller prints the error in one line.
 pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCode>) -> Result<ExitCode> {
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
@@ -253,7 +252,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
     }
 }
 
-/// What a command that does one thing logs unless told otherwise: what went wrong.
+/// Lowers the default log level to `warn`, for a command that exits after one task.
 fn quieter(mut log: LogOptions) -> LogOptions {
     if log.log == "info" {
         log.log = "warn".to_owned();
@@ -265,7 +264,6 @@ fn quieter(mut log: LogOptions) -> LogOptions {
 mod tests {
     use super::*;
 
-    /// The definitions contradict each other nowhere.
     #[test]
     fn definitions_are_sound() {
         Cli::command().debug_assert();
@@ -277,8 +275,7 @@ mod tests {
         errors::refusal(&error, &Cli::command(), &args)
     }
 
-    /// Invariant 1: unknown names, missing and wrong values, contradictions, each with the help of the very
-    /// command that was called.
+    /// Unknown names, missing and invalid values, and conflicts. Each error points to the help of the subcommand.
     #[test]
     fn what_is_not_understood_is_one_line() {
         for (line, words) in [
@@ -309,7 +306,6 @@ mod tests {
         }
     }
 
-    /// Invariant 2.
     #[test]
     fn help_is_no_refusal() {
         for line in ["brickyard --help", "brickyard up --help", "brickyard --version", "brickyard"] {
@@ -317,7 +313,7 @@ mod tests {
         }
     }
 
-    /// One line for each subcommand, flag and value of an enumerated flag.
+    /// Adds one line for each subcommand, flag and value of an enumerated flag.
     fn surface(command: &clap::Command, path: &str, lines: &mut Vec<String>) {
         lines.push(path.to_owned());
         for arg in command.get_arguments() {
@@ -347,7 +343,7 @@ mod tests {
         assert_eq!(missing, [""; 0]);
     }
 
-    /// Who reads the help or the page for users learns of every command of the scheduler, there with an example.
+    /// The help and the user's page name every scheduler command, and the page has an example of each.
     #[test]
     fn every_tool_is_named() {
         let help = Cli::command().render_help().to_string();

@@ -1,4 +1,4 @@
-//! `brickyard brick`: what is to be there before bricks can be served, and made where it is new.
+//! `brickyard brick`: validates the brick directories, joins the cluster and formats new bricks before serving them.
 
 mod serve;
 
@@ -26,13 +26,13 @@ use wire::net::{CallError, Credential, Endpoint, MemoryHub, Net, NetConfig, Role
 use super::exporter::Exporter;
 use serve::Prepared;
 
-/// Longest wait for a namespace to show whose it is.
+/// The timeout of the request that verifies a namespace server's cluster.
 const FIRST_LOOK: Duration = Duration::from_secs(3);
 
-/// Runs the bricks until told to end.
+/// Serves the bricks until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// What keeps all of them from running, in one line; directories that were refused are as they were.
+/// No brick can be served. Rejected directories are unchanged.
 pub fn run(options: Options) -> Result<ExitCode> {
     let looked = brick_dir::look(&options.bricks.dirs)?;
     life::run(async {
@@ -52,14 +52,14 @@ pub fn run(options: Options) -> Result<ExitCode> {
     })
 }
 
-/// The first of what directories have of something that can be read; where none can, what is wrong with it.
+/// Returns the first value that could be read from a directory, or else the first error.
 fn first_good<T>(found: impl Iterator<Item = Result<Option<T>>>) -> Result<Option<T>> {
     let mut wrong = None;
     for one in found {
         match one {
             Ok(Some(good)) => {
                 if let Some(wrong) = &wrong {
-                    tracing::warn!("{}; taken from another directory", errors::one_line(wrong));
+                    tracing::warn!("{}; using the file of another directory", errors::one_line(wrong));
                 }
                 return Ok(Some(good));
             }
@@ -72,7 +72,7 @@ fn first_good<T>(found: impl Iterator<Item = Result<Option<T>>>) -> Result<Optio
     wrong.map_or(Ok(None), Err)
 }
 
-/// Sees to it that every directory is a brick, as far as it can be one, and the server a member of their cluster.
+/// Joins the cluster if necessary, and formats the directories that hold no brick.
 async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     let Looked { mut places, mut unfit } = looked;
     let namespaces = options.bricks.join.as_deref().map(addresses).transpose()?;
@@ -80,7 +80,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
         unfit.extend(places.extract_if(.., |place| place.brick.is_none()).map(|place| place.missing()));
     }
     let new = places.iter().filter(|place| place.brick.is_none()).count();
-    // Who makes something is there to see to it that all is right.
+    // An administrator who adds bricks is present, and can fix an unusable directory first.
     if places.is_empty() || !unfit.is_empty() && (new > 0 || options.prepare) {
         return Err(brick_dir::refusal(unfit));
     }
@@ -101,7 +101,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     }
     let no_credential = || {
         anyhow!(
-            "{} has no credential (no {}): put its backup back, or join again with --join, --token and --listen",
+            "{} has no credential (no {}): restore it from a backup, or join again with --join, --token and --listen",
             first.dir.display(),
             first.credential_file().display()
         )
@@ -109,7 +109,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     if known.is_none() && namespaces.is_none() {
         return Err(no_credential());
     }
-    // Before a token is used up, or a number given.
+    // Check this before a token or a brick number is used up.
     for place in places.iter().filter(|place| place.brick.is_none()) {
         place.refuse_without_parent()?;
         dir::ensure_room(&place.dir)?;
@@ -118,7 +118,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
         (Some(listen), _) => reachable(listen)?,
         (None, Some(server)) => server.listen,
         (None, None) => {
-            bail!("give --listen ADDR:PORT: the address that the other machines reach this one at")
+            bail!("give --listen ADDR:PORT: the address at which other machines reach this one")
         }
     };
     let token = options.bricks.token.read()?;
@@ -128,7 +128,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
         }
     }
     if new > 0 && (token.is_some() || known.is_some()) {
-        // Whose place is taken may be alive, which says more than that its port is.
+        // The brick to replace may be running on this port. That error is more useful than "port in use".
         is_ours(listen, !options.prepare && options.bricks.replace.is_none())?;
     }
     let is_new_here = known.is_none();
@@ -151,7 +151,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
             };
             obtained.await.inspect_err(|_| dirs::unmake(&made))?
         }
-        (None, Some(_), None) => bail!("give --token: make one with `brickyard token --cred FILE brick`"),
+        (None, Some(_), None) => bail!("give --token: create one with `brickyard token --cred FILE brick`"),
         (None, None, _) => return Err(no_credential()),
     };
     for place in &places {
@@ -162,7 +162,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     refuse_strangers(&net, credential.namespaces()).await?;
     ensure!(
         !credential.namespaces().is_empty(),
-        "{} does not say where the namespace is: give --join",
+        "{} has no namespace address: give --join",
         first.credential_file().display()
     );
     let cluster = credential.identity().cluster;
@@ -202,31 +202,34 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     Ok(Prepared { copy_rate: options.copy_rate, net, credential, server, places: bricks, unfit })
 }
 
-/// Notes where a brick is to be served that is only prepared: one that is served now knows nothing of that.
+/// Saves the server's address for `brick add`. A running brick would not see the change, so its directory is rejected.
 fn remember_for_later(place: &Place, server: &Server) -> Result<()> {
     if place.server()?.as_ref() == Some(server) {
         return Ok(());
     }
     dirs::refuse_if_held(&place.dir.join("lock")).with_context(|| {
-        format!("--listen {} (host {}) is not what it is served at", server.listen, server.host)
+        format!(
+            "--listen {} (host {}) differs from the address of the running brick",
+            server.listen, server.host
+        )
     })?;
     place.remember_server(server)
 }
 
-/// The words for a brick whose place is to be taken by a disk, and every directory is a brick already.
+/// The message for `--replace` when every directory already holds a brick.
 fn no_place_for(brick: u32, places: &[Place]) -> String {
     let held: Vec<String> = places
         .iter()
         .filter_map(|place| Some(format!("{} is brick {} already", place.dir.display(), place.brick?.brick)))
         .collect();
     format!(
-        "--replace {brick}: {}: a lost disk's place is taken by a directory that holds no brick, so give an empty or new one; \
-         without --replace, what is there is served",
+        "--replace {brick}: {}: the replacement must hold no brick, so give an empty or new directory; without \
+         --replace, the existing bricks are served",
         held.join(", ")
     )
 }
 
-/// A namespace that will never have anything to do with this server is told of at once, and not waited for.
+/// Fails at once if a namespace server rejects this server permanently, for example as part of another cluster.
 async fn refuse_strangers(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
     let call = MetaCall {
         session: None,
@@ -244,28 +247,28 @@ async fn refuse_strangers(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
     Ok(())
 }
 
-/// The words for a refusal after the token was used.
+/// The message for a failure after the token was used.
 fn joined_all_the_same(error: &anyhow::Error, place: &Place) -> String {
     let file = place.credential_file();
-    format!("{}; the token is used up, and {} does instead of it", errors::one_line(error), file.display())
+    format!("{}; the token is used up, and {} replaces it", errors::one_line(error), file.display())
 }
 
-/// Makes the directory of a brick that has its number.
+/// Formats the directory of a brick that has been assigned its number.
 async fn make_brick(place: &mut Place, brick: BrickId, store: StoreId, cluster: ClusterId) -> Result<()> {
     let dir = place.dir.clone();
     let made = tokio::task::spawn_blocking(move || brick_server::format_as(&dir, cluster, brick, store));
     made.await.context("a thread panicked")?.with_context(|| {
         format!(
-            "cannot make brick {brick} (the same command does it once this is mended; `brickyard brick remove {brick}` \
-             takes the number back)"
+            "cannot format brick {brick} (fix the cause and repeat the command, or release the number with `brickyard \
+             brick remove {brick}`)"
         )
     })?;
     place.brick = Some(brick_server::identify(&place.dir)?);
-    tracing::info!(%brick, dir = %place.dir.display(), "made a brick");
+    tracing::info!(%brick, dir = %place.dir.display(), "formatted a brick");
     Ok(())
 }
 
-/// A number for a new brick: the same one for the same store.
+/// Requests a number for a new brick. A repeated request for the same store gets the same number.
 async fn added(admin: &Admin, store: StoreId, server: &Server, credential: &Credential) -> Result<BrickId> {
     let request = ClusterRequest::AddBrick(NewBrick {
         store,
@@ -275,31 +278,32 @@ async fn added(admin: &Admin, store: StoreId, server: &Server, credential: &Cred
     });
     match admin.cluster(request).await? {
         ClusterReply::Added(brick) => Ok(brick),
-        other => bail!("the namespace answered something else than the number of a brick: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-/// The number of a brick whose disk is lost: it must be known, and not be alive; and unless data is to be lost, somebody
-/// else must have all of its data. The namespace judges that now and again when the new disk comes up.
+/// Requests the number of a brick whose disk is lost. The brick must exist and be down. Without `lose_data`, other
+/// bricks must have all its data. The namespace checks that now, and again when the new disk registers.
 async fn replaced(admin: &Admin, brick: BrickId, store: StoreId, lose_data: bool) -> Result<BrickId> {
     let unknown = || anyhow!("--replace {brick}: the cluster has no brick {brick}; see `brickyard status`");
     let map = admin.map().await?;
     let known = map.bricks.get(&brick).ok_or_else(unknown)?;
     ensure!(
         !known.alive,
-        "--replace {brick}: brick {brick} is alive on {} at {}: stop it first, or leave --replace out to make a new brick",
+        "--replace {brick}: brick {brick} is alive on {} at {}: stop it first, or omit --replace to create a new \
+         brick",
         known.host,
         known.endpoint
     );
     match admin.cluster(ClusterRequest::ReplaceBrick { brick, store, lose_data }).await? {
         ClusterReply::Done => Ok(brick),
         ClusterReply::Refused(BrickRefusal::OnlyCopy(only)) => bail!(
-            "--replace {brick}: nobody else has all data of {}: bring the old disk back (`brickyard salvage` gets files \
-             off it), or add --lose-data to give that data up",
+            "--replace {brick}: no other brick has all data of {}: bring the old disk back (`brickyard salvage` \
+             extracts its files), or add --lose-data to discard that data",
             bricks::named(&only)
         ),
         ClusterReply::Refused(_) => Err(unknown()),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
@@ -307,7 +311,6 @@ async fn replaced(admin: &Admin, brick: BrickId, store: StoreId, lose_data: bool
 mod tests {
     use cli::process::life;
 
-    /// The service manager knows the exit code after which nothing is to be started again.
     #[test]
     fn the_units_name_the_exit_code() {
         for unit in [

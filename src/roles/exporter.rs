@@ -1,4 +1,4 @@
-//! `--metrics ADDR:PORT`: a role's metrics for Prometheus. Outsiders depend on the names that are made here.
+//! `--metrics ADDR:PORT`: a role's metrics for Prometheus. The metric names are a public interface.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +20,14 @@ pub struct Sample {
     value: u64,
 }
 
-/// A listener, if one was asked for.
+/// The metrics listener, if `--metrics` was given.
 pub struct Exporter(Option<TcpListener>);
 
 impl Exporter {
-    /// Opens it.
+    /// Binds the listener.
     ///
     /// # Errors
-    /// If the address can't be listened at.
+    /// The address cannot be bound.
     pub async fn bind(options: &MetricsOptions) -> Result<Exporter> {
         let Some(address) = options.metrics else { return Ok(Exporter(None)) };
         let listener = TcpListener::bind(address)
@@ -46,7 +46,7 @@ impl Exporter {
 /// Serves the default registry from a thread, for a role without an asynchronous runtime.
 ///
 /// # Errors
-/// If the address can't be listened at.
+/// The address cannot be bound.
 pub fn serve_in_background(options: &MetricsOptions, role: &'static str) -> Result<()> {
     if options.metrics.is_some() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -137,7 +137,7 @@ fn network(net: &Net) -> [Sample; 7] {
     .map(sample)
 }
 
-/// Numbers of a namespace server.
+/// The metrics of a namespace server.
 pub fn namespace(running: &namespace::Running, net: &Net) -> Vec<Sample> {
     let (counted, map) = (running.metrics(), running.map());
     let unserved = map.chains.values().filter(|chain| chain.head().is_none()).count();
@@ -166,7 +166,7 @@ pub fn namespace(running: &namespace::Running, net: &Net) -> Vec<Sample> {
     own.map(sample).into_iter().chain(network(net)).collect()
 }
 
-/// Numbers of the bricks of a server.
+/// The metrics of a server's bricks.
 pub fn bricks(running: &brick_server::Running, net: &Net) -> Vec<Sample> {
     let mut samples = Vec::from(network(net));
     for (brick, report) in running.reports() {
@@ -185,7 +185,7 @@ pub fn bricks(running: &brick_server::Running, net: &Net) -> Vec<Sample> {
     samples
 }
 
-/// Numbers of a mount.
+/// The metrics of a mount.
 pub fn mount(client: &fs_client::Client, net: &Net) -> Vec<Sample> {
     described(client.metrics().each(), fs_client::Snapshot::HELP).chain(network(net)).collect()
 }

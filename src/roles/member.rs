@@ -33,18 +33,18 @@ use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Role
 use super::exporter::{self, Exporter};
 use super::renewal;
 
-/// Longest wait for a leader before this member says that it is ready.
+/// The longest wait for a leader before the server prints its ready line.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
-/// Wait before the others are asked again to count a new member.
+/// The pause between two requests to add this server to the Raft membership.
 const ENLIST_PAUSE: Duration = Duration::from_millis(500);
 /// Shifts the clock that join tokens expire by, in seconds. For tests only.
 const CLOCK_OFFSET: &str = "BRICKYARD_TEST_CLOCK_OFFSET_S";
 
-/// Says that this member was removed, and what to do.
+/// Prints the error for a removed server, and returns its exit code.
 fn say_removed(identity: &Identity, dir: &Path) -> ExitCode {
     errors::say(&anyhow!(
-        "removed from the namespace: member {} in {dir}, which is never counted again; the others have what it held. To have a \
-         member here again, empty {dir} and join anew with --listen {}, --join and --token",
+        "removed from the namespace: server {} in {dir} cannot rejoin; the other servers have its data. To run a \
+         server here again, empty {dir} and rejoin with --listen {}, --join and --token",
         identity.member.as_deref().unwrap_or_default(),
         identity.listen,
         dir = dir.display()
@@ -52,10 +52,10 @@ fn say_removed(identity: &Identity, dir: &Path) -> ExitCode {
     ExitCode::from(OVER)
 }
 
-/// Makes a cluster.
+/// Creates a cluster.
 ///
 /// # Errors
-/// If the directory is not empty or can't be written; in one line.
+/// The directory is not empty, or cannot be written.
 pub fn init(options: &InitOptions) -> Result<ExitCode> {
     let listen = reachable(options.listen)?;
     let dir = &options.dir;
@@ -64,7 +64,7 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         bail!(
             "{} cannot hold {}: give --bricks {} or more",
             counted(bricks, "brick", "bricks"),
-            counted(options.replicas, "copy", "copies"),
+            counted(options.replicas, "replica", "replicas"),
             options.replicas
         );
     }
@@ -98,12 +98,12 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         counted: true,
         removed: false,
     };
-    // The state is made by the service itself, once, here: from now on a missing one is a loss.
+    // The server creates its database here, once. At any later start a missing database is a loss.
     life::run(async {
         let net = Net::new(&server, MemoryHub::new(), NetConfig::default())?;
         let running = namespace::start(config(dir, &identity, Endpoint::Memory(0)), net)
             .await
-            .context("cannot make the namespace")?;
+            .context("cannot create the namespace")?;
         running.stop().await;
         anyhow::Ok(())
     })?;
@@ -111,37 +111,37 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
     println!(
         "cluster {cluster} is in {dir}\n\
          start it:         brickyard namespace --dir {dir}\n\
-         add a member:     brickyard namespace --dir DIR --listen ADDR:PORT --join {listen} --token TOKEN\n\
+         add a server:     brickyard namespace --dir DIR --listen ADDR:PORT --join {listen} --token TOKEN\n\
          add a brick:      brickyard brick --dir BRICKDIR --listen ADDR:PORT --join {listen} --token TOKEN\n\
-         tokens for that:  brickyard token --cred {admin} namespace|brick",
+         create a token:   brickyard token --cred {admin} namespace|brick",
         dir = dir.display(),
         admin = admin_credential(dir).display(),
     );
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes the directory of a further member.
+/// Creates the directory of an additional server.
 ///
 /// # Errors
-/// If it is not empty, or the cluster does not let it in; in one line.
+/// The directory is not empty, or the cluster rejects the server.
 pub fn add(member: &Member) -> Result<ExitCode> {
     let dir = member.dir()?;
     let shown = dir.display();
     ensure!(
         !is_member(dir),
-        "{shown} holds a member already: start it with `brickyard namespace --dir {shown}`"
+        "{shown} holds a namespace server already: start it with `brickyard namespace --dir {shown}`"
     );
     join(dir, member)?;
     println!(
-        "a new member is in {shown}, and counts when it runs\nstart it:  brickyard namespace --dir {shown}"
+        "a new namespace server is in {shown}, and becomes a voter when it runs\nstart it:  brickyard namespace --dir {shown}"
     );
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs a namespace member until it is told to end.
+/// Runs a namespace server until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// What keeps it from running, in one line.
+/// The server cannot start.
 pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     let dir = options.member.dir()?;
     if options.member.join.is_some() && !is_member(dir) {
@@ -149,15 +149,16 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     }
     let Some(mut identity) = dirs::read::<Identity>(&dir.join(IDENTITY), KIND)? else {
         bail!(
-            "{} holds no namespace member (no {IDENTITY}): make a cluster with `brickyard init`, join one with --join, \
-             --listen and --token; if it held one, put its backup back or look whether the right disk is mounted",
+            "{} holds no namespace server (no {IDENTITY}): create a cluster with `brickyard init`, or join one with \
+             --join, --listen and --token; if it held a server, check that the right disk is mounted, or restore it \
+             from a backup",
             dir.display()
         );
     };
     let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{} is damaged", IDENTITY))?;
     if let Some(listen) = options.member.listen.filter(|listen| *listen != identity.listen) {
         bail!(
-            "this cluster's machines look for its namespace at {}, not at {listen}: leave --listen away, or change the \
+            "this cluster's machines expect its namespace at {}, not at {listen}: omit --listen, or change the \
              address with `brickyard namespace move`",
             identity.listen
         );
@@ -167,7 +168,7 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
         return Ok(say_removed(&identity, dir));
     }
     if identity.member.is_none() {
-        // It was alone until now, and others may join from now on.
+        // An older version ran this server alone. It needs an ID before others can join.
         identity.member = Some(new_number()?);
         identity.counted = true;
         dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
@@ -177,12 +178,12 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     for (file, found) in [("ca.pem", authority.cluster()), ("server.cred", credential.identity().cluster)] {
         ensure!(
             found == cluster,
-            "{} is of cluster {found}, and {} of cluster {cluster}: put the right file back",
+            "{} belongs to cluster {found}, and {} to cluster {cluster}: restore the right file",
             dir.join(file).display(),
             dir.display()
         );
     }
-    // What a new member holds comes from the others.
+    // A joining server has no state until it has copied it from the others.
     if !identity.joined || identity.counted {
         ensure_state(dir)?;
     }
@@ -192,21 +193,23 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     config.member =
         Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
     config.clock_offset_s = match std::env::var(CLOCK_OFFSET) {
-        Ok(text) => text.parse().with_context(|| format!("{CLOCK_OFFSET}={text} is no number of seconds"))?,
+        Ok(text) => {
+            text.parse().with_context(|| format!("{CLOCK_OFFSET}={text} is not a number of seconds"))?
+        }
         Err(_) => 0,
     };
-    // The one that it was added by may be away.
+    // The server through which this one joined may be down.
     let named = options.member.join.as_deref().map(addresses).transpose()?.unwrap_or_default();
     let credential = knowing(credential, named.into_iter().map(Endpoint::Tls));
     life::run(serve(config, credential, options.metrics.clone(), dir, identity))
 }
 
-/// Makes the directory of a further member: everything but its state, which it gets from the others.
+/// Creates the directory of an additional server, except for the state, which it copies at its first start.
 fn join(dir: &Path, options: &Member) -> Result<()> {
     let namespaces = addresses(options.join.as_deref().unwrap_or_default())?;
     let listen = options
         .listen
-        .context("give --listen ADDR:PORT: the address that the other machines reach this one at")?;
+        .context("give --listen ADDR:PORT: the address at which other machines reach this one")?;
     let listen = reachable(listen)?;
     let ours = ["lock", "server.cred", "server.cred.key", "ca.pem"];
     if let Some(what) = dirs::stranger(dir, &ours)? {
@@ -216,7 +219,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
     let token = options.token.read()?;
     ensure!(
         token.is_some() || file.exists(),
-        "give --token: make one with `brickyard token --cred FILE namespace`"
+        "give --token: create one with `brickyard token --cred FILE namespace`"
     );
     is_ours(listen, false)?;
     dirs::make(dir)?;
@@ -227,7 +230,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
             dirs::loaded(Credential::load(&file), "remove it and join again with --token")?
         } else {
             let token =
-                token.context("give --token: make one with `brickyard token --cred FILE namespace`")?;
+                token.context("give --token: create one with `brickyard token --cred FILE namespace`")?;
             let wish = joining::Wish { role: Role::Namespace, host: &host, replaces: None };
             joining::obtain(&file, &namespaces, &token, wish, joining::PATIENCE).await?
         };
@@ -235,11 +238,11 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
         let admin = Admin::over(net, namespaces.iter().copied().map(Endpoint::Tls).collect())?;
         let pem = match admin.cluster(ClusterRequest::Authority).await? {
             ClusterReply::Authority(AuthorityText(pem)) => pem,
-            other => bail!("the namespace answered something else than its authority: {other:?}"),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         };
         let members = match admin.cluster(ClusterRequest::Members).await? {
             ClusterReply::Members(members) => members,
-            other => bail!("the namespace answered something else than its members: {other:?}"),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         };
         if let Some(there) = members.iter().find(|member| member.endpoint == Endpoint::Tls(listen)) {
             bail!("{}", members::why(&MemberRefusal::Contradicts(*there)));
@@ -262,7 +265,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
     })
 }
 
-/// Has the others count this member: they bring it up to date first. Tries until they do.
+/// Asks the leader to make this server a voter, until it succeeds. The leader first lets the server catch up.
 async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Identity) -> Result<()> {
     let admin = Admin::over(net, credential.namespaces().to_vec())?;
     let request =
@@ -271,13 +274,13 @@ async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Id
         match admin.cluster(request.clone()).await {
             Ok(ClusterReply::Done) => break,
             Ok(ClusterReply::MemberRefused(MemberRefusal::TimedOut)) => {
-                tracing::info!("the others are bringing this member up to date");
+                tracing::info!("this server is catching up with the leader");
             }
             Ok(ClusterReply::MemberRefused(why)) => bail!("{}", members::why(&why)),
-            Ok(other) => bail!("the namespace answered something else than was asked: {other:?}"),
+            Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
             Err(error) => {
                 let error = errors::one_line(&error);
-                tracing::info!("the others do not count this member yet: {error}; trying again");
+                tracing::info!("this server is not a voter yet: {error}; trying again");
             }
         }
         tokio::time::sleep(ENLIST_PAUSE).await;
@@ -286,7 +289,7 @@ async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Id
     dirs::write(&dir.join(IDENTITY), KIND, identity)
 }
 
-/// Why a member ends.
+/// The reason why a server exits.
 enum End {
     Asked,
     Removed,

@@ -1,19 +1,17 @@
-//! `mount.brickyard`: a mount as a process of its own, in the background when it is ready.
+//! `mount.brickyard`: runs a mount in its own process, in the background once it is ready.
 //!
-//! To go into the background the program starts itself again and waits for one line on that
-//! process' standard output: `ready: ...`, or `failed: ` and why. So `mount(8)` returns when the
-//! mount can be used, and with an error otherwise. No fork: the second process begins with one thread.
+//! The program does not fork. It starts itself again, and reads one line from the child: `ready: ...`, or `failed: `
+//! and the reason. `mount(8)` therefore returns when the mount is usable or has failed.
 //!
-//! 1. `umount` ends the process, and SIGTERM unmounts; both flush first.
-//! 2. A mount that is refused leaves nothing behind, unless its process in the background ended without a word: then
-//!    its log stays (`tests`: `a_refused_mount_leaves_nothing`).
-//! 3. It is mounted when some files can be used, and not before (`tests`: `a_mount_waits_for_bricks_and_names_them`).
-//! 4. A join token does not stay on the command line, where everybody on the machine can read it
-//!    (`tests`: `a_token_is_in_no_list_of_processes`).
-//! 5. A mount's session is the same client's after a restart: it is named by its credential, machine and mount
-//!    point.
-//! 6. It stays in its caller's process group until it is mounted, because autofs blocks every other group at the mount
-//!    point (`tests`: `a_mount_leaves_its_callers_session_once_it_is_mounted`).
+//! 1. `umount` ends the process, and SIGTERM unmounts. Both flush first.
+//! 2. A rejected mount leaves no files behind. The log stays only if the child exited without a line (`tests`:
+//!    `a_refused_mount_leaves_nothing`).
+//! 3. The filesystem is mounted only once a chain is served (`tests`: `a_mount_waits_for_bricks_and_names_them`).
+//! 4. A join token is removed from the command line, which all local users can read (`tests`:
+//!    `a_token_is_in_no_list_of_processes`).
+//! 5. The client ID derives from the credential, the host and the mount point, so it is the same after a restart.
+//! 6. The process stays in its caller's process group until it is mounted, because autofs blocks every other group at
+//!    the mount point (`tests`: `a_mount_leaves_its_callers_session_once_it_is_mounted`).
 
 mod chains;
 pub mod keeper;
@@ -45,21 +43,21 @@ use wire::status::Status;
 use super::exporter::{self, Exporter};
 use super::renewal;
 
-/// Where credentials of mounts are kept that were not told where to.
+/// The default directory for the credentials of mounts.
 const CREDENTIALS: &str = "/var/lib/brickyard";
-/// Where mounts in the background log.
+/// The default directory for the logs of background mounts.
 const LOGS: &str = "/var/log/brickyard";
 /// Exists where SELinux is active.
 const SELINUX: &str = "/sys/fs/selinux/enforce";
 
-/// Runs it, with the arguments behind its name.
+/// The entry point. `args` excludes the program's name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let args: Vec<String> = match args.into_iter().map(OsString::into_string).collect() {
         Ok(args) => args,
-        // Another path than the one that was meant would be used.
+        // A lossy conversion would select a different path.
         Err(arg) => {
             return refused(&anyhow!(
-                "{arg:?} is no text in UTF-8, and a mount takes nothing else: give another name"
+                "{arg:?} is not valid UTF-8, which a mount requires: give another name"
             ));
         }
     };
@@ -68,11 +66,11 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         return if args.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
     }
     if let Some((args, token)) = without_token(&args) {
-        // A mount runs for long, and everybody on the machine can read its command line. This returns only if it fails.
+        // All local users can read the command line of a running mount. `exec` returns only if it fails.
         let failed =
             Command::new("/proc/self/exe").arg0(PROGRAM).args(args).env(TOKEN_VARIABLE, token).exec();
         return refused(&anyhow!(
-            "cannot take the token off the command line: {failed}; give it with -o tokenfile=FILE"
+            "cannot remove the token from the command line: {failed}; give it with -o tokenfile=FILE"
         ));
     }
     let wanted = match Wanted::parse(&args).and_then(with_token) {
@@ -83,7 +81,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     match run(wanted, args) {
         Ok(code) => code,
         Err(error) if background => {
-            // The one who waits says it to the user; if nobody waits any more, the log has it.
+            // The parent prints the reason. The log has it in case the parent has exited.
             let why = errors::one_line(&error);
             tracing::error!("{why}");
             let _ = writeln!(std::io::stdout(), "failed: {why}");
@@ -127,7 +125,7 @@ fn run(wanted: Wanted, args: Vec<String>) -> Result<ExitCode> {
     }
 }
 
-/// The credential that takes the place of a given token, whose restrictions then do not apply.
+/// The existing credential that is used in place of the given token, whose restrictions then do not apply.
 fn unused_token(wanted: &Wanted) -> Option<PathBuf> {
     // The mount itself reports a token that it cannot read.
     let token = wanted.token.as_ref()?.read().ok()?;
@@ -140,7 +138,7 @@ fn is_called_by_mount() -> bool {
     std::fs::read(format!("/proc/{parent}/comm")).is_ok_and(|name| name == b"mount\n")
 }
 
-/// A token that is not on the command line may be in the environment.
+/// Takes the token from the environment if the command line has none.
 fn with_token(mut wanted: Wanted) -> Result<Wanted> {
     if wanted.token.is_none()
         && let Some(token) = std::env::var_os(TOKEN_VARIABLE).filter(|token| !token.is_empty())
@@ -152,11 +150,11 @@ fn with_token(mut wanted: Wanted) -> Result<Wanted> {
 
 fn refused(error: &anyhow::Error) -> ExitCode {
     errors::say(error);
-    // What mount(8) calls a failed mount.
+    // The exit code of mount(8) for a failed mount.
     ExitCode::from(32)
 }
 
-/// What the kernel is to be told of a mount. What it serves is another matter.
+/// The kernel's side of the mount options.
 fn mount_config(wanted: &Wanted) -> MountConfig {
     MountConfig {
         source: wanted.source.clone(),
@@ -176,7 +174,7 @@ fn mount_config(wanted: &Wanted) -> MountConfig {
     }
 }
 
-/// Changes what is mounted already.
+/// Changes the options of an existing mount.
 fn change(wanted: &Wanted) -> Result<ExitCode> {
     Mount::change(&wanted.mountpoint, &mount_config(wanted))?;
     Ok(ExitCode::SUCCESS)
@@ -184,7 +182,7 @@ fn change(wanted: &Wanted) -> Result<ExitCode> {
 
 /// Starts the program again in the background and waits until it is ready.
 fn go(wanted: &Wanted, args: Vec<String>) -> Result<ExitCode> {
-    // What needs no cluster is said at once, and by the process that the user sees.
+    // The foreground process reports at once the errors that need no cluster.
     Mount::check(&wanted.mountpoint, &mount_config(wanted))?;
     let log = Log::open(wanted);
     let mut command = Command::new("/proc/self/exe");
@@ -193,7 +191,7 @@ fn go(wanted: &Wanted, args: Vec<String>) -> Result<ExitCode> {
     let mut child = command.spawn().context("cannot start a process in the background")?;
     let output = child.stdout.take().context("the process in the background has no output")?;
     let mut line = String::new();
-    BufReader::new(output).read_line(&mut line).context("cannot hear from the process in the background")?;
+    BufReader::new(output).read_line(&mut line).context("cannot read from the background process")?;
     if line.starts_with("ready: ") {
         // With `_netdev`, mount(8) makes a record of its own, which has more options.
         let needs_record = rustix::process::geteuid().is_root() && !(wanted.netdev && is_called_by_mount());
@@ -215,10 +213,10 @@ fn go(wanted: &Wanted, args: Vec<String>) -> Result<ExitCode> {
 /// The log of a mount in the background.
 struct Log {
     path: PathBuf,
-    /// None where it can't be written: such a machine is mounted on all the same.
+    /// `None` if the log cannot be written. The mount then runs without one.
     file: Option<File>,
     is_new: bool,
-    /// Directories that were made for it.
+    /// The directories that were created for it.
     made: Vec<PathBuf>,
 }
 
@@ -241,20 +239,20 @@ impl Log {
         Log { file: file.ok(), path, is_new, made }
     }
 
-    /// Where the process in the background writes it to.
+    /// The standard error of the background process.
     fn output(&self) -> Stdio {
         self.file.as_ref().and_then(|file| file.try_clone().ok()).map_or_else(Stdio::null, Stdio::from)
     }
 
-    /// For people.
+    /// The log's path, for messages.
     fn name(&self) -> String {
         self.file.as_ref().map_or_else(|| "not kept".to_owned(), |_| self.path.display().to_string())
     }
 
-    /// Takes it away, as far as it was made for a mount that was refused: the user reads why.
+    /// Removes the log and its directories if they were created for a rejected mount. The user has seen the error.
     fn forget(&self) {
         if self.is_new && self.file.is_some() {
-            // What can't be removed does no harm.
+            // A leftover log is harmless.
             let _ = std::fs::remove_file(&self.path);
         }
         dirs::unmake(&self.made);
@@ -294,7 +292,7 @@ async fn serve(wanted: Wanted) -> Result<ExitCode> {
     let closed = client.shutdown().await.context("data was left unwritten when the mount ended");
     let is_all_written = closed.is_ok() && client.metrics().lost_bytes == lost_before;
     let unmounted = match unmounted {
-        // It was only late, as over a slow link.
+        // The flush was only late, for example over a slow link.
         Err(fs_client::Error::Deadline { .. }) if is_all_written => Ok(()),
         unmounted => unmounted.context("data was left unwritten when it was unmounted"),
     };
@@ -316,7 +314,7 @@ struct Mounted {
 }
 
 async fn mount(wanted: &Wanted) -> Result<Mounted> {
-    // One patience for all of it: a namespace that answers, somebody who joins by it, bricks for files.
+    // One deadline covers reaching the namespace, joining, and waiting for bricks.
     let until = Instant::now() + wanted.wait;
     let host = wanted.host.clone().unwrap_or_else(control::config::hostname);
     let (credential, file) = credential(wanted, &host).await?;
@@ -343,7 +341,7 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     client.resolve_servers_with(move || {
         address::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
     });
-    // A kernel without SELinux would refuse the options. mount(8) drops them too.
+    // A kernel without SELinux would reject the options. mount(8) drops them too.
     let contexts = if Path::new(SELINUX).exists() { wanted.contexts.clone() } else { Vec::new() };
     let started = async {
         if restrictions.dir.is_some() {
@@ -366,7 +364,7 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
     }
 }
 
-/// Refuses a directory that the credential does not reach. Everything in such a mount would fail.
+/// Rejects a directory outside the credential's restriction. Every operation in such a mount would fail.
 async fn refuse_outside(client: &Client, root: &Path) -> Result<()> {
     let reached =
         async { client.listxattr(client.resolve(root.as_os_str().as_bytes(), true).await?.ino).await };
@@ -382,7 +380,7 @@ async fn refuse_outside(client: &Client, root: &Path) -> Result<()> {
     }
 }
 
-/// Opens a session. The client's own patience is that of programs for their files; a mount's may be longer.
+/// Opens a session. It retries after the client's own timeout, because `-o wait` may be longer.
 async fn connect(config: ClientConfig, net: &Net) -> Result<Client, fs_client::Error> {
     loop {
         match Client::connect(config.clone(), net.clone()).await {
@@ -394,7 +392,7 @@ async fn connect(config: ClientConfig, net: &Net) -> Result<Client, fs_client::E
     }
 }
 
-/// The credential that was named, or the one that a token stands for, and its file.
+/// Loads the mount's credential, or obtains one with the token. Returns it with its path.
 async fn credential(wanted: &Wanted, host: &str) -> Result<(Credential, PathBuf)> {
     let token = wanted.token.as_ref().map(|text| text.read()).transpose()?;
     let path = match (&wanted.credential, &token) {
@@ -403,7 +401,7 @@ async fn credential(wanted: &Wanted, host: &str) -> Result<(Credential, PathBuf)
         (None, None) => only_kept()?,
     };
     if path.exists() {
-        let mend = "put its backup back, or remove it and give -o token=TOKEN (see `brickyard token`)";
+        let mend = "restore it from a backup, or remove it and give -o token=TOKEN (see `brickyard token`)";
         let credential = dirs::loaded(Credential::load(&path), mend)?;
         let identity = credential.identity();
         if let Some(token) = token.filter(|token| token.cluster != identity.cluster) {
@@ -439,7 +437,7 @@ fn kept(cluster: &str) -> PathBuf {
     Path::new(CREDENTIALS).join(format!("client-{cluster}.cred"))
 }
 
-/// The credential that was kept, if there is exactly one.
+/// The credential in the default directory, if there is exactly one.
 fn only_kept() -> Result<PathBuf> {
     let found: Vec<PathBuf> = std::fs::read_dir(CREDENTIALS)
         .map(|entries| entries.flatten().map(|entry| entry.path()).collect())
@@ -451,7 +449,7 @@ fn only_kept() -> Result<PathBuf> {
     match (clients.next(), clients.next()) {
         (Some(only), None) => Ok(only),
         (Some(_), Some(_)) => {
-            bail!("{CREDENTIALS} has credentials of several clusters: say which with -o cred=FILE")
+            bail!("{CREDENTIALS} has credentials of several clusters: select one with -o cred=FILE")
         }
         _ => bail!(
             "this machine has no credential: give -o token=TOKEN or -o cred=FILE (see `brickyard token`)"

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use wire::net::{Credential, Net};
 
-/// The time between two looks at the files.
+/// The interval of the poll for changed files.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Watches the files until the process ends. It uses a thread of its own, because a file's disk may hang.
@@ -20,13 +20,13 @@ pub fn follow(net: Net, files: Vec<PathBuf>) -> Result<()> {
         loop {
             std::thread::sleep(PAUSE);
             for (file, seen) in files.iter().zip(&mut seen) {
-                // A file may be gone for good, with its disk or by the administrator's choice.
+                // A file may be missing because its disk has failed or the administrator has deleted it.
                 let modified = file.metadata().and_then(|metadata| metadata.modified()).ok();
                 if modified.is_some()
                     && std::mem::replace(seen, modified) != modified
                     && let Err(error) = reload(&net, file, &mut expires_s)
                 {
-                    tracing::info!(file = %file.display(), "keeps its credential: {error:#}");
+                    tracing::info!(file = %file.display(), "keeping the current credential: {error:#}");
                 }
             }
         }

@@ -1,6 +1,6 @@
-//! The scheduler's processes: started, watched, started again, ended.
+//! Starts, restarts and stops the master and the agent.
 //!
-//! Files are served whether they run or not: what keeps them from running is said, and tried again.
+//! The filesystem is served without them. A failure to start them is logged and retried.
 
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
@@ -16,20 +16,20 @@ use wire::status::FsError;
 
 use super::storage::Storage;
 
-/// Longest wait for one to be usable.
+/// The longest wait for a child to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(30);
-/// Wait between two looks whether it is.
+/// The interval of the poll for a child's readiness.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// Longest wait for one to end when asked to, before it is killed. It takes milliseconds, unless the mount does not answer.
+/// The time between SIGTERM and SIGKILL. A child exits within milliseconds, unless the mount hangs.
 const STOP_DEADLINE: Duration = Duration::from_secs(3);
-/// Wait before one that ended by itself is started again.
+/// The pause before a child that has exited is restarted.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// Ends in a row, each within [`SHORT_LIFE`], before all are ended and started anew later.
+/// After this many consecutive exits, each within [`SHORT_LIFE`], all children are stopped and retried later.
 const MOST_SHORT_LIVES: u32 = 5;
 const SHORT_LIFE: Duration = Duration::from_secs(10);
-/// Wait after a start that failed before the next one.
+/// The pause after a failed start.
 const RETRY_PAUSE: Duration = Duration::from_secs(20);
-/// Wait between two looks whether there is room.
+/// The interval of the poll for free space.
 const ROOM_PAUSE: Duration = Duration::from_secs(2);
 
 struct Role {
@@ -40,15 +40,15 @@ struct Role {
     short_lives: u32,
 }
 
-/// What they lack to run.
+/// The reason why the children are not running.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Lack {
-    /// They run, or nobody has tried yet.
+    /// They are running, or no start was attempted yet.
     #[default]
     Nothing,
-    /// The scheduler needs room for its files, and who has to make it needs the mount.
+    /// The filesystem is full. The mount stays up, so that the user can free space.
     Room,
-    /// The last start failed, or they ended over and over.
+    /// The last start failed, or a child exited repeatedly.
     Start,
 }
 
@@ -60,7 +60,7 @@ pub struct Children {
 }
 
 impl Children {
-    /// Starts them, or says why that is not possible now; [`Children::look_after`] tries again.
+    /// Starts the children, or logs why that failed. [`Children::supervise`] retries.
     pub async fn try_start(&mut self, options: &UpOptions, log: &LogOptions, storage: &Storage) {
         let lacked = self.lack;
         let started = async {
@@ -74,24 +74,22 @@ impl Children {
             Ok(true) => {
                 match lacked {
                     Lack::Nothing => {}
-                    Lack::Room => tracing::info!("there is room again: the scheduler is started"),
+                    Lack::Room => tracing::info!("there is free space again: the scheduler is started"),
                     Lack::Start => tracing::info!("the scheduler is started"),
                 }
                 Lack::Nothing
             }
             Ok(false) => {
                 if lacked != Lack::Room {
-                    tracing::error!(
-                        "the filesystem is full: the scheduler is started when there is room in it"
-                    );
+                    tracing::error!("the filesystem is full: the scheduler starts when there is free space");
                 }
                 Lack::Room
             }
             Err(error) => {
                 tracing::error!(
                     error = errors::one_line(&error),
-                    "the scheduler cannot be started: files are served without it, and it is tried again every \
-                     {} s; what it says is above",
+                    "the scheduler cannot be started: files are served without it, and the start is retried every {} \
+                     s; its log is above",
                     RETRY_PAUSE.as_secs()
                 );
                 self.stop().await;
@@ -100,7 +98,7 @@ impl Children {
         };
     }
 
-    /// Keeps them running, for ever.
+    /// Keeps the children running. It never returns.
     pub async fn look_after(&mut self, options: &UpOptions, log: &LogOptions, storage: &Storage) {
         loop {
             match self.lack {
@@ -122,11 +120,11 @@ impl Children {
         }
     }
 
-    /// Starts the master, which makes the control directory, then the agent; returns once both
-    /// have published themselves.
+    /// Starts the master, which creates the control directory, and then the agent. Returns once both have published
+    /// their status.
     ///
     /// # Errors
-    /// If one cannot be started, ends, or takes longer than [`READY_DEADLINE`].
+    /// A child cannot be started, exits, or takes longer than [`READY_DEADLINE`].
     async fn start(&mut self, options: &UpOptions, log: &LogOptions, storage: &Storage) -> Result<()> {
         let root = options.mount.join(".cluster");
         let log_args = log_args(log);
@@ -143,7 +141,7 @@ impl Children {
         self.start_one("agent", agent, &host, storage.client()).await
     }
 
-    /// Starts one and waits for its sign of life: a new file at `sign`.
+    /// Starts a child, and waits until it has published a new file at `sign`.
     async fn start_one(
         &mut self,
         name: &'static str,
@@ -172,7 +170,7 @@ impl Children {
         Ok(())
     }
 
-    /// Starts again what ends; comes back only when one ends over and over.
+    /// Restarts each child that exits. Returns only when one exits repeatedly.
     async fn watch(&mut self) -> anyhow::Error {
         loop {
             let (at, status) = self.next_end().await;
@@ -193,9 +191,9 @@ impl Children {
         }
     }
 
-    /// Ends all: asks, waits, kills.
+    /// Stops all children.
     pub async fn stop(&mut self) {
-        // Master last: it may take an agent's last report.
+        // Stop the master last, so that it can take the agent's final report.
         for role in self.roles.drain(..).rev() {
             end(role.name, role.child).await;
         }
@@ -211,20 +209,20 @@ impl Children {
     }
 }
 
-/// Asks a process to end, waits, and kills it.
+/// Sends SIGTERM to a child, and SIGKILL after [`STOP_DEADLINE`].
 pub async fn end(role: &str, mut child: Child) {
     if let Some(pid) = child.id().and_then(|p| rustix::process::Pid::from_raw(p as i32))
         && let Err(error) = rustix::process::kill_process(pid, rustix::process::Signal::TERM)
     {
-        tracing::warn!(role, %error, "could not ask it to end");
+        tracing::warn!(role, %error, "cannot send SIGTERM to the process");
     }
     match tokio::time::timeout(STOP_DEADLINE, child.wait()).await {
         Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::warn!(role, %error, "could not wait for its end"),
+        Ok(Err(error)) => tracing::warn!(role, %error, "cannot wait for the process"),
         Err(_) => {
-            tracing::warn!(role, "did not end when asked to: killing it");
+            tracing::warn!(role, "the process did not exit after SIGTERM: killing it");
             if let Err(error) = child.start_kill() {
-                tracing::warn!(role, %error, "could not kill it");
+                tracing::warn!(role, %error, "cannot kill the process");
             }
         }
     }
@@ -262,13 +260,13 @@ async fn select_first<T>(mut waits: Vec<std::pin::Pin<Box<impl Future<Output = T
     .await
 }
 
-/// The inode at a path of the mount. Asked through the library: this process opens nothing on its
-/// own mount.
+/// The inode at a path of the mount. It uses the client library, because this process must not open files on its own
+/// mount.
 async fn file_at(client: &Client, path: &str) -> Result<Option<Ino>> {
     match client.resolve(path.as_bytes(), true).await {
         Ok(attr) => Ok(Some(attr.ino)),
         Err(fs_client::Error::Fs(FsError::NotFound)) => Ok(None),
-        Err(error) => Err(error).context("cannot look whether the scheduler is up"),
+        Err(error) => Err(error).context("cannot check whether the scheduler is up"),
     }
 }
 
@@ -286,9 +284,9 @@ pub fn command(args: &[OsString]) -> Command {
         .arg(std::process::id().to_string())
         .stdin(std::process::Stdio::null())
         .stdout(std::process::Stdio::null());
-    // They must not see the Ctrl-C of the terminal: they are ended in order, after nobody needs them.
+    // The children must not get the terminal's Ctrl-C, because this process stops them in order.
     command.process_group(0);
-    // A start that is given up half-way leaves nobody behind.
+    // A cancelled start must leave no process behind.
     command.kill_on_drop(true);
     command
 }

@@ -7,40 +7,40 @@ use wire::id::{ClusterId, NodeId};
 use wire::net::pki::random_id;
 use wire::net::{Authority, Credential, MemoryHub, Net, NetConfig, Role};
 
-/// The authority, made at the first start.
+/// The certificate authority, which the first start creates.
 pub struct Credentials {
     authority: Authority,
 }
 
 impl Credentials {
-    /// Loads the authority or makes it, and the administrator's credential with it.
+    /// Loads or creates the certificate authority and the administrator's credential.
     ///
     /// # Errors
-    /// If it is another cluster's, damaged, lost, or cannot be written.
+    /// The authority belongs to another cluster, is damaged or lost, or cannot be written.
     pub fn open(home: &Home, cluster: ClusterId) -> Result<Self> {
         let (path, admin) = (home.join("ca.pem"), home.join("admin.cred"));
         let authority = if path.exists() {
             let mend = format!(
-                "put its backup back and start again (without one, remove it and {}: both are then made anew, and every \
-                 credential given out before is void)",
+                "restore it from a backup and start again (without a backup, remove it and {}: both are then \
+                 recreated, and all earlier credentials become invalid)",
                 admin.display()
             );
             dirs::loaded(Authority::load(&path), &mend)?
         } else {
             if home.identity.state == State::Ready {
-                // Whoever has a credential of the lost one would be shut out without a word.
+                // A new authority would silently lock out every existing credential.
                 anyhow::ensure!(
                     !admin.exists(),
-                    "{} is missing: it is the cluster's authority, and every credential comes from it; put its \
-                     backup back and start again (without one, remove {} too: both are then made anew, and every \
-                     credential given out before is void)",
+                    "{} is missing: it is the cluster's authority, which issues every credential; restore it from a \
+                     backup and start again (without a backup, remove {} too: both are then recreated, and all \
+                     earlier credentials become invalid)",
                     path.display(),
                     admin.display()
                 );
                 tracing::warn!(
                     authority = %path.display(),
-                    "the cluster's authority and the administrator's credential are gone: both are made anew, and \
-                     credentials given out before are void"
+                    "the cluster's authority and the administrator's credential are missing: both are recreated, and \
+                     all earlier credentials are invalid"
                 );
             }
             let made = Authority::create(cluster)?;
@@ -49,7 +49,7 @@ impl Credentials {
         };
         anyhow::ensure!(
             authority.cluster() == cluster,
-            "{} is the authority of cluster {}, not of {cluster}: put the right file back",
+            "{} is the authority of cluster {}, not of {cluster}: restore the right file",
             path.display(),
             authority.cluster()
         );
@@ -59,10 +59,10 @@ impl Credentials {
         Ok(Self { authority })
     }
 
-    /// A net for one role of this process: a certificate for as long as the process lives.
+    /// Creates the network endpoint of one role, with a certificate that exists only in memory.
     ///
     /// # Errors
-    /// If the certificate cannot be made.
+    /// The certificate cannot be issued.
     pub fn net(&self, role: Role, node: NodeId) -> Result<Net> {
         let credential: Credential = self.authority.issue(role, node)?;
         Net::new(&credential, MemoryHub::new(), NetConfig::default())

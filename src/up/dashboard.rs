@@ -15,7 +15,7 @@ use tokio::process::Child;
 
 use super::children::{command, log_args};
 
-/// A dashboard that ends has a mistake in a file, as a rule.
+/// A dashboard usually exits because of an invalid file, so a quick restart would not help.
 const RESTART_PAUSE: Duration = Duration::from_secs(10);
 
 const UNAVAILABLE: &str =
@@ -29,7 +29,7 @@ pub struct Dashboard {
 }
 
 impl Dashboard {
-    /// Takes the address. `None` if no dashboard is wanted.
+    /// Binds the address. `None` if the dashboard is disabled.
     ///
     /// # Errors
     /// The address or the password file cannot be used.
@@ -84,14 +84,14 @@ impl Dashboard {
         }
     }
 
-    /// The socket stays open between two processes, where a visitor would wait for ever.
+    /// The socket stays open between two dashboard processes, so a visitor would otherwise hang.
     async fn refuse_visitors(&self) -> std::io::Result<Infallible> {
         self.listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
         match dashboard::http::serve(&listener, dashboard::http::unavailable(UNAVAILABLE)).await {}
     }
 
-    /// Ends it before the cluster stops, which is no cause for an alert.
+    /// Stops the dashboard before the cluster, so that the shutdown raises no alert.
     pub async fn stop(self) {
         if let Some(child) = self.child {
             super::children::end("dashboard", child).await;

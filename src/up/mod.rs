@@ -1,13 +1,11 @@
 //! `brickyard up`: every role of a cluster on one machine.
 //!
-//! Storage (namespace, bricks, mount) runs in this process, each role with a certificate of its
-//! own and over the real transports on loopback. The scheduler's master and agent run as child
-//! processes: they are users of the mount, and a process that holds files open on a mount it
-//! serves itself cannot be ended by kill -9 (`docs/architecture.md`).
+//! The namespace, the bricks and the mount run in this process. Each has its own certificate, and uses the real
+//! transports on the loopback. The master and the agent run as child processes, because they use the mount. A process
+//! with open files on a mount that it serves cannot be killed (`docs/architecture.md`).
 //!
-//! Started in this order, stopped in the reverse one: data directory, namespace, bricks, client,
-//! mount, master and agent. Nothing is changed on disk before the mount point was found usable and the
-//! addresses free.
+//! The start order is: data directory, namespace, bricks, client, mount, master, agent. The stop order is the reverse.
+//! Nothing on disk changes until the mount point and the addresses have been checked.
 
 mod children;
 mod credentials;
@@ -30,15 +28,15 @@ use self::dashboard::Dashboard;
 use children::Children;
 use storage::Storage;
 
-/// Longest time stopping may take, however slow the disks are: below the 60 s of the service in `docs/admin/single-machine.md`.
+/// The longest time for a shutdown. It is below the 60 s of the service in `docs/admin/single-machine.md`.
 const STOP_LIMIT: Duration = Duration::from_secs(50);
-/// How long threads that hang are waited for after that.
+/// The wait for hung threads after the shutdown.
 const LINGER: Duration = Duration::from_secs(3);
 
 /// Runs the cluster until a signal or an unmount from outside.
 ///
 /// # Errors
-/// What keeps the cluster from running, with what to do, in one line.
+/// The cluster cannot start, or did not stop cleanly.
 pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     // The scheduler and its jobs work in other directories than this process.
     options.data = absolute(&options.data)?;
@@ -48,7 +46,8 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     up_dir::refuse_if_held(&options.data)?;
     if options.shared && options.transport == TransportKind::Quic {
         bail!(
-            "--transport quic goes with this machine's own mount only, and --shared is for others, who come by TLS: leave one of the two away"
+            "--transport quic works only for this machine's own mount, and the other mounts of --shared use TLS: omit \
+             one of the two"
         );
     }
     let there = up_dir::bricks_of(&options.data)?;
@@ -68,12 +67,12 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     code
 }
 
-/// Refuses to replace bricks that a cluster of so many does not have; none: it is to be made.
+/// Rejects `--replace` for a brick that does not exist. `bricks` is `None` for a new cluster.
 fn check_replaced(replaced: &[u32], bricks: Option<u32>, data: &Path) -> Result<()> {
     let (Some(first), data) = (replaced.first(), data.display()) else { return Ok(()) };
     let Some(bricks) = bricks else {
         bail!(
-            "--replace {first}: {data} holds no cluster yet, so no brick of it is lost: leave --replace away"
+            "--replace {first}: {data} holds no cluster yet, so there is no brick to replace: omit --replace"
         );
     };
     if let Some(unknown) = replaced.iter().find(|number| **number >= bricks) {
@@ -87,7 +86,7 @@ fn check_replaced(replaced: &[u32], bricks: Option<u32>, data: &Path) -> Result<
 
 fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path)
-        .with_context(|| format!("cannot tell where {} is: give the whole path", path.display()))
+        .with_context(|| format!("cannot make the path {} absolute: give the whole path", path.display()))
 }
 
 async fn serve(
@@ -106,7 +105,7 @@ async fn serve(
     };
     match storage.home().set_room_aside() {
         Ok(true) => {}
-        Ok(false) => tracing::debug!("there is too little room to set some aside for a full disk"),
+        Ok(false) => tracing::debug!("there is too little free space to reserve some for a full disk"),
         Err(error) => {
             tracing::warn!(
                 error = errors::one_line(&error),
@@ -118,7 +117,7 @@ async fn serve(
     let asked_to_end = async {
         tokio::select! {
             _ = interrupt.recv() => tracing::info!("interrupted: stopping"),
-            _ = terminate.recv() => tracing::info!("asked to end: stopping"),
+            _ = terminate.recv() => tracing::info!("terminated: stopping"),
             () = storage.unmounted() => tracing::info!("unmounted from outside: stopping"),
         }
     };
@@ -151,7 +150,7 @@ async fn serve(
     };
     let stopped = tokio::time::timeout(STOP_LIMIT, stop).await.unwrap_or_else(|_| {
         let limit = STOP_LIMIT.as_secs();
-        Err(anyhow::anyhow!("not stopped after {limit} s, so cut off: what was not synced may be lost"))
+        Err(anyhow::anyhow!("the shutdown was aborted after {limit} s: unsynced data may be lost"))
     });
     outcome.and(stopped).map(|()| ExitCode::SUCCESS)
 }
@@ -161,7 +160,6 @@ async fn serve(
 mod tests {
     use super::*;
 
-    /// What can't be replaced is said, and not ignored.
     #[test]
     fn only_bricks_that_were_there_are_replaced() {
         let data = Path::new("/srv/b");

@@ -1,9 +1,7 @@
-//! What can be known to be wrong before anything is made: places that contain each other, addresses that are
-//! taken.
+//! The checks of `up` before it creates anything: nested directories, and addresses in use.
 //!
-//! 1. Data in the mount or the mount in the data is refused and leaves no trace: the mount would hide the data it
-//!    stands on, or be listed as a part of it (`nested_places_are_told_apart`, and on real ones
-//!    `tests`: `data_and_mount_must_not_contain_each_other`).
+//! 1. The data directory and the mount point must not contain each other, because the mount would hide the data or
+//!    appear as part of it (`nested_directories_are_detected`; `tests`: `data_and_mount_must_not_contain_each_other`).
 
 use std::path::{Path, PathBuf};
 
@@ -13,14 +11,14 @@ use wire::net::{Endpoint, check_listen};
 
 use super::storage::brick_address;
 
-/// How two directories lie.
+/// The relation between the data directory and the mount point.
 #[derive(Debug, PartialEq, Eq)]
 enum Nesting {
     Apart,
     Same,
     /// The mount point is in the data directory.
     MountInData,
-    /// The data directory is in what will be mounted.
+    /// The data directory is below the mount point.
     DataInMount,
 }
 
@@ -33,8 +31,8 @@ fn nesting(data: &Path, mount: &Path) -> Nesting {
     }
 }
 
-/// The absolute path without links, as far as it exists. A mount whose process has died is not asked: its own
-/// directory is taken as it is called.
+/// The absolute path, with symbolic links resolved in the part that exists. A dead mount cannot be resolved, so its
+/// name is used as given.
 fn real(path: &Path) -> Result<PathBuf> {
     let path = std::path::absolute(path).with_context(|| format!("cannot use {}", path.display()))?;
     let mut missing = Vec::new();
@@ -48,16 +46,16 @@ fn real(path: &Path) -> Result<PathBuf> {
                 missing.push(name);
                 there = parent;
             }
-            // `..` behind something that does not exist: whoever makes it finds the right words.
+            // The path has `..` after a missing directory. Creating it reports that.
             _ => return Ok(path),
         }
     }
 }
 
-/// Refuses a mount point in the data directory, and the other way round.
+/// Checks that the data directory and the mount point do not contain each other.
 ///
 /// # Errors
-/// In one line, with what to do.
+/// They are the same, or one lies inside the other.
 pub fn check_apart(data: &Path, mount: &Path) -> Result<()> {
     match nesting(&real(data)?, &real(mount)?) {
         Nesting::Apart => Ok(()),
@@ -79,10 +77,10 @@ pub fn check_apart(data: &Path, mount: &Path) -> Result<()> {
     }
 }
 
-/// Refuses addresses that nobody can listen on, before anything is started on others.
+/// Checks the addresses of the namespace and of all bricks before any server starts.
 ///
 /// # Errors
-/// Which one, and why.
+/// An address cannot be bound.
 pub fn check_addresses(options: &UpOptions, bricks: u32) -> Result<()> {
     if options.listen.port() == 0 {
         // Any free port will do: only the address can be wrong.
@@ -112,8 +110,7 @@ pub fn check_addresses(options: &UpOptions, bricks: u32) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// By path, not by the beginning of a name; links count for what they lead to; what does not exist yet is
-    /// judged by where it will be.
+    /// The comparison is by path components, follows links, and covers paths that do not exist yet.
     #[test]
     fn nested_places_are_told_apart() {
         let dir = tempfile::tempdir().unwrap();
@@ -138,7 +135,6 @@ mod tests {
         }
     }
 
-    /// A taken port is named before anything listens on another one.
     #[test]
     fn a_taken_port_of_a_brick_is_named() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -149,7 +145,7 @@ mod tests {
             bricks: None,
             replicas: None,
             namespaces: 1,
-            // The namespace one below, so that the second brick would take it.
+            // The namespace gets the port below, so that a brick would get the taken one.
             listen: std::net::SocketAddr::from(([127, 0, 0, 1], port - 1)),
             transport: TransportKind::Tls,
             slots: None,
@@ -164,7 +160,7 @@ mod tests {
         assert!(error.contains(&port.to_string()) || error.contains(&(port - 1).to_string()), "{error}");
         let there = UpOptions { listen: taken.local_addr().unwrap(), ..options.clone() };
         assert!(check_addresses(&there, 2).is_err());
-        // Ports that do not exist are none to be taken: it is said up to which there are enough.
+        // If the ports run out, the error names the highest usable one.
         let high = std::net::SocketAddr::from(([127, 0, 0, 1], 65_534));
         let error = check_addresses(&UpOptions { listen: high, ..options }, 2).unwrap_err().to_string();
         assert!(error.contains("give a port up to 65533"), "{error}");

@@ -27,23 +27,23 @@ use wire::status::Status;
 
 use super::credentials::Credentials;
 
-/// Longest wait for every chain to have somebody who serves. A brick is given up 2.5 s after it
-/// was heard last, and compares its copies with the others' before it serves.
+/// The longest wait for every chain to be served. A brick is marked dead 2.5 s after its last heartbeat, and compares
+/// its chunks with its peers before it serves.
 const CHAINS_DEADLINE: Duration = Duration::from_secs(20);
-/// A namespace that was set back has heard the bricks of its machine in so long; who is missing then is told.
+/// A rolled-back namespace hears from the local bricks within this time. After it, the missing bricks are logged.
 const CATCH_UP: Duration = Duration::from_secs(3);
-/// Wait between two looks at the map.
+/// The interval of the poll of the cluster map.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Free bytes of the filesystem below which the scheduler is not started.
 const ROOM_BYTES: u64 = 4 << 20;
-/// How long the mount waits for what its kernel holds to be written, and for each step of unmounting.
+/// The timeout for flushing the kernel's cache, and for each step of unmounting.
 const UNMOUNT_PATIENCE: Duration = Duration::from_secs(3);
-/// How long what is written and not yet with the bricks is waited for after that, while nothing gets on.
+/// After unmounting, the client's flush is aborted when it makes no progress for this long.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(6);
-/// Longest wait for one answer of the namespace.
+/// The timeout of a request to the namespace.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What runs, in the order it was started.
+/// The running services, in start order.
 pub struct Storage {
     home: Home,
     namespace: namespace::Running,
@@ -53,10 +53,10 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Starts everything; when it fails, what was started is stopped again.
+    /// Starts all services. After a failure it stops those that were started.
     ///
     /// # Errors
-    /// Why it cannot run, in one line.
+    /// A service cannot start.
     pub async fn start(options: &UpOptions, mut home: Home) -> Result<Storage> {
         let cluster: ClusterId = home.identity.cluster.parse().with_context(|| home.damaged())?;
         let mount_client: NodeId = home.identity.mount_client.parse().with_context(|| home.damaged())?;
@@ -71,8 +71,9 @@ impl Storage {
         let names = home.join("namespace");
         if home.identity.state == State::Ready && !names.exists() {
             bail!(
-                "{} is missing: it has the names of all files, and without it the bricks would be taken for empty; put \
-                 its backup back and start again (without one, 'brickyard salvage --help' tells what the bricks give back)",
+                "{} is missing: it holds the names of all files, and without it the bricks would be treated as empty; \
+                 restore it from a backup and start again (without a backup, see 'brickyard salvage --help' to \
+                 extract files from the bricks)",
                 names.display()
             );
         }
@@ -97,7 +98,7 @@ impl Storage {
             for number in 0..home.identity.bricks {
                 let dir = home.brick(number);
                 if known.as_ref().is_some_and(|known| is_removed(known, BrickId(number))) {
-                    tracing::info!(brick = number, dir = %dir.display(), "was removed from the cluster: not opened");
+                    tracing::info!(brick = number, dir = %dir.display(), "the brick was removed from the cluster, and is not opened");
                     continue;
                 }
                 if let Some(chains) = irreplaceable.get(&BrickId(number))
@@ -105,9 +106,9 @@ impl Storage {
                 {
                     tracing::error!(
                         brick = number, dir = %dir.display(), ?chains,
-                        "a brick's directory is gone, and nobody else has all data of these chains: going on without \
-                         them. Look whether its disk is mounted, put the directory back, and start again; \
-                         --replace BRICK makes it anew and gives that data up"
+                        "a brick's directory is missing, and no other brick has all data of these chains: continuing \
+                         without them. Check that its disk is mounted, restore the directory, and start again; \
+                         --replace BRICK recreates it and discards that data"
                     );
                     continue;
                 }
@@ -171,27 +172,27 @@ impl Storage {
         &self.client
     }
 
-    /// Whether the filesystem has room for small files.
+    /// Whether the filesystem has enough free space for small files.
     ///
     /// # Errors
-    /// If the namespace does not answer.
+    /// The namespace does not answer.
     pub async fn has_room(&self) -> Result<bool> {
-        let space = self.client.statfs(Ino::ROOT).await.context("cannot tell how full the filesystem is")?;
+        let space = self.client.statfs(Ino::ROOT).await.context("cannot read the filesystem's free space")?;
         Ok(space.free_bytes >= ROOM_BYTES)
     }
 
-    /// Returns when somebody has unmounted it from outside.
+    /// Returns when another process has unmounted the filesystem.
     pub async fn unmounted(&self) {
         self.mount.wait().await;
     }
 
-    /// Flushes, unmounts, stops the roles. What can't be flushed in time is given up.
+    /// Flushes, unmounts and stops the services. Data that cannot be flushed in time is discarded.
     ///
     /// # Errors
-    /// If data could not be flushed; everything is stopped all the same.
+    /// Data was not flushed. All services are stopped anyway.
     pub async fn stop(self) -> Result<()> {
         if let Err(error) = self.mount.stop().await {
-            // Not the last word: the client goes on with it.
+            // This is not final, because the client keeps flushing.
             tracing::info!(%error, "not everything is written yet");
         }
         let closed = self.client.shutdown_within(FLUSH_PATIENCE).await.context("stopped with data unwritten");
@@ -211,7 +212,7 @@ struct Starting {
 }
 
 impl Starting {
-    /// All at once: after a crash, one that is not heard soon counts as dead, and has to be brought up to date.
+    /// Starts all bricks concurrently. After a crash, a brick that registers late is marked dead and needs a resync.
     async fn start_bricks(&mut self, configs: Vec<brick_server::Config>, net: &Net) -> Result<()> {
         let start = |config: brick_server::Config| async {
             (config.brick, brick_server::start(config, net.clone()).await)
@@ -223,9 +224,9 @@ impl Starting {
                 Err(error) if is_loss(&error) => {
                     tracing::error!(
                         %brick, %error,
-                        "a brick is damaged: going on with the copies of its data. Keep its directory while \
-                         `brickyard status` shows a chain that has it as last-serving: `brickyard salvage` gets \
-                         files off it. If there is none, move it away and start again: it is made anew and refilled"
+                        "a brick is damaged: continuing with the other replicas. Keep its directory while `brickyard \
+                         status` shows it as last-serving in a chain: `brickyard salvage` extracts its files. \
+                         Otherwise move it away and start again: it is recreated and resynced"
                     );
                 }
                 Err(error) => {
@@ -254,21 +255,21 @@ impl Starting {
     }
 }
 
-/// Stops all at once, whatever becomes of one: one that waits for a fellow's answer waits no longer than all.
+/// Stops all bricks concurrently, even if one fails, so that their waits for each other do not add up.
 async fn stop_bricks(bricks: Vec<brick_server::Running>) -> Result<()> {
     let mut stopping: JoinSet<_> = bricks.into_iter().map(brick_server::Running::stop).collect();
     let mut outcome = Ok(());
     while let Some(stopped) = stopping.join_next().await {
-        let stopped = stopped.context("a brick's end was cut short");
+        let stopped = stopped.context("a brick's shutdown was aborted");
         outcome = outcome.and(stopped.and_then(|s| s.context("a brick could not be closed cleanly")));
     }
     outcome
 }
 
-/// Address of brick `number`: the ports after the namespace's, or free ones.
+/// The address of brick `number`: a port after the namespace's, or a free one.
 ///
 /// # Errors
-/// If there is no such port; `places::check_addresses` has refused that with better words.
+/// The port is out of range. `preflight::check_addresses` has already rejected that with a better message.
 pub fn brick_address(listen: SocketAddr, number: u32) -> Result<SocketAddr> {
     let mut address = listen;
     if listen.port() != 0 {
@@ -279,7 +280,7 @@ pub fn brick_address(listen: SocketAddr, number: u32) -> Result<SocketAddr> {
     Ok(address)
 }
 
-/// Whether nothing is where a brick's directory is to be.
+/// Whether a brick's directory is missing or empty.
 fn is_gone(path: &Path) -> Result<bool> {
     match std::fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.all(|e| e.is_ok_and(|e| e.file_name() == "lost+found"))),
@@ -288,7 +289,7 @@ fn is_gone(path: &Path) -> Result<bool> {
     }
 }
 
-/// Bricks whose directory is gone, each with the chains of which nobody that is there has all data.
+/// The bricks with missing directories, each with the chains that have no other complete replica.
 fn irreplaceable(home: &Home, map: &ClusterMap) -> Result<BTreeMap<BrickId, Vec<ChainId>>> {
     let mut gone = BTreeSet::new();
     for number in 0..home.identity.bricks {
@@ -299,7 +300,7 @@ fn irreplaceable(home: &Home, map: &ClusterMap) -> Result<BTreeMap<BrickId, Vec<
     Ok(only_there(map, &gone))
 }
 
-/// Of these bricks, those that hold all data of a chain which no other does, and those chains.
+/// Maps each brick in `gone` to the chains whose complete replicas are all in `gone`.
 fn only_there(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId, Vec<ChainId>> {
     let mut only: BTreeMap<BrickId, Vec<ChainId>> = BTreeMap::new();
     for chain in map.chains.values() {
@@ -313,7 +314,7 @@ fn only_there(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId, V
     only
 }
 
-/// Makes the directory of a brick, where there is none.
+/// Formats a brick if its directory is missing or empty.
 fn prepare_brick(home: &Home, path: &Path, cluster: ClusterId, brick: BrickId) -> Result<()> {
     if !is_gone(path)? {
         return Ok(());
@@ -321,27 +322,27 @@ fn prepare_brick(home: &Home, path: &Path, cluster: ClusterId, brick: BrickId) -
     if home.identity.state == State::Ready {
         tracing::warn!(
             %brick, dir = %path.display(),
-            "a brick's directory is gone; it is made anew and refilled from the copies"
+            "a brick's directory is missing; it is recreated and resynced from the replicas"
         );
     }
-    std::fs::create_dir_all(path).with_context(|| format!("cannot make {}", path.display()))?;
+    std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
     dir::format(path, cluster, brick).with_context(|| format!("cannot format brick {brick}"))?;
     Ok(())
 }
 
-/// Tells the namespace that data may be lost by the disk that takes the place of a brick's.
+/// Lets the new disk replace a brick's old one, even if that loses data.
 async fn give_up(admin: &Net, namespace: &Endpoint, brick: BrickId, dir: &Path) -> Result<()> {
-    // One that can't be read is told of when it is to be started.
+    // Starting the brick reports an unreadable directory.
     let Ok(identity) = dir::identify(dir) else { return Ok(()) };
     let request = ClusterRequest::ReplaceBrick { brick, store: identity.store, lose_data: true };
     match ask(admin, namespace, request).await? {
-        // Of a new cluster nobody knows it yet.
+        // The namespace of a new cluster does not know the brick yet.
         ClusterReply::Done | ClusterReply::Refused(BrickRefusal::Unknown) => Ok(()),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-/// Whether a brick's disk or content is broken, as opposed to being somebody else's.
+/// Whether the error means a damaged disk or brick, as opposed to a foreign one.
 fn is_loss(error: &brick_server::Error) -> bool {
     matches!(
         error,
@@ -370,11 +371,11 @@ async fn ask(admin: &Net, namespace: &Endpoint, request: ClusterRequest) -> Resu
         .context("the namespace does not answer")?;
     match reply {
         MetaReply::Cluster(reply) => Ok(reply),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-/// Tells the namespace which bricks there are; those it knows are left as they are.
+/// Adds the bricks to the cluster map. Known bricks are unchanged.
 async fn add_bricks(
     admin: &Net,
     namespace: &Endpoint,
@@ -390,8 +391,8 @@ async fn add_bricks(
     }
 }
 
-/// Waits until the namespace, which was set back, knows again what bricks have seen. It asks those that are there by itself; where
-/// one is lost, the administrator has to say so, and can while this waits.
+/// Waits until a rolled-back namespace has adopted the state that the bricks have seen. If a brick is lost, the
+/// administrator must run `namespace adopt`, which works during this wait.
 async fn catch_up(admin: &Net, namespace: &Endpoint, home: &Home) -> Result<()> {
     let begun = Instant::now();
     let mut told = String::new();
@@ -411,11 +412,11 @@ async fn catch_up(admin: &Net, namespace: &Endpoint, home: &Home) -> Result<()> 
 async fn status(admin: &Net, namespace: &Endpoint) -> Result<ClusterStatus> {
     match ask(admin, namespace, ClusterRequest::Status).await? {
         ClusterReply::Status(status) => Ok(*status),
-        other => bail!("the namespace answered something else than its status: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-/// Whether the namespace was set back and has not heard yet what bricks know.
+/// Whether the namespace was rolled back and still waits for the bricks' state.
 fn is_behind(error: &anyhow::Error) -> bool {
     let behind = |cause: &CallError| matches!(cause, CallError::Status(Status::NamespaceBehind));
     error.chain().any(|cause| cause.downcast_ref().is_some_and(behind))
@@ -444,20 +445,20 @@ async fn wait_for_chains(admin: &Net, namespace: &Endpoint, home: &Home) -> Resu
             for chain in map.chains.values().filter(|c| !c.head().is_some_and(alive)) {
                 tracing::error!(
                     chain = %chain.id, members = ?chain.members,
-                    "a chain has no brick that serves it: its files cannot be read until the brick that \
-                     held the last copy is back"
+                    "a chain has no serving replica: its files cannot be read until the brick with the last replica \
+                     is back"
                 );
             }
             return Ok(());
         }
         if late {
-            bail!("the namespace knows no chains; its log says why");
+            bail!("the namespace has no chains; its log says why");
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// The root directory of a new cluster belongs to root, who cannot use the mount of another user.
+/// The root directory of a new cluster belongs to root. If another user runs `up`, root cannot use the mount.
 async fn give_root_directory_to_user(client: &Client) -> Result<()> {
     let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
     if !uid.is_root() && client.getattr(Ino::ROOT).await?.uid == 0 {
@@ -473,7 +474,7 @@ mod tests {
     use wire::id::ChainEpoch;
     use wire::map::{Chain, Member, MemberState};
 
-    /// A directory that is gone can be made anew only while somebody else has all of its data.
+    /// A missing directory can be recreated only while another brick has all its data.
     #[test]
     fn the_last_copies_are_told() {
         use MemberState::{LastServing, Offline, Serving, Syncing};

@@ -54,7 +54,7 @@ pub struct RestoreOptions {
     /// Show the versions, oldest first
     #[arg(long, conflicts_with_all = ["target", "at", "path"])]
     pub list: bool,
-    /// One JSON object instead of text
+    /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
 }
@@ -69,7 +69,7 @@ fn parse_date(text: &str) -> Result<Timestamp, String> {
 /// Runs `brickyard backup`. The exit code is 1 if an entry could not be copied.
 ///
 /// # Errors
-/// The source or the destination is refused, or the namespace does not answer.
+/// The source or the destination is rejected, or the namespace does not answer.
 pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
     let journal = ClusterJournal::connect(&options.cluster, &options.dir)?;
     let request = backup::BackupOptions {

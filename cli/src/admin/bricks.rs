@@ -1,5 +1,5 @@
-//! `brickyard brick list|drain|remove|take-back|rebalance|scrub|settings`: orders about bricks, and how far they
-//! are. Who moves where is the namespace's matter; this asks and shows.
+//! `brickyard brick list|drain|remove|take-back|rebalance|scrub|settings`. The namespace decides which replicas move.
+//! These commands send the requests and show the progress.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
@@ -21,31 +21,31 @@ use crate::term::progress::{Emptying, Progress};
 use crate::term::show::{self, counted};
 use crate::term::times;
 
-/// Wait between two looks at what is under way.
+/// The interval of the progress poll.
 const PAUSE: Duration = Duration::from_millis(250);
-/// A drain that moves nothing for so long, since nobody can take the rest, is not waited for any longer.
+/// `--wait` fails when no brick has been able to take the remaining chains for this long.
 const STUCK_FOR: Duration = Duration::from_secs(10);
-/// A drain of which no byte gets on for so long, since who takes copies is full, neither.
+/// `--wait` fails when the drain has stalled for this long and a target brick is full.
 const STANDS_FOR: Duration = Duration::from_secs(20);
-/// Shortest time until a dead brick's chains get other members: a brick that is restarted is away for about as long.
+/// The lowest `--repair-after`. A restarting brick is down for about this long.
 const SHORTEST_REPAIR: Duration = Duration::from_secs(3);
-/// A namespace that does not answer for so long while its work is waited for is a failure, and so is an emptied brick that frees nothing.
+/// `--wait` fails when the namespace has not answered, or a drained brick has freed nothing, for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What can be asked of a running cluster's bricks.
+/// The subcommands for the bricks of a running cluster.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Order {
     /// Show all bricks
     List(ClusterOptions),
-    /// Empty a brick, so that it can be removed: everything it holds is copied to others first
+    /// Move all data off a brick, so that it can be removed
     Drain(DrainOptions),
-    /// Forget a brick that holds nothing any more, or one that will not come back
+    /// Remove a drained or permanently lost brick from the cluster
     Remove(RemoveOptions),
-    /// Let in a brick whose disk was set back to an earlier state, with what it has: where others have more, it is brought up to date
+    /// Admit a brick whose disk was rolled back, and resync it
     TakeBack(TakeBackOptions),
     /// Give every brick its share of the chains, for example after bricks were added
     Rebalance(RebalanceOptions),
-    /// Read every block against its checksum now, and put right what is bad
+    /// Verify the checksum of every block now, and repair corrupt blocks
     Scrub(ScrubOptions),
     /// Show or change how bricks are repaired
     Settings(SettingsOptions),
@@ -54,14 +54,13 @@ pub enum Order {
 /// Options of `brickyard brick drain`.
 #[derive(Debug, Clone, Args)]
 pub struct DrainOptions {
-    /// Its number
+    /// The brick's number
     #[arg(value_name = "BRICK", allow_negative_numbers = true)]
     pub brick: u32,
-    /// Take it back: the brick stays
+    /// Cancel the drain
     #[arg(long)]
     pub undo: bool,
-    /// Return when the brick is empty, and show how far it is until then; fails when no other brick can take
-    /// what is left
+    /// Show the progress until the brick is empty; fail if no other brick can take the remaining chains
     #[arg(long, conflicts_with = "undo")]
     pub wait: bool,
     #[command(flatten)]
@@ -71,10 +70,10 @@ pub struct DrainOptions {
 /// Options of `brickyard brick remove`.
 #[derive(Debug, Clone, Args)]
 pub struct RemoveOptions {
-    /// Its number; it is never given to another brick
+    /// The brick's number, which is never reused
     #[arg(value_name = "BRICK", allow_negative_numbers = true)]
     pub brick: u32,
-    /// Though it is in chains: it must be dead and everything it holds be served by others
+    /// Remove it even if it is in chains; it must be dead, and other bricks must serve all its data
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -84,7 +83,7 @@ pub struct RemoveOptions {
 /// Options of `brickyard brick take-back`.
 #[derive(Debug, Clone, Args)]
 pub struct TakeBackOptions {
-    /// Its number
+    /// The brick's number
     #[arg(value_name = "BRICK", allow_negative_numbers = true)]
     pub brick: u32,
     #[command(flatten)]
@@ -94,10 +93,10 @@ pub struct TakeBackOptions {
 /// Options of `brickyard brick rebalance`.
 #[derive(Debug, Clone, Args)]
 pub struct RebalanceOptions {
-    /// Stop moving; what is under way is finished
+    /// Stop rebalancing; running copies finish
     #[arg(long)]
     pub stop: bool,
-    /// Return when every brick has its share, and show how far it is until then
+    /// Show the progress until every brick has its share
     #[arg(long, conflicts_with = "stop")]
     pub wait: bool,
     #[command(flatten)]
@@ -107,10 +106,10 @@ pub struct RebalanceOptions {
 /// Options of `brickyard brick scrub`.
 #[derive(Debug, Clone, Args)]
 pub struct ScrubOptions {
-    /// Their numbers [default: all that are alive]
+    /// The bricks' numbers [default: all running bricks]
     #[arg(value_name = "BRICK", allow_negative_numbers = true)]
     pub bricks: Vec<u32>,
-    /// Return when they are through, and show how far they are until then
+    /// Show the progress until the scrub is complete
     #[arg(long)]
     pub wait: bool,
     #[command(flatten)]
@@ -120,33 +119,33 @@ pub struct ScrubOptions {
 /// Options of `brickyard brick settings`.
 #[derive(Debug, Clone, Args)]
 pub struct SettingsOptions {
-    /// Give the chains of a brick that is dead for so long other members, such as 90s, 5m, 2h, 1d; 3s at least
+    /// Replace the replicas of a brick that has been dead for this long, such as 90s, 5m, 2h or 1d; at least 3s
     #[arg(long, value_name = "TIME", value_parser = repair_after)]
     pub repair_after: Option<Duration>,
-    /// Copies that one brick takes part in making at a time
+    /// The most resyncs in which one brick takes part at a time
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub copies_at_a_time: Option<u32>,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
 
-/// The time until a dead brick's chains get other members.
+/// Parses `--repair-after`.
 fn repair_after(text: &str) -> Result<Duration, String> {
     let time = times::any(text)?;
     if time < SHORTEST_REPAIR {
         return Err(format!(
-            "give {}s or more: a brick that is only restarted is away for so long, and with less everything it holds would \
-             be copied to others each time",
+            "give {}s or more: a restarting brick is down for that long, and a shorter time would copy all its data \
+             at every restart",
             SHORTEST_REPAIR.as_secs()
         ));
     }
     Ok(time)
 }
 
-/// Carries out an order.
+/// Runs a subcommand.
 ///
 /// # Errors
-/// Why the cluster did not, in one line.
+/// The request is rejected, or the cluster does not answer.
 pub fn run(order: Order) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
         match order {
@@ -175,11 +174,12 @@ async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
     if admin.status().await?.map.is_alive(brick) {
-        bail!("brick {brick} is alive: nothing keeps it out");
+        bail!("brick {brick} is alive: it is already admitted");
     }
     order(&admin, brick, ClusterRequest::TakeBack(brick)).await?;
     let text = format!(
-        "brick {brick} is let in with what its disk has when it asks next; what only a later state of it had is lost"
+        "brick {brick} will be admitted with its current disk at its next registration; data that only its newer \
+         state had is lost"
     );
     tell(&options.cluster, json!({ "taken_back": true }), &text)
 }
@@ -189,7 +189,11 @@ async fn drain(options: &DrainOptions) -> Result<ExitCode> {
     let brick = BrickId(options.brick);
     order(&admin, brick, ClusterRequest::DrainBrick { brick, drain: !options.undo }).await?;
     if options.undo {
-        return tell(&options.cluster, json!({ "draining": false }), &format!("brick {brick} stays"));
+        return tell(
+            &options.cluster,
+            json!({ "draining": false }),
+            &format!("the drain of brick {brick} is cancelled"),
+        );
     }
     if options.wait {
         let mut emptying = Emptying::default();
@@ -197,24 +201,24 @@ async fn drain(options: &DrainOptions) -> Result<ExitCode> {
         watch(&admin, &options.cluster, |status| empty(status, brick, &mut emptying, &mut hindered)).await?;
         let is_down = !admin.status().await?.map.is_alive(brick);
         let text = match is_down {
-            false => format!("brick {brick} is empty: `brickyard brick remove {brick}` forgets it"),
+            false => format!("brick {brick} is empty: `brickyard brick remove {brick}` removes it"),
             true => format!(
-                "brick {brick} is in no chain any more, and down: if `brickyard check --data-too` finds blocks that nobody can read, start it once \
-                 more, and it gives what it has of those; else `brickyard brick remove {brick}` forgets it"
+                "brick {brick} is in no chain any more, and down: if `brickyard check --data-too` finds unreadable \
+                 blocks, start it once more, so that it hands over its copies; otherwise `brickyard brick remove \
+                 {brick}` removes it"
             ),
         };
         return tell(&options.cluster, json!({ "empty": true, "down": is_down }), &text);
     }
     let left = admin.map().await?.chains_of(brick).count();
     let text = format!(
-        "brick {brick} is being emptied: {} to move; `brickyard status` shows how far it is",
+        "brick {brick} is draining: {} to move; `brickyard status` shows the progress",
         counted(left, "chain", "chains")
     );
     tell(&options.cluster, json!({ "draining": true, "chains_left": left }), &text)
 }
 
-/// What is left of the emptying of a brick. Fails when nothing moves any more, though not at once:
-/// who can take something may only be restarting.
+/// The remaining work of a drain. A stalled drain fails only after a delay, because a target may just be restarting.
 fn empty(
     status: &ClusterStatus,
     brick: BrickId,
@@ -248,7 +252,8 @@ fn empty(
     Ok(Some(Left { steps: chains, bytes: Some(done) }))
 }
 
-/// Chunks that a brick in no chain is still to hand over and free: none if it is down, and not known before it has said so.
+/// The chunks that a brick outside all chains has yet to hand over and free. It is 0 if the brick is down, and `None`
+/// before the brick has reported.
 fn leftovers(status: &ClusterStatus, brick: BrickId) -> Option<u64> {
     if !status.map.is_alive(brick) {
         return Some(0);
@@ -257,49 +262,51 @@ fn leftovers(status: &ClusterStatus, brick: BrickId) -> Option<u64> {
     report.map(|(_, report)| report.chunks)
 }
 
-/// Why a brick that is in no chain any more is not to be removed yet, and what to do.
+/// The message for a brick that is in no chain but still holds chunks.
 fn leftovers_text(brick: BrickId, chunks: u64) -> String {
     format!(
-        "brick {brick} has not freed {} yet, and may have the last good copy of a block: it does when the members of its former chains are up, it \
-         reaches them, and no disk of these or its own is full (`brickyard brick drain {brick} --wait`); or stop it, and remove it if `brickyard \
-         check --data-too` finds nothing",
+        "brick {brick} has not freed {} yet, and may have the last good copy of a block. It frees them when the \
+         replicas of its former chains are up and reachable, and neither their disks nor its own is full (`brickyard \
+         brick drain {brick} --wait`); or stop it, and remove it if `brickyard check --data-too` finds nothing",
         counted(chunks, "chunk", "chunks")
     )
 }
 
-/// Why a brick is not emptied though copies are being made, and what to do.
+/// The message for a drain that is stalled by full target bricks.
 fn full_text(brick: BrickId, chains: usize, full: &BTreeSet<BrickId>) -> String {
     let full: Vec<String> = full.iter().map(BrickId::to_string).collect();
     format!(
-        "brick {brick} is not empty: {} left, and nothing gets on, since {} full that take copies: {}; add a brick, or make room. \
-         It goes on by itself then, and `brickyard brick drain {brick} --undo` takes the order back",
+        "brick {brick} is not empty: {} left, and the drain is stalled because {} full: {}; add a brick, or free some \
+         space. The drain then continues, and `brickyard brick drain {brick} --undo` cancels it",
         counted(chains, "chain is", "chains are"),
-        if full.len() == 1 { "a brick is" } else { "bricks are" },
+        if full.len() == 1 { "a target brick is" } else { "target bricks are" },
         full.join(", ")
     )
 }
 
-/// Why a brick cannot be emptied, and what to do.
+/// The message for a drain whose chains have no target.
 fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
     let chains: Vec<ChainId> = stuck.iter().map(|(chain, _)| *chain).collect();
     let mut whys: Vec<String> = Vec::new();
     let needs = |why: &Stuck| if let Stuck::NoRoom { needed_bytes, .. } = why { *needed_bytes } else { 0 };
-    // Of those for which there is no room, the one that needs most says what has to be done for all.
+    // Advice for the chain that needs the most space covers the others too.
     if let Some((_, Stuck::NoRoom { most_bytes, needed_bytes })) =
         stuck.iter().max_by_key(|(_, why)| needs(why))
     {
         whys.push(format!(
-            "no other brick has room: one needs about {}, and the most that can be had is {}; add a brick, or make room",
+            "no other brick has enough free space: a chain needs about {}, and the most available is {}; add a brick, \
+             or free some space",
             show::bytes(*needed_bytes),
             show::bytes(*most_bytes)
         ));
     }
     for (what, text) in [
-        (Stuck::NoBrick, "every other brick has a copy already, or is to be emptied too; add a brick"),
-        (Stuck::Away, "the bricks that have room are not up; start them"),
+        (Stuck::NoBrick, "every other brick has a replica already, or is draining too; add a brick"),
+        (Stuck::Away, "the bricks with free space are down; start them"),
         (
             Stuck::Unserved,
-            "nobody serves what would have to be copied; bring back the bricks that `brickyard status` calls last-serving",
+            "no brick serves the data to be copied; bring back the bricks that `brickyard status` shows as \
+             last-serving",
         ),
     ] {
         if stuck.iter().any(|(_, why)| *why == what) {
@@ -308,8 +315,8 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
     }
     let why = whys.join("; and ");
     format!(
-        "brick {brick} is not empty: {} cannot move: {why}. It goes on by itself then, and \
-         `brickyard brick drain {brick} --undo` takes the order back",
+        "brick {brick} is not empty: {} cannot move: {why}. The drain then continues, and `brickyard brick drain \
+         {brick} --undo` cancels it",
         named(&chains)
     )
 }
@@ -318,17 +325,17 @@ async fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
     order(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
-    tell(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is forgotten"))
+    tell(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is removed"))
 }
 
 async fn rebalance(options: &RebalanceOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     match admin.cluster(ClusterRequest::Rebalance { on: !options.stop }).await? {
         ClusterReply::Done => {}
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
     if options.stop {
-        return tell(&options.cluster, json!({ "rebalancing": false }), "no more is moved");
+        return tell(&options.cluster, json!({ "rebalancing": false }), "rebalancing is stopped");
     }
     if options.wait {
         watch(&admin, &options.cluster, |status| {
@@ -338,7 +345,7 @@ async fn rebalance(options: &RebalanceOptions) -> Result<ExitCode> {
         .await?;
         return tell(&options.cluster, json!({ "even": true }), "every brick has its share");
     }
-    let text = "members of chains are being moved; `brickyard status` shows how far it is";
+    let text = "replicas are being moved; `brickyard status` shows the progress";
     tell(&options.cluster, json!({ "rebalancing": true }), text)
 }
 
@@ -352,7 +359,7 @@ async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
     }
     if !options.wait {
         let text = format!(
-            "all of {} is being read; `brickyard brick list` counts what is bad",
+            "scrubbing {}; `brickyard brick list` counts the corrupt blocks",
             counted(bricks.len(), "brick", "bricks")
         );
         return tell(&options.cluster, json!({ "scrubbing": bricks.len() }), &text);
@@ -362,7 +369,7 @@ async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
     let bad: u64 = reports.iter().map(|r| r.bad_chunks).sum();
     let lost: u64 = reports.iter().map(|r| r.lost_blocks).sum();
     let text = format!(
-        "{} read: {} had bad blocks, {} could not be put right",
+        "{} read: {} had bad blocks, {} could not be repaired",
         counted(bricks.len(), "brick", "bricks"),
         counted(bad, "chunk", "chunks"),
         counted(lost, "block", "blocks")
@@ -372,7 +379,7 @@ async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
     Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The bricks that were named, all of which can be asked; without any name all that live.
+/// The named bricks, which must all be alive. Without names, all bricks that are alive.
 fn to_scrub(map: &ClusterMap, named: &[u32]) -> Result<Vec<BrickId>> {
     let named: BTreeSet<BrickId> = named.iter().copied().map(BrickId).collect();
     for brick in &named {
@@ -380,7 +387,7 @@ fn to_scrub(map: &ClusterMap, named: &[u32]) -> Result<Vec<BrickId>> {
             None => bail!("{}", refusal(*brick, &BrickRefusal::Unknown)),
             Some(info) if !info.alive => {
                 bail!(
-                    "brick {brick} on {} is not alive, so nothing of it can be read: `brickyard status` says more",
+                    "brick {brick} on {} is not alive, so it cannot be scrubbed: see `brickyard status`",
                     info.host
                 )
             }
@@ -389,12 +396,12 @@ fn to_scrub(map: &ClusterMap, named: &[u32]) -> Result<Vec<BrickId>> {
     }
     let living: Vec<BrickId> = map.bricks.values().filter(|info| info.alive).map(|info| info.id).collect();
     if living.is_empty() {
-        bail!("there is no living brick: see `brickyard status`");
+        bail!("no brick is alive: see `brickyard status`");
     }
     Ok(if named.is_empty() { living } else { named.into_iter().collect() })
 }
 
-/// Waits until every brick has ended a round, and shows how far they are on a terminal.
+/// Waits until every brick has finished a scrub round. Shows the progress on a terminal.
 async fn until_scrubbed(
     admin: &Admin,
     map: &ClusterMap,
@@ -425,12 +432,12 @@ async fn until_scrubbed(
     }
 }
 
-/// Waits until `status` knows that these rounds have ended, too: bricks tell it with their heartbeats. A brick that has died or is
-/// silent meanwhile is not waited for.
+/// Waits until the bricks' heartbeats have carried the results to the namespace, so that `status` shows them. It does
+/// not wait for a dead brick.
 async fn until_told(admin: &Admin, bricks: &[BrickId], reports: &[ScrubReport]) {
     let until = Instant::now() + PATIENCE;
     while Instant::now() < until {
-        // Where it can't be asked, nobody can read there what would be wrong.
+        // If the namespace does not answer, `status` cannot show a stale result either.
         let Ok(status) = admin.status().await else { return };
         let told = |brick: BrickId, ended: &ScrubReport| {
             let alive = status.map.is_alive(brick);
@@ -444,11 +451,11 @@ async fn until_told(admin: &Admin, bricks: &[BrickId], reports: &[ScrubReport]) 
     }
 }
 
-/// How far a brick's scrubber is.
+/// Queries a brick's scrubber. With `begin`, it also starts a round.
 async fn scrubbed(admin: &Admin, map: &ClusterMap, brick: BrickId, begin: bool) -> Result<ScrubReport> {
     match admin.brick(map, brick, BrickRequest::Scrub { begin }).await? {
         BrickReply::Scrub(report) => Ok(report),
-        other => bail!("brick {brick} answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from brick {brick}: {other:?}"),
     }
 }
 
@@ -461,7 +468,7 @@ async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
     if change != SettingsChange::default() {
         match admin.cluster(ClusterRequest::Configure(change)).await? {
             ClusterReply::Done => {}
-            other => bail!("the namespace answered something else than was asked: {other:?}"),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         }
     }
     let wishes = admin.status().await?.wishes;
@@ -484,16 +491,16 @@ fn tell(cluster: &ClusterOptions, value: serde_json::Value, text: &str) -> Resul
     Ok(ExitCode::SUCCESS)
 }
 
-/// Gives an order about one brick.
+/// Sends a request about one brick.
 async fn order(admin: &Admin, brick: BrickId, request: ClusterRequest) -> Result<()> {
     match admin.cluster(request).await? {
         ClusterReply::Done => Ok(()),
         ClusterReply::Refused(why) => bail!("{}", refusal(brick, &why)),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-/// Chains by their numbers, the first few of them.
+/// Lists the first few chains by number.
 pub fn named(chains: &[ChainId]) -> String {
     const SHOWN: usize = 8;
     let mut text = chains.iter().take(SHOWN).map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -504,48 +511,50 @@ pub fn named(chains: &[ChainId]) -> String {
     format!("{noun} {text}")
 }
 
-/// What the administrator reads, with what to do.
+/// The message for a rejected request, with advice.
 fn refusal(brick: BrickId, why: &BrickRefusal) -> String {
     match why {
         BrickRefusal::Unknown => format!("there is no brick {brick}: see `brickyard brick list`"),
         BrickRefusal::HoldsChains(chains) => format!(
-            "brick {brick} holds copies of {}: empty it first with `brickyard brick drain {brick} --wait`, or give \
+            "brick {brick} holds replicas of {}: drain it first with `brickyard brick drain {brick} --wait`, or give \
              --force if it is dead and will not come back",
             named(chains)
         ),
         BrickRefusal::Alive => {
             format!(
-                "brick {brick} is alive: empty it with `brickyard brick drain {brick} --wait`; --force is for dead ones"
+                "brick {brick} is alive: drain it with `brickyard brick drain {brick} --wait`; --force is for dead \
+                 bricks"
             )
         }
         BrickRefusal::OnlyCopy(chains) => format!(
-            "nobody else has all data of {}: removing brick {brick} would lose them; bring it back, or the brick whose \
-             member says `last-serving`",
+            "no other brick has all data of {}: removing brick {brick} would lose it; bring it back, or the brick \
+             whose replica is `last-serving`",
             named(chains)
         ),
         BrickRefusal::TooFewBricks { left, replicas } => {
             format!(
                 "{} would be left for {}: add a brick first",
                 counted(*left, "brick", "bricks"),
-                counted(*replicas, "copy", "copies")
+                counted(*replicas, "replica", "replicas")
             )
         }
         BrickRefusal::Leftovers(Some(chunks)) => leftovers_text(brick, *chunks),
         BrickRefusal::Leftovers(None) => format!(
-            "brick {brick} has not told yet whether it has freed all it had: `brickyard brick drain {brick} --wait` waits for that"
+            "brick {brick} has not yet reported whether it has freed all its chunks: `brickyard brick drain {brick} \
+             --wait` waits for that"
         ),
     }
 }
 
-/// What is left of something that is waited for.
+/// The remaining work of a drain or rebalance.
 struct Left {
     /// Steps to do.
     steps: usize,
-    /// All bytes and those that are done, where that is known.
+    /// The total bytes and the bytes done, if known.
     bytes: Option<(u64, u64)>,
 }
 
-/// Shows how far something is until `left` says that nothing is left; on a terminal as a bar.
+/// Polls the status until `left` returns `None`. Shows a progress bar on a terminal.
 async fn watch(
     admin: &Admin,
     cluster: &ClusterOptions,
@@ -572,9 +581,9 @@ async fn watch(
                     out.flush()?;
                 }
             }
-            // It may be restarting, and goes on then.
+            // The namespace may be restarting, and then resumes the work.
             Err(error) if answered.elapsed() >= PATIENCE => {
-                return Err(error).context("what was ordered goes on, but how far it is can't be seen");
+                return Err(error).context("the operation continues, but its progress is unknown");
             }
             Err(_) => {}
         }
@@ -584,7 +593,7 @@ async fn watch(
     Ok(())
 }
 
-/// One line on how far something is: by bytes where those are known, else by steps.
+/// The progress line: in bytes if they are known, or else in steps.
 fn how_far(left: &Left, most: usize, elapsed: Duration, status: &ClusterStatus) -> String {
     match left.bytes {
         Some((total, done)) if total > 0 => {
@@ -601,7 +610,7 @@ fn how_far(left: &Left, most: usize, elapsed: Duration, status: &ClusterStatus) 
 mod tests {
     use super::*;
 
-    /// A brick that is only restarted is not replaced.
+    /// A brick that only restarts must not be replaced.
     #[test]
     fn repair_has_its_time() {
         assert_eq!(repair_after("2d").unwrap(), Duration::from_secs(172_800));
@@ -612,7 +621,6 @@ mod tests {
         }
     }
 
-    /// Every refusal is one line that names the brick or says what to do.
     #[test]
     fn refusals_say_what_to_do() {
         let chains: Vec<ChainId> = (1..20).map(ChainId).collect();
@@ -623,7 +631,7 @@ mod tests {
         for (why, says) in [
             (
                 Stuck::NoRoom { most_bytes: 1 << 30, needed_bytes: 3 << 30 },
-                "3.0 GiB, and the most that can be had is 1.0 GiB",
+                "3.0 GiB, and the most available is 1.0 GiB",
             ),
             (Stuck::NoBrick, "add a brick"),
             (Stuck::Away, "start them"),
@@ -631,7 +639,7 @@ mod tests {
         ] {
             let text = stuck_text(BrickId(7), &[(ChainId(4), why), (ChainId(9), Stuck::NoBrick)]);
             assert!(text.contains("chains 4, 9 cannot move") && text.contains("drain 7 --undo"), "{text}");
-            assert!(text.contains(says) && text.contains("every other brick has a copy"), "{text}");
+            assert!(text.contains(says) && text.contains("every other brick has a replica"), "{text}");
         }
         let text = refusal(BrickId(7), &BrickRefusal::TooFewBricks { left: 1, replicas: 2 });
         assert!(text.contains("1 brick would") && text.contains("add a brick"), "{text}");
@@ -657,7 +665,7 @@ mod tests {
         map
     }
 
-    /// A brick that has left all chains is waited for until it says that it has nothing, while it frees something now and then.
+    /// A brick outside all chains is waited for until it reports no chunks, as long as its count keeps falling.
     #[test]
     fn who_frees_nothing_for_long_is_not_called_empty() {
         let mut status = crate::admin::status::tests::of(three_bricks());
@@ -667,7 +675,7 @@ mod tests {
             emptying.stands_for((0, 5), Instant::now() - PATIENCE);
             empty(status, BrickId(brick), &mut emptying, &mut None).map(|left| left.is_some())
         };
-        assert!(is_waited_for(&status, 0).unwrap(), "it has said nothing yet");
+        assert!(is_waited_for(&status, 0).unwrap(), "it has not reported yet");
         assert!(!is_waited_for(&status, 1).unwrap(), "it is down");
         status.bricks = says(5);
         let said = is_waited_for(&status, 0).unwrap_err().to_string();
@@ -678,11 +686,11 @@ mod tests {
         assert!(!is_waited_for(&status, 0).unwrap());
     }
 
-    /// Nothing is begun where one of the bricks can't be asked.
+    /// No scrub starts if one of the named bricks is unknown or dead.
     #[test]
     fn bricks_to_scrub_are_there() {
         let none = ClusterMap { bricks: Default::default(), ..three_bricks() };
-        assert!(to_scrub(&none, &[]).unwrap_err().to_string().contains("no living brick"));
+        assert!(to_scrub(&none, &[]).unwrap_err().to_string().contains("no brick is alive"));
         let map = three_bricks();
         assert_eq!(to_scrub(&map, &[]).unwrap(), [BrickId(0), BrickId(2)]);
         assert_eq!(to_scrub(&map, &[2, 0, 2]).unwrap(), [BrickId(0), BrickId(2)]);
@@ -694,7 +702,6 @@ mod tests {
         }
     }
 
-    /// Copies that can't get on since who takes them is full are told as that.
     #[test]
     fn full_bricks_that_take_copies_are_named() {
         use wire::id::{BootId, ChainEpoch, ClusterId, NodeId, StoreId};
@@ -732,7 +739,7 @@ mod tests {
         let text = full_text(BrickId(0), 3, &full);
         assert!(
             text.contains("3 chains are left")
-                && text.contains("copies: 2;")
+                && text.contains("full: 2;")
                 && text.contains("drain 0 --undo"),
             "{text}"
         );

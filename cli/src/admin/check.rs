@@ -1,22 +1,20 @@
-//! `brickyard check`: the namespace against itself, and against what lies on the bricks.
+//! `brickyard check`: verifies the namespace, and compares it with the chunks on the bricks.
 //!
-//! What it verifies, and under which name a problem is told:
-//! 1. names, inodes, link counts, listings agree (the namespace verifies that itself);
-//! 2. every chunk belongs to a file that exists, or to one whose name was lost when the namespace was set back (a note), and to the chain its layout gives (*leaked*, *misplaced*);
-//! 3. no chunk lies beyond its file's end, unless the file is being written or cut (*beyond the end*);
-//! 4. all serving members of a chain hold the same chunks, with the same version, length and digest (*differs*);
-//! 5. a file that was written has something on some brick (a note: by its record alone one that was cut to a hole is no other);
-//! 6. with `--data-too`: every block matches its checksum, and copies have the same content.
+//! The rules, with the label of each problem:
+//! 1. Directory entries, inodes, link counts and listings agree. The namespace verifies that itself.
+//! 2. Every chunk belongs to an existing file (*leaked*), and to the chain that its layout gives (*misplaced*). Chunks
+//!    of files that were lost in a namespace rollback get a note instead.
+//! 3. No chunk lies beyond its file's end, unless the file is being written or truncated (*beyond the end*).
+//! 4. All serving replicas of a chain hold the same chunks, with the same version, length and digest (*differs*).
+//! 5. A file that was written has a chunk on some brick. This is only a note, because a file that was truncated to a
+//!    hole looks the same.
+//! 6. With `--data-too`, every block matches its checksum, and the replicas have the same content.
+//! 7. All namespace servers find the same problems.
 //!
-//! 7. all members of the namespace have the same state, as far as that shows (*member*).
+//! A brick restores a block that fails its checksum from another replica. The check waits for that, and reports the
+//! block as *repaired*, or as *corrupt* if no replica has it. Other repairs need `--repair`: see [`repair`].
 //!
-//! With `--repair` what can be mended is: see [`repair`]. Else nothing is changed but what follows.
-//!
-//! A block that fails its checksum is put right from another copy by the brick that was asked; the check waits
-//! for that and tells it apart (*repaired*) from one that no copy has any more (*corrupt*).
-//!
-//! The cluster may be in use. What changes while it is looked at is looked at again, a few
-//! times, before it is called a problem.
+//! The cluster may be in use, so a problem is reported only if consecutive passes find it.
 
 mod findings;
 mod members;
@@ -43,13 +41,13 @@ use crate::term::show::counted;
 use findings::{Findings, Problem, Uneven};
 use pages::{Copies, Listings};
 
-/// Looks at the bricks at most, until two in a row tell the same problems.
+/// The most passes. The check ends earlier when two consecutive passes find the same problems.
 const ROUNDS: u32 = 6;
-/// Time between two looks.
+/// The pause between two passes.
 const PAUSE: Duration = Duration::from_millis(1500);
-/// Longest wait for a chunk with bad blocks to be put right.
+/// The longest wait for the repair of a chunk with corrupt blocks.
 const REPAIR_LIMIT: Duration = Duration::from_secs(2);
-/// Time between two looks whether it is.
+/// The interval of the poll for that repair.
 const REPAIR_PAUSE: Duration = Duration::from_millis(250);
 
 /// Options of `brickyard check`.
@@ -57,19 +55,20 @@ const REPAIR_PAUSE: Duration = Duration::from_millis(250);
 pub struct CheckOptions {
     #[command(flatten)]
     pub cluster: ClusterOptions,
-    /// Also read every chunk on every brick against its checksums and its copies
+    /// Also read every chunk on every brick, and verify it against its checksums and its replicas
     #[arg(long)]
     pub data_too: bool,
-    /// Mend what can be mended without a guess, while the cluster is in use, and tell each thing that was done. No file is
-    /// lost by it: what has lost its name is kept in /lost+found. Exits with 3 if all is consistent then (with 4 if data is lost)
+    /// Repair the problems that have an unambiguous fix, while the cluster is in use, and list each repair. No file is
+    /// deleted: a file without a name moves to /lost+found. Exits with 3 if the cluster is then consistent, or with 4
+    /// if data is lost
     #[arg(long)]
     pub repair: bool,
 }
 
-/// Checks the cluster that runs on a data directory.
+/// Checks a running cluster. The exit code reports the result.
 ///
 /// # Errors
-/// Never for problems found (they are an exit code): only for output that fails.
+/// The runtime cannot be started.
 pub fn run(options: &CheckOptions) -> Result<ExitCode> {
     let looked: Result<_> = connection::runtime()?.block_on(async {
         let admin = Admin::of(&options.cluster)?;
@@ -111,7 +110,7 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             println!("problem: {problem}");
         }
         println!(
-            "{}: {}, {}, {} looked at, {}{}",
+            "{}: {}, {}, {} checked, {}{}",
             findings.verdict(),
             counted(findings.inodes, "inode", "inodes"),
             counted(findings.entries, "name", "names"),
@@ -119,19 +118,19 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             counted(findings.problems.len(), "problem", "problems"),
             match findings.repaired.len() + findings.mended.len() {
                 0 => String::new(),
-                n => format!(", {} repaired", counted(n, "thing", "things")),
+                n => format!(", {} repaired", counted(n, "item", "items")),
             }
         );
         if findings.can_repair() && !options.repair {
             println!(
-                "`brickyard check --repair` mends what of this can be mended without a guess, and loses no file"
+                "`brickyard check --repair` fixes the problems that have an unambiguous fix, and deletes no file"
             );
         }
     }
     Ok(ExitCode::from(findings.exit_code()))
 }
 
-/// Keeps only what two looks in a row agree on.
+/// Repeats the check, and keeps only the findings of consecutive passes.
 async fn look_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
     let mut last = look(admin, data_too).await?;
     for _ in 1..ROUNDS {
@@ -164,7 +163,7 @@ async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
             let of = |p| Problem { what: format!("namespace: {p}"), file: None };
             findings.problems.extend(problems.into_iter().map(of));
         }
-        other => bail!("the namespace answered {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
     let status = admin.status().await?;
     let map = &status.map;
@@ -179,7 +178,7 @@ async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
         findings.problems.insert(Problem { what, file: None });
     }
     look_at_chunks(admin, &status, data_too, &mut findings).await?;
-    // Of those that can't be asked nothing is known.
+    // A brick that is down may hold the missing chunks.
     if map.bricks.values().any(|brick| !brick.alive)
         || map.chains.values().any(|chain| chain.head().is_none())
     {
@@ -233,7 +232,7 @@ async fn look_at_chunks(
     }
 }
 
-/// Files that were written and are not being written or cut, of which no brick has anything.
+/// The files that were written but have no chunk on any brick, except those being written or truncated.
 fn empty(files: &BTreeMap<Ino, InodeSummary>, copies: &Copies) -> BTreeMap<Ino, u64> {
     let has_chunk =
         |ino| copies.range(ChunkKey { ino, index: 0 }..).next().is_some_and(|(key, _)| key.ino == ino);
@@ -298,7 +297,7 @@ fn judge(
     let Some((first, rest)) = serving.split_first() else { return };
     for brick in rest {
         if of(*brick) != of(*first) {
-            // Only what an older one lacks is no guess.
+            // Only a replica that is older than the head has an unambiguous fix.
             if of(*brick).map(|(version, ..)| version) < of(*first).map(|(version, ..)| version) {
                 findings.uneven.insert(Uneven {
                     key,
@@ -346,8 +345,8 @@ async fn compare_content(
     Ok(())
 }
 
-/// The hash of a copy without bad blocks: bad ones are waited for to be put right. `None`, and a problem, if they
-/// are not.
+/// The hash of a chunk on one brick. It waits for the repair of corrupt blocks. If they stay corrupt, it records a
+/// problem and returns `None`.
 async fn sound(
     admin: &Admin,
     map: &ClusterMap,
@@ -360,7 +359,7 @@ async fn sound(
     loop {
         let reply = admin.brick(map, brick, BrickRequest::Verify { key }).await?;
         let BrickReply::Verified { hash, corrupt_blocks } = reply else {
-            bail!("brick {brick} answered something else than was asked")
+            bail!("unexpected reply from brick {brick}")
         };
         if corrupt_blocks == 0 {
             if found > 0 {
@@ -413,7 +412,7 @@ mod tests {
         }
     }
 
-    /// What is being changed, was never written or has anything somewhere is not told.
+    /// Files that are being changed, were never written, or have a chunk are not reported.
     #[test]
     fn files_of_which_nothing_is_left_are_named() {
         let files = [
@@ -455,7 +454,7 @@ mod tests {
         judged(copies, size).problem_lines(&Paths::new())
     }
 
-    /// A copy is made equal to its head's only where that has what it lacks: everything else would be a guess.
+    /// A replica is overwritten only if the head has a newer version.
     #[test]
     fn only_older_copies_are_made_equal() {
         let (zero, one) = (BrickId(0), BrickId(1));
@@ -473,7 +472,7 @@ mod tests {
         }
     }
 
-    /// What was mended is told, and is enough for its own exit code only where nothing is left.
+    /// Repairs give their own exit code only if no problem remains.
     #[test]
     fn what_was_mended_is_told() {
         let mut findings = Findings { mended: vec!["namespace: a: /b".to_owned()], ..Findings::default() };
@@ -487,7 +486,6 @@ mod tests {
         assert!(!findings.can_repair());
     }
 
-    /// What was put right is told, and is neither consistent from the start nor a problem.
     #[test]
     fn what_was_repaired_has_its_own_exit_code() {
         let mut findings = Findings::default();
@@ -503,7 +501,7 @@ mod tests {
         assert_eq!(findings.exit_code(), 1);
     }
 
-    /// What is lost is told by the exit code, also where all that is left is consistent or was put right; a problem comes first.
+    /// Lost data takes precedence over repairs, and a problem over both.
     #[test]
     fn what_is_lost_has_its_own_exit_code() {
         let mut findings = Findings { lost: 2, ..Findings::default() };
@@ -515,7 +513,6 @@ mod tests {
         assert_eq!((findings.exit_code(), findings.verdict()), (1, "NOT CONSISTENT"));
     }
 
-    /// Equal copies of an existing file are fine; each kind of mistake is found under its name.
     #[test]
     fn each_mistake_is_named() {
         let (zero, one) = (BrickId(0), BrickId(1));
@@ -533,7 +530,7 @@ mod tests {
             ),
         ] {
             let found = problems(&copies, size);
-            // Where each copy is wrong by itself, each is named.
+            // Each replica that is too long is a separate problem.
             let count = if word == "beyond the end" { copies.len() } else { 1 };
             assert!(found.len() == count && found.iter().all(|f| f.contains(word)), "{word}: {found:?}");
         }

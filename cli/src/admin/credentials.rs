@@ -26,7 +26,7 @@ const SHORTEST_ID: usize = 8;
 pub enum Order {
     /// Show the credentials that the cluster has issued or seen
     List(ClusterOptions),
-    /// Refuse a credential from now on, on open connections too
+    /// Revoke a credential, also on open connections
     ///
     /// This cannot be undone. The mounts that use the credential lose their locks, and the data that they have not yet
     /// written.
@@ -36,7 +36,7 @@ pub enum Order {
     /// Run it on the machine that has the file. It needs no other credential. A running server or mount uses the
     /// renewed file within seconds.
     Renew(RenewOptions),
-    /// Make another administrator's credential, on the machine of a namespace server
+    /// Create another administrator's credential, on the machine of a namespace server
     NewAdmin(NewAdminOptions),
 }
 
@@ -59,7 +59,7 @@ pub struct RenewOptions {
     /// The credential files
     #[arg(value_name = "FILE", required = true)]
     pub files: Vec<PathBuf>,
-    /// Where the namespace is, if not where the credential says
+    /// Addresses of the namespace servers [default: those in the credential]
     #[arg(long, value_name = "ADDR:PORT,...")]
     pub join: Option<String>,
 }
@@ -78,7 +78,7 @@ pub struct NewAdminOptions {
 /// Runs a subcommand.
 ///
 /// # Errors
-/// It is refused, or the namespace does not answer.
+/// The request is rejected, or the namespace does not answer.
 pub fn run(order: Order) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
         match order {
@@ -108,7 +108,7 @@ async fn registered(admin: &Admin) -> Result<Vec<CredentialInfo>> {
         match ask(admin, CredentialRequest::List { after: all.last().map(|info| info.node) }).await? {
             ClusterReply::Credentials(page) if page.is_empty() => return Ok(all),
             ClusterReply::Credentials(page) => all.extend(page),
-            other => bail!("the namespace answered something else than credentials: {other:?}"),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         }
     }
 }
@@ -184,7 +184,10 @@ fn identify(text: &str, all: &[CredentialInfo], map: &ClusterMap) -> Result<(Nod
         ensure!(identity.cluster == map.cluster, "{text} is a credential of another cluster");
         return Ok((identity.node, identity.role));
     }
-    ensure!(text.len() >= SHORTEST_ID, "{text:?} is no file, and an ID needs at least {SHORTEST_ID} digits");
+    ensure!(
+        text.len() >= SHORTEST_ID,
+        "{text:?} is not a file, and an ID needs at least {SHORTEST_ID} digits"
+    );
     let prefix = text.to_ascii_lowercase();
     match all.iter().filter(|info| info.node.to_string().starts_with(&prefix)).collect::<Vec<_>>()[..] {
         [info] => Ok((info.node, info.role)),
@@ -201,7 +204,8 @@ async fn revoke(options: &RevokeOptions) -> Result<()> {
     let (node, role) = identify(&options.credential, &registered(&admin).await?, &map)?;
     ensure!(
         node != admin.node(),
-        "this command uses that credential: make another with `brickyard credential new-admin`, and give it as --cred"
+        "this command uses that credential: create another with `brickyard credential new-admin`, and give it as \
+         --cred"
     );
     ensure!(
         role != Role::Namespace,
@@ -222,7 +226,7 @@ async fn revoke(options: &RevokeOptions) -> Result<()> {
     match ask(&admin, CredentialRequest::Revoke(node)).await? {
         ClusterReply::Done if options.cluster.json => println!("{}", json!({ "revoked": node.to_string() })),
         ClusterReply::Done => println!("{role} credential {node} is revoked"),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
     Ok(())
 }
@@ -234,7 +238,7 @@ async fn renew(file: &Path, join: Option<&str>) -> Result<i64> {
     let admin = Admin::new(&credential, join)?;
     let renewed = match ask(&admin, CredentialRequest::Renew(credential.public_key()?)).await? {
         ClusterReply::Certificate(certificate) => credential.with_certificate(&certificate)?,
-        other => bail!("the namespace answered something else than a certificate: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     };
     let renewed = match join {
         Some(list) => renewed.with_namespaces(addresses(list)?.into_iter().map(Endpoint::Tls).collect()),
@@ -250,7 +254,7 @@ async fn new_admin(options: &NewAdminOptions) -> Result<()> {
     let file = &options.file;
     ensure!(file.symlink_metadata().is_err(), "{} exists: give a new file", file.display());
     let credential = namespace_dir::new_admin(&options.dir)?;
-    // Its first request registers it. A credential that nobody could list or revoke is not handed out.
+    // The first request registers the credential. Without that, it could not be listed or revoked.
     registered(&Admin::new(&credential, None)?).await?;
     credential.save(file)?;
     println!("admin credential {} is in {}", credential.identity().node, file.display());

@@ -35,7 +35,7 @@ pub enum Order {
 }
 
 /// # Errors
-/// The control directory cannot be used, or the order cannot be carried out.
+/// The control directory cannot be used, or the command fails.
 pub fn run(order: Order) -> Result<ExitCode> {
     match order {
         Order::Status(control) => {

@@ -1,5 +1,4 @@
-//! `brickyard namespace list|remove|lead|recover|adopt|free-lost`: who the members of the namespace are. A member is added on
-//! its own machine. `brickyard namespace journal`: how much of its change journal it keeps.
+//! `brickyard namespace list|remove|lead|journal|recover|adopt|free-lost`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,39 +17,40 @@ use crate::dirs::namespace_dir;
 use crate::term::show::counted;
 use crate::term::times;
 
-/// What can be asked of a running cluster's namespace.
+/// The subcommands that administer the namespace.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Order {
-    /// Show all members, who leads, and who is away; answered by any of them, also when most are away
+    /// List the namespace servers and their states; works without a quorum
     List(ClusterOptions),
-    /// Take a member out for good: its directory cannot come back, an empty one may join in its place
+    /// Remove a server permanently; only an empty directory can join in its place
     ///
-    /// Refused where most of those that would be left do not answer: nothing could be read or changed any more. Start or remove
-    /// those first.
+    /// The command fails if the remaining servers would have no quorum. Start or remove the servers that are down
+    /// first.
     Remove(MemberOptions),
-    /// Have another member lead, which must answer and be up to date
+    /// Transfer the leadership to a server, which must be running and up to date
     Lead(MemberOptions),
-    /// Show what the change journal holds, and change how much it keeps for `brickyard watch --since`
+    /// Show the extent of the change journal, or set how much it keeps for `brickyard watch --since`
     Journal(JournalOptions),
-    /// Make a cluster of one of the stopped member in a directory: when most members are lost for good
+    /// Turn a stopped server into a single-server cluster, after the permanent loss of the quorum
     ///
-    /// It keeps everything this member has; what only the others had is lost. The others must never be started
-    /// again: empty their directories.
+    /// The server keeps its state. Changes that only the other servers had are lost. Never start the others again:
+    /// empty their directories.
     Recover(RecoverOptions),
-    /// Go on without bricks that may know more than this state, which was set back: when they are lost
+    /// Resume after a namespace rollback without waiting for lost bricks
     ///
-    /// A namespace that was restored from a backup, or recovered from a member that had missed the last changes, asks the bricks what
-    /// was done since and goes on by itself when all of them have said it. This goes on with what those know that are there. What
-    /// only the others know is given up: where their copies are the only ones, `brickyard status` says so afterwards.
+    /// A namespace is rolled back when it is restored from a backup, or recovered from a server that missed the last
+    /// changes. It then asks the bricks for the newer state, and resumes when all have answered. This command resumes
+    /// with the state of the running bricks, and discards what only the others know. Afterwards `brickyard status`
+    /// shows the chains that had no other replica.
     Adopt(AdoptOptions),
-    /// Free what bricks hold of files whose names were lost when the namespace was set back
+    /// Free the chunks of the files that were lost in a namespace rollback
     FreeLost(ClusterOptions),
 }
 
 /// Options of `brickyard namespace adopt`.
 #[derive(Debug, Clone, Args)]
 pub struct AdoptOptions {
-    /// Bricks that are lost, as `brickyard status` names those it waits for
+    /// The lost bricks, among those that `brickyard status` waits for
     #[arg(long, value_name = "BRICK,...", value_delimiter = ',')]
     pub without: Vec<u32>,
     #[command(flatten)]
@@ -60,10 +60,10 @@ pub struct AdoptOptions {
 /// Options of `brickyard namespace recover`.
 #[derive(Debug, Clone, Args)]
 pub struct RecoverOptions {
-    /// Directory of the member that is left
+    /// Directory of the remaining server
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Say that the others are lost and will not be started again
+    /// Confirm that the other servers are lost and will never be started again
     #[arg(long, required = true)]
     pub others_are_lost: bool,
 }
@@ -71,10 +71,10 @@ pub struct RecoverOptions {
 /// Options of `brickyard namespace journal`.
 #[derive(Debug, Clone, Args)]
 pub struct JournalOptions {
-    /// Entries to keep [in a new cluster: 1048576]
+    /// Number of entries to keep [in a new cluster: 1048576]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(256..=1 << 32))]
     pub entries: Option<u64>,
-    /// Keep none that are older, such as 12h [in a new cluster: 720h, 30 days]
+    /// Maximum age of an entry, such as 12h [in a new cluster: 720h, 30 days]
     #[arg(long, value_name = "TIME", value_parser = times::some, allow_hyphen_values = true)]
     pub age: Option<Duration>,
     #[command(flatten)]
@@ -84,24 +84,25 @@ pub struct JournalOptions {
 /// Options of `brickyard namespace remove` and `lead`.
 #[derive(Debug, Clone, Args)]
 pub struct MemberOptions {
-    /// Its number or its address, as `list` shows them
-    #[arg(value_name = "MEMBER")]
+    /// The server's ID or address, as `list` shows them
+    #[arg(value_name = "SERVER")]
     pub member: String,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
 
-/// Carries an order out.
+/// Runs a subcommand.
 ///
 /// # Errors
-/// Why it was refused, or the namespace could not be asked, in one line.
+/// The request is rejected, or the namespace does not answer.
 pub fn run(order: Order) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
         match order {
             Order::Recover(options) => {
                 let applied = namespace_dir::recover(&options.dir).await?;
                 println!(
-                    "{} is a cluster of one now ({applied} entries of its log were applied); start it, then add members",
+                    "{} is now a single-server cluster ({applied} log entries were applied); start it, then add \
+                     servers",
                     options.dir.display()
                 );
             }
@@ -111,24 +112,26 @@ pub fn run(order: Order) -> Result<ExitCode> {
                 let admin = Admin::of(&options)?;
                 done(admin.cluster(ClusterRequest::FreeLost).await?)?;
                 println!(
-                    "what bricks hold of files whose names were lost is freed in the next minutes; `brickyard check` calls it leaked until then"
+                    "the chunks of the lost files will be freed in the next minutes; until then `brickyard check` \
+                     reports them as leaked"
                 );
             }
             Order::List(options) => list(&options).await?,
             Order::Remove(options) => {
                 let (admin, id) = find(&options).await?;
                 done(admin.cluster(ClusterRequest::RemoveMember { id }).await?)?;
-                println!("member {id:016x} is removed; its directory can't come back");
+                println!("server {id:016x} is removed; its directory cannot rejoin");
             }
             Order::Lead(options) => {
                 let (admin, id) = find(&options).await?;
                 match admin.cluster(ClusterRequest::Lead { id }).await? {
                     ClusterReply::MemberRefused(MemberRefusal::TimedOut) => bail!(
-                        "member {id:016x} did not take over in time; `brickyard namespace list` shows who leads now: try again"
+                        "server {id:016x} did not take over in time; `brickyard namespace list` shows the current \
+                         leader: try again"
                     ),
                     reply => done(reply)?,
                 }
-                println!("member {id:016x} leads");
+                println!("server {id:016x} leads");
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -140,35 +143,33 @@ async fn adopt(options: &AdoptOptions) -> Result<()> {
     let without = options.without.iter().copied().map(BrickId).collect();
     match admin.cluster(ClusterRequest::Adopt { without }).await? {
         ClusterReply::Adopted(epoch) => {
-            println!("goes on with what bricks knew by map {epoch}; see `brickyard status`");
+            println!("resuming with the bricks' state of map {epoch}; see `brickyard status`");
             Ok(())
         }
         ClusterReply::AdoptRefused(AdoptRefusal::NotBehind) => {
-            bail!(
-                "there is nothing to adopt: no brick that was heard has seen more than the namespace's state knows"
-            )
+            bail!("there is nothing to adopt: no running brick has seen a newer state than the namespace")
         }
         ClusterReply::AdoptRefused(AdoptRefusal::WaitsFor(bricks)) => {
             let bricks = numbers(&bricks);
             bail!(
-                "not without bricks {bricks}, which may know what the namespace's state does not: start them, and it goes on by itself; \
-                 if they are lost, give up what only they know with --without {bricks}"
+                "still waiting for bricks {bricks}, which may have a newer state than the namespace: start them, and \
+                 it resumes automatically; if they are lost, discard their state with --without {bricks}"
             )
         }
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-/// Who the members are, by the one that leads if that can be asked.
+/// The quorum status, from the leader if it answers.
 async fn members(admin: &Admin) -> Result<Census> {
     let census = admin.census().await;
     if !census.members().is_empty() {
         return Ok(census);
     }
-    // Nobody answered: this says why, or somebody does now.
+    // No server answered. This request either returns the reason, or finds a server that answers now.
     match admin.cluster(ClusterRequest::Members).await? {
         ClusterReply::Members(_) => Ok(admin.census().await),
-        other => bail!("the namespace answered something else than its members: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
@@ -181,53 +182,54 @@ async fn find(options: &MemberOptions) -> Result<(Admin, u64)> {
             return Ok((admin, member.id));
         }
     }
-    bail!("there is no member {wanted}; see `brickyard namespace list`")
+    bail!("there is no namespace server {wanted}; see `brickyard namespace list`")
 }
 
 fn done(reply: ClusterReply) -> Result<()> {
     match reply {
         ClusterReply::Done => Ok(()),
         ClusterReply::MemberRefused(refusal) => bail!("{}", why(&refusal)),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-/// A refusal, for people.
+/// The message for a rejected change of the membership.
 pub fn why(refusal: &MemberRefusal) -> String {
     match refusal {
-        MemberRefusal::Unknown => "no member that votes has this number".to_owned(),
+        MemberRefusal::Unknown => "no voting server has this ID".to_owned(),
         MemberRefusal::Leads => {
-            "it leads: have another one lead first, with `brickyard namespace lead MEMBER`".to_owned()
+            "it leads: transfer the leadership first, with `brickyard namespace lead SERVER`".to_owned()
         }
         MemberRefusal::Contradicts(known) => format!(
-            "member {:016x} is at {} already: remove it first, with `brickyard namespace remove {0:016x}`",
+            "server {:016x} is at {} already: remove it first, with `brickyard namespace remove {0:016x}`",
             known.id, known.endpoint
         ),
         MemberRefusal::Alone => {
-            "this namespace is that of `brickyard up`: it runs alone and takes no members".to_owned()
+            "this namespace belongs to `brickyard up`: it runs alone and takes no other servers".to_owned()
         }
         MemberRefusal::TimedOut => {
-            "other members did not answer in time, or it is not up to date yet: try again".to_owned()
+            "other servers did not answer in time, or this one has not caught up yet: try again".to_owned()
         }
         MemberRefusal::LeavesNoMajority { silent, left } => {
             let (does, it, is) =
                 if silent.len() == 1 { ("does", "it", "it is") } else { ("do", "them", "they are") };
             let remove = |member: &MemberInfo| format!("`brickyard namespace remove {:016x}`", member.id);
             format!(
-                "nothing is removed: of the {} that would be left, {} {does} not answer, and the others are no majority: nothing could \
-                 be read or changed any more; start {it} again first; if {is} lost for good, remove {it} instead: {}",
-                counted(*left, "member", "members"),
+                "nothing is removed: of the {} that would be left, {} {does} not answer, and the others are no \
+                 majority, so nothing could be read or changed; start {it} again first; if {is} lost for good, remove \
+                 {it} instead: {}",
+                counted(*left, "server", "servers"),
                 census::silent(silent),
                 silent.iter().map(remove).collect::<Vec<_>>().join(", ")
             )
         }
         MemberRefusal::Away(member) => format!(
-            "nothing is changed: {} does not answer: start it again, or look at the network, before it can lead",
+            "nothing is changed: {} does not answer, so it cannot lead: start it again, or check the network",
             census::silent(std::slice::from_ref(member))
         ),
         MemberRefusal::Lags { member, entries } => format!(
-            "nothing is changed: {} is {} behind and can't lead yet: try again when `brickyard namespace list` shows that it has caught up; \
-                 if it does not, look at its disk, its load and its network",
+            "nothing is changed: {} is {} behind and cannot lead yet: try again when `brickyard namespace list` shows \
+             that it has caught up; if it does not, check its disk, its load and its network",
             census::named(member),
             counted(*entries, "change", "changes")
         ),
@@ -239,7 +241,7 @@ async fn journal(options: &JournalOptions) -> Result<()> {
         JournalChange { most_entries: options.entries, most_age_s: options.age.map(|age| age.as_secs()) };
     let admin = Admin::of(&options.cluster)?;
     let ClusterReply::Journal(journal) = admin.cluster(ClusterRequest::Journal(change)).await? else {
-        bail!("the namespace answered something else than its journal");
+        bail!("unexpected reply from the namespace");
     };
     let kept = journal.next.0.saturating_sub(journal.first.0);
     if options.cluster.json {

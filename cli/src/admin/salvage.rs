@@ -1,4 +1,4 @@
-//! `brickyard salvage`: plain files off a brick directory, with no cluster.
+//! `brickyard salvage`: extracts files from a brick directory without a running cluster.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -14,25 +14,24 @@ use crate::term::show::counted;
 /// Options of `brickyard salvage`.
 #[derive(Debug, Clone, Args)]
 pub struct SalvageOptions {
-    /// Brick directory to read; nothing in it is changed
+    /// Brick directory to read; it is not changed
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// Directory to write the files to, empty before the first brick; several bricks are salvaged into
-    /// one, one after the other, in any order
+    /// Output directory, empty before the first brick; salvage several bricks into it one after another, in any order
     #[arg(long, value_name = "DIR2")]
     pub out: PathBuf,
-    /// Chunk size the files were made with, in MiB
+    /// Chunk size of the files, in MiB
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub chunk_mib: u32,
 }
 
-/// Files that are named one by one if they are nothing but not whole on this brick; the others are only counted.
+/// The most files that are listed only because they have chunks on other bricks. The rest are counted.
 const NAMED: usize = 1000;
 
-/// Exit code 0: everything that is on this brick was salvaged; 1: some of it is lost, or it can't be told what is newest.
+/// Exit code 0: everything on this brick was salvaged; 1: some data is lost, or its newest version is unknown.
 ///
 /// # Errors
-/// What kept it from being done at all.
+/// The salvage could not run.
 pub fn run(options: &SalvageOptions) -> Result<ExitCode> {
     dirs::refuse_file(&options.dir)?;
     dirs::refuse_file(&options.out).context("--out")?;
@@ -41,7 +40,7 @@ pub fn run(options: &SalvageOptions) -> Result<ExitCode> {
     let report = salvage(&options.dir, &options.out, options.chunk_mib << 20, &mut |progress| {
         if shown && last.elapsed().as_millis() > 200 {
             last = std::time::Instant::now();
-            // Nobody is hurt if it can't be shown.
+            // A failed progress line is harmless.
             let _ = write!(std::io::stderr(), "\r{} chunks, {} MiB ", progress.chunks, progress.bytes >> 20);
         }
     })
@@ -57,7 +56,7 @@ pub fn run(options: &SalvageOptions) -> Result<ExitCode> {
     })
 }
 
-/// Whether it is more than that chunks are on other bricks.
+/// Whether a file has a problem other than chunks on other bricks.
 fn is_wrong(partial: &Partial) -> bool {
     Partial { absent_chunks: 0, ..partial.clone() } != Partial::default()
 }
@@ -88,13 +87,12 @@ fn text(report: &Report) -> String {
         }
         if !partial.kept.is_empty() {
             let kept: Vec<String> = partial.kept.iter().map(|path| path.display().to_string()).collect();
-            out +=
-                &format!(" which of the bricks has the newest can't be told, see also {}", kept.join(", "));
+            out += &format!(" the newest version is unknown, see also {}", kept.join(", "));
         }
         if !partial.removed_on.is_empty() {
             let bricks: Vec<&str> = partial.removed_on.iter().map(String::as_str).collect();
             out += &format!(
-                " {} had a part of it and has it no more, so it may have been removed",
+                " {} had a part of it and has deleted that, so the file may have been removed",
                 bricks.join(", ")
             );
         }
@@ -104,10 +102,10 @@ fn text(report: &Report) -> String {
         out.push('\n');
     }
     if more > 0 {
-        out += &format!("... and {more} more of which chunks are not on this brick\n");
+        out += &format!("... and {more} more with chunks that are not on this brick\n");
     }
     if report.bricks > 1 {
-        out += "files that were deleted while one of the bricks was away may be back: not all of them can be told\n";
+        out += "files that were deleted while one of the bricks was down may have reappeared: not all of them can be detected\n";
     }
     out += &format!(
         "{}, {} of them whole; {}, {} bytes, found by {}; {} lost\n",

@@ -60,7 +60,7 @@ pub struct Named {
 }
 
 /// # Errors
-/// The control directory cannot be used, or the order cannot be carried out.
+/// The control directory cannot be used, or the command fails.
 pub fn run(order: Order) -> Result<ExitCode> {
     match order {
         Order::Add { file, name, replace, control } => {

@@ -1,4 +1,4 @@
-//! `brickyard session list|end`: the mounts of a cluster, and what becomes of one that is gone for good.
+//! `brickyard session list|end`: lists the mounts of a cluster, and ends the session of a failed one.
 
 use std::process::ExitCode;
 
@@ -11,15 +11,15 @@ use wire::meta::{ClusterReply, ClusterRequest, SessionClass, SessionStatus};
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::show::{self, Table};
 
-/// What can be asked.
+/// The subcommands of `brickyard session`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Order {
-    /// Show all mounts, and when each was heard of last
+    /// List all mounts with the time of their last heartbeat
     List(ClusterOptions),
-    /// End the session of a mount whose machine is gone: at once, not when somebody needs what it holds
+    /// End the session of a failed machine's mount now, without waiting for another client to need its locks
     ///
-    /// Its locks are given up, and files that were removed while it had them open are freed. What it has not written yet is lost to
-    /// it. A mount that is alive all the same begins a new session; programs that held locks there get errors when they write.
+    /// This releases its locks, and frees the deleted files that it had open. Its unflushed data is lost. A mount that
+    /// is still running opens a new session, and its programs that held locks get errors when they write.
     End(EndOptions),
 }
 
@@ -29,17 +29,17 @@ pub struct EndOptions {
     /// Number of the session, as `brickyard session list` shows it
     #[arg(value_name = "SESSION")]
     pub session: u64,
-    /// Also of a mount that was heard of just now
+    /// End it even if the mount has sent a recent heartbeat
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
     pub cluster: ClusterOptions,
 }
 
-/// Does it.
+/// Runs a subcommand.
 ///
 /// # Errors
-/// If the namespace does not answer, or it is refused.
+/// The request is rejected, or the namespace does not answer.
 pub fn run(order: Order) -> Result<ExitCode> {
     let done = match order {
         Order::List(cluster) => connection::runtime()?.block_on(async {
@@ -64,7 +64,7 @@ async fn end(EndOptions { session, force, cluster }: EndOptions) -> Result<Strin
     let mount = format!("session {session}, {} mounted on {}", known.host, known.mount);
     ensure!(
         force || !known.lives,
-        "{mount}, was heard of {} ago: unmount it there, or add --force if its programs may get errors",
+        "{mount}, sent a heartbeat {} ago: unmount it there, or add --force if its programs may get errors",
         show::age(known.heard_ms)
     );
     match admin.cluster(ClusterRequest::EndSession(SessionId(session))).await? {
@@ -72,7 +72,7 @@ async fn end(EndOptions { session, force, cluster }: EndOptions) -> Result<Strin
             true => format!("{}\n", json!({ "ended": session })),
             false => format!("{mount}, is ended\n"),
         }),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
@@ -83,9 +83,9 @@ fn class_name(class: SessionClass) -> &'static str {
     }
 }
 
-/// For people.
+/// The sessions as a table.
 pub fn table(sessions: &[SessionStatus]) -> Table {
-    let mut table = Table::new(&["session", "host", "mounted on", "class", ">heard of"]);
+    let mut table = Table::new(&["session", "host", "mounted on", "class", ">last heartbeat"]);
     for session in sessions {
         table.row([
             session.session.to_string(),
@@ -98,7 +98,7 @@ pub fn table(sessions: &[SessionStatus]) -> Table {
     table
 }
 
-/// For programs.
+/// The sessions as JSON.
 pub fn as_json(sessions: &[SessionStatus]) -> Vec<Value> {
     let one = |s: &SessionStatus| {
         json!({

@@ -1,4 +1,4 @@
-//! `brickyard status`: bricks, chains and mounts, for people or as JSON.
+//! `brickyard status`: bricks, chains and mounts, as text or JSON.
 
 mod note;
 pub(crate) mod observed;
@@ -20,10 +20,10 @@ use crate::term::progress::Progress;
 use crate::term::show::{Table, bytes, counted};
 use note::brick_note;
 
-/// Shows the cluster that runs on a data directory.
+/// Prints the status of a running cluster.
 ///
 /// # Errors
-/// If none runs or it does not answer.
+/// The cluster is not running, or does not answer.
 pub fn run(cluster: &ClusterOptions) -> Result<ExitCode> {
     let runtime = connection::runtime()?;
     let status = runtime.block_on(async { Admin::of(cluster)?.status().await })?;
@@ -60,17 +60,17 @@ fn brick_state(status: &ClusterStatus, brick: &BrickInfo) -> &'static str {
     }
 }
 
-/// Chains that a brick to be emptied is still in.
+/// The number of chains that a brick is in.
 fn left_of(status: &ClusterStatus, brick: BrickId) -> usize {
     status.map.chains_of(brick).count()
 }
 
-/// How far a brick is with bringing others up to date, if it does.
+/// The progress of the resyncs that a brick sends, if there are any.
 fn sync_of(status: &ClusterStatus, brick: &BrickInfo) -> Option<Progress> {
     let report = report_of(status, brick.id);
     let total = report.sync_total_bytes;
     let heads = status.map.chains_of(brick.id).filter(|chain| chain.head() == Some(brick.id));
-    // How fast it has been says nothing of how long a full brick waits for room.
+    // The past rate does not predict how long a full target waits for space.
     let elapsed_ms = if full_targets(status, heads).is_empty() { report.sync_ms } else { 0 };
     (brick.alive && total > 0).then(|| Progress {
         total,
@@ -79,7 +79,7 @@ fn sync_of(status: &ClusterStatus, brick: &BrickInfo) -> Option<Progress> {
     })
 }
 
-/// Bricks that are to get copies of these chains, and are full.
+/// The full bricks among the resync targets of these chains.
 pub fn full_targets<'a>(
     status: &ClusterStatus,
     chains: impl Iterator<Item = &'a Chain>,
@@ -87,24 +87,24 @@ pub fn full_targets<'a>(
     chains.flat_map(Chain::syncing).filter(|id| report_of(status, *id).is_full()).collect()
 }
 
-/// Chains of a brick that find nobody to take its place, and why.
+/// The chains of a brick that have no replacement for it, with the reasons.
 pub fn stuck_of(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, Stuck)> {
     let mine = |chain: &ChainId| status.map.chains.get(chain).is_some_and(|c| c.state_of(brick).is_some());
     status.stuck.iter().filter(|(chain, _)| mine(chain)).copied().collect()
 }
 
-/// Members of a chain that serve and can be reached.
+/// The number of a chain's replicas that serve and are reachable.
 fn copies(status: &ClusterStatus, chain: &Chain) -> usize {
     let is_reached = |brick: &BrickId| !status.unreached_ms.iter().any(|(unreached, _)| unreached == brick);
     chain.serving().filter(is_reached).count()
 }
 
-/// A chain with as many of them as the map wants copies.
+/// Whether a chain has the configured number of reachable serving replicas.
 fn is_whole(status: &ClusterStatus, chain: &Chain) -> bool {
     copies(status, chain) >= usize::from(status.map.replicas)
 }
 
-/// The first line of a status: how the cluster is.
+/// The cluster's health: the word for JSON, and the summary for the first line.
 pub fn health(status: &ClusterStatus) -> (&'static str, String) {
     let map = &status.map;
     if let Some(behind) = &status.behind {
@@ -135,7 +135,7 @@ pub fn health(status: &ClusterStatus) -> (&'static str, String) {
     }
 }
 
-/// That the namespace's own disk has lost something, and what to do.
+/// The summary for a damaged namespace disk.
 fn damage_as_text(damage: &str) -> String {
     format!(
         "DAMAGED: the namespace can't read or write all of its own state ({damage}): what needs the rest fails with an I/O error. Look at its \
@@ -143,7 +143,7 @@ fn damage_as_text(damage: &str) -> String {
     )
 }
 
-/// The same where no chain is known to lack a copy.
+/// The health of a cluster in which no chain is known to lack a replica.
 fn whole(status: &ClusterStatus) -> (&'static str, String) {
     let (awaited, troubled) = (status.unheard.len(), census::troubled(&status.members));
     if awaited > 0 {
@@ -165,18 +165,18 @@ fn whole(status: &ClusterStatus) -> (&'static str, String) {
     ("healthy", "healthy: every chain has all its copies".to_owned())
 }
 
-/// Numbers of bricks, as options take them.
+/// Formats brick numbers as the options take them.
 pub fn numbers<'a>(bricks: impl IntoIterator<Item = &'a BrickId>) -> String {
     bricks.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Whether a brick was removed from the cluster: a number that was given and is not there was taken back, and is never given again.
+/// Whether a brick was removed: its number was assigned, and is not in the map. Numbers are never reused.
 pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
-    // A state that was set back does not know who was added since.
+    // A rolled-back namespace does not know the bricks that were added later.
     now.behind.is_none() && brick.0 < now.wishes.next_brick && !now.map.bricks.contains_key(&brick)
 }
 
-/// That the namespace was set back, who is waited for, and what to do.
+/// The summary for a rolled-back namespace, with the bricks that it waits for.
 pub fn behind_as_text(here: MapEpoch, behind: &Behind) -> String {
     let Behind { newest, by, waits_for } = behind;
     let waits = match waits_for.len() {
@@ -196,32 +196,32 @@ pub fn behind_as_text(here: MapEpoch, behind: &Behind) -> String {
     )
 }
 
-/// Copies that are being made, and how much of them is done.
+/// Describes the running resyncs and their progress.
 pub fn under_way(status: &ClusterStatus) -> String {
     let copies: usize = status.map.chains.values().map(|c| c.syncing().count()).sum();
     let all = status.map.bricks.values().filter_map(|brick| sync_of(status, brick));
-    // Those who copy do it at the same time: the longest is the time of all.
+    // The resyncs run in parallel, so the longest gives the elapsed time.
     let sum = all.reduce(|a, b| Progress {
         total: a.total + b.total,
         done: a.done + b.done,
         elapsed: a.elapsed.max(b.elapsed),
     });
     if copies == 0 {
-        return "no copy under way".to_owned();
+        return "no resync under way".to_owned();
     }
-    let mut text = format!("{} under way", counted(copies, "copy", "copies"));
+    let mut text = format!("{} under way", counted(copies, "resync", "resyncs"));
     let full = full_targets(status, status.map.chains.values());
     if let Some(sum) = sum {
         let elapsed = if full.is_empty() { sum.elapsed } else { Duration::ZERO };
         text.push_str(&format!(", {}", Progress { elapsed, ..sum }));
     }
     for brick in full {
-        text.push_str(&format!("; brick {brick} is full, and what is new to it waits for room there"));
+        text.push_str(&format!("; brick {brick} is full, and its resync waits for free space"));
     }
     text
 }
 
-/// How many members stand where they are too many: a measure of what rebalancing has to do.
+/// The number of replicas above their bricks' equal share: the remaining work of a rebalance.
 pub fn unevenness(status: &ClusterStatus) -> usize {
     let keeps = |b: &&BrickInfo| !status.wishes.draining.contains(&b.id);
     let loads: Vec<usize> = status.map.bricks.values().filter(keeps).map(|b| left_of(status, b.id)).collect();
@@ -229,7 +229,7 @@ pub fn unevenness(status: &ClusterStatus) -> usize {
     loads.iter().map(|load| load.saturating_sub(share)).sum()
 }
 
-/// All bricks, for programs.
+/// The bricks as JSON.
 pub fn bricks_as_json(status: &ClusterStatus) -> Value {
     let one = |brick: &BrickInfo| {
         let report = report_of(status, brick.id);
@@ -272,7 +272,7 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
     status.map.bricks.values().map(one).collect()
 }
 
-/// All bricks, for people.
+/// The bricks as a table.
 pub fn bricks_as_text(status: &ClusterStatus) -> String {
     let mut table = Table::new(&[
         "brick",
@@ -352,15 +352,15 @@ fn as_json(status: &ClusterStatus) -> Value {
     })
 }
 
-/// Two bricks that can't reach each other, and what to do.
+/// The message for a partial partition between two bricks.
 fn apart_as_text(status: &ClusterStatus, [a, b]: [BrickId; 2], since: Duration) -> String {
     let name = |brick: BrickId| match status.map.bricks.get(&brick) {
         Some(info) => format!("brick {brick} ({} on {})", info.endpoint, info.host),
         None => format!("brick {brick}"),
     };
     format!(
-        "\n{} and {} can't reach each other for {} s, though both reach the namespace: look at the network and at firewalls between \
-         them. Chains of both keep one of the two up to date until they can.\n",
+        "\n{} and {} cannot reach each other for {} s, though both reach the namespace: check the network and firewalls between \
+         them. Until they can, each of their common chains keeps only one of the two up to date.\n",
         name(a),
         name(b),
         since.as_secs()
@@ -373,7 +373,7 @@ fn as_text(status: &ClusterStatus) -> String {
         "cluster {}, {}\n{}, map epoch {}, {}, {} unlinked but kept, {} being freed\n\n",
         map.cluster,
         health(status).1,
-        counted(map.replicas, "copy", "copies"),
+        counted(map.replicas, "replica", "replicas"),
         map.epoch,
         counted(status.inodes, "inode", "inodes"),
         status.orphans,
@@ -392,13 +392,13 @@ fn as_text(status: &ClusterStatus) -> String {
         text.push_str(&format!("\n{}{why}\n", under_way(status)));
     }
     if map.chains.values().any(|c| !is_whole(status, c)) {
-        let mut chains = Table::new(&["chain", ">epoch", "members"]);
+        let mut chains = Table::new(&["chain", ">epoch", "replicas"]);
         for chain in map.chains.values().filter(|c| !is_whole(status, c)) {
             let members: Vec<_> =
                 chain.members.iter().map(|m| format!("{} {}", m.brick, state_name(m.state))).collect();
             chains.row([chain.id.to_string(), chain.epoch.to_string(), members.join(", ")]);
         }
-        text.push_str("\nchains that lack a copy:\n");
+        text.push_str("\nchains that lack a replica:\n");
         text.push_str(&chains.to_string());
     }
     text.push('\n');
@@ -417,7 +417,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A cluster of which nothing is known but its map.
+    /// A status that has only a map.
     pub(crate) fn of(map: ClusterMap) -> ClusterStatus {
         ClusterStatus {
             damage: None,
@@ -442,7 +442,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// A cluster with one chain of two copies, whose members are in these states.
+    /// A cluster with one chain, whose two replicas are in these states.
     fn with(states: [MemberState; 2]) -> ClusterStatus {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
         let member = |(brick, state)| Member { brick: BrickId(brick), state };
@@ -451,7 +451,7 @@ pub(crate) mod tests {
         of(map)
     }
 
-    /// Whether a row of the page is meant by a summary: `N` and `M` are numbers there, and `...` is whatever follows.
+    /// Whether a row of the page matches a summary. `N` and `M` match numbers, and `...` matches the rest.
     fn is_meant(row: &str, said: &str) -> bool {
         let bare = |word: &str| word.trim_end_matches([':', ',', ';']).to_owned();
         let mut said = said.split(' ').map(bare);
@@ -489,7 +489,7 @@ pub(crate) mod tests {
             ClusterStatus { unheard: BTreeSet::from([BrickId(0)]), ..whole() },
             ClusterStatus { members: vec![away; 2], ..whole() },
             ClusterStatus { behind: Some(behind), ..whole() },
-            ClusterStatus { damage: Some("a table is rotten".to_owned()), ..whole() },
+            ClusterStatus { damage: Some("a table is corrupt".to_owned()), ..whole() },
         ];
         let mut explained = BTreeSet::new();
         for status in &all {

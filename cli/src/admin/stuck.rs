@@ -1,4 +1,4 @@
-//! `brickyard stuck`: who waits for which lock, and who holds it.
+//! `brickyard stuck`: lists the lock waiters and the holders.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -11,22 +11,22 @@ use wire::meta::{ClusterReply, ClusterRequest, LockKind, LockMode, LockRange, Lo
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::show::{Table, age};
 
-/// What is known, with what makes it readable.
+/// The waiters, with the sessions and paths that describe them.
 struct Stuck {
     waiters: Vec<LockWaiter>,
     sessions: BTreeMap<SessionId, SessionStatus>,
     paths: BTreeMap<Ino, String>,
 }
 
-/// Shows them.
+/// Prints the waiters.
 ///
 /// # Errors
-/// If the namespace does not answer.
+/// The namespace does not answer.
 pub fn run(cluster: &ClusterOptions) -> Result<ExitCode> {
     let stuck = connection::runtime()?.block_on(async {
         let admin = Admin::of(cluster)?;
         let ClusterReply::LockWaiters(waiters) = admin.cluster(ClusterRequest::LockWaiters).await? else {
-            bail!("the namespace is of another version: it does not say who waits for locks");
+            bail!("the namespace runs another version, which does not list lock waiters");
         };
         let sessions = admin.status().await?.sessions.into_iter().map(|s| (s.session, s)).collect();
         let inodes: Vec<Ino> = waiters.iter().map(|waiter| waiter.wish.ino).collect();
@@ -79,16 +79,16 @@ impl Stuck {
 
 fn text(stuck: &Stuck) -> String {
     if stuck.waiters.is_empty() {
-        return "nobody waits for a lock\n".to_owned();
+        return "no process waits for a lock\n".to_owned();
     }
     let mut table =
-        Table::new(&["file", "wanted", ">for", "by", "held by", ">since", ">generation", ">heard of"]);
+        Table::new(&["file", "wanted", ">for", "by", "held by", ">since", ">generation", ">last heartbeat"]);
     for waiter in &stuck.waiters {
         let LockWaiter { session, wish, waits_ms, by, held_ms } = waiter;
         let holder = match by {
-            None => ["nobody any more".to_owned(), String::new(), String::new(), String::new()],
+            None => ["released".to_owned(), String::new(), String::new(), String::new()],
             Some(by) if by.generation.0 == 0 => {
-                let who = format!("{}, who waits for longer", stuck.who(by.session, by.pid));
+                let who = format!("{}, an earlier waiter", stuck.who(by.session, by.pid));
                 [who, String::new(), String::new(), String::new()]
             }
             Some(by) => {
@@ -153,7 +153,6 @@ mod tests {
 
     use super::*;
 
-    /// What people and programs read.
     #[test]
     fn it_says_who_holds_what() {
         let (owner, handle, range) = (LockOwner(1), LockHandle(1), LockRange { start: 5, end: u64::MAX });
@@ -182,7 +181,7 @@ mod tests {
             paths: BTreeMap::from([(Ino(9), "/db".to_owned())]),
         };
         let expected = "\
-file  wanted              for   by                        held by                                         since  generation  heard of
+file  wanted              for   by                        held by                                         since  generation  last heartbeat
 /db   exclusive range 5-  12 s  process 70 on a (/mnt)  process 80 on b (/mnt)                          2 h          17     0.3 s
 ";
         let shown = text(&stuck);
@@ -192,12 +191,12 @@ file  wanted              for   by                        held by               
             lines[..2].iter().map(|l| words(l)).collect::<Vec<_>>(),
             expected.lines().map(words).collect::<Vec<_>>()
         );
-        assert!(lines[2].ends_with("process 80 on b (/mnt), who waits for longer"), "{shown}");
-        assert!(lines[3].ends_with("nobody any more"), "{shown}");
+        assert!(lines[2].ends_with("process 80 on b (/mnt), an earlier waiter"), "{shown}");
+        assert!(lines[3].ends_with("released"), "{shown}");
         let json = as_json(&stuck);
         assert_eq!(json["lock_waiters"][0]["by"]["generation"], 17);
         assert_eq!(json["lock_waiters"][0]["who"]["host"], "a");
         assert_eq!(json["lock_waiters"][0]["end"], Value::Null);
-        assert_eq!(text(&Stuck { waiters: vec![], ..stuck }), "nobody waits for a lock\n");
+        assert_eq!(text(&Stuck { waiters: vec![], ..stuck }), "no process waits for a lock\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `brickyard token`: a join token for one more machine.
+//! `brickyard token`: creates a join token.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,41 +18,41 @@ use crate::term::times;
 /// Options of `brickyard token`.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// What whoever uses it becomes: namespace, brick, client or agent
+    /// The role of the joining machine: namespace, brick, client or agent
     pub role: Role,
     /// The administrator's credential [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
     #[arg(long, value_name = "FILE", required = connection::default_credential().is_none())]
     pub cred: Option<PathBuf>,
-    /// Where the namespace is, if not where the credential says
+    /// Addresses of the namespace servers [default: those in the credential]
     #[arg(long, value_name = "ADDR:PORT,...")]
     pub join: Option<String>,
-    /// How long it is valid: a number with s, m, h or d
+    /// How long the token is valid: a number with s, m, h or d
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = times::some, allow_hyphen_values = true)]
     pub ttl: Duration,
     /// How many machines may use it
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub uses: u32,
-    /// The client may change nothing
+    /// Make the client read-only
     #[arg(long)]
     pub read_only: bool,
-    /// The client may reach only this directory, given as its path in the filesystem
+    /// Restrict the client to this directory, given as its path in the filesystem
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// The client's root has no rights of its own, and what it creates belongs to nobody
+    /// Squash root: the client's root has no special rights, and its new files belong to the user nobody
     #[arg(long)]
     pub no_root: bool,
 }
 
-/// Makes a token and prints it.
+/// Creates a token and prints it.
 ///
 /// # Errors
-/// If the credential is not an administrator's, or the cluster does not answer.
+/// The credential is not an administrator's, or the cluster does not answer.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let file = options.cred.clone().or_else(connection::default_credential).context("give --cred FILE")?;
     if options.role == Role::Admin {
         bail!(
-            "there are no tokens for administrators: copy the file {} to them instead, or make another with `brickyard \
-             credential new-admin`",
+            "there are no tokens for administrators: copy the file {} to them instead, or create another with \
+             `brickyard credential new-admin`",
             file.display()
         );
     }
@@ -82,7 +82,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     })?;
     match reply {
         ClusterReply::Done => println!("{token}"),
-        other => bail!("the namespace answered something else than was asked: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     }
     Ok(ExitCode::SUCCESS)
 }

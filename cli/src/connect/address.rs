@@ -4,14 +4,14 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use anyhow::{Context, Result, anyhow, bail};
 
-/// Where the namespace listens unless told otherwise.
+/// The default port of a namespace server.
 pub const NAMESPACE_PORT: u16 = 7000;
 
-/// Addresses of the namespace from a list like `10.0.0.1:7000,master2`; without a port
-/// [`NAMESPACE_PORT`] is meant. A name that does not resolve is skipped with a warning.
+/// Resolves a list of namespace addresses such as `10.0.0.1:7000,master2`. The default port is [`NAMESPACE_PORT`]. A
+/// name that does not resolve is skipped with a warning.
 ///
 /// # Errors
-/// If none is an address or a name that is known.
+/// No entry resolves.
 pub fn addresses(list: &str) -> Result<Vec<SocketAddr>> {
     let (found, skipped) = resolve(list)?;
     for error in skipped {
@@ -26,7 +26,7 @@ pub fn resolve(list: &str) -> Result<(Vec<SocketAddr>, Vec<anyhow::Error>)> {
     for text in list.split(',').map(str::trim) {
         if text.is_empty() && list.contains(',') {
             bail!(
-                "{list:?}: nothing stands before, behind or between two commas; give HOST:PORT[,HOST:PORT...]"
+                "{list:?} has an empty entry at one end or between two commas; give HOST:PORT[,HOST:PORT...]"
             );
         }
         if text.is_empty() {
@@ -39,7 +39,7 @@ pub fn resolve(list: &str) -> Result<(Vec<SocketAddr>, Vec<anyhow::Error>)> {
             }
             Err(_) => format!("{text}:{NAMESPACE_PORT}"),
         };
-        match with_port.to_socket_addrs().with_context(|| format!("{text:?} is no address that is known")) {
+        match with_port.to_socket_addrs().with_context(|| format!("cannot resolve the address {text:?}")) {
             Ok(resolved) => found.extend(resolved),
             Err(error) => skipped.push(error),
         }
@@ -52,25 +52,25 @@ pub fn resolve(list: &str) -> Result<(Vec<SocketAddr>, Vec<anyhow::Error>)> {
     Ok((found, skipped))
 }
 
-/// The name of a machine, as it stands on a command line: people read it in tables.
+/// Parses the name of a machine. It appears in tables, so it must be one word.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The name is empty, too long, or contains spaces or control characters.
 pub fn host_name(text: &str) -> Result<String, String> {
     match text {
         "" => Err("it is empty: give the name of the machine".to_owned()),
         _ if text.chars().any(|c| c.is_whitespace() || c.is_control()) => {
-            Err("a name of a machine has no blanks in it".to_owned())
+            Err("the name of a machine cannot contain spaces".to_owned())
         }
         _ if text.len() > 255 => Err("it is too long: 255 bytes at most".to_owned()),
         _ => Ok(text.to_owned()),
     }
 }
 
-/// An address and a port to listen on, as it stands on a command line.
+/// Parses an address and a port to listen on.
 ///
 /// # Errors
-/// What is wrong with it, and what is wanted instead.
+/// The text is invalid. The message shows the expected form.
 pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -81,27 +81,27 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     if let Some((host, port)) = text.rsplit_once(':')
         && format!("{host}:1").parse::<SocketAddr>().is_ok()
     {
-        return Err(format!("{port:?} is no port: give a number up to 65535"));
+        return Err(format!("{port:?} is not a port: give a number up to 65535"));
     }
     Err(format!("give an IP address and a port, such as 127.0.0.1:{NAMESPACE_PORT}"))
 }
 
-/// Refuses addresses that others could not reach.
+/// Rejects an address that other machines cannot connect to.
 ///
 /// # Errors
-/// If the port is 0 or the address stands for all of a machine's.
+/// The port is 0, or the address is the wildcard.
 pub fn reachable(listen: SocketAddr) -> Result<SocketAddr> {
     if listen.port() == 0 || listen.ip().is_unspecified() {
-        bail!("--listen {listen}: give the address and port that the other machines reach this one at");
+        bail!("--listen {listen}: give the address and port at which other machines reach this one");
     }
     Ok(listen)
 }
 
-/// Refuses an address that no interface of this machine has: others would be told of it, and in vain. One to be listened at `at_once`
-/// must be free, too.
+/// Rejects an address that no local interface has, before it is published to other machines. With `at_once`, the port
+/// must also be free.
 ///
 /// # Errors
-/// If it is another machine's, or another program listens there.
+/// The address is not local, or another program listens there.
 pub fn is_ours(listen: SocketAddr, at_once: bool) -> Result<()> {
     let port = if at_once { listen.port() } else { 0 };
     match std::net::TcpListener::bind((listen.ip(), port)) {
@@ -109,7 +109,7 @@ pub fn is_ours(listen: SocketAddr, at_once: bool) -> Result<()> {
             bail!("--listen {listen}: this machine has no such address: give one that `ip address` shows")
         }
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            bail!("--listen {listen}: another program listens there; end it, or give another port")
+            bail!("--listen {listen}: another program listens there; stop it, or give another port")
         }
         _ => Ok(()),
     }
@@ -120,7 +120,6 @@ pub fn is_ours(listen: SocketAddr, at_once: bool) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Where somebody listens nobody else can at once.
     #[test]
     fn a_port_in_use_is_refused() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -130,7 +129,7 @@ mod tests {
         is_ours(address, false).unwrap();
     }
 
-    /// Ports are added where they are missing; nonsense is refused by its text.
+    /// A missing port gets the default. An error quotes the invalid text.
     #[test]
     fn lists_of_addresses() {
         let parsed = addresses("10.0.0.1, 10.0.0.2:71,[::1]:72,::2").unwrap();

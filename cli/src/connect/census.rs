@@ -1,7 +1,7 @@
-//! Who the members of the namespace are, who of them answers, and what to do where too few do.
+//! The quorum status: the namespace servers, which of them answer, and the advice when too few do.
 //!
-//! 1. Who leads is believed only by its own word: another member may take for the leader who is gone
-//!    (`who_leads_says_so_itself`).
+//! 1. Only a server's own answer shows that it is the leader, because a follower may still name a dead leader
+//!    (`leader_is_known_only_by_its_own_answer`).
 
 use std::time::Duration;
 
@@ -11,37 +11,37 @@ use wire::net::Endpoint;
 
 use crate::term::show::{self, Table, counted};
 
-/// Entries of the log that a member may lack before it is worth a word: so many are kept for those that are a little behind.
+/// A server that lacks this many log entries is reported as lagging. The leader keeps that many for slow followers.
 const FAR_BEHIND: u64 = 10_000;
 
-/// What each of the members says that answer.
+/// The answers of the servers that could be reached.
 #[derive(Debug, Default)]
 pub struct Census {
     answers: Vec<(Endpoint, Vec<MemberInfo>)>,
 }
 
 impl Census {
-    /// Takes note of an answer.
+    /// Records a server's answer.
     pub fn add(&mut self, by: Endpoint, told: Vec<MemberInfo>) {
         self.answers.push((by, told));
     }
 
-    /// Where members are, by anybody.
+    /// The server addresses from all answers.
     pub fn endpoints(&self) -> impl Iterator<Item = Endpoint> {
         self.answers.iter().flat_map(|(_, told)| told).map(|member| member.endpoint)
     }
 
-    /// The members, by the one that leads.
+    /// The servers according to the leader.
     pub fn by_leader(&self) -> Option<&[MemberInfo]> {
         self.newest(|own| own.leads)
     }
 
-    /// The members: by the one that leads, or else by the one that knows most.
+    /// The servers according to the leader, or else to the server with the longest log.
     pub fn members(&self) -> &[MemberInfo] {
         self.by_leader().or_else(|| self.newest(|_| true)).unwrap_or_default()
     }
 
-    /// Of the answers in which whoever gives it is told of as wanted, that of the one with most of the log.
+    /// The answer with the longest log, among the servers whose own entry matches `wanted`.
     fn newest(&self, wanted: impl Fn(&MemberInfo) -> bool) -> Option<&[MemberInfo]> {
         let own = |(by, told): &(Endpoint, Vec<MemberInfo>)| {
             told.iter().find(|member| member.endpoint == *by).filter(|own| wanted(own)).map(|own| own.has)
@@ -50,13 +50,13 @@ impl Census {
         all.max_by_key(|(has, _)| *has).map(|(_, told)| told.as_slice())
     }
 
-    /// What a server says of itself, if it answers.
+    /// A server's own entry, if it answered.
     pub fn own_answer(&self, member: &MemberInfo) -> Option<&MemberInfo> {
         let told = &self.answers.iter().find(|(by, _)| *by == member.endpoint)?.1;
         told.iter().find(|own| own.id == member.id)
     }
 
-    /// That nobody leads, why, and what to do. Nothing where somebody does, or nobody says who the members are.
+    /// The message for a namespace without a leader. `None` if there is a leader, or no server has answered.
     pub fn leaderless(&self) -> Option<String> {
         let members: Vec<&MemberInfo> = self.members().iter().filter(|member| member.votes).collect();
         if self.by_leader().is_some() || members.is_empty() {
@@ -74,34 +74,37 @@ impl Census {
         };
         Some(if answering < needed {
             format!(
-                "most members of the namespace cannot be reached: {answer}, and {needed} are needed; {who} {do_not} answer: start \
-                 {them} again, with {their}, or look at the network; until enough of them are back nothing can be changed, and mounts only read what those that are left have. If {are} \
-                 lost for good: stop one that is left, and `brickyard namespace recover --dir DIR --others-are-lost` makes a cluster of it"
+                "the namespace has no quorum: {answer}, and {needed} are needed; {who} {do_not} answer: start {them} \
+                 again, with {their}, or check the network. Until a quorum is back nothing can be changed, and mounts \
+                 only read from the remaining servers. If {are} lost for good, stop a remaining server and run \
+                 `brickyard namespace recover --dir DIR --others-are-lost` on it"
             )
         } else if silent.is_empty() {
             format!(
-                "no member of the namespace leads, though all {all} answer: they are choosing one, or can't reach each other, or their disks are full or have failed; try again in \
-                 some seconds, then look at the network and at firewalls between them, and for `this member has stopped` in their logs"
+                "the namespace has no leader, though all {all} answer: the servers are holding an election, cannot \
+                 reach each other, or have full or failed disks; try again in a few seconds, then check the network \
+                 and firewalls between them, and their logs"
             )
         } else {
             format!(
-                "no member of the namespace that leads can be reached: {answer}, which are enough to choose one; {who} {do_not} answer; try \
-                 again in some seconds, then look at {them}, and at the network and firewalls between them"
+                "the namespace has no reachable leader: {answer}, which are enough to elect one; {who} {do_not} \
+                 answer; try again in a few seconds, then check {them}, and the network and firewalls between the \
+                 servers"
             )
         })
     }
 
-    /// All members, for people.
+    /// The table of `namespace list`.
     pub fn as_text(&self) -> String {
         let is_led = self.by_leader().is_some();
-        let mut table = Table::new(&["MEMBER", "ADDRESS", "STATE", "LOG"]);
+        let mut table = Table::new(&["SERVER", "ADDRESS", "STATE", "LOG"]);
         for member in self.members() {
             let own = self.own_answer(member);
             let state = match (is_led, member.away) {
-                (true, Some(away)) => format!("away for {}", silence(away)),
+                (true, Some(away)) => format!("down for {}", silence(away)),
                 (true, None) if member.leads => "leads".to_owned(),
                 (true, None) if member.votes => "follows".to_owned(),
-                (true, None) => "is filled".to_owned(),
+                (true, None) => "joining".to_owned(),
                 (false, _) if own.is_some() => "answers".to_owned(),
                 (false, _) => "does not answer".to_owned(),
             };
@@ -111,7 +114,7 @@ impl Census {
         }
         let mut text = table.to_string();
         if let Some(told) = self.leaderless() {
-            text.push_str(&format!("no member leads: {told}\n"));
+            text.push_str(&format!("{told}\n"));
         } else {
             for note in notes(self.members()) {
                 text.push_str(&note);
@@ -121,7 +124,7 @@ impl Census {
         text
     }
 
-    /// The same, for programs.
+    /// The same as JSON.
     pub fn as_json(&self) -> Value {
         if self.by_leader().is_some() {
             return as_json(self.members());
@@ -135,58 +138,58 @@ impl Census {
     }
 }
 
-/// A member, for people.
+/// Names a server in a message.
 pub fn named(member: &MemberInfo) -> String {
-    format!("member {:016x} at {}", member.id, member.endpoint)
+    format!("server {:016x} at {}", member.id, member.endpoint)
 }
 
-/// Several.
+/// Names several servers.
 fn join<'a>(members: impl Iterator<Item = &'a MemberInfo>) -> String {
     members.map(named).collect::<Vec<_>>().join(" and ")
 }
 
-/// For how long a member has not answered.
+/// For how long a server has not answered.
 fn silence(away: Away) -> String {
     let time = show::time(Duration::from_millis(away.ms));
     if away.at_least { format!("{time} or longer") } else { time }
 }
 
-/// Members that are to be named, with how long each has not answered.
+/// Names servers, each with the time since its last answer.
 pub fn silent(members: &[MemberInfo]) -> String {
     let one = |member: &MemberInfo| match member.away {
-        Some(away) => format!("{} (not heard for {})", named(member), silence(away)),
+        Some(away) => format!("{} (no answer for {})", named(member), silence(away)),
         None => named(member),
     };
     members.iter().map(one).collect::<Vec<_>>().join(" and ")
 }
 
-/// What a member lacks of what the one that leads has, where that is much.
+/// The number of log entries by which a voter lags the leader, if it is far behind.
 pub fn lacks(members: &[MemberInfo], member: &MemberInfo) -> Option<u64> {
     let has = members.iter().find(|member| member.leads)?.has?;
     Some(has.saturating_sub(member.has.unwrap_or(0))).filter(|lacks| member.votes && *lacks >= FAR_BEHIND)
 }
 
-/// How many members are away or far behind, as the one that leads says.
+/// The number of servers that are down or far behind, according to the leader.
 pub fn troubled(members: &[MemberInfo]) -> usize {
     members.iter().filter(|member| member.away.is_some() || lacks(members, member).is_some()).count()
 }
 
-/// What is wrong with members, as the one that leads says, and what to do.
+/// The problems of the servers according to the leader, with advice.
 pub fn notes(members: &[MemberInfo]) -> Vec<String> {
     let mut notes = Vec::new();
     for member in members {
         if let Some(away) = member.away {
             notes.push(format!(
-                "{} is away for {}: start it again, with its directory, or look at the network; if it is lost for good: `brickyard namespace \
-                 remove {:016x}`, then add another one",
+                "{} is down for {}: start it again, with its directory, or check the network; if it is lost for good, \
+                 run `brickyard namespace remove {:016x}`, then add another server",
                 named(member),
                 silence(away),
                 member.id
             ));
         } else if let Some(lacks) = lacks(members, member) {
             notes.push(format!(
-                "{} is {} behind the one that leads: look at its disk, its load and its network; it can't lead, and is no help if another \
-                 one goes, until it has caught up",
+                "{} is {} behind the leader: check its disk, its load and its network; until it has caught up, it \
+                 cannot lead or make up for another failure",
                 named(member),
                 counted(lacks, "change", "changes")
             ));
@@ -194,17 +197,17 @@ pub fn notes(members: &[MemberInfo]) -> Vec<String> {
     }
     let voters = members.iter().filter(|member| member.votes);
     let (all, away) = (voters.clone().count(), voters.filter(|member| member.away.is_some()).count());
-    // The fewest that must not go.
+    // Only a bare majority is left.
     if away > 0 && all - away <= all / 2 + 1 {
         notes.push(format!(
-            "no other member may go now: with {} of {all} nothing can be changed",
+            "one more failure loses the quorum: with {} of {all} nothing can be changed",
             (all - away).saturating_sub(1)
         ));
     }
     notes
 }
 
-/// Members, for programs, as the one that leads says.
+/// The servers as JSON, according to the leader.
 pub fn as_json(members: &[MemberInfo]) -> Value {
     Value::Array(members.iter().map(|member| one_as_json(member, member.away.is_none())).collect())
 }
@@ -237,7 +240,7 @@ mod tests {
         census
     }
 
-    /// Invariant 1, and of several who say so, who has more of the log is right.
+    /// If several servers claim to lead, the one with the longest log is right.
     #[test]
     fn who_leads_says_so_itself() {
         let old = [member(1, true, 5), member(2, false, 4), member(3, false, 4)];
@@ -250,7 +253,6 @@ mod tests {
         assert_eq!((both.leaderless(), Census::default().leaderless()), (None, None));
     }
 
-    /// Who answers, who does not, how many are needed, and what to do.
     #[test]
     fn where_nobody_leads_it_is_told_who_is_missing() {
         let all = [member(1, true, 5), member(2, false, 5), member(3, false, 5)];
@@ -266,10 +268,9 @@ mod tests {
         assert!(told.contains("though all 2 answer"), "{told}");
         let text = census(&[(2, &all)]).as_text();
         assert_eq!(text.matches("does not answer").count(), 2, "{text}");
-        assert!(text.contains("no member leads") && !text.contains("  leads"), "{text}");
+        assert!(text.contains("has no quorum") && !text.contains("  leads"), "{text}");
     }
 
-    /// Who is away, for how long at least, who is far behind, and whether another one may go.
     #[test]
     fn who_is_away_is_told_with_what_to_do() {
         let mut all = [member(1, true, 50_000), member(2, false, 49_000), member(3, false, 50_000)];
@@ -277,7 +278,7 @@ mod tests {
         all[2].away = Some(Away { ms: 12_000, at_least: false });
         let told = notes(&all);
         assert!(
-            told[0].contains("away for 12 s:") && told[0].contains("remove 0000000000000003"),
+            told[0].contains("down for 12 s:") && told[0].contains("remove 0000000000000003"),
             "{told:?}"
         );
         assert!(told[1].contains("with 1 of 3 nothing"), "{told:?}");
@@ -285,13 +286,13 @@ mod tests {
         all[1].has = Some(30_000);
         let told = notes(&all);
         assert!(told[0].contains("is 20000 changes behind"), "{told:?}");
-        assert!(told[1].contains("away for 12 s or longer"), "{told:?}");
+        assert!(told[1].contains("down for 12 s or longer"), "{told:?}");
         assert_eq!(troubled(&all), 2);
         let five: Vec<_> = (1..=5).map(|id| member(id, id == 1, 5)).collect();
         let mut five = census(&[(1, &five)]).members().to_vec();
         five[4].away = all[2].away;
-        assert_eq!(notes(&five).len(), 1, "another one may go");
+        assert_eq!(notes(&five).len(), 1, "the quorum survives another failure");
         let text = census(&[(1, &all)]).as_text();
-        assert!(text.contains("  away for 12 s or longer  "), "{text}");
+        assert!(text.contains("  down for 12 s or longer  "), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! A connection with an administrator's credential: what `status`, `check` and `token` ask through.
+//! The connection through which commands such as `status`, `check` and `token` reach the servers.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -27,54 +27,54 @@ use super::census::Census;
 use crate::dirs::{self, namespace_dir, up_dir};
 use crate::term::{errors, show};
 
-/// Longest wait for one answer.
+/// The timeout of one request.
 const CALL_DEADLINE: Duration = Duration::from_secs(120);
-/// How long it is looked for the member of the namespace that leads, and one that is alone and may only stand still is asked again.
+/// How long a request looks for the leader, or retries a single server that may have stalled.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Longest wait for a member of the namespace that is meant itself to take a connection.
+/// The timeout for reaching one particular namespace server.
 const REACH_LIMIT: Duration = Duration::from_secs(3);
-/// Longest wait for a machine to say that nobody listens at an address.
+/// The longest wait for a refused connection.
 const REFUSAL_LIMIT: Duration = Duration::from_millis(500);
-/// Pause between two looks.
+/// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Where the administrator's credential is looked for if no option names it.
+/// The default paths of the administrator's credential.
 const DEFAULT_CREDENTIALS: [&str; 2] = ["/etc/brickyard/admin.cred", "/srv/brickyard/namespace/admin.cred"];
 
-/// The administrator's credential in a default place, if this machine has one.
+/// The first default credential that exists on this machine.
 pub fn default_credential() -> Option<PathBuf> {
     DEFAULT_CREDENTIALS.into_iter().map(PathBuf::from).find(|path| path.exists())
 }
 
-/// Which cluster a command is for.
+/// The options that select a cluster.
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("which").required(default_credential().is_none()).args(["data", "cred"])))]
 pub struct ClusterOptions {
-    /// Data directory of a cluster started by `brickyard up`, or directory of its namespace
+    /// Data directory of `brickyard up`, or the directory of a namespace server
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// The administrator's credential, on any machine [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     pub cred: Option<PathBuf>,
-    /// Where the namespace is, if not where the credential says
+    /// Addresses of the namespace servers [default: those in the credential]
     #[arg(long, value_name = "ADDR:PORT,...", conflicts_with = "data")]
     pub join: Option<String>,
-    /// One JSON object instead of text
+    /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
 }
 
-/// Asks the namespace and the bricks of one cluster.
+/// A client for the namespace and the bricks of one cluster.
 pub struct Admin {
     net: Net,
     namespaces: Members,
 }
 
 impl Admin {
-    /// For the cluster that the options name.
+    /// Connects to the cluster that the options select.
     ///
     /// # Errors
-    /// If it does not run, the directory is no cluster's, or the credential can't be used.
+    /// The cluster is not running, the directory holds none, or the credential is unusable.
     pub fn of(options: &ClusterOptions) -> Result<Admin> {
         Admin::find(options).map_err(|error| {
             if is_denied(&error) {
@@ -100,7 +100,9 @@ impl Admin {
             }
             (None, Some(dir)) => Admin::of_data_dir(dir),
             (None, None) => Admin::new(
-                &credential(&default_credential().context("say which cluster: --data DIR or --cred FILE")?)?,
+                &credential(
+                    &default_credential().context("select a cluster with --data DIR or --cred FILE")?,
+                )?,
                 options.join.as_deref(),
             ),
         }
@@ -116,10 +118,10 @@ impl Admin {
         Admin::over(net, vec![first.parse()?])
     }
 
-    /// For the cluster of a credential, where it says or at these addresses.
+    /// Connects to the addresses in `join`, or else to those in the credential.
     ///
     /// # Errors
-    /// If nobody says where the cluster is.
+    /// There is no usable address.
     pub fn new(credential: &Credential, join: Option<&str>) -> Result<Admin> {
         let namespaces = match join {
             Some(list) => addresses(list)?.into_iter().map(Endpoint::Tls).collect(),
@@ -128,21 +130,21 @@ impl Admin {
         Admin::over(Net::new(credential, MemoryHub::new(), NetConfig::default())?, namespaces)
     }
 
-    /// Over a net there is.
+    /// Uses an existing network endpoint.
     ///
     /// # Errors
-    /// If there is no address.
+    /// `namespaces` is empty.
     pub fn over(net: Net, namespaces: Vec<Endpoint>) -> Result<Admin> {
         if namespaces.is_empty() {
-            bail!("it does not say where the namespace is: give --join ADDR:PORT");
+            bail!("it has no namespace address: give --join ADDR:PORT");
         }
         Ok(Admin { net, namespaces: Members::new(namespaces) })
     }
 
-    /// A call about the cluster.
+    /// Sends a cluster request to the leader.
     ///
     /// # Errors
-    /// If the namespace does not answer, or not with an answer about that.
+    /// The request fails, or gets an unexpected reply.
     pub async fn cluster(&self, request: ClusterRequest) -> Result<ClusterReply> {
         match self.namespace(MetaRequest::Cluster(request)).await? {
             MetaReply::Cluster(reply) => Ok(reply),
@@ -153,18 +155,18 @@ impl Admin {
     /// The cluster map.
     ///
     /// # Errors
-    /// If the namespace does not answer, or not with that.
+    /// The request fails, or gets an unexpected reply.
     pub async fn map(&self) -> Result<ClusterMap> {
         match self.cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await? {
             ClusterReply::Map(map) => Ok(map),
-            other => bail!("the namespace answered something else than the map: {other:?}"),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         }
     }
 
-    /// Everything the namespace tells of the cluster.
+    /// The cluster's status.
     ///
     /// # Errors
-    /// If it does not answer, or not with that.
+    /// The request fails, or gets an unexpected reply.
     pub async fn status(&self) -> Result<ClusterStatus> {
         match self.namespace(MetaRequest::Cluster(ClusterRequest::Status)).await? {
             MetaReply::Cluster(ClusterReply::Status(status)) => Ok(*status),
@@ -175,7 +177,7 @@ impl Admin {
     /// Asks the namespace to verify or list its records.
     ///
     /// # Errors
-    /// If it does not answer, or not with that.
+    /// The request fails, or gets an unexpected reply.
     pub async fn check(&self, request: CheckRequest) -> Result<CheckReply> {
         let reply = self.namespace(MetaRequest::Check(request)).await?;
         self.finish_check(self.namespaces.to_ask().context("there is no address of the namespace")?, reply)
@@ -203,15 +205,15 @@ impl Admin {
         Ok(self.net.request::<MetaProtocol>(&server, &call, Default::default(), deadline).await?.0)
     }
 
-    /// Asks one member of the namespace to verify its records.
+    /// Asks one namespace server to verify its records.
     ///
     /// # Errors
-    /// If it does not answer, or not with that.
+    /// The request fails, or gets an unexpected reply.
     pub async fn check_of(&self, member: Endpoint, request: CheckRequest) -> Result<CheckReply> {
-        // One that is away is not waited for as long as one that reads everything.
+        // Probe first, so that a dead server does not cost the long timeout of a full scan.
         let is_told = matches!(member, Endpoint::Tls(_) | Endpoint::Memory(_));
         if is_told && self.net.probe(&member, REACH_LIMIT).await != Probed::Listens {
-            bail!("it can't be reached");
+            bail!("it cannot be reached");
         }
         self.finish_check(member, self.ask_server(member, request).await?).await
     }
@@ -236,12 +238,12 @@ impl Admin {
         Ok(dir)
     }
 
-    /// Whose credential it uses.
+    /// The node ID of the credential.
     pub fn node(&self) -> NodeId {
         self.net.identity().node
     }
 
-    /// Asks each member of the namespace who the members are.
+    /// Asks each namespace server for its list of servers.
     pub async fn census(&self) -> Census {
         let mut census = Census::default();
         let mut asked: Vec<Endpoint> = Vec::new();
@@ -265,7 +267,7 @@ impl Admin {
         }
     }
 
-    /// Who the members of the namespace are, as one of them says, if it answers soon.
+    /// One server's list of servers. `None` if it does not answer in time.
     async fn members_by(&self, by: Endpoint) -> Option<Vec<MemberInfo>> {
         let request = MetaRequest::Cluster(ClusterRequest::Members);
         let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
@@ -276,10 +278,10 @@ impl Admin {
         }
     }
 
-    /// Paths of inodes, of those whose path is known.
+    /// The paths of those inodes that have one.
     ///
     /// # Errors
-    /// If the namespace does not answer, or not with that.
+    /// The request fails, or gets an unexpected reply.
     pub async fn paths(&self, inodes: &[Ino]) -> Result<BTreeMap<Ino, String>> {
         let mut known = BTreeMap::new();
         let mut left = inodes;
@@ -292,16 +294,16 @@ impl Admin {
                     known.extend(told.filter_map(|(ino, path)| Some((*ino, show::path(&path?)))));
                     left = rest;
                 }
-                other => bail!("the namespace answered something else than paths: {other:?}"),
+                other => bail!("unexpected reply from the namespace: {other:?}"),
             }
         }
         Ok(known)
     }
 
-    /// Asks one brick.
+    /// Sends a request to one brick.
     ///
     /// # Errors
-    /// If it is not in the map, does not answer or refuses.
+    /// The brick is not in the map, does not answer, or rejects the request.
     pub async fn brick(&self, map: &ClusterMap, brick: BrickId, request: BrickRequest) -> Result<BrickReply> {
         let Some(endpoint) = map.endpoint_of(brick) else { bail!("brick {brick} is not in the map") };
         let call = BrickCall { brick, map: map.epoch, request };
@@ -313,16 +315,17 @@ impl Admin {
         }
     }
 
-    /// The words for what the credential does not permit.
+    /// The message for a request that the credential does not permit.
     fn not_permitted(&self) -> String {
         format!(
-            "a credential of role {} may not do this: give --cred the administrator's, admin.cred in the directory that `brickyard init` made",
+            "a credential of role {} may not do this: give --cred the administrator's, admin.cred in the directory \
+             that `brickyard init` created",
             self.net.identity().role
         )
     }
 
-    /// Whether one that is alone may answer in a moment: its machine may have stood still. It has not begun what it was asked, and nobody says that
-    /// it does not run.
+    /// Whether to retry a single server whose machine may have stalled: the request was not sent, and the connection is
+    /// not refused.
     async fn may_answer_yet(&self, namespace: &Endpoint, failed: &CallError) -> bool {
         failed.delivery() == Delivery::NotSent
             && self.net.probe(namespace, REFUSAL_LIMIT).await != Probed::Refused
@@ -349,13 +352,13 @@ impl Admin {
                 }
                 Err(CallError::Status(status @ Status::Revoked)) => return Err(status.into()),
                 Err(error @ CallError::Status(Status::DiskFailed)) => {
-                    let why = "the namespace can't read or write all of its own state; its log says what failed: look at its disk, and \
-                                   put its backup back if that is damaged";
+                    let why = "the namespace cannot read or write all of its own state; its log says what failed: check its \
+                         disk, and restore the namespace from a backup if the disk is damaged";
                     return Err(error).context(why);
                 }
                 Err(failed) => failed,
             };
-            // Of several one leads, or will in a moment.
+            // Several servers have a leader, or will elect one soon.
             let alone = self.namespaces.count() == 1 && failed.status().is_none();
             let over = !Members::is_elsewhere(&failed)
                 || begun.elapsed() > PATIENCE
@@ -369,14 +372,14 @@ impl Admin {
             let what = format!("the namespace at {namespace} does not answer{asked_for}");
             let error = anyhow::Error::from(failed).context(what);
             if over && !is_led && (is_answer || answered.is_some()) {
-                // They answer, and nobody leads: who is missing tells more than any of the answers.
+                // Servers answer, but there is no leader. The list of missing servers is the most useful error.
                 if let Some(told) = self.census().await.leaderless() {
                     bail!("{told}");
                 }
             }
             match (over, is_answer) {
                 (true, true) => return Err(error),
-                // What one says tells more than that another can't be reached.
+                // A server's rejection is more useful than another server's timeout.
                 (true, false) => return Err(answered.unwrap_or(error)),
                 (false, true) => answered = Some(error),
                 (false, false) => {}
@@ -386,36 +389,36 @@ impl Admin {
     }
 }
 
-/// The administrator's credential in a file.
+/// Loads the administrator's credential.
 ///
 /// # Errors
-/// If it can't be used, with what to do.
+/// The file is unusable. The message has advice.
 pub fn credential(file: &Path) -> Result<Credential> {
-    dirs::loaded(Credential::load(file), "give --cred FILE with another one, or put its backup back")
+    dirs::loaded(Credential::load(file), "give --cred FILE with another one, or restore it from a backup")
 }
 
 fn status_of(error: &anyhow::Error) -> Option<Status> {
     error.downcast_ref::<CallError>()?.status()
 }
 
-/// Whether the system refused to show a file.
+/// Whether the error is a lack of permission to read a file.
 fn is_denied(error: &anyhow::Error) -> bool {
     let denied = |cause: &std::io::Error| cause.kind() == std::io::ErrorKind::PermissionDenied;
     error.chain().any(|cause| match cause.downcast_ref::<CredentialError>() {
-        // It shares what the system said, and so gives it as no cause of its own.
+        // This variant shares its I/O error, and so does not return it as its source.
         Some(CredentialError::Io { why, .. }) => denied(why),
         _ => cause.downcast_ref().is_some_and(denied),
     })
 }
 
 fn unexpected(reply: &MetaReply) -> anyhow::Error {
-    anyhow!("the namespace answered something else than was asked: {reply:?}")
+    anyhow!("unexpected reply from the namespace: {reply:?}")
 }
 
-/// A runtime for a command that asks a few questions.
+/// A runtime for a command that sends a few requests.
 ///
 /// # Errors
-/// If the process can have no more threads or descriptors.
+/// The process has run out of threads or descriptors.
 pub fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -434,7 +437,7 @@ mod tests {
 
     use super::*;
 
-    /// The only member of a namespace is asked again while its machine takes connections, and not when nobody listens there any more.
+    /// A single server is retried while it accepts connections, and not after it has stopped listening.
     #[tokio::test]
     async fn who_may_only_stand_still_is_asked_again() {
         let authority = Authority::create(ClusterId([1; 16])).unwrap();
@@ -447,7 +450,7 @@ mod tests {
             let mut callers = Vec::new();
             while callers.len() < 2 {
                 let (mut caller, _) = listener.accept().await.unwrap();
-                // Who only looks whether it listens says nothing.
+                // A probe sends no data.
                 if matches!(caller.read(&mut [0; 1]).await, Ok(1)) {
                     callers.push(caller);
                 }

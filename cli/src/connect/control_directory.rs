@@ -12,7 +12,7 @@ pub struct ControlOptions {
     /// Control directory, MNT/.cluster [default: the one that qsub would use]
     #[arg(long, value_name = "DIR", global = true)]
     root: Option<PathBuf>,
-    /// JSON instead of text
+    /// Print JSON instead of text
     #[arg(long, global = true)]
     json: bool,
 }
@@ -39,7 +39,7 @@ impl ControlOptions {
     }
 }
 
-/// Says what to do about a missing permission.
+/// Adds advice to a permission error.
 pub fn advise(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref::<control::Error>() {
         Some(cause) if cause.is_denied() => anyhow::anyhow!("this command needs root ({cause})"),

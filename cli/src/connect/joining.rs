@@ -1,8 +1,8 @@
-//! From a join token to a credential on disk.
+//! Exchanges a join token for a credential on disk.
 //!
-//! 1. What is joined with is made durable before it is used: the key before the request, the
-//!    credential before anything is done with it. So a crash costs at most asking again.
-//! 2. A token never stands in a log or a message.
+//! 1. The key is durable before the request is sent, and the credential before it is used. A crash therefore costs at
+//!    most a repeated request.
+//! 2. A token never appears in a log or a message (`tokens_come_from_files_and_are_not_shown`).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,15 +14,15 @@ use tokio::time::Instant;
 use wire::join::{Replaced, Token};
 use wire::net::{Credential, JoinKey, Role};
 
-/// How long a namespace that does not answer is asked again, where nobody says how long.
+/// The default time for which an unresponsive namespace is retried.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// Wait before it is asked again.
+/// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// A join token on a command line.
 #[derive(Debug, Clone, Args)]
 pub struct TokenOptions {
-    /// Join token, the first time; @FILE reads it from a file
+    /// Join token, needed only at the first start; @FILE reads it from a file
     #[arg(long, value_name = "TOKEN", hide_env_values = true)]
     pub token: Option<TokenText>,
     /// File with the join token
@@ -30,7 +30,7 @@ pub struct TokenOptions {
     pub token_file: Option<PathBuf>,
 }
 
-/// A token as it was given: not to be shown.
+/// The text of a token option. Its `Debug` output hides it.
 #[derive(Clone)]
 pub struct TokenText(String);
 
@@ -48,10 +48,10 @@ impl std::str::FromStr for TokenText {
 }
 
 impl TokenText {
-    /// The token it stands for.
+    /// Parses the token, or reads it from the file after `@`.
     ///
     /// # Errors
-    /// If it is none, or its file can't be read.
+    /// The token is invalid, or its file cannot be read.
     pub fn read(&self) -> Result<Token> {
         match self.0.strip_prefix('@') {
             Some(file) => read_file(Path::new(file)),
@@ -70,7 +70,7 @@ impl TokenOptions {
     /// The token, if one was given.
     ///
     /// # Errors
-    /// If it is none, or its file can't be read.
+    /// The token is invalid, or its file cannot be read.
     pub fn read(&self) -> Result<Option<Token>> {
         match (&self.token, &self.token_file) {
             (Some(text), _) => text.read().map(Some),
@@ -80,22 +80,22 @@ impl TokenOptions {
     }
 }
 
-/// What somebody wants to become.
+/// The parameters of a join request.
 #[derive(Debug, Clone, Copy)]
 pub struct Wish<'a> {
-    /// The role; the token must be for that.
+    /// The role, which must match the token's.
     pub role: Role,
-    /// The machine, for people.
+    /// The machine's name, for display.
     pub host: &'a str,
-    /// The brick whose place is to be taken: where that can't be, the token is not used.
+    /// The brick to replace. If the namespace rejects the replacement, the token is not used up.
     pub replaces: Option<Replaced>,
 }
 
-/// Gets a credential for a token and keeps it at `path`; the key waits beside it meanwhile. A
-/// namespace that does not answer is asked again for so long.
+/// Exchanges a token for a credential, and saves that at `path`. Until then the key is stored next to it. An
+/// unresponsive namespace is retried for `patience`.
 ///
 /// # Errors
-/// In one line what the cluster says, or why it can't be asked.
+/// The cluster rejects the request, or cannot be reached.
 pub async fn obtain(
     path: &Path,
     namespaces: &[SocketAddr],
@@ -118,7 +118,7 @@ pub async fn obtain(
                 tokio::time::sleep(PAUSE).await;
             }
             Err(error) => {
-                // One that was refused is of no use; one that nobody answered may have been taken.
+                // A rejected key is useless. After a timeout, the namespace may have accepted it.
                 if !error.is_transient() && key_is_new {
                     let _ = std::fs::remove_file(&key_file);
                 }
@@ -127,9 +127,9 @@ pub async fn obtain(
         }
     };
     credential.save(path)?;
-    // The credential has the key; what is left of it here is of no use to anybody.
+    // The credential contains the key.
     if let Err(error) = std::fs::remove_file(&key_file) {
-        tracing::warn!(file = %key_file.display(), %error, "could not remove a key that is kept elsewhere");
+        tracing::warn!(file = %key_file.display(), %error, "cannot remove the temporary key file");
     }
     tracing::info!(cluster = %credential.identity().cluster, node = %credential.identity().node, %role, "joined");
     Ok(credential)
@@ -140,7 +140,6 @@ pub async fn obtain(
 mod tests {
     use super::*;
 
-    /// Invariant 2, and tokens in files.
     #[test]
     fn tokens_come_from_files_and_are_not_shown() {
         let authority = wire::net::Authority::create(wire::id::ClusterId([1; 16])).unwrap();

@@ -1,18 +1,18 @@
-//! Brick directories as a server of bricks sees them: which are bricks, whose, and what is to be made.
+//! The directories of a brick server: their classification, their cluster, and the server's own files in them.
 //!
 //! ```text
 //! DIR/brick.json, ...    the brick itself (`brick_server::store::dir`)
 //! DIR/node/server.cred   the credential of the server that serves it
-//! DIR/node/server.json   where it listens, in which machine
-//! DIR/node/store         store id of a brick that is being made: asking again adds no second one
+//! DIR/node/server.json   the server's address and host name
+//! DIR/node/store         the store ID of a brick that is being created, which makes a retry idempotent
 //! ```
 //!
-//! 1. Nothing is made where something else is, and all directories are looked at before a token is
-//!    used (`tests`: `hosts_misuse`).
-//! 2. A directory that can't be served keeps no other one from it (`tests`:
+//! 1. A directory with foreign content is never formatted, and all directories are checked before a token is used
+//!    (`tests`: `hosts_misuse`).
+//! 2. An unusable directory does not keep the others from being served (`tests`:
 //!    `a_directory_that_cannot_be_served_keeps_no_other_from_it`).
-//! 3. A directory that is no brick becomes one only when asked to join: an empty mount point
-//!    of a disk that is not there must not (`tests`: `a_replaced_empty_disk_is_not_taken_for_the_old_one`).
+//! 3. An empty directory is formatted only with `--join`, because it may be the mount point of a missing disk (`tests`:
+//!    `a_replaced_empty_disk_is_not_taken_for_the_old_one`).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -30,22 +30,22 @@ use crate::dirs::{self, Kind};
 const KIND: Kind = Kind {
     magic: "brickyard brick server",
     format: 1,
-    mend: "remove it, and say --listen ADDR:PORT (and --host, if it was given) once more",
+    mend: "remove it, and give --listen ADDR:PORT (and --host, if it was used) again",
 };
 
-/// What is remembered of the server beside a brick.
+/// The content of `server.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// Where it listens.
+    /// The address that the server listens on.
     pub listen: SocketAddr,
-    /// The machine, as it was called.
+    /// The machine's name.
     pub host: String,
 }
 
-/// One directory.
+/// A directory that holds a brick or is empty.
 #[derive(Debug)]
 pub struct Place {
-    /// Which.
+    /// Its path.
     pub dir: PathBuf,
     /// The brick in it, if there is one.
     pub brick: Option<Identity>,
@@ -56,10 +56,10 @@ fn node(dir: &Path) -> PathBuf {
 }
 
 impl Place {
-    /// Looks at a directory, without changing it.
+    /// Inspects a directory without changing it.
     ///
     /// # Errors
-    /// If it is neither a brick nor empty, or can't be read.
+    /// It is neither a brick nor empty, or cannot be read.
     pub fn look(dir: &Path) -> Result<Place> {
         dirs::refuse_unfit(dir).context("--dir")?;
         let brick = match brick_server::identify(dir) {
@@ -79,40 +79,40 @@ impl Place {
         Ok(Place { dir: dir.to_owned(), brick })
     }
 
-    /// What it is while there is no brick in it.
+    /// The error for a directory that should hold a brick and is empty.
     pub fn missing(&self) -> Unfit {
         let why = anyhow!(
-            "{} holds no brick: its disk may not be mounted, look at that first; if the disk was replaced, join again with --join, \
-             --token and --replace BRICK; to make a new brick of it, join with --join and --token",
+            "{} holds no brick: its disk may not be mounted, so check that first; if the disk was replaced, join \
+             again with --join, --token and --replace BRICK; to create a new brick, join with --join and --token",
             self.dir.display()
         );
         Unfit::new(&self.dir, why)
     }
 
-    /// File of the server's credential.
+    /// The path of the server's credential.
     pub fn credential_file(&self) -> PathBuf {
         node(&self.dir).join("server.cred")
     }
 
-    /// The server's credential, if there is one; it must be of the brick's cluster.
+    /// The server's credential, if there is one.
     ///
     /// # Errors
-    /// If it can't be read or is another cluster's.
+    /// It cannot be read, or belongs to another cluster than the brick.
     pub fn credential(&self) -> Result<Option<Credential>> {
         let file = self.credential_file();
         if !file.exists() {
             return Ok(None);
         }
-        let mend = "put its backup back, or remove it and join again with --join and --token";
+        let mend = "restore it from a backup, or remove it and join again with --join and --token";
         let credential = dirs::loaded(Credential::load(&file), mend)?;
         self.check_cluster(credential.identity().cluster, &file.display().to_string())?;
         Ok(Some(credential))
     }
 
-    /// Refuses a brick of another cluster than `theirs`.
+    /// Checks that the brick belongs to the cluster `theirs`. `what` names the source of that ID.
     ///
     /// # Errors
-    /// If it is one.
+    /// The brick belongs to another cluster.
     pub fn check_cluster(&self, theirs: ClusterId, what: &str) -> Result<()> {
         if let Some(brick) = self.brick.filter(|brick| brick.cluster != theirs) {
             bail!(
@@ -125,23 +125,24 @@ impl Place {
         Ok(())
     }
 
-    /// What is remembered of the server.
+    /// The saved address and host name of the server.
     ///
     /// # Errors
-    /// If it can't be read.
+    /// The file cannot be read.
     pub fn server(&self) -> Result<Option<Server>> {
         dirs::read(&node(&self.dir).join("server.json"), KIND)
     }
 
-    /// Refuses a directory that is to be made in one that is not there: what is to be mounted there may not be yet.
+    /// Checks that the parent directory exists. A missing parent may mean that a disk is not mounted yet.
     ///
     /// # Errors
-    /// With what to do.
+    /// The parent is missing.
     pub fn refuse_without_parent(&self) -> Result<()> {
         let parent = self.dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         if let Some(parent) = parent.filter(|parent| !parent.exists()) {
             bail!(
-                "{} does not exist, in which {} is to be made: mount the disk that belongs there, or make it yourself",
+                "{} does not exist, so {} cannot be created: mount the disk that belongs there, or create the \
+                 directory yourself",
                 parent.display(),
                 self.dir.display()
             );
@@ -149,26 +150,27 @@ impl Place {
         Ok(())
     }
 
-    /// What [`Place::remember`], [`Place::remember_server`] and [`Place::store_to_be`] will make, for [`dirs::unmake`].
+    /// The paths that [`Self::save_credential`], [`Self::save_server`] and [`Self::pending_store_id`] will create, for
+    /// [`dirs::remove_created`].
     pub fn to_be_made(&self) -> Vec<PathBuf> {
         let files = ["server.cred", "server.json", "store"].map(|name| node(&self.dir).join(name));
         let above = dirs::missing_above(&self.credential_file());
         files.into_iter().filter(|file| !file.exists()).chain(above).collect()
     }
 
-    /// Makes room for what is remembered.
+    /// Creates the directory, and the subdirectory for the server's files.
     ///
     /// # Errors
-    /// If the directory can't be written.
+    /// A directory cannot be created.
     pub fn prepare(&self) -> Result<()> {
         dirs::make(&self.dir)?;
         dirs::make(&node(&self.dir))
     }
 
-    /// Remembers the credential.
+    /// Saves the credential, unless the directory has one.
     ///
     /// # Errors
-    /// If it can't be written.
+    /// The file cannot be written.
     pub fn remember(&self, credential: &Credential) -> Result<()> {
         self.prepare()?;
         if !self.credential_file().exists() {
@@ -180,9 +182,9 @@ impl Place {
     /// Adds these addresses of the namespace to the credential, in front of those that it has.
     ///
     /// # Errors
-    /// If it can't be written.
+    /// The file cannot be written.
     pub fn remember_namespaces(&self, namespaces: &[Endpoint]) -> Result<()> {
-        // A start goes on with another directory's credential if this one is damaged, and has said so.
+        // If this credential is damaged, the start has logged that and used another directory's.
         let Ok(Some(credential)) = self.credential() else { return Ok(()) };
         if namespaces.iter().all(|namespace| credential.namespaces().contains(namespace)) {
             return Ok(());
@@ -192,10 +194,10 @@ impl Place {
         Ok(credential.with_namespaces(all).save(&self.credential_file())?)
     }
 
-    /// Remembers the server. Of a directory that somebody may be serving only by who holds it.
+    /// Saves the server's address and host name. If the brick is running, only the holder of its lock may call this.
     ///
     /// # Errors
-    /// If it can't be written.
+    /// The file cannot be written.
     pub fn remember_server(&self, server: &Server) -> Result<()> {
         if self.server()?.as_ref() != Some(server) {
             dirs::write(&node(&self.dir).join("server.json"), KIND, server)?;
@@ -203,10 +205,10 @@ impl Place {
         Ok(())
     }
 
-    /// The store id that a new brick here is to have: the same one until the brick is made.
+    /// The store ID for a new brick in this directory. It stays the same until the brick is formatted.
     ///
     /// # Errors
-    /// If it can't be read or written.
+    /// Its file cannot be read or written.
     pub fn store_to_be(&self) -> Result<StoreId> {
         let file = node(&self.dir).join("store");
         match std::fs::read_to_string(&file) {
@@ -221,31 +223,31 @@ impl Place {
     }
 }
 
-/// A directory that can't be served.
+/// A directory that cannot be served.
 #[derive(Debug)]
 pub struct Unfit {
-    /// Which.
+    /// Its path.
     pub dir: PathBuf,
-    /// Why, and what to do.
+    /// The reason, with advice.
     pub why: anyhow::Error,
-    /// It can't become one that this server serves while it runs.
+    /// Whether a retry is pointless until the server restarts.
     pub lasts: bool,
 }
 
 impl Unfit {
-    /// Whether it lasts is known by the error.
+    /// The error's type decides whether the failure is permanent.
     pub fn new(dir: &Path, why: anyhow::Error) -> Unfit {
         let lasts = why.downcast_ref::<brick_server::Error>().is_some_and(brick_server::Error::lasts);
         Unfit { dir: dir.to_owned(), why, lasts }
     }
 
-    /// One that has nothing to do with this server's cluster.
+    /// A directory of another cluster.
     fn foreign(dir: &Path, why: anyhow::Error) -> Unfit {
         Unfit { dir: dir.to_owned(), why, lasts: true }
     }
 }
 
-/// The words for directories none of which can be served.
+/// Combines the errors of several unusable directories.
 pub fn refusal(unfit: Vec<Unfit>) -> anyhow::Error {
     let mut reasons: Vec<anyhow::Error> = unfit.into_iter().map(|unfit| unfit.why).collect();
     if reasons.len() > 1 {
@@ -258,17 +260,16 @@ pub fn refusal(unfit: Vec<Unfit>) -> anyhow::Error {
 /// The directories of a server.
 #[derive(Debug)]
 pub struct Looked {
-    /// Bricks of one cluster, and directories that may become some.
+    /// The bricks of one cluster, and the empty directories.
     pub places: Vec<Place>,
-    /// The others.
+    /// The other directories.
     pub unfit: Vec<Unfit>,
 }
 
-/// Looks at all directories of a server. Its cluster is the one that most of its bricks are of; where that is undecided, the
-/// first one's.
+/// Inspects all directories of a server. The server's cluster is that of most bricks; in a tie, that of the first.
 ///
 /// # Errors
-/// If one is given twice or is inside of another.
+/// A directory is given twice, or lies inside another.
 pub fn look(dirs: &[PathBuf]) -> Result<Looked> {
     let mut seen = BTreeSet::new();
     for dir in dirs {
@@ -309,18 +310,18 @@ pub fn look(dirs: &[PathBuf]) -> Result<Looked> {
     Ok(looked)
 }
 
-/// The first brick of the cluster that most are of.
+/// The first brick of the cluster to which most bricks belong.
 fn home(places: &[Place]) -> Option<&Place> {
     let cluster = |place: &Place| place.brick.map(|brick| brick.cluster);
     let fellows = |place: &Place| places.iter().filter(|other| cluster(other) == cluster(place)).count();
-    // Of several that are the most, `max_by_key` takes the last.
+    // In a tie, `max_by_key` takes the last.
     places.iter().rev().filter(|place| place.brick.is_some()).max_by_key(|place| fellows(place))
 }
 
-/// A directory whose brick is to be served, looked at anew.
+/// Inspects a directory again before its brick is served, and saves the credential in it.
 ///
 /// # Errors
-/// Why it can't be.
+/// The directory is unusable.
 pub fn fit(dir: &Path, cluster: ClusterId, credential: &Credential) -> Result<Place, Unfit> {
     let place = Place::look(dir).map_err(|why| Unfit::new(dir, why))?;
     if place.brick.is_none() {
@@ -337,7 +338,7 @@ mod tests {
     use super::*;
     use wire::id::BrickId;
 
-    /// Whose server it is, is not decided by one directory that got among the others.
+    /// One stray directory does not decide the server's cluster.
     #[test]
     fn most_bricks_decide_on_the_cluster() {
         let dir = tempfile::tempdir().unwrap();
@@ -353,7 +354,7 @@ mod tests {
         assert!(looked.unfit[0].lasts && looked.unfit[0].dir == a);
         let looked = look(&[a.clone(), b.clone()]).unwrap();
         assert_eq!(names(&looked.places), std::slice::from_ref(&a));
-        // What a disk holds that is not there now may be anything.
+        // An unreadable directory may hold a brick of any cluster.
         std::fs::write(c.join("brick.json"), "{").unwrap();
         std::fs::write(c.join("brick.json.copy"), "").unwrap();
         let looked = look(&[b.clone(), c.clone(), dir.path().join("none")]).unwrap();

@@ -1,9 +1,9 @@
-//! A directory with an identity file, held by one process at a time.
+//! Data directories. Each has an identity file, and one process at a time locks it.
 //!
-//! 1. An identity of another kind or a newer format is refused, and nothing is changed
-//!    (`other_identities_are_refused`).
-//! 2. A second process is refused by the number of the first (`a_second_holder_is_refused_by_name`).
-//! 3. A file is published whole or not at all, durably.
+//! 1. An identity file of another kind or a newer format is rejected and left unchanged
+//!    (`other_identities_are_rejected`).
+//! 2. A second process is rejected with the PID of the first (`second_lock_names_the_holder`).
+//! 3. A file is published atomically and durably.
 
 pub mod brick_dir;
 pub mod namespace_dir;
@@ -21,21 +21,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use wire::net::CredentialError;
 
-/// What an identity file begins with, in JSON: `magic` and `format`.
+/// The kind of an identity file, which is a JSON object with `magic` and `format`.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
     /// Value of `magic`.
     pub magic: &'static str,
-    /// Value of `format`; newer ones are refused.
+    /// Value of `format`; newer ones are rejected.
     pub format: u32,
-    /// What to do when the file is damaged.
+    /// The advice for a damaged file.
     pub mend: &'static str,
 }
 
-/// Makes a directory, for its owner only, where there is none.
+/// Creates a directory with mode 0700, unless it exists.
 ///
 /// # Errors
-/// If it can't be made or is something else.
+/// It cannot be created, or the path is not a directory.
 pub fn make(dir: &Path) -> Result<()> {
     match fs::metadata(dir) {
         Ok(meta) if !meta.is_dir() => Err(no_directory(dir, &meta)),
@@ -44,17 +44,17 @@ pub fn make(dir: &Path) -> Result<()> {
             .recursive(true)
             .mode(0o700)
             .create(dir)
-            .with_context(|| format!("cannot make the directory {}", dir.display())),
+            .with_context(|| format!("cannot create the directory {}", dir.display())),
         Err(error) => Err(error).with_context(|| format!("cannot use the directory {}", dir.display())),
     }
 }
 
-/// Directories above a path that are not there, the innermost first: what [`make`] and the like will make for it.
+/// The missing ancestors of a path, innermost first. [`create`] would create these.
 pub fn missing_above(path: &Path) -> Vec<PathBuf> {
     path.ancestors().skip(1).take_while(|dir| !dir.exists()).map(Path::to_owned).collect()
 }
 
-/// Takes away what was made in vain: files, and directories behind what is in them, unless something else is in them by now.
+/// Removes the files and empty directories of a failed attempt, in order. It stops at the first that cannot be removed.
 pub fn unmake(made: &[PathBuf]) {
     for path in made {
         let gone = if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
@@ -64,41 +64,40 @@ pub fn unmake(made: &[PathBuf]) {
     }
 }
 
-/// The words for what is no directory where one is wanted.
+/// The error for a path that is not a directory.
 fn no_directory(dir: &Path, meta: &Metadata) -> anyhow::Error {
     let (what, instead) = match () {
         () if meta.is_file() => ("a file and not a directory", "give a directory, or the name of a new one"),
-        () if meta.file_type().is_block_device() => (
-            "a disk and not a directory",
-            "make a filesystem on it, mount that, and give the directory it is mounted on",
-        ),
+        () if meta.file_type().is_block_device() => {
+            ("a disk and not a directory", "create a filesystem on it, mount that, and give its mount point")
+        }
         () => ("not a directory", "give a directory, or the name of a new one"),
     };
     anyhow::anyhow!("{} is {what}: {instead}", dir.display())
 }
 
-/// Refuses what exists and is no directory, before anything in it is looked for.
+/// Rejects a path that exists and is not a directory.
 ///
 /// # Errors
-/// If it is something else.
+/// The path is a file or a device.
 pub fn refuse_file(dir: &Path) -> Result<()> {
     match fs::metadata(dir) {
         Ok(meta) if !meta.is_dir() => Err(no_directory(dir, &meta)),
-        // What else is wrong with it finds its words when it is used.
+        // The first use of the directory reports any other problem.
         _ => Ok(()),
     }
 }
 
-/// Refuses what can't be the place of a brick, a member or a cluster: also a directory on a filesystem that they serve themselves.
+/// Rejects a path that cannot be a data directory.
 ///
 /// # Errors
-/// If it is no directory, or on such a mount.
+/// The path is not a directory, or lies on a Brickyard mount.
 pub fn refuse_unfit(dir: &Path) -> Result<()> {
     refuse_file(dir)?;
     if let Some(mount) = fs_client::mount_that_has(dir) {
         bail!(
-            "{} is on the Brickyard filesystem that is mounted on {}: what serves one can't lie in one; give a directory on a disk of \
-             this machine",
+            "{} is on the Brickyard filesystem that is mounted on {}: a server cannot store its data there; give a \
+             directory on a disk of this machine",
             dir.display(),
             mount.display()
         );
@@ -106,10 +105,10 @@ pub fn refuse_unfit(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The first thing in a directory that is not among `ours`; a directory that does not exist is empty.
+/// The first entry of a directory that is not in `ours`. A missing directory counts as empty.
 ///
 /// # Errors
-/// If it can't be read.
+/// The directory cannot be read.
 pub fn stranger(dir: &Path, ours: &[&str]) -> Result<Option<String>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -125,10 +124,10 @@ pub fn stranger(dir: &Path, ours: &[&str]) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// Locks a file for as long as the result lives, with this process' number in it.
+/// Locks a file until the result is dropped, and writes this process's PID to it.
 ///
 /// # Errors
-/// If another process has it, by that one's number; if it can't be written.
+/// Another process holds the lock, or the file cannot be written.
 pub fn lock(path: &Path) -> Result<File> {
     let dir = path.parent().unwrap_or(Path::new("."));
     let failed = || format!("cannot write {}", path.display());
@@ -145,28 +144,28 @@ pub fn lock(path: &Path) -> Result<File> {
         Err(rustix::io::Errno::WOULDBLOCK) => return Err(in_use(dir, path, &mut file)?),
         Err(error) => return Err(error).with_context(|| format!("cannot lock {}", path.display())),
     }
-    // Always as long, and never cut: no room is needed for it on a full disk.
+    // The length is fixed and the file is never truncated, so this works on a full disk.
     writeln!(file, "{:<10}", std::process::id()).with_context(failed)?;
     Ok(file)
 }
 
-/// Refuses a directory whose lock file another process has, and touches nothing.
+/// Rejects a directory whose lock file another process holds. It changes nothing.
 ///
 /// # Errors
-/// By the number of who has it.
+/// The lock is held. The message has the holder's PID.
 pub fn refuse_if_held(path: &Path) -> Result<()> {
     let dir = path.parent().unwrap_or(Path::new("."));
     match File::open(path) {
         Ok(mut file) => match flock(&file, FlockOperation::NonBlockingLockShared) {
             Err(rustix::io::Errno::WOULDBLOCK) => Err(in_use(dir, path, &mut file)?),
-            // What else is wrong with it finds its words when it is taken.
+            // Taking the lock reports any other problem.
             _ => Ok(()),
         },
         Err(_) => Ok(()),
     }
 }
 
-/// The words for a directory that another process has.
+/// The error for a directory that another process has locked.
 fn in_use(dir: &Path, path: &Path, lock: &mut File) -> Result<anyhow::Error> {
     let mut holder = String::new();
     lock.read_to_string(&mut holder).with_context(|| format!("cannot read {}", path.display()))?;
@@ -176,7 +175,7 @@ fn in_use(dir: &Path, path: &Path, lock: &mut File) -> Result<anyhow::Error> {
 /// Reads an identity file; `None` if there is none.
 ///
 /// # Errors
-/// If it is of another kind, of a newer format, or damaged.
+/// The file is of another kind, of a newer format, or damaged.
 pub fn read<T: DeserializeOwned>(path: &Path, kind: Kind) -> Result<Option<T>> {
     let damaged = || format!("{} is damaged: {}", path.display(), kind.mend);
     let text = match fs::read_to_string(path) {
@@ -187,10 +186,10 @@ pub fn read<T: DeserializeOwned>(path: &Path, kind: Kind) -> Result<Option<T>> {
         }
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    // Magic and format first, so that another format is named as such and not as a syntax error.
+    // Check magic and format first, so that another format is not reported as a syntax error.
     let loose: serde_json::Value = serde_json::from_str(&text).with_context(damaged)?;
     if loose.get("magic").and_then(serde_json::Value::as_str) != Some(kind.magic) {
-        bail!("{} is not that of a {}: {}", path.display(), kind.magic, kind.mend);
+        bail!("{} does not describe a {}: {}", path.display(), kind.magic, kind.mend);
     }
     match loose.get("format").and_then(serde_json::Value::as_u64) {
         Some(format) if format == u64::from(kind.format) => {}
@@ -204,11 +203,11 @@ pub fn read<T: DeserializeOwned>(path: &Path, kind: Kind) -> Result<Option<T>> {
     serde_json::from_value(loose).with_context(damaged).map(Some)
 }
 
-/// What a file with a credential or an authority holds; of one that can't be used it is said how to mend that. Who only may
-/// not read it finds that in the error.
+/// Adds advice to the error of loading a credential or a certificate authority. A permission error gets none, because
+/// the file is intact.
 ///
 /// # Errors
-/// If it can't be used.
+/// `loaded` is an error.
 pub fn loaded<T>(loaded: Result<T, CredentialError>, mend: &str) -> Result<T> {
     loaded.map_err(|error| match &error {
         CredentialError::Io { why, .. } if why.kind() == ErrorKind::PermissionDenied => error.into(),
@@ -216,10 +215,10 @@ pub fn loaded<T>(loaded: Result<T, CredentialError>, mend: &str) -> Result<T> {
     })
 }
 
-/// Writes an identity file, with magic and format added to what `value` has.
+/// Writes `value` as an identity file, with magic and format added.
 ///
 /// # Errors
-/// If it can't be written.
+/// The file cannot be written.
 pub fn write<T: Serialize>(path: &Path, kind: Kind, value: &T) -> Result<()> {
     let mut object = serde_json::to_value(value)?;
     if let Some(fields) = object.as_object_mut() {
@@ -232,7 +231,7 @@ pub fn write<T: Serialize>(path: &Path, kind: Kind, value: &T) -> Result<()> {
 /// Publishes a file by rename, durably, readable by its owner only.
 ///
 /// # Errors
-/// If it can't be written.
+/// The file cannot be written.
 pub fn publish(path: &Path, bytes: &[u8]) -> Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
@@ -261,7 +260,6 @@ mod tests {
         name: String,
     }
 
-    /// Invariant 1.
     #[test]
     fn other_identities_are_refused() {
         let dir = tempfile::tempdir().unwrap();
@@ -288,7 +286,6 @@ mod tests {
         }
     }
 
-    /// Invariant 2.
     #[test]
     fn a_second_holder_is_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -300,7 +297,7 @@ mod tests {
         assert!(lock(&file).is_ok());
     }
 
-    /// What was made in vain goes, up to what was there before or is in use.
+    /// The cleanup keeps a directory that existed before, or that has other entries.
     #[test]
     fn directories_made_in_vain_go() {
         let dir = tempfile::tempdir().unwrap();
@@ -316,7 +313,7 @@ mod tests {
         assert_eq!(stranger(&dir.path().join("a"), &[]).unwrap().unwrap(), "other");
     }
 
-    /// Strangers are named; what is ours, and what a filesystem puts there, is none.
+    /// Our own entries and `lost+found` are not foreign.
     #[test]
     fn strangers_are_named() {
         let dir = tempfile::tempdir().unwrap();

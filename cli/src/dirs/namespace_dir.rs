@@ -1,17 +1,16 @@
 //! The directory of a namespace server.
 //!
 //! ```text
-//! DIR/member.json   who it is: cluster, address, copies
+//! DIR/member.json   the identity: cluster, address, number of replicas
 //! DIR/lock          held by the process that runs it
-//! DIR/ca.pem        the cluster's authority, with its key: it certifies those who join
+//! DIR/ca.pem        the certificate authority and its key, which sign new credentials
 //! DIR/admin.cred    the administrator's credential: for status, check, token
-//! DIR/server.cred   the member's own
-//! DIR/state/        names, attributes, the cluster map, and the log that it shares with other members
+//! DIR/server.cred   the server's credential
+//! DIR/state/        the metadata, the cluster map and the Raft log
 //! ```
 //!
-//! 1. `member.json` comes last: a directory without it is no member, and one with it is whole, so that
-//!    what is missing later is a loss and never made anew
-//!    (`tests`: `a_member_that_lost_its_state_does_not_start`).
+//! 1. `member.json` is written last, so a directory that has it was once complete. A part that is missing later is a
+//!    loss, and is never recreated (`tests`: `a_member_that_lost_its_state_does_not_start`).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,13 +28,14 @@ use crate::dirs::{self, Kind};
 pub const KIND: Kind = Kind {
     magic: "brickyard namespace member",
     format: 1,
-    mend: "put its backup back, or, if other members are left, make a new one in an empty directory with --join",
+    mend: "restore it from a backup, or, if other servers are left, create a new server in an empty directory with \
+         --join",
 };
 /// The name of the identity file.
 pub const IDENTITY: &str = "member.json";
 const STATE: &str = "state";
 
-/// What `member.json` says.
+/// The content of `member.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster ID, in hexadecimal.
@@ -44,18 +44,18 @@ pub struct Identity {
     pub listen: SocketAddr,
     /// The number of replicas of each chain.
     pub replicas: u8,
-    /// Bricks that must have joined before there are chains; 0: as many as copies.
+    /// The number of bricks that must join before chains are created; 0 means one per replica.
     pub bricks: u32,
-    /// Number of this member, in hexadecimal digits; missing where an older version made it.
+    /// The server's Raft ID, in hexadecimal. Older versions did not write it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
-    /// It joined others: its state came from them.
+    /// Whether the server joined an existing cluster and got its state from there.
     #[serde(default)]
     pub joined: bool,
-    /// The others count it.
+    /// Whether the server has become a voter.
     #[serde(default)]
     pub counted: bool,
-    /// They do so no more, and never again.
+    /// Whether the server was removed from the cluster, which is permanent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
 }
@@ -63,32 +63,32 @@ pub struct Identity {
 impl Identity {
     /// The Raft ID of this server.
     pub fn number(&self) -> Result<MemberId> {
-        let text = self.member.as_deref().with_context(|| format!("{IDENTITY} has no number"))?;
+        let text = self.member.as_deref().with_context(|| format!("{IDENTITY} has no server ID"))?;
         u64::from_str_radix(text, 16)
-            .with_context(|| format!("{IDENTITY} is damaged: {text:?} is no number of a member"))
+            .with_context(|| format!("{IDENTITY} is damaged: {text:?} is not a server ID"))
     }
 }
 
-/// A number for a new member: random, so that none is ever given twice.
+/// A new server ID. It is random, so that none is ever reused.
 pub fn new_number() -> Result<String> {
     let random = random_id()?;
     Ok(format!("{:016x}", u64::from_be_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|at| random[at])) | 1))
 }
 
-/// Whether a directory is that of a namespace member.
+/// Whether a directory holds a namespace server.
 pub fn is_member(dir: &Path) -> bool {
     dir.join(IDENTITY).exists()
 }
 
-/// The administrator's credential in a member's directory.
+/// The path of the administrator's credential in a server's directory.
 pub fn admin_credential(dir: &Path) -> PathBuf {
     dir.join("admin.cred")
 }
 
-/// Issues an administrator's credential with the authority in a member's directory.
+/// Issues an administrator's credential with the certificate authority in a server's directory.
 ///
 /// # Errors
-/// The directory is no member's, or cannot be read.
+/// The directory holds no server, or cannot be read.
 pub fn new_admin(dir: &Path) -> Result<Credential> {
     let identity = identity_in(dir)?;
     let authority = dirs::loaded(Authority::load(&dir.join("ca.pem")), KIND.mend)?;
@@ -102,7 +102,7 @@ pub fn new_admin(dir: &Path) -> Result<Credential> {
 pub fn identity_in(dir: &Path) -> Result<Identity> {
     dirs::refuse_file(dir).context("--dir")?;
     let identity = dirs::read(&dir.join(IDENTITY), KIND)?;
-    identity.with_context(|| format!("{} holds no namespace member (no {IDENTITY})", dir.display()))
+    identity.with_context(|| format!("{} holds no namespace server (no {IDENTITY})", dir.display()))
 }
 
 /// The configuration of the server in `dir`.
@@ -119,21 +119,21 @@ pub fn ensure_state(dir: &Path) -> Result<()> {
     let database = namespace::store::db::current_dir(&state).map_err(unopened)?;
     ensure!(
         state.join("namespace.json").exists() && database.join("CURRENT").exists(),
-        "{} is gone or incomplete: it held the names of all files; bring it back from a backup, this program makes no \
-         new one in its place",
+        "{} is missing or incomplete: it held the names of all files; restore it from a backup, because this program \
+         does not recreate it",
         state.display()
     );
     Ok(())
 }
 
-/// A credential that says where these members are, too.
+/// Adds the addresses of these servers to a credential.
 pub fn knowing(credential: Credential, members: impl Iterator<Item = Endpoint>) -> Credential {
     let mut known = credential.namespaces().to_vec();
     known.extend(members.filter(|member| !credential.namespaces().contains(member)));
     credential.with_namespaces(known)
 }
 
-/// Why a namespace can't be started, and what to do about it.
+/// Adds the advice to an error that prevents the namespace from opening.
 pub fn unopened(error: namespace::Error) -> anyhow::Error {
     match error.advice() {
         Some(advice) => anyhow::anyhow!("{error}; {advice}"),
@@ -141,15 +141,16 @@ pub fn unopened(error: namespace::Error) -> anyhow::Error {
     }
 }
 
-/// Makes a cluster of one of a stopped member. Gives how many entries of its log were applied.
+/// Turns a stopped server into a single-server cluster. Returns the number of log entries that were applied.
 ///
 /// # Errors
-/// If it is no member, runs, or its disk fails; then it is as it was, or this can be done again.
+/// The directory holds no server, the server is running, or its disk fails. The directory is then unchanged, or the
+/// recovery can be repeated.
 pub async fn recover(dir: &Path) -> Result<u64> {
     let mut identity = identity_in(dir)?;
     let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{IDENTITY} is damaged"))?;
     let _lock = dirs::lock(&dir.join("lock"))?;
-    ensure!(identity.counted, "{} never got the cluster's state: use another member", dir.display());
+    ensure!(identity.counted, "{} never received the cluster's state: use another server", dir.display());
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
     config.member =
         Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));

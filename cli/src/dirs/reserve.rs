@@ -1,6 +1,8 @@
-//! Room set aside for a start on a disk that somebody else has filled: the namespace's database writes to be opened. Bricks need none.
+//! Space reserved for a start on a disk that another program has filled. The namespace's database writes when it is
+//! opened. Bricks need no reserve.
 //!
-//! 1. A file holds it, and is given up only when the disk is full (`given_up_when_full_and_made_again_with_room`).
+//! 1. A file holds the space, and is removed only when the disk is full
+//!    (`reserve_is_released_when_full_and_recreated`).
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Read};
@@ -13,28 +15,27 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 /// Name of the file.
 const RESERVE_FILE: &str = "reserve";
-/// A hundredth of the disk is set aside, but at least so many bytes,
+/// The reserve is 1% of the disk, but at least this many bytes.
 const LEAST_BYTES: u64 = 16 << 20;
-/// at most so many,
+/// The largest reserve.
 const MOST_BYTES: u64 = 64 << 20;
-/// and never more than this part of a tiny one.
+/// On a tiny disk, the reserve is at most the disk's size divided by this.
 const TINY_PART: u64 = 16;
-/// The disk must have so many times what it lacks free before it is made whole.
+/// The reserve is filled only if this multiple of its missing bytes is free.
 const ROOM_TIMES: u64 = 4;
 
-/// Bytes to set aside on a disk.
+/// The size of the reserve on a disk.
 fn bytes_on(space: Space) -> u64 {
     (space.total_bytes / 100).clamp(LEAST_BYTES, MOST_BYTES).min(space.total_bytes / TINY_PART)
 }
 
-/// The room set aside in one directory.
+/// The reserve in one directory.
 #[derive(Debug)]
 pub struct Reserve {
     dir: PathBuf,
 }
 
 impl Reserve {
-    /// In this directory.
     pub fn in_dir(dir: &Path) -> Reserve {
         Reserve { dir: dir.to_owned() }
     }
@@ -43,10 +44,10 @@ impl Reserve {
         self.dir.join(RESERVE_FILE)
     }
 
-    /// Gives it up if the disk is full; whether it did.
+    /// Releases the reserve if the disk is full. Returns whether it did.
     ///
     /// # Errors
-    /// If it cannot be told how full the disk is, or the file not be removed.
+    /// The free space cannot be read, or the file cannot be removed.
     pub fn give_up_if_full(&self) -> io::Result<bool> {
         self.give_up_in(space_at(&self.dir)?)
     }
@@ -63,21 +64,21 @@ impl Reserve {
         }
     }
 
-    /// Takes away an empty directory that is where the file belongs.
+    /// Removes an empty directory that has the file's name.
     fn clear_place(&self) -> io::Result<()> {
         std::fs::remove_dir(self.file()).map_err(|error| {
             let place = self.file();
             io::Error::new(
                 error.kind(),
-                format!("a directory is where Brickyard sets room aside: move {} away", place.display()),
+                format!("a directory has the name of the reserve file: move {} away", place.display()),
             )
         })
     }
 
-    /// Makes it whole if there is plenty of room; whether it is whole now.
+    /// Fills the reserve if enough space is free. Returns whether it is complete.
     ///
     /// # Errors
-    /// If the file cannot be made though there is room.
+    /// The file cannot be written, although there is space.
     pub fn set_aside(&self) -> io::Result<bool> {
         self.set_aside_in(space_at(&self.dir)?)
     }
@@ -96,7 +97,7 @@ impl Reserve {
         }
         let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
         let taken = match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-            // A filesystem that cannot reserve.
+            // This filesystem has no `fallocate`.
             Err(rustix::io::Errno::OPNOTSUPP) => {
                 io::copy(&mut io::repeat(0).take(bytes - have), &mut file).map(drop)
             }
@@ -141,7 +142,7 @@ mod tests {
         assert!(!reserve.give_up_in(space(0)).unwrap());
     }
 
-    /// An empty directory in its place goes; one with something in it is somebody's, and is named.
+    /// An empty directory is removed. One with entries is named in the error.
     #[test]
     fn a_directory_in_its_place_is_no_obstacle() {
         let dir = tempfile::tempdir().unwrap();

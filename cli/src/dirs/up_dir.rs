@@ -5,21 +5,20 @@
 //! DIR/lock             held (flock) by the process that runs the cluster; its pid inside
 //! DIR/ca.pem           the cluster's authority
 //! DIR/admin.cred       certificate and key for `status`, `check`
-//! DIR/namespace/       the namespace member
+//! DIR/namespace/       the namespace server
 //! DIR/bricks/N/        one brick each
-//! DIR/reserve          room for a start on a full disk
+//! DIR/reserve          space for a start on a full disk
 //! DIR/agent/           the scheduler agent's own spool, not on the mount
 //! DIR/run/up.pid       pid of the running process
-//! DIR/run/endpoints    where the running cluster answers
+//! DIR/run/endpoints    the addresses of the running cluster
 //! ```
 //!
 //! Invariants:
-//! 1. A directory that is not empty and has no `cluster.json` is refused, untouched
-//!    (`tests`: `a_foreign_directory_is_refused_untouched`).
-//! 2. `cluster.json` is written before anything else, with state `creating`; whoever finds that
-//!    state goes on creating what is missing. Only in state `ready` is a missing brick a loss
-//!    (`tests`: `identity_survives_and_newer_is_refused`).
-//! 3. One process at a time has the directory (`tests`: `a_second_holder_is_refused_by_name`).
+//! 1. A directory that is not empty and has no `cluster.json` is rejected and left unchanged
+//!    (`foreign_directory_is_rejected_unchanged`).
+//! 2. `cluster.json` is written first, in state `creating`. A start in that state creates the missing parts. Only in
+//!    state `ready` is a missing brick a loss (`identity_survives_and_newer_is_rejected`).
+//! 3. One process at a time locks the directory (`second_lock_names_the_holder`).
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -33,42 +32,42 @@ use super::reserve::Reserve;
 use crate::dirs::{self, Kind};
 use crate::term::show::counted;
 
-/// Bricks of a new cluster, if nothing else is said.
+/// The default number of bricks in a new cluster.
 pub const DEFAULT_BRICKS: u32 = 6;
-/// Copies of everything in a new cluster, likewise.
+/// The default number of replicas in a new cluster.
 const DEFAULT_REPLICAS: u8 = 2;
 
-/// Of `cluster.json`, and with it of the directory's layout. History: 1 first.
+/// The kind of `cluster.json`. Its format number also covers the directory's layout.
 const KIND: Kind = Kind {
     magic: "brickyard cluster",
     format: 1,
-    mend: "put its backup back (without one, 'brickyard salvage --help' tells what the bricks give back)",
+    mend: "restore it from a backup (without a backup, see 'brickyard salvage --help' to extract files from the bricks)",
 };
-/// All that an interrupted first start leaves, and where disks for bricks may be mounted before.
+/// The entries that an interrupted first start leaves, and `bricks`, where disks may be mounted beforehand.
 const FRESH: [&str; 3] = ["lock", "cluster.json.new", "bricks"];
 
 /// How far a cluster's creation has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// Parts may still be missing: they are made.
+    /// Missing parts are still to be created.
     Creating,
-    /// Everything was there once: what is missing is lost.
+    /// The cluster was complete once, so a missing part is lost.
     Ready,
 }
 
-/// Who the cluster is.
+/// The content of `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// See [`State`].
     pub state: State,
     /// 32 hexadecimal digits.
     pub cluster: String,
-    /// Copies of everything.
+    /// The number of replicas of each chain.
     pub replicas: u8,
-    /// Numbers of its bricks: 0 to this, without.
+    /// The number of bricks, which are numbered from 0.
     pub bricks: u32,
-    /// The mount's own name, 32 hexadecimal digits: its session of an earlier life is ended by it.
+    /// The mount's client ID, in 32 hexadecimal digits. A restart uses it to end the previous session.
     pub mount_client: String,
 }
 
@@ -76,22 +75,22 @@ pub struct Identity {
 #[derive(Debug)]
 pub struct Home {
     dir: PathBuf,
-    /// Who it is.
+    /// The cluster's identity.
     pub identity: Identity,
     _lock: File,
 }
 
-/// What a new cluster is to be.
+/// The size of a cluster as the command line gives it.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted {
-    /// Bricks, if said.
+    /// The value of `--bricks`.
     pub bricks: Option<u32>,
-    /// Replicas, if said.
+    /// The value of `--replicas`.
     pub replicas: Option<u8>,
 }
 
 impl Wanted {
-    /// Refuses a new cluster that cannot be.
+    /// Rejects a new cluster with fewer bricks than replicas.
     fn check(self) -> Result<()> {
         let (bricks, replicas) =
             (self.bricks.unwrap_or(DEFAULT_BRICKS), self.replicas.unwrap_or(DEFAULT_REPLICAS));
@@ -99,7 +98,7 @@ impl Wanted {
             bail!(
                 "{} cannot hold {}: give --bricks {replicas} or more",
                 counted(bricks, "brick", "bricks"),
-                counted(replicas, "copy", "copies")
+                counted(replicas, "replica", "replicas")
             );
         }
         Ok(())
@@ -107,17 +106,16 @@ impl Wanted {
 }
 
 impl Home {
-    /// Takes the directory for this process, and makes it a cluster's if it is empty or missing.
+    /// Locks the directory. If it is empty or missing, creates a cluster's identity in it.
     ///
     /// # Errors
-    /// In one line each: another process has it (with its pid), it holds something else, it
-    /// is of a newer version, it is not what was asked for, it cannot be written.
+    /// The directory is locked, has foreign content or a newer format, contradicts `size`, or cannot be written.
     pub fn take(dir: &Path, wanted: Wanted) -> Result<Home> {
         let cluster_file = dir.join("cluster.json");
         if !cluster_file.exists() {
             wanted.check()?;
         }
-        dirs::make(dir).context("give --data another directory, or make it yourself")?;
+        dirs::make(dir).context("give --data another directory, or create it yourself")?;
         if !cluster_file.exists() && dirs::stranger(dir, &FRESH)?.is_some() {
             bail!(
                 "{} is not empty and holds no cluster (no cluster.json): give --data an empty or new directory",
@@ -143,20 +141,20 @@ impl Home {
                 identity
             }
         };
-        fs::create_dir_all(dir.join("run")).context("cannot make DIR/run")?;
+        fs::create_dir_all(dir.join("run")).context("cannot create DIR/run")?;
         dirs::publish(&dir.join("run/up.pid"), format!("{}\n", std::process::id()).as_bytes())?;
         Ok(Home { dir: dir.to_owned(), identity, _lock: lock })
     }
 
-    /// The words for an identity that makes no sense.
+    /// The message for an invalid identity.
     pub fn damaged(&self) -> String {
         format!("{} is damaged: {}", self.dir.join("cluster.json").display(), KIND.mend)
     }
 
-    /// Everything was made.
+    /// Records that the cluster is complete.
     ///
     /// # Errors
-    /// If that cannot be written down.
+    /// The identity cannot be written.
     pub fn set_ready(&mut self) -> Result<()> {
         if self.identity.state != State::Ready {
             self.identity.state = State::Ready;
@@ -175,20 +173,20 @@ impl Home {
         self.dir.join(name)
     }
 
-    /// Sets room aside for a later start on a full disk, if there is room now.
+    /// Reserves space for a later start on a full disk. Returns `false` if too little is free.
     ///
     /// # Errors
-    /// If that fails for another reason.
+    /// The reservation fails for another reason.
     pub fn set_room_aside(&self) -> Result<bool> {
         Reserve::in_dir(&self.dir)
             .set_aside()
-            .with_context(|| format!("cannot set room aside in {}", self.dir.display()))
+            .with_context(|| format!("cannot reserve space in {}", self.dir.display()))
     }
 
-    /// Says where the running cluster answers.
+    /// Publishes the addresses of the running cluster.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// The file cannot be written.
     pub fn publish_endpoints(&self, endpoints: &[String]) -> Result<()> {
         let mut text = endpoints.join("\n");
         text.push('\n');
@@ -198,22 +196,22 @@ impl Home {
 
 impl Drop for Home {
     fn drop(&mut self) {
-        // Leftovers do no harm: who looks at them asks for the lock as well.
+        // Leftover files are harmless, because their readers also test the lock.
         let _ = fs::remove_file(self.dir.join("run/endpoints"));
         let _ = fs::remove_file(self.dir.join("run/up.pid"));
     }
 }
 
-/// Where the cluster of this data directory answers now.
+/// The addresses of the cluster that runs in this data directory.
 ///
 /// # Errors
-/// If it is no cluster's directory or the cluster does not run.
+/// The directory holds no cluster, or the cluster is not running.
 pub fn running_endpoints(dir: &Path) -> Result<Vec<String>> {
     dirs::refuse_unfit(dir).context("--data")?;
     if read_identity(&dir.join("cluster.json"))?.is_none() {
         bail!(
-            "{} holds no cluster (no cluster.json, no member.json): give --data what `brickyard up --data` or `brickyard \
-             namespace --dir` was given, or --cred",
+            "{} holds no cluster (no cluster.json, no member.json): give --data the directory of `brickyard up \
+             --data` or `brickyard namespace --dir`, or give --cred",
             dir.display()
         );
     }
@@ -232,19 +230,19 @@ pub fn running_endpoints(dir: &Path) -> Result<Vec<String>> {
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// How many bricks the cluster of this directory has, if there is one.
+/// The number of bricks, if the directory holds a cluster.
 ///
 /// # Errors
-/// If that cannot be read.
+/// The identity cannot be read.
 pub fn bricks_of(dir: &Path) -> Result<Option<u32>> {
     dirs::refuse_unfit(dir).context("--data")?;
     Ok(read_identity(&dir.join("cluster.json"))?.map(|identity| identity.bricks))
 }
 
-/// Refuses a directory that another process has, without touching it.
+/// Rejects a directory that another process has locked. It changes nothing.
 ///
 /// # Errors
-/// With the pid of who has it.
+/// The lock is held. The message has the holder's PID.
 pub fn refuse_if_held(dir: &Path) -> Result<()> {
     dirs::refuse_if_held(&dir.join("lock"))
 }
@@ -252,12 +250,11 @@ pub fn refuse_if_held(dir: &Path) -> Result<()> {
 fn give_up_reserve(dir: &Path) -> Result<()> {
     let given_up = Reserve::in_dir(dir)
         .give_up_if_full()
-        .with_context(|| format!("cannot give up the room set aside for a full disk in {}", dir.display()))?;
+        .with_context(|| format!("cannot release the reserved space in {}", dir.display()))?;
     if given_up {
         tracing::warn!(
             dir = %dir.display(),
-            "the disk is full: started with the room set aside for that. Make room on it, in the filesystem or \
-             beside it"
+            "the disk is full: this start uses the reserved space. Free some space, in the filesystem or beside it"
         );
     }
     Ok(())
@@ -270,16 +267,16 @@ fn read_identity(path: &Path) -> Result<Option<Identity>> {
 fn compare(identity: &Identity, wanted: Wanted, dir: &Path) -> Result<()> {
     if let Some(bricks) = wanted.bricks.filter(|b| *b != identity.bricks) {
         bail!(
-            "{} has {}, not {bricks}: leave --bricks away to go on with it",
+            "{} has {}, not {bricks}: omit --bricks to use it",
             dir.display(),
             counted(identity.bricks, "brick", "bricks")
         );
     }
     if let Some(replicas) = wanted.replicas.filter(|r| *r != identity.replicas) {
         bail!(
-            "{} keeps {}, not {replicas}: leave --replicas away to go on with it",
+            "{} keeps {}, not {replicas}: omit --replicas to use it",
             dir.display(),
-            counted(identity.replicas, "copy", "copies")
+            counted(identity.replicas, "replica", "replicas")
         );
     }
     Ok(())
@@ -298,7 +295,6 @@ mod tests {
 
     const ANY: Wanted = Wanted { bricks: None, replicas: None };
 
-    /// Somebody's files are not taken for an empty directory, and stay.
     #[test]
     fn a_foreign_directory_is_refused_untouched() {
         let dir = tempfile::tempdir().unwrap();
@@ -308,17 +304,15 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
-    /// What cannot be is refused before anything is made for it.
     #[test]
     fn a_cluster_that_cannot_be_leaves_no_directory() {
         let dir = tempfile::tempdir().unwrap();
         let new = dir.path().join("new");
         let error = Home::take(&new, Wanted { bricks: Some(1), replicas: None }).unwrap_err().to_string();
-        assert!(error.contains("1 brick cannot hold 2 copies: give --bricks 2 or more"), "{error}");
+        assert!(error.contains("1 brick cannot hold 2 replicas: give --bricks 2 or more"), "{error}");
         assert!(!new.exists(), "a directory is left");
     }
 
-    /// The second one learns the pid of the first.
     #[test]
     fn a_second_holder_is_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -329,7 +323,7 @@ mod tests {
         assert!(Home::take(dir.path(), ANY).is_ok());
     }
 
-    /// The cluster is the same after a restart; a newer format or other numbers are refused.
+    /// The cluster is the same after a restart. A newer format or another size is rejected.
     #[test]
     fn identity_survives_and_newer_is_refused() {
         let dir = tempfile::tempdir().unwrap();

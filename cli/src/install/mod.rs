@@ -43,16 +43,16 @@ const EXAMPLES: [(&str, &str); 3] =
 /// Options of `brickyard install`.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// The program goes to DIR/bin
+    /// Install the program in DIR/bin
     #[arg(long, value_name = "DIR", default_value = "/usr/local", value_parser = prefix)]
     prefix: PathBuf,
     /// Put the files below DIR, for a package or an image. This leaves out qsub and the others in the prefix's bin
     #[arg(long, value_name = "DIR")]
     destdir: Option<PathBuf>,
-    /// Only qsub and the others in the prefix's bin
+    /// Install only qsub and the other links in the prefix's bin
     #[arg(long, conflicts_with = "destdir")]
     commands_only: bool,
-    /// Remove what it has installed
+    /// Remove the installed files
     #[arg(long)]
     remove: bool,
 }

@@ -37,18 +37,18 @@ pub struct Options {
 enum Order {
     /// Show the active alerts and the silences
     List {
-        /// JSON instead of text
+        /// Print JSON instead of text
         #[arg(long)]
         json: bool,
     },
-    /// Send no message about the beginning of some alerts
+    /// Suppress the notifications for new alerts that match a pattern
     Silence {
         /// A kind such as brick_down, an alert such as brick_down:3, or a pattern such as 'metric:node7:*'
         pattern: String,
-        /// For how long
+        /// Duration of the silence
         #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = times::some)]
         time: Duration,
-        /// Why
+        /// Reason for the silence
         #[arg(long, default_value = "", hide_default_value = true)]
         comment: String,
         /// End the silence with this pattern now
@@ -97,7 +97,7 @@ fn list(directory: &Directory, as_json: bool) -> Result<()> {
         println!("The dashboard does not seem to run. This list is from {}.", format::time(state.written_s));
     }
     if let Some(mistake) = directory.mistake() {
-        println!("The rules have a mistake: {}", plain(&mistake.to_string()));
+        println!("The rules have an error: {}", plain(&mistake.to_string()));
     }
     let mut table = Table::new(&["alert", "severity", ">for", "problem"]);
     for (id, Alert { finding, since_s, .. }) in &state.engine.active {

@@ -18,7 +18,7 @@ use crate::term::times;
 pub struct Options {
     #[command(subcommand)]
     order: Order,
-    /// The host that the metric belongs to [default: this machine's host name]
+    /// The host that the metric belongs to [default: the local host name]
     #[arg(long, global = true, value_name = "NAME")]
     host: Option<String>,
     #[command(flatten)]
@@ -55,7 +55,7 @@ fn number(text: &str) -> Result<f64, &'static str> {
 }
 
 /// # Errors
-/// The control directory cannot be used, or the metric is refused.
+/// The control directory cannot be used, or the metric is rejected.
 pub fn run(Options { order, host, control }: Options) -> Result<ExitCode> {
     let (root, host) = (control.root()?, host.unwrap_or_else(control::config::hostname));
     match order {

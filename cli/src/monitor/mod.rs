@@ -1,4 +1,4 @@
-//! The commands `dashboard`, `health`, `alert` and `metric`. They join the storage half to the `dashboard` crate.
+//! The commands `dashboard`, `health`, `alert` and `metric`. They pass the storage's state to the `dashboard` crate.
 
 pub(crate) mod alert;
 pub(crate) mod health;
@@ -23,13 +23,13 @@ pub struct StorageOptions {
     /// In place of --cred: the data directory of `brickyard up`, or the directory of a namespace server
     #[arg(long, value_name = "DIR", conflicts_with = "cred")]
     data: Option<PathBuf>,
-    /// Where the namespace is, if not where the credential says
+    /// Addresses of the namespace servers [default: those in the credential]
     #[arg(long, value_name = "ADDR:PORT,...", conflicts_with = "data")]
     join: Option<String>,
 }
 
 impl StorageOptions {
-    /// With the administrator's credential from its default place, if no other is named and this user can read it.
+    /// Falls back to the default administrator's credential, if no other is given and this user can read it.
     fn or_default(mut self) -> Self {
         if self.cred.is_none() && self.data.is_none() {
             self.cred = connection::default_credential().filter(|path| std::fs::File::open(path).is_ok());

@@ -18,7 +18,7 @@ use crate::connect::address::listen_address;
 use crate::process::life::{self, Ending};
 use crate::process::signals::ParentOptions;
 
-/// Where the dashboard listens unless told otherwise.
+/// The dashboard's default address.
 pub const ADDRESS: &str = "127.0.0.1:7080";
 
 /// Options of `brickyard dashboard`.
@@ -29,13 +29,13 @@ pub struct Options {
     root: PathBuf,
     #[command(flatten)]
     storage: StorageOptions,
-    /// Where to listen; an address other than the loopback needs --passwords
+    /// Address to listen on; any but the loopback needs --passwords
     #[arg(long, value_name = "ADDR:PORT", default_value = ADDRESS, value_parser = listen_address)]
     listen: SocketAddr,
-    /// Users and their passwords, as `htpasswd -B` writes them
+    /// Password file, from `htpasswd -B`
     #[arg(long, value_name = "FILE")]
     passwords: Option<PathBuf>,
-    /// Send alerts by the rules in DIR/alerts.toml; DIR is on a local disk, and is made if it does not exist
+    /// Send alerts by the rules in DIR/alerts.toml; DIR is on a local disk, and is created if it does not exist
     #[arg(long, value_name = "DIR")]
     alerts: Option<PathBuf>,
     /// Standard input is the listening socket
@@ -48,11 +48,12 @@ pub struct Options {
 /// The passwords for an address.
 ///
 /// # Errors
-/// Other machines could connect and there is no file, or the file has a mistake.
+/// Other machines could connect and there is no file, or the file is invalid.
 pub fn passwords_for(address: SocketAddr, file: Option<&Path>, flag: &str) -> Result<Option<Passwords>> {
     if file.is_none() && !address.ip().is_loopback() {
         bail!(
-            "other machines can reach the dashboard at {address}, so it needs {flag} FILE: make one with `htpasswd -B -c FILE USER`"
+            "other machines can reach the dashboard at {address}, so it needs {flag} FILE: create one with `htpasswd \
+             -B -c FILE USER`"
         );
     }
     Ok(file.map(Passwords::load).transpose()?)

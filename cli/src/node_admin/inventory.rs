@@ -83,12 +83,12 @@ pub struct SetOptions {
     role: Option<Role>,
     #[command(flatten)]
     extras: Extras,
-    /// Take --wipe back
+    /// Cancel --wipe
     #[arg(long, conflicts_with = "wipe")]
     no_wipe: bool,
 }
 
-/// Stores a change, and warns of nodes that cannot boot. A refusal would stop those who add nodes before their boot server.
+/// Stores a change, and warns of nodes that cannot boot. An error would prevent adding nodes before their boot server.
 fn commit(site: &Site, change: Change<'_>) -> Result<usize> {
     let warnings = subnets::warnings(site, &change.inventory().nodes)?;
     let changed = change.commit()?;
@@ -119,7 +119,7 @@ pub fn set(control: &ControlOptions, options: SetOptions) -> Result<()> {
     let mut change = Change::begin(&site)?;
     let old = change.inventory().get(&name)?.clone();
     let mut node = Node {
-        // The permission to wipe was given for the old machine and the old disk.
+        // The permission to wipe was given for the old hardware and the old disk.
         wipe: old.wipe && !no_wipe && mac.is_none() && extras.disk.is_none(),
         mac: mac.unwrap_or(old.mac),
         address: address.unwrap_or(old.address),

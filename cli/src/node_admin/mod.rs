@@ -1,4 +1,4 @@
-//! The commands for a cluster's machines and users. The crate `nodes` does the work.
+//! The commands for a cluster's nodes and users. The crate `nodes` does the work.
 
 pub mod boot_server;
 mod group;

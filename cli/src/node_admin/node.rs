@@ -26,9 +26,9 @@ pub struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Add a machine, with its DHCP, DNS and /etc/hosts entries, its host group and its queue
+    /// Add a node, with its DHCP, DNS and /etc/hosts entries, its host group and its queue
     Add(inventory::AddOptions),
-    /// Add or change the machines of a CSV file with the columns name, mac, address, group, role and optionally image
+    /// Add or change the nodes of a CSV file with the columns name, mac, address, group, role and optionally image
     ///
     /// Nothing is changed if a line is wrong.
     Import { file: PathBuf },
@@ -41,7 +41,7 @@ enum Verb {
     Show { name: String },
     /// Change a node; most settings apply at its next network boot
     Set(inventory::SetOptions),
-    /// Remove a node from the lists; the machine and its disks are not touched
+    /// Remove a node from the lists, without changing the node or its disks
     Remove { name: Label },
     /// Show or change what the nodes of a group have in common, such as their image
     Group(group::Options),
@@ -57,7 +57,7 @@ enum Verb {
     Exec(running::ExecOptions),
     /// Switch nodes on or off
     Power(running::PowerOptions),
-    /// Keep this machine's accounts and /etc/hosts up to date, and carry out exec, update and power
+    /// Keep this node's accounts and /etc/hosts up to date, and carry out exec, update and power
     Daemon(DaemonOptions),
     #[command(hide = true)]
     Installer,
@@ -65,7 +65,7 @@ enum Verb {
 
 #[derive(Debug, Args)]
 struct DaemonOptions {
-    /// This machine's name in the cluster [default: its host name]
+    /// This node's name in the cluster [default: its host name]
     #[arg(long, value_name = "NAME")]
     host: Option<Label>,
     /// The root directory whose accounts and hosts file it changes
@@ -87,7 +87,7 @@ fn daemon(control: &ControlOptions, DaemonOptions { host, sysroot, systemctl }: 
 }
 
 /// # Errors
-/// The control directory cannot be used, or the command is refused.
+/// The control directory cannot be used, or the command is rejected.
 pub fn run(Options { verb, control }: Options, log: &LogOptions) -> Result<ExitCode> {
     match verb {
         Verb::Add(options) => inventory::add(&control, options)?,

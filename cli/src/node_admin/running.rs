@@ -1,4 +1,4 @@
-//! The subcommands of `brickyard node` that act on running machines.
+//! The subcommands of `brickyard node` that act on running nodes.
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ pub fn exec(
 enum State {
     /// By Wake-on-LAN, or by the group's power-on command
     On,
-    /// In order if the node runs, or else by the group's power-off command
+    /// By a clean shutdown if the node is running, or else by the group's power-off command
     Off,
 }
 

@@ -17,7 +17,7 @@ use crate::process::signals::stop_on_signal_or_hangup;
 /// Options of `brickyard cluster shutdown`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Do it; without this, the command only shows the order
+    /// Power the nodes off; without this, the command only shows the order
     #[arg(long)]
     yes: bool,
     /// Do not wait for running jobs and VMs
@@ -42,7 +42,7 @@ fn print_plan(plan: &Plan) {
 }
 
 /// # Errors
-/// `--yes` is missing, or a machine has not obeyed.
+/// `--yes` is missing, or a node has not shut down.
 pub fn run(control: &ControlOptions, options: &Options) -> Result<ExitCode> {
     let site = site(control)?;
     let plan = Plan::new(&site, &options.storage.connect()?.servers()?, &own_host())?;

@@ -28,7 +28,7 @@ pub struct StorageOptions {
     /// The administrator's credential [default: admin.cred in /etc/brickyard or /srv/brickyard/namespace]
     #[arg(long, value_name = "FILE")]
     cred: Option<PathBuf>,
-    /// Where the namespace is, if not where the credential says
+    /// Addresses of the namespace servers [default: those in the credential]
     #[arg(long, value_name = "ADDR:PORT,...")]
     join: Option<String>,
 }
@@ -81,7 +81,7 @@ impl Storage for Connection {
 
     fn check_health(&self) -> Result<()> {
         self.runtime.block_on(async {
-            // The namespace needs some seconds to notice a brick that has gone, so the bricks are asked too.
+            // The namespace needs some seconds to notice a dead brick, so the bricks are pinged too.
             let map = &self.admin.map().await?;
             let ping = |brick| async move {
                 let answer =

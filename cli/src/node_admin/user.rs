@@ -42,7 +42,7 @@ struct AddOptions {
     /// [default: the user's on this machine, or else the next free one from 2000]
     #[arg(long, value_name = "N")]
     uid: Option<u32>,
-    /// The primary group and the access list; both are made if they are new [default: users]
+    /// The primary group and the access list; both are created if they are new [default: users]
     #[arg(long)]
     group: Option<AccountName>,
     /// The person's name
@@ -51,7 +51,7 @@ struct AddOptions {
     /// [default: /bin/bash]
     #[arg(long, value_name = "FILE")]
     shell: Option<Shell>,
-    /// The most that the home may hold, such as 100G; or none
+    /// Size limit of the home directory, such as 100G; or none
     #[arg(long, value_name = "SIZE", value_parser = quota::size_limit)]
     quota: Option<Limit>,
     /// A file with public keys that may log in; repeat it for several
@@ -90,7 +90,7 @@ fn print_table(accounts: &[Account]) {
 }
 
 /// # Errors
-/// The control directory cannot be used, or the command is refused.
+/// The control directory cannot be used, or the command is rejected.
 pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
     let site = site(&control)?;
     match verb {

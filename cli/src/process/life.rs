@@ -1,4 +1,4 @@
-//! How a long-running role lives: a runtime, the signals that end it, and the line that says it is ready.
+//! The lifecycle of a long-running role: its runtime, its stop signals and its ready line.
 
 use std::io::Write;
 use std::time::Duration;
@@ -9,16 +9,16 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::notify;
 
-/// How long a disk that hangs may keep the process from ending after everything was stopped.
+/// The longest time for which a hung disk can delay the exit after shutdown.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// Exit code of one that is no part of the cluster any more: starting it again is no use. The units in `dist/systemd` name it.
+/// The exit code of a server that was removed from the cluster. The units in `dist/systemd` do not restart it.
 pub const OVER: u8 = 78;
 
-/// Runs a role to its end.
+/// Runs a role on a new runtime.
 ///
 /// # Errors
-/// What the role ends with, or that threads can't be started.
+/// The role fails, or the runtime cannot be started.
 pub fn run<T>(role: impl Future<Output = Result<T>>) -> Result<T> {
     // A server has a connection for each client, and the usual soft limit is 1,024.
     let most = getrlimit(Resource::Nofile).maximum;
@@ -35,17 +35,17 @@ pub fn run<T>(role: impl Future<Output = Result<T>>) -> Result<T> {
     outcome
 }
 
-/// The signals that end a role.
+/// The signals that stop a role.
 pub struct Ending {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl Ending {
-    /// From now on they do not kill the process.
+    /// Installs the handlers, so that the signals no longer kill the process.
     ///
     /// # Errors
-    /// If the system says no.
+    /// A handler cannot be installed.
     pub fn new() -> Result<Ending> {
         Ok(Ending {
             interrupt: signal(SignalKind::interrupt())?,
@@ -53,20 +53,20 @@ impl Ending {
         })
     }
 
-    /// Returns when one came.
+    /// Returns when a signal arrives.
     pub async fn asked(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => tracing::info!("interrupted: stopping"),
-            _ = self.terminate.recv() => tracing::info!("asked to end: stopping"),
+            _ = self.terminate.recv() => tracing::info!("terminated: stopping"),
         }
         notify::stopping();
     }
 }
 
-/// Says that the role can be used: to whoever reads standard output, and to systemd.
+/// Prints the ready line and notifies systemd.
 ///
 /// # Errors
-/// If nobody takes the line.
+/// Standard output cannot be written.
 pub fn ready(what: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "ready: {what}").and_then(|()| out.flush()).context("cannot write to standard output")?;

@@ -1,14 +1,14 @@
-//! Telling systemd how a service is doing: one datagram to the socket it names (`sd_notify(3)`).
+//! Notifies systemd of a service's state, with one datagram to its socket (`sd_notify(3)`).
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The service can be used. Does nothing where no service manager asks for it.
+/// Reports that the service is ready. Without `NOTIFY_SOCKET` it does nothing.
 pub fn ready(status: &str) {
     tell(&format!("READY=1\n{}", status_line(status)));
 }
 
-/// How the service is now.
+/// Updates the service's status text.
 pub fn status(status: &str) {
     tell(&status_line(status));
 }
@@ -18,7 +18,7 @@ fn status_line(status: &str) -> String {
     format!("STATUS={}", status.replace('\n', " "))
 }
 
-/// The service is about to end.
+/// Reports that the service is stopping.
 pub fn stopping() {
     tell("STOPPING=1");
 }
@@ -26,7 +26,7 @@ pub fn stopping() {
 fn tell(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&name, state) {
-        tracing::warn!(%error, "could not tell the service manager how this service is");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 
@@ -46,7 +46,6 @@ fn send(name: &std::ffi::OsStr, state: &str) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    /// What arrives is what systemd reads, by a path and by an abstract name.
     #[test]
     fn a_service_manager_hears_it() {
         let dir = tempfile::tempdir().unwrap();

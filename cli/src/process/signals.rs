@@ -1,4 +1,4 @@
-//! How the processes of the `control` crate learn that they should end.
+//! Stop signals for the processes of the scheduler.
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -6,29 +6,29 @@ use futures_util::future::select_all;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Whose child this process is.
+/// The hidden option that names the parent process.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct ParentOptions {
-    /// End when this process, which started this one, is gone
+    /// Exit when this parent process exits
     #[arg(long, value_name = "PID", hide = true)]
     pub parent: Option<i32>,
 }
 
 impl ParentOptions {
-    /// Ties this process' life to its parent's: one that lost its mount must not linger.
+    /// Requests `signal` at the parent's exit, so that a process whose mount has ended does not linger.
     pub fn tie(self, signal: Signal) -> Result<()> {
         let Some(parent) = self.parent else { return Ok(()) };
         rustix::process::set_parent_process_death_signal(Some(signal))
             .context("cannot tie this process to its parent")?;
-        // It may have gone before the signal was set.
+        // The parent may have exited before the request.
         if rustix::process::getppid().map(|p| p.as_raw_nonzero().get()) != Some(parent) {
-            anyhow::bail!("process {parent}, which started this one, is gone");
+            anyhow::bail!("process {parent}, which started this one, has exited");
         }
         Ok(())
     }
 }
 
-/// A stop that SIGTERM and SIGINT set.
+/// Returns a stop flag that SIGTERM and SIGINT set.
 pub fn stop_on_signal() -> Result<control::Stop> {
     stop_on(&[SignalKind::terminate(), SignalKind::interrupt()])
 }
@@ -41,7 +41,7 @@ pub fn stop_on_signal_or_hangup() -> Result<control::Stop> {
 fn stop_on(kinds: &[SignalKind]) -> Result<control::Stop> {
     let stop = control::Stop::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // Registered before this returns, so that no early signal kills the process unasked.
+    // Register before returning, so that an early signal does not kill the process.
     let mut signals = {
         let _inside = runtime.enter();
         kinds.iter().copied().map(signal).collect::<Result<Vec<_>, _>>()?

@@ -11,7 +11,7 @@ use crate::connect::address::{host_name, listen_address};
 use crate::connect::joining;
 use crate::term::sizes;
 
-/// Least `--copy-rate`, in bytes a second.
+/// The lowest `--copy-rate`, in bytes per second.
 const SLOWEST_COPIES: u64 = 1 << 20;
 
 /// Options of `brickyard brick`.
@@ -27,7 +27,8 @@ pub struct Options {
     /// The same as `brickyard brick add`
     #[arg(long, requires = "join")]
     pub prepare: bool,
-    /// Most that each brick sends in a second to resync, repair, drain or rebalance, such as 500M [default: 64M]
+    /// Rate limit per second for the data that each brick sends to resync, repair, drain or rebalance, such as 500M
+    /// [default: 64M]
     #[arg(long, value_name = "SIZE", env = "BRICKYARD_COPY_RATE", value_parser = copy_rate)]
     pub copy_rate: Option<u64>,
     /// The address for metrics.
@@ -35,10 +36,11 @@ pub struct Options {
     pub metrics: MetricsOptions,
 }
 
-/// What `brickyard brick` does instead of serving.
+/// The subcommands of `brickyard brick`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Verb {
-    /// Make bricks of directories on this machine and have them join, then exit: what comes before a service is started
+    /// Format directories on this machine as bricks and join them to the cluster, then exit; run it before starting the
+    /// service
     #[command(mut_arg("join", |join| join.required(true)))]
     Add(Bricks),
     /// The subcommands for a running cluster.
@@ -46,35 +48,35 @@ pub enum Verb {
     Order(bricks::Order),
 }
 
-/// Which bricks, and how new ones join.
+/// The brick directories, and the options for joining.
 #[derive(Debug, Clone, Args)]
 pub struct Bricks {
-    /// Directory of a brick, best a disk of its own; repeat it for several
+    /// Directory of a brick, ideally on its own disk; repeat it for several
     #[arg(long = "dir", value_name = "DIR", required = true)]
     pub dirs: Vec<PathBuf>,
-    /// Address and port that the other machines reach this one at; remembered
+    /// Address and port at which other machines reach this one; saved for later starts
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: Option<SocketAddr>,
-    /// Where the namespace is: makes new bricks of directories that are none; remembered
+    /// Addresses of the namespace servers; formats empty directories as new bricks; saved for later starts
     #[arg(long, value_name = "ADDR:PORT,...")]
     pub join: Option<String>,
     /// The join token.
     #[command(flatten)]
     pub token: joining::TokenOptions,
-    /// The new directory takes the place of this brick, whose disk is lost; its content comes from the copies
+    /// Use the new directory in place of this brick's lost disk, and resync it from the replicas
     #[arg(long, value_name = "BRICK", requires = "join")]
     pub replace: Option<u32>,
-    /// With --replace: also if nobody else has all of that brick's data, which is given up then
+    /// With --replace: continue even if the lost disk held the only complete replica, and discard that data
     #[arg(long, requires = "replace")]
     pub lose_data: bool,
-    /// Name of the machine: copies are kept on different ones [default: the host name]; remembered
+    /// Name of the machine; replicas are placed on different machines [default: the host name]; saved for later starts
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     pub host: Option<String>,
 }
 
 fn copy_rate(text: &str) -> Result<u64, String> {
     match sizes::bytes(text)? {
-        ..SLOWEST_COPIES => Err(format!("at {text} a second no disk would ever be copied: give 1M or more")),
+        ..SLOWEST_COPIES => Err(format!("{text} per second is too slow to copy a disk: give 1M or more")),
         rate => Ok(rate),
     }
 }

@@ -40,7 +40,7 @@ pub enum Launch {
 /// The `--metrics` option.
 #[derive(Debug, Clone, Args)]
 pub struct MetricsOptions {
-    /// Serve metrics for Prometheus at http://ADDR:PORT/metrics, to anybody who can connect
+    /// Serve metrics for Prometheus at http://ADDR:PORT/metrics, without authentication
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub metrics: Option<SocketAddr>,
 }

@@ -1,7 +1,7 @@
-//! What `mount.brickyard` is told on its command line, as `mount(8)` passes it on.
+//! The command line of `mount.brickyard`, as `mount(8)` passes it.
 //!
-//! 1. An option nobody knows is refused by name; those that are for `mount(8)` itself, and those of every filesystem that
-//!    change nothing here, are let pass (`options_are_understood_or_refused`).
+//! 1. An unknown option is rejected by name. Options for `mount(8)` itself, and generic options without an effect here,
+//!    are accepted (`options_are_parsed_or_rejected`).
 
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
@@ -14,59 +14,59 @@ use fs_client::SessionClass;
 use crate::connect::address::{addresses, host_name, listen_address};
 use crate::connect::joining::TokenText;
 
-/// The name it is called by.
+/// The name of the mount helper.
 pub const PROGRAM: &str = "mount.brickyard";
 /// The names under which `mount(8)` looks for it: for the types `brickyard` and `fuse.brickyard`.
 pub const NAMES: [&str; 2] = [PROGRAM, "mount.fuse.brickyard"];
 /// The name under which `umount(8)` looks for its helper.
 pub const UMOUNT_PROGRAM: &str = "umount.fuse.brickyard";
 
-/// How the program is used.
+/// The help text.
 pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [-o OPTION,...]
-  DIR               mount this directory of the filesystem only [default: all of it]
+  DIR               mount only this directory of the filesystem [default: the root]
   -f                stay in the foreground; as an option of mount(8), check the arguments and mount nothing
   -N NAMESPACE      mount in the mount namespace of this process ID or file
-  -o tokenfile=FILE join token, the first time: a file that has it
-  -o token=TOKEN    the token itself, which others may see in the list of processes while mount(8) runs; or give it in the environment as
-                    BRICKYARD_TOKEN
-  -o cred=FILE      the mount's credential; made with the token if it does not exist
+  -o tokenfile=FILE file with the join token, needed only for the first mount
+  -o token=TOKEN    the join token itself; other users can see it in the process list while mount(8) runs, so
+                    prefer the environment variable BRICKYARD_TOKEN
+  -o cred=FILE      the mount's credential; created with the token if it does not exist
                     [default: /var/lib/brickyard/client-CLUSTER.cred]
   -o ro             read-only; also: rw, noatime, nodiratime, nosuid, nodev, noexec, sync, nosymfollow, allow_other,
                     noallow_other
-  -o dirsync        names are durable when the call returns, as on other filesystems with it: a new, renamed or removed file survives the end
-                    of this machine without fsync, and takes several times as long; also meant by sync. For machines that export the
-                    mount by NFS, and for mail servers [default: nodirsync]
-  -o remount        change what is mounted there to these: ro, rw, noatime, nodiratime, nosuid, nodev, noexec, sync, nosymfollow; all else
-                    stays
-  -o log=FILE       log file in the background [default: /var/log/brickyard/MNT.log]
+  -o dirsync        make each create, rename and unlink durable before it returns, so that it survives a crash of
+                    this machine without fsync; they take several times as long. Implied by sync. Use it for NFS
+                    exports and mail servers [default: nodirsync]
+  -o remount        change the options of an existing mount; only ro, rw, noatime, nodiratime, nosuid, nodev,
+                    noexec, sync and nosymfollow can change
+  -o log=FILE       log file of a background mount [default: /var/log/brickyard/MNT.log]
   -o loglevel=LEVEL error, warn, info, debug, trace or a filter [default: info]
-  -o wait=SECONDS   how long to wait for the cluster: that it answers, and has bricks for files [default: 60]
-  -o class=CLASS    how soon others may have the locks of this machine when it is cut off or dies: standard (12 s),
+  -o wait=SECONDS   how long to wait for the namespace and for serving bricks [default: 60]
+  -o class=CLASS    how soon this mount's locks expire when the machine fails or is partitioned: standard (12 s),
                     or ha (5 s) for services that another machine takes over [default: standard]
-  -o streams=N      read so many files of 64 MiB and more at a time past the kernel's cache, where one program has them open only to read:
-                    less work for the processor, if they are read once and in order. What is read twice may be fetched twice, and
-                    io_uring and aio see that another machine has made such a file longer only after a stat [default: 0]
+  -o streams=N      bypass the page cache for up to N files of 64 MiB or more that one program has open read-only.
+                    This saves CPU time for a single sequential read. Data that is read twice may be fetched twice,
+                    and io_uring and aio see an append by another machine only after a stat [default: 0]
   -o metrics=ADDR   serve metrics for Prometheus
   -o host=NAME      name of this machine [default: the host name]";
 
-/// Where a token may be instead of the command line, which everybody on a machine can read.
+/// The environment variable for a token. Unlike the command line, it is hidden from other users.
 pub const TOKEN_VARIABLE: &str = "BRICKYARD_TOKEN";
 
-/// Longest time that a mount waits for its cluster: a day.
+/// The largest `-o wait`: a day.
 const MOST_WAIT: Duration = Duration::from_secs(86_400);
-/// Where a refusal sends to.
+/// The end of a usage error.
 const HELP: &str = "see \"mount.brickyard --help\"";
 
-/// Options that `mount(8)`, fstab or systemd mean for themselves.
+/// Options that are meant for `mount(8)`, fstab or systemd.
 const FOR_OTHERS: [&str; 12] = [
     "defaults", "auto", "noauto", "user", "nouser", "users", "group", "owner", "nofail", "suid", "dev",
     "exec",
 ];
 const FOR_OTHERS_PREFIX: [&str; 3] = ["x-", "X-", "comment="];
 
-/// Options that `mount(8)` hands to every filesystem and that change nothing here: reading sets no access times, there are no
-/// mandatory locks, and nobody counts versions of inodes. ACLs, extended attributes and permission checks are always on.
-/// A line of fstab that was another filesystem's does as it stands.
+/// Generic options that have no effect here: reads set no access times, and there are no mandatory locks or inode
+/// versions. ACLs, extended attributes and permission checks are always on. Accepting them lets an fstab line from
+/// another filesystem work unchanged.
 const WITHOUT_EFFECT: [&str; 13] = [
     "acl",
     "user_xattr",
@@ -83,21 +83,21 @@ const WITHOUT_EFFECT: [&str; 13] = [
     "loud",
 ];
 
-/// What the list of mounts says of one of ours, and `mount -o remount` gives back.
+/// Options that the mount table shows for a FUSE mount, and that `mount -o remount` passes back.
 const OF_A_MOUNT: [&str; 3] = ["user_id", "group_id", "max_read"];
 
-/// What is asked for.
+/// The parsed command line.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// What is mounted, as it was given.
+    /// The source argument, as it was given.
     pub source: String,
     /// The names or addresses of the namespace servers, as they were given.
     pub servers: String,
-    /// Members of the namespace.
+    /// The resolved addresses of the namespace servers.
     pub namespaces: Vec<SocketAddr>,
     /// The directory of the filesystem that is mounted.
     pub root: PathBuf,
-    /// Where to mount.
+    /// The mount point.
     pub mountpoint: PathBuf,
     /// Stay in the foreground.
     pub foreground: bool,
@@ -107,7 +107,7 @@ pub struct Wanted {
     pub netdev: bool,
     /// SELinux options, as they were given.
     pub contexts: Vec<String>,
-    /// This process was started by one that waits for it to be ready.
+    /// Whether this is the background process, whose parent waits for the ready line.
     pub background: bool,
     /// See [`USAGE`].
     pub token: Option<TokenText>,
@@ -152,10 +152,10 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Understands a command line, without the program's name.
+    /// Parses a command line, without the program's name.
     ///
     /// # Errors
-    /// In one line what is not understood.
+    /// An argument or option is invalid.
     pub fn parse(args: &[String]) -> Result<Wanted> {
         let mut plain = Vec::new();
         let mut options = Vec::new();
@@ -166,16 +166,15 @@ impl Wanted {
             match arg.as_str() {
                 "-o" | "--options" => {
                     options
-                        .push(args.next().with_context(|| format!("{arg} wants options behind it"))?.clone());
+                        .push(args.next().with_context(|| format!("{arg} needs a list of options"))?.clone());
                 }
                 "--background" => background = true,
                 // There is one type only.
                 "-t" => {
-                    args.next().context("-t wants a type behind it")?;
+                    args.next().context("-t needs a type")?;
                 }
                 "-N" => {
-                    let named =
-                        args.next().context("-N wants a process ID or a namespace's file behind it")?;
+                    let named = args.next().context("-N needs a process ID or a namespace file")?;
                     let of_process = |pid: u32| format!("/proc/{pid}/ns/mnt");
                     mount_namespace = Some(named.parse().map_or_else(|_| named.clone(), of_process).into());
                 }
@@ -186,7 +185,7 @@ impl Wanted {
                         match letter {
                             'f' => foreground = true,
                             's' => sloppy = true,
-                            // Without /etc/mtab, and verbose: nothing to do.
+                            // -n (no /etc/mtab), -v (verbose) and -w (read-write) need no action.
                             'n' | 'v' | 'w' => {}
                             'r' => options.push("ro".to_owned()),
                             _ => bail!("unknown option -{letter}; {HELP}"),
@@ -197,7 +196,7 @@ impl Wanted {
             }
         }
         let [source, mountpoint] = plain.as_slice() else {
-            bail!("give what to mount and where, as in mount.brickyard ADDR[,ADDR...]:/[DIR] MNT; {HELP}");
+            bail!("give a source and a mount point, as in mount.brickyard ADDR[,ADDR...]:/[DIR] MNT; {HELP}");
         };
         let (servers, root) = source_parts(source)?;
         let mut wanted = Wanted {
@@ -246,12 +245,12 @@ impl Wanted {
         Ok(wanted)
     }
 
-    /// Whether it is an option that is known.
+    /// Applies one option. Returns whether it is known.
     fn take(&mut self, option: &str) -> Result<bool> {
         let (name, value) =
             option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
         let some =
-            || value.filter(|v| !v.is_empty()).with_context(|| format!("mount option {name} wants a value"));
+            || value.filter(|v| !v.is_empty()).with_context(|| format!("mount option {name} needs a value"));
         match name {
             "token" => {
                 let text = match some()?.strip_prefix('@') {
@@ -271,7 +270,7 @@ impl Wanted {
             "wait" => {
                 let seconds = some()?.parse().ok().filter(|seconds| *seconds <= MOST_WAIT.as_secs());
                 let seconds = seconds.with_context(|| {
-                    format!("mount option wait wants a number of seconds, {} at most", MOST_WAIT.as_secs())
+                    format!("mount option wait needs a number of seconds, {} at most", MOST_WAIT.as_secs())
                 })?;
                 self.wait = Duration::from_secs(seconds);
             }
@@ -286,7 +285,7 @@ impl Wanted {
                 self.streams = some()?
                     .parse()
                     .ok()
-                    .context("mount option streams wants a number of files, 0 for none")?;
+                    .context("mount option streams needs a number of files, 0 for none")?;
             }
             "metrics" => {
                 let address = listen_address(some()?);
@@ -331,7 +330,7 @@ fn split(list: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The command line without the token that stands in it, and the token; nothing if there is none.
+/// Splits an inline token off the command line. `None` if there is no such token.
 pub fn without_token(args: &[String]) -> Option<(Vec<String>, String)> {
     let mut token = None;
     let mut take = |list: &str| {
@@ -349,7 +348,7 @@ pub fn without_token(args: &[String]) -> Option<(Vec<String>, String)> {
     for arg in args {
         match arg.strip_prefix("-o") {
             _ if is_list => left.push(take(arg)),
-            // Without its list it would take the next argument for one.
+            // A bare `-o` would take the next argument as its list.
             Some(list) if !list.is_empty() => {
                 left.extend(Some(take(list)).filter(|list| !list.is_empty()).map(|list| format!("-o{list}")));
             }
@@ -360,9 +359,9 @@ pub fn without_token(args: &[String]) -> Option<(Vec<String>, String)> {
     token.map(|token| (left, token))
 }
 
-/// A path that stays the same where the program leaves its directory for the background.
+/// Makes a path absolute, because the background process changes its working directory.
 fn absolute(path: &str) -> Result<PathBuf> {
-    std::path::absolute(path).with_context(|| format!("cannot tell where {path} is"))
+    std::path::absolute(path).with_context(|| format!("cannot make the path {path} absolute"))
 }
 
 /// The addresses and the directory in `ADDR[,ADDR...]:/[DIR]`.
@@ -388,7 +387,6 @@ mod tests {
         Wanted::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
-    /// The background has another directory: paths mean what they meant where they were given.
     #[test]
     fn paths_are_those_of_the_caller() {
         let here = std::env::current_dir().unwrap();
@@ -401,7 +399,6 @@ mod tests {
         assert!(refused.contains(&here.join("no-such-file").display().to_string()), "{refused}");
     }
 
-    /// A token on the command line is taken off it, wherever it stands; nothing else is.
     #[test]
     fn tokens_do_not_stay_on_the_command_line() {
         let without = |line: &str| {
@@ -423,7 +420,7 @@ mod tests {
         assert!(token.read().unwrap_err().to_string().contains("/no-such-file"));
     }
 
-    /// Invariant 1, by the forms in which mount(8), fstab and people write options.
+    /// Covers the forms in which mount(8), fstab and users write options.
     #[test]
     fn options_are_understood_or_refused() {
         let wanted = parse(
@@ -490,7 +487,7 @@ mod tests {
             assert!(error.contains(word), "{line}: {error}");
             assert_eq!(error.lines().count(), 1, "{line}: {error}");
         }
-        // What is refused is named without its value, which may be a secret.
+        // The error omits the option's value, which may be a secret.
         let error = parse("10.0.0.1:/ /mnt -o tokn=by1-77").unwrap_err().to_string();
         assert!(!error.contains("by1"), "{error}");
     }

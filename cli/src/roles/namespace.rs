@@ -16,17 +16,16 @@ use crate::term::sizes;
 /// Options of `brickyard init`.
 #[derive(Debug, Clone, Args)]
 pub struct InitOptions {
-    /// Empty or new directory for the cluster's names and its authority: back it up
+    /// Empty or new directory for the cluster's metadata and certificate authority; back it up
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// Address and port that the other machines reach this one at
+    /// Address and port at which other machines reach this one
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: SocketAddr,
-    /// Copies of every file's bytes
+    /// Number of replicas of the file data
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=3))]
     pub replicas: u8,
-    /// Bricks that must have joined before anything can be stored [default: as many as copies, on different
-    /// machines]
+    /// Number of bricks that must join before the cluster stores data [default: one per replica, on different machines]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub bricks: Option<u32>,
 }
@@ -44,7 +43,7 @@ pub struct NamespaceOptions {
     /// The address for metrics.
     #[command(flatten)]
     pub metrics: MetricsOptions,
-    /// Memory for names and attributes that were read, such as 512M or 4G [default: 32M]
+    /// Size of the metadata cache, such as 512M or 4G [default: 32M]
     #[arg(long, value_name = "SIZE", value_parser = cache_size)]
     pub cache: Option<usize>,
 }
@@ -54,12 +53,13 @@ fn cache_size(text: &str) -> Result<usize, String> {
     bytes.ok_or_else(|| "give 8M or more".to_owned())
 }
 
-/// What `brickyard namespace` does instead of serving.
+/// The subcommands of `brickyard namespace`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Verb {
-    /// Make a further member of a directory on this machine, then exit: what comes before its service is started
+    /// Create another namespace server in a directory on this machine, then exit; run it before starting the service
     ///
-    /// It gets everything from the others, and counts, when it is started. Until then it is not listed, and nobody waits for it.
+    /// At its first start, the server copies the state from the others and becomes a voter. Until then it is not
+    /// listed, and does not count towards the quorum.
     #[command(mut_arg("join", |join| join.required(true)), mut_arg("listen", |listen| listen.required(true)))]
     Add(Member),
     /// Give the only namespace server another address, while it is stopped
@@ -72,16 +72,16 @@ pub enum Verb {
     Order(members::Order),
 }
 
-/// Which member, and how a new one joins.
+/// The server's directory, and the options for joining.
 #[derive(Debug, Clone, Args)]
 pub struct Member {
-    /// Directory made by `brickyard init`; empty or new with --join
+    /// The server's directory, from `brickyard init`; with --join, an empty or new one
     #[arg(long, value_name = "DIR", required = true)]
     pub dir: Option<PathBuf>,
-    /// Address and port that the other machines reach this one at, the first time
+    /// Address and port at which other machines reach this one; needed only at the first start
     #[arg(long, value_name = "ADDR:PORT", value_parser = listen_address)]
     pub listen: Option<SocketAddr>,
-    /// Where the namespace is, to become a further member of it; only the first time
+    /// Addresses of the namespace servers to join; needed only at the first start
     #[arg(long, value_name = "ADDR:PORT,...")]
     pub join: Option<String>,
     /// The join token.

@@ -15,7 +15,7 @@ pub struct MasterOptions {
     /// The subcommand; without one, the master runs.
     #[command(subcommand)]
     pub order: Option<masters::Order>,
-    /// Control directory on the mount: MNT/.cluster; made if it does not exist
+    /// Control directory on the mount: MNT/.cluster; created if it does not exist
     #[arg(long, value_name = "DIR", required = true)]
     pub root: Option<PathBuf>,
     /// This machine's name in the cluster [default: its host name]
@@ -35,18 +35,17 @@ pub struct AgentOptions {
     /// Control directory on the mount: MNT/.cluster
     #[arg(long, value_name = "DIR")]
     pub root: PathBuf,
-    /// Local directory, not on the mount, for what must survive the agent: which jobs run here
-    /// and how they ended
+    /// Local directory, not on the mount, in which the agent records its jobs and their exit status across restarts
     #[arg(long, value_name = "DIR", default_value = "/var/lib/brickyard/agent")]
     pub spool: PathBuf,
-    /// Jobs to run at a time [default: one a core]
+    /// Number of jobs to run at a time [default: one per core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub slots: Option<u32>,
-    /// This machine's name in the cluster [default: its host name]
+    /// This host's name in the cluster [default: the system's host name]
     #[arg(long, value_name = "NAME")]
     pub host: Option<String>,
-    /// Where other hosts reach this one for the networks and migrations of VMs [default: the address of the card
-    /// with the default route]
+    /// Address at which other hosts reach this one for VM networks and migrations [default: the address of the
+    /// interface with the default route]
     #[arg(long, value_name = "IPV4")]
     pub address: Option<std::net::Ipv4Addr>,
     /// The address for metrics.

@@ -1,8 +1,7 @@
-//! How a command says no: one line on standard error, with where to read more.
+//! Error output: one line on standard error, with a pointer to the help.
 //!
-//! 1. What the command line's parser tells in several lines is told in one (`what_is_not_understood_is_one_line`).
-//! 2. `--help` and `--version` are no refusals: they are printed as they are, on standard output
-//!    (`help_is_no_refusal`).
+//! 1. Clap's multi-line usage errors are condensed to one line (`usage_error_is_one_line`).
+//! 2. `--help` and `--version` are printed unchanged on standard output (`help_is_not_an_error`).
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -10,23 +9,22 @@ use std::process::ExitCode;
 use clap::Command;
 use clap::error::ErrorKind;
 
-/// How the parser calls the two ways to say which cluster is meant.
+/// Clap's rendering of the two options that select a cluster.
 const WHICH: &str = "<--data <DIR>|--cred <FILE>>";
-/// The ways to say which cluster is meant.
-const WAYS: &str = "--data DIR (on the cluster's own machine: what `brickyard up --data` or `brickyard namespace --dir` was \
-                    given) or --cred FILE (on any machine: the administrator's credential, with --join ADDR:PORT if it does \
-                    not say where the namespace is)";
+/// Replaces [`WHICH`] in usage errors.
+const WAYS: &str = "--data DIR (on the cluster's machine: the directory of `brickyard up --data` or `brickyard namespace --dir`) or \
+     --cred FILE (on any machine: the administrator's credential, with --join ADDR:PORT if it has no namespace \
+     address)";
 
-/// Exit code for a command line that is not understood.
+/// The exit code for an invalid command line.
 pub const MISUSED: u8 = 2;
 
-/// Says on standard error why something is not done.
+/// Prints an error on standard error.
 pub fn say(error: &anyhow::Error) {
     eprintln!("brickyard: {}", one_line(error));
 }
 
-/// An error with its causes, without line ends, which they may bring along. A cause that the message before it has
-/// told is not told again.
+/// Formats an error and its causes as one line. Omits a cause that the previous message already contains.
 pub fn one_line(error: &anyhow::Error) -> String {
     let mut text = String::new();
     let mut told = String::new();
@@ -40,10 +38,10 @@ pub fn one_line(error: &anyhow::Error) -> String {
     text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-/// Answers a command line that the parser did not take: a refusal, or the help that was asked for.
+/// Prints the usage error or the requested help, and returns the exit code.
 ///
 /// # Errors
-/// If help cannot be printed.
+/// The help cannot be printed.
 pub fn of_command_line(
     error: &clap::Error,
     command: &Command,
@@ -56,7 +54,7 @@ pub fn of_command_line(
     Ok(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(MISUSED)))
 }
 
-/// The refusal in one line; `None` for help.
+/// The usage error as one line. `None` for a request for help.
 pub fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Option<String> {
     let help = [
         ErrorKind::DisplayHelp,
@@ -70,7 +68,7 @@ pub fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Opt
     Some(format!("{what}; see \"{} --help\"", called(command, args)))
 }
 
-/// What the parser says, without the usage that follows it, and of its tips only names that were nearly met.
+/// Clap's message without the usage text. Of the tips it keeps only those that suggest a similar name.
 fn condensed(text: &str) -> String {
     let mut line = String::new();
     for part in text.lines().map(str::trim).filter(|part| !part.is_empty()) {
@@ -93,7 +91,7 @@ fn condensed(text: &str) -> String {
     line
 }
 
-/// The command by all its names, such as `brickyard brick drain`.
+/// The full name of the subcommand, such as `brickyard brick drain`.
 fn called(command: &Command, args: &[OsString]) -> String {
     let (mut at, mut names) = (command, command.get_name().to_owned());
     for arg in args.iter().skip(1).filter_map(|arg| arg.to_str()) {
@@ -113,14 +111,13 @@ fn called(command: &Command, args: &[OsString]) -> String {
 mod tests {
     use super::*;
 
-    /// What a cause brings along on lines of its own stays on this one.
     #[test]
     fn a_cause_of_several_lines_is_told_in_one() {
         let error = anyhow::anyhow!("first\n  second\n").context("above");
         assert_eq!(one_line(&error), "above: first second");
     }
 
-    /// An error whose message has its cause in it, as some of libraries do, tells it once.
+    /// Some libraries include the cause in the error's own message.
     #[test]
     fn a_cause_is_told_once() {
         #[derive(Debug, thiserror::Error)]
@@ -133,7 +130,7 @@ mod tests {
         assert_eq!(one_line(&error), "inner: outer: inner");
     }
 
-    /// What a service or the system answers is told once, in whatever an error of ours carries it.
+    /// Our own error types do not repeat the server's status or the system's error.
     #[test]
     fn errors_of_calls_and_credentials_have_no_echo() {
         use wire::net::{CallError, Credential};

@@ -1,4 +1,4 @@
-//! Where log lines of long-running commands go: standard error, as text or JSON.
+//! Logging for long-running commands: to standard error, as text or JSON.
 
 use std::io::IsTerminal;
 
@@ -6,41 +6,39 @@ use anyhow::{Result, anyhow};
 use clap::{Args, ValueEnum};
 use tracing_subscriber::EnvFilter;
 
-/// How a long-running command logs, on standard error.
+/// The logging options of long-running commands, which log to standard error.
 #[derive(Debug, Clone, Args)]
 pub struct LogOptions {
-    /// Form of log lines
+    /// Format of log lines
     #[arg(long, global = true, value_enum, default_value = "text")]
     pub log_format: LogFormat,
-    /// What to log: a level (error, warn, info, debug, trace) or a filter such as
-    /// "warn,brickyard_namespace=debug"
+    /// Log level (error, warn, info, debug, trace), or a filter such as "warn,brickyard_namespace=debug"
     #[arg(long, global = true, env = "BRICKYARD_LOG", default_value = "info", hide_env_values = true)]
     pub log: String,
 }
 
-/// Form of log lines.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Plain text
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line
     Json,
 }
 
-/// Starts logging; once a process.
+/// Starts logging. Call it once per process.
 ///
 /// # Errors
-/// If the filter makes no sense.
+/// The filter is invalid.
 pub fn start(options: &LogOptions) -> Result<()> {
-    // It tells each step it takes, and calls it a warning when a member is away, which the service tells
-    // itself where it matters.
+    // openraft logs every step, and warns whenever a server is down. The namespace reports that itself.
     let quiet = if options.log.contains("openraft") { "" } else { ",openraft=error" };
     let filter = EnvFilter::builder()
         .parse(format!("{}{quiet}", options.log))
-        // What the parser says of it repeats itself and is of no help.
+        // The parser's own message is repetitive and unhelpful.
         .map_err(|_| {
             anyhow!(
-                "cannot log by {:?}: give a level (error, warn, info, debug, trace) or a filter such as \
+                "invalid log filter {:?}: give a level (error, warn, info, debug, trace) or a filter such as \
                  warn,brickyard_namespace=debug",
                 options.log
             )

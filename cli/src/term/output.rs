@@ -1,30 +1,28 @@
-//! What commands say on standard output. In this program `println!` and `print!` are these, which never panic.
+//! Standard output. These versions of `println!` and `print!` replace the standard ones, and never panic.
 //!
-//! 1. Whoever reads has gone (`| head`): the command ends at once and quietly, by the exit code that the shell gives to one that was
-//!    ended by SIGPIPE.
-//! 2. What can't be written for another reason (a full disk) is told on standard error, and the command fails
-//!    (`what_cannot_be_said_is_told`).
+//! 1. If the reader has closed the pipe (`| head`), the command exits silently with the shell's code for SIGPIPE.
+//! 2. Any other write error is printed on standard error, and the command fails (`what_cannot_be_said_is_told`).
 //!
-//! A server that tells once that it is ready goes on whether anybody hears it or not: [`announce`].
+//! A server prints its ready line with [`announce`], which ignores write errors.
 
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, Write};
 
-/// 128 and the number of SIGPIPE.
+/// 128 plus the number of SIGPIPE.
 const GONE: i32 = 141;
 
-/// Says a line.
+/// Prints a line.
 #[macro_export]
 macro_rules! println {
     ($($what:tt)*) => { $crate::term::output::say(format_args!("{}\n", format_args!($($what)*))) };
 }
 
-/// Says something that is no line, or more than one.
+/// Prints without a final newline.
 macro_rules! print {
     ($($what:tt)*) => { $crate::term::output::say(format_args!($($what)*)) };
 }
 
-/// Writes to standard output, or ends the program.
+/// Writes to standard output. Exits the process if that fails.
 pub fn say(what: Arguments<'_>) {
     end_on_error(write(what));
 }
@@ -55,10 +53,10 @@ fn end_on_error(written: io::Result<()>) {
     std::process::exit(1);
 }
 
-/// Tells those who wait for it that a server is ready.
+/// Prints a line of a long-running command, which continues if the write fails.
 pub fn announce(what: Arguments<'_>) {
     if let Err(error) = write(what) {
-        tracing::debug!(%error, "nobody reads standard output");
+        tracing::debug!(%error, "cannot write to standard output");
     }
 }
 

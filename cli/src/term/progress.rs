@@ -1,4 +1,4 @@
-//! How far something is that is measured in bytes: what is done, how fast, and for how long yet.
+//! Progress in bytes: the amount done, the rate and the time left.
 
 use std::time::Duration;
 
@@ -6,29 +6,29 @@ use tokio::time::Instant;
 
 use crate::term::show::{bytes, time};
 
-/// A rate is not said before so long.
+/// No rate is shown before this much time has elapsed.
 const SETTLED: Duration = Duration::from_secs(1);
 
-/// What was seen of something under way.
+/// A sample of a running task's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// All there is to do, in bytes.
+    /// The size of the task, in bytes.
     pub total: u64,
-    /// What of it is done; never more than that.
+    /// The bytes done; at most `total`.
     pub done: u64,
-    /// For how long it has been going on.
+    /// The time since the task began.
     pub elapsed: Duration,
 }
 
 impl Progress {
-    /// Bytes a second so far, once that can be told.
+    /// The average rate in bytes per second, once it is meaningful.
     pub fn rate(&self) -> Option<u64> {
         let ms = self.elapsed.as_millis();
         let rate = (u128::from(self.done) * 1000).checked_div(ms)?;
         (self.elapsed >= SETTLED && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
     }
 
-    /// How long the rest takes at that rate.
+    /// The time left at the average rate.
     pub fn left(&self) -> Option<Duration> {
         self.rate()?;
         let rest = u128::from(self.total.saturating_sub(self.done));
@@ -47,28 +47,28 @@ impl std::fmt::Display for Progress {
     }
 }
 
-/// How far the emptying of a brick is. What was copied is counted from the reports of those who
-/// copy, which begin anew now and then; and what has gone from the brick is done for certain.
+/// The progress of a drain. It is the larger of the bytes that bricks report as copied and the bytes that the drained
+/// brick has freed. A brick's count of copied bytes may restart from zero.
 #[derive(Debug, Default)]
 pub struct Emptying {
     first_used: Option<u64>,
-    /// What each brick said last that it has copied.
+    /// The last count of copied bytes from each brick.
     said: std::collections::BTreeMap<u32, u64>,
     copied: u64,
     done: u64,
-    /// How far it was, and since when.
+    /// The last progress, and the time when it was reached.
     stands: Option<((usize, u64), Instant)>,
 }
 
 impl Emptying {
-    /// Takes what the brick holds now, and what each brick says that it has copied. Gives all and
-    /// what is done, neither of which ever shrinks.
+    /// Records the drained brick's used bytes and each brick's count of copied bytes. Returns the total and the bytes
+    /// done, neither of which ever decreases.
     pub fn see(&mut self, used: u64, copied: impl IntoIterator<Item = (u32, u64)>) -> (u64, u64) {
         let first = self.first_used.is_none();
         let total = *self.first_used.get_or_insert(used);
         for (brick, now) in copied {
             let before = self.said.insert(brick, now).unwrap_or(0);
-            // What was copied before this was watched does not count.
+            // Bytes copied before the first sample do not count.
             if !first {
                 self.copied += if now >= before { now - before } else { now };
             }
@@ -77,7 +77,7 @@ impl Emptying {
         (total, self.done)
     }
 
-    /// For how long it has been as far as this.
+    /// Returns for how long the progress has stayed at `reached`.
     pub fn stands_for(&mut self, reached: (usize, u64), now: Instant) -> Duration {
         match self.stands {
             Some((before, since)) if before == reached => now.saturating_duration_since(since),
@@ -94,7 +94,6 @@ impl Emptying {
 mod tests {
     use super::*;
 
-    /// The rate is that of all the time so far, and the rest takes as long at it.
     #[test]
     fn a_rate_gives_the_time_that_is_left() {
         let early = Progress { total: 3 << 30, done: 1 << 20, elapsed: Duration::from_millis(900) };
@@ -107,7 +106,6 @@ mod tests {
         assert_eq!(done.left().unwrap(), Duration::ZERO);
     }
 
-    /// Whatever gets on begins the time anew.
     #[test]
     fn it_stands_while_nothing_gets_on() {
         let (mut emptying, begun) = (Emptying::default(), Instant::now());
@@ -119,14 +117,14 @@ mod tests {
         assert_eq!(emptying.stands_for((2, 11), at(19)), Duration::from_secs(10));
     }
 
-    /// Reports that begin anew, and bytes that went unreported, never make it go back.
+    /// Covers counts that restart, and bytes that were freed without a report.
     #[test]
     fn emptying_never_goes_back() {
         let mut emptying = Emptying::default();
-        assert_eq!(emptying.see(1000, [(1, 70), (2, 0)]), (1000, 0), "somebody had copied before");
+        assert_eq!(emptying.see(1000, [(1, 70), (2, 0)]), (1000, 0), "earlier copies do not count");
         assert_eq!(emptying.see(1000, [(1, 170), (2, 50)]), (1000, 150));
-        assert_eq!(emptying.see(1000, [(1, 20), (2, 50)]), (1000, 170), "brick 1 began anew");
-        assert_eq!(emptying.see(600, [(1, 20), (2, 50)]), (1000, 400), "so much is gone from it");
+        assert_eq!(emptying.see(1000, [(1, 20), (2, 50)]), (1000, 170), "the count of brick 1 restarted");
+        assert_eq!(emptying.see(600, [(1, 20), (2, 50)]), (1000, 400), "freed bytes count");
         assert_eq!(emptying.see(900, [(1, 20), (2, 0)]), (1000, 400));
         assert_eq!(emptying.see(0, [(1, 9_999)]), (1000, 1000));
     }

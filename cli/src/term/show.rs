@@ -1,6 +1,6 @@
 //! Text for a terminal.
 
-/// A table with left-aligned text and right-aligned numbers, columns two blanks apart.
+/// A table with left-aligned text and right-aligned numbers. Two spaces separate the columns.
 pub struct Table {
     rows: Vec<Vec<String>>,
     right: Vec<bool>,
@@ -46,7 +46,7 @@ impl std::fmt::Display for Table {
     }
 }
 
-/// Time since something, in milliseconds: short ones to a tenth of a second.
+/// Formats an age in milliseconds. Below 10 s it shows tenths of a second.
 pub fn age(ms: u64) -> String {
     match ms / 1000 {
         0..10 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
@@ -56,7 +56,7 @@ pub fn age(ms: u64) -> String {
     }
 }
 
-/// A path on one line: bytes that are no UTF-8 and characters that steer a terminal are written as escapes.
+/// Formats a path on one line, with escapes for invalid UTF-8 and control characters.
 pub fn path(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -92,13 +92,13 @@ pub fn bytes(n: u64) -> String {
     if unit == 0 { format!("{n} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
-/// A number and what it counts, in the singular where that is right.
+/// Formats a count with the singular or plural noun.
 pub fn counted<N: PartialEq + From<bool> + std::fmt::Display>(n: N, one: &str, many: &str) -> String {
     let what = if n == N::from(true) { one } else { many };
     format!("{n} {what}")
 }
 
-/// A time in the unit that tells most.
+/// Formats a duration in the most readable unit.
 pub fn time(time: std::time::Duration) -> String {
     match time.as_secs() {
         s @ 0..100 => format!("{s} s"),
@@ -108,7 +108,7 @@ pub fn time(time: std::time::Duration) -> String {
     }
 }
 
-/// How far something is, in forty characters.
+/// Formats a progress bar of constant width.
 pub fn bar(done: usize, all: usize) -> String {
     const WIDTH: usize = 28;
     let part = (done.min(all) * WIDTH).checked_div(all).unwrap_or(WIDTH);
@@ -120,7 +120,6 @@ pub fn bar(done: usize, all: usize) -> String {
 mod tests {
     use super::*;
 
-    /// A bar is as wide at the end as at the beginning.
     #[test]
     fn bars_fill_up() {
         assert_eq!(bar(0, 4), format!("[{}]   0 %", ".".repeat(28)));
@@ -129,7 +128,6 @@ mod tests {
         assert_eq!(bar(0, 0), bar(4, 4));
     }
 
-    /// One is no plural, and none is.
     #[test]
     fn one_is_no_plural() {
         assert_eq!(counted(0_u8, "copy", "copies"), "0 copies");
@@ -137,7 +135,6 @@ mod tests {
         assert_eq!(counted(2_u64, "copy", "copies"), "2 copies");
     }
 
-    /// Times are told in one unit.
     #[test]
     fn times_have_one_unit() {
         let text = |s| time(std::time::Duration::from_secs(s));
@@ -147,7 +144,6 @@ mod tests {
         );
     }
 
-    /// Columns line up, and sizes carry their unit.
     #[test]
     fn tables_line_up() {
         let mut table = Table::new(&["brick", ">used"]);

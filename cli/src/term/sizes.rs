@@ -3,7 +3,7 @@
 /// Bytes, such as `4096`, `500M`, `20G` or `2T`; units of 1024, as `du -h` shows them.
 ///
 /// # Errors
-/// If it is no size, with the form it is to have.
+/// The text is not a size. The message shows the expected form.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is no size: give a number and K, M, G, T or P, such as 500M or 20G");
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));

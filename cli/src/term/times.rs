@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use humantime::DurationError;
 
-/// The longest there is: a year.
+/// The longest accepted duration: a year.
 const MOST_S: u64 = 365 * 86_400;
 
 /// Parses a duration of whole seconds, such as `90s`, `5m`, `2h`, `1d` or `1h30m`.
@@ -22,7 +22,7 @@ pub fn any(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The same, and more than none.
+/// Like [`any`], but rejects zero.
 ///
 /// # Errors
 /// See [`any`].

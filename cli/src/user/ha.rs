@@ -23,7 +23,7 @@ pub enum Order {
         /// A file on the mount; created if it does not exist
         #[arg(value_name = "LOCKFILE")]
         lock: PathBuf,
-        /// Others take the lock when this process has sent no heartbeat for this long; at least 2s
+        /// Release the lock when this process has sent no heartbeat for this long; at least 2s
         #[arg(long, value_name = "TIME", default_value = "5s", value_parser = heartbeat_timeout)]
         timeout: Duration,
         /// Time between SIGTERM and SIGKILL for the command when this process is asked to stop

@@ -1,5 +1,5 @@
-//! `brickyard quota`: what directories hold in all and users have, and how much that may be. It asks the mount by extended attributes, as
-//! anybody can (`docs/user/quotas.md`).
+//! `brickyard quota`: the usage and limits of directories and users. It uses the mount's extended attributes, as any
+//! program can (`docs/user/quotas.md`).
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,18 +15,18 @@ use wire::meta::MAX_XATTR_VALUE_BYTES;
 use crate::term::show::{self, Table};
 use crate::term::sizes;
 
-/// What can be asked.
+/// The subcommands of `brickyard quota`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Order {
-    /// Show what a directory holds in all, and what it and you may have
+    /// Show the usage and limits of a directory tree, and your own
     Show(ShowOptions),
-    /// Limit what a directory may hold in all, or what a user may have (root only)
+    /// Set the limits of a directory tree or a user (root only)
     ///
-    /// What is there already stays. Who writes beyond a limit gets "Disk quota exceeded" (EDQUOT), at the latest a second after it was
-    /// reached. A limit of a directory holds for everybody, root too; `df DIR` shows it. A limit of a user holds for all he owns, wherever
-    /// it is; root has none.
+    /// Existing data stays. A write beyond a limit fails with "Disk quota exceeded" (EDQUOT), at the latest a second
+    /// after the limit is reached. A directory's limit applies to all users, including root, and `df DIR` shows it. A
+    /// user's limit applies to all files that the user owns. Root has no user limit.
     Set(SetOptions),
-    /// Show all directories that have limits, and what every user has (root only)
+    /// List all directories with limits, and the usage of every user (root only)
     List(ListOptions),
 }
 
@@ -36,10 +36,10 @@ pub struct ShowOptions {
     /// A directory on a mount
     #[arg(value_name = "DIR", default_value = ".")]
     pub dir: PathBuf,
-    /// Show what this user has (root only)
+    /// Show this user's usage (root only)
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
-    /// One JSON object instead of text
+    /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
 }
@@ -50,7 +50,7 @@ pub struct ListOptions {
     /// A directory on a mount
     #[arg(value_name = "DIR", default_value = ".")]
     pub dir: PathBuf,
-    /// One JSON object instead of text
+    /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
 }
@@ -59,19 +59,19 @@ pub struct ListOptions {
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("what").required(true).multiple(true).args(["size", "files"])))]
 pub struct SetOptions {
-    /// The directory, on a mount; with --user or --each-user any on the mount
+    /// The directory, on a mount; with --user or --each-user, any directory on the mount
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// Bytes of one copy, such as 500M, 20G or 2T (units of 1024), or none
+    /// Limit on the bytes of one replica, such as 500M, 20G or 2T (units of 1024), or none
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
     pub size: Option<Limit>,
-    /// Files and directories together, or none
+    /// Limit on the number of files and directories, or none
     #[arg(long, value_name = "N", value_parser = number_limit)]
     pub files: Option<Limit>,
-    /// Limit what this user has, by name or number
+    /// Set the limits of this user, by name or number
     #[arg(long, value_name = "NAME", conflicts_with = "each_user")]
     pub user: Option<String>,
-    /// Limit what each user has who has no limits of his own
+    /// Set the default limits for users who have none of their own
     #[arg(long)]
     pub each_user: bool,
 }
@@ -91,12 +91,12 @@ fn number_limit(text: &str) -> Result<Limit, String> {
         "none" => Ok(Limit(None)),
         _ => match text.parse().ok().filter(|_| digits) {
             Some(number) => Ok(Limit(Some(number))),
-            None => Err(format!("{text:?} is no number of files: give one such as 100000, or none")),
+            None => Err(format!("{text:?} is not a number of files: give one such as 100000, or none")),
         },
     }
 }
 
-/// A quota as the mount tells it.
+/// A quota as the mount reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Quota {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -116,23 +116,23 @@ struct Quota {
     most_files: Option<u64>,
 }
 
-/// Limits as the mount tells them.
+/// Limits as the mount reports them.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 struct Limits {
     bytes: Option<u64>,
     files: Option<u64>,
 }
 
-/// The last line of a list that goes on.
+/// The last line of a page that is followed by more entries.
 #[derive(Deserialize)]
 struct More {
     more: u64,
 }
 
-/// Does it.
+/// Runs a subcommand.
 ///
 /// # Errors
-/// If the directory is on no mount of Brickyard, or it is refused.
+/// The directory is not on a Brickyard mount, or the request is rejected.
 pub fn run(order: Order) -> Result<ExitCode> {
     match order {
         Order::Show(options) => show(&options)?,
@@ -148,22 +148,22 @@ fn ask(dir: &Path, name: &str) -> Result<String> {
     let mut value = vec![0; MAX_XATTR_VALUE_BYTES];
     let length = match getxattr(dir, format!("user.brickyard.{name}"), &mut value[..]) {
         Ok(length) => length,
-        Err(Errno::PERM) => bail!("only root may ask that"),
+        Err(Errno::PERM) => bail!("only root may read that"),
         Err(Errno::NODATA | Errno::OPNOTSUPP) => {
             ensure!(
                 dir.metadata().with_context(|| format!("{shown}"))?.is_dir(),
-                "{shown} is no directory: give the one it is in"
+                "{shown} is not a directory: give its parent"
             );
             bail!("{shown} is not on a Brickyard mount, or on one of an older version")
         }
         Err(error) => return Err(error).with_context(|| format!("{shown}")),
     };
     value.truncate(length);
-    String::from_utf8(value).context("the mount answered something that is no text")
+    String::from_utf8(value).context("the mount's reply is not UTF-8")
 }
 
 fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
-    serde_json::from_str(text).context("the mount answered something else than was asked")
+    serde_json::from_str(text).context("unexpected reply from the mount")
 }
 
 fn show(options: &ShowOptions) -> Result<()> {
@@ -219,7 +219,7 @@ fn set(options: &SetOptions) -> Result<()> {
         None if options.each_user => "quota.user.each".to_owned(),
         None => "quota".to_owned(),
     };
-    // What is not named stays.
+    // A limit that is not given stays unchanged.
     let known = ask(dir, &name)?;
     let before = match name.as_str() {
         "quota" => read::<Limits>(&known)?,
@@ -235,7 +235,7 @@ fn set(options: &SetOptions) -> Result<()> {
     match setxattr(dir, format!("user.brickyard.{name}"), value.as_bytes(), XattrFlags::empty()) {
         Ok(()) => Ok(()),
         Err(Errno::PERM) => bail!("only root may set limits"),
-        Err(Errno::INVAL) => bail!("root has no limits: it is to be able to make room"),
+        Err(Errno::INVAL) => bail!("root cannot have limits, because it must be able to free space"),
         Err(error) => Err(error).with_context(|| format!("{}", dir.display())),
     }
 }
@@ -262,7 +262,7 @@ fn table(quotas: &[Quota]) -> Table {
     table
 }
 
-/// The number of a user, by name or number, as this machine knows it.
+/// The UID for a local user name or a number.
 fn number_of(name: &str) -> Result<u32> {
     let number = name.parse().ok().or_else(|| control::user_number(name));
     number.with_context(|| format!("there is no user {name} on this machine"))
@@ -272,7 +272,6 @@ fn number_of(name: &str) -> Result<u32> {
 mod tests {
     use super::*;
 
-    /// A table says whose it is and what is free of limits.
     #[test]
     fn tables_say_whose() {
         let quotas: Vec<Quota> = [
@@ -290,7 +289,6 @@ mod tests {
         assert_eq!(table(&quotas).to_string(), expected);
     }
 
-    /// Limits that are none are refused with the form that is wanted.
     #[test]
     fn limits_are_checked() {
         assert_eq!((size_limit("2K"), size_limit("none")), (Ok(Limit(Some(2048))), Ok(Limit(None))));

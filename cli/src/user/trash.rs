@@ -1,13 +1,13 @@
-//! `brickyard trash`: what is kept of removed files, and how to get it back.
+//! `brickyard trash`: sets the retention of removed files, and lists, restores and frees them.
 //!
-//! But for `keep`, which sets an attribute, these are programs over plain files: whoever runs them gets at what he may read and write, and nothing else.
+//! `keep` sets an extended attribute. The other subcommands work on ordinary files, with the caller's own permissions.
 //!
 //! ```text
 //! DIR/.trash/2026-12-19/path/below/DIR/name    was DIR/path/below/DIR/name until that day
 //! ```
 //!
-//! 1. What is restored replaces nothing unless that is asked for (`what_is_removed_comes_back`).
-//! 2. Directories that are missing are made with the rights they had (`what_is_removed_comes_back`).
+//! 1. A restore replaces no file without `--replace` (`what_is_removed_comes_back`).
+//! 2. A restore recreates missing directories with their old permissions (`what_is_removed_comes_back`).
 
 mod moves;
 
@@ -31,34 +31,35 @@ use wire::meta::{MAX_XATTR_VALUE_BYTES, TRASH_NAME, Timestamp, TrashRule};
 use crate::term::{errors, show, times};
 use crate::user::watch;
 
-/// The attribute of a directory that says what is kept.
+/// The attribute that holds a directory's retention rule.
 const RULE: &str = "user.brickyard.trash";
-/// All that say something.
+/// The attribute that lists all directories with a rule.
 const ALL: &str = "user.brickyard.trash.all";
 
-/// What can be done with the trash.
+/// The subcommands of `brickyard trash`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Order {
-    /// Say for how long removed files are kept in a directory and below it (root), or show what is said
+    /// Set (root only) or show how long removed files are kept in a directory tree
     ///
-    /// A file that loses its last name, by rm or since another file is renamed to its name, is moved to DIR/.trash. The nearest
-    /// directory above a file counts. Freed at once are: files that lived for less than a minute (--min-age), empty ones that somebody has open for
-    /// writing, whatever is removed in the trash. When the cluster is nearly full, the oldest days go before their time.
+    /// A file that loses its last name, by rm or by a rename over it, moves to DIR/.trash. The rule of the nearest
+    /// directory above the file applies. These files are freed at once: files younger than --min-age, empty files that
+    /// are open for writing, and files that are removed from the trash. When the cluster is nearly full, the oldest
+    /// days are freed early.
     Keep(KeepOptions),
-    /// Show removed files, the newest first
+    /// List removed files, newest first
     List(ListOptions),
-    /// Put removed files back where they were
+    /// Restore removed files to their old paths
     ///
-    /// Of a file the newest one that is kept; of a directory what was removed below it on the last day on which something was.
-    /// Exit code 1: some could not be restored, as told.
+    /// For a file, it restores the newest version. For a directory, it restores the files of the last day on which any
+    /// was removed below it. Exit code 1: the listed paths could not be restored.
     Restore(RestoreOptions),
-    /// Free what is kept, for good
+    /// Permanently delete files from the trash
     ///
-    /// Exit code 1: some of it you may not remove.
+    /// Exit code 1: you lack the permission to delete some of them.
     Empty(EmptyOptions),
 }
 
-/// What becomes of removed files.
+/// The value of `--for`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kept {
     For(Duration),
@@ -77,13 +78,14 @@ fn kept(text: &str) -> Result<Kept, String> {
 /// Options of `brickyard trash keep`.
 #[derive(Debug, Clone, Args)]
 pub struct KeepOptions {
-    /// How long, such as 30d or 12h; `off`: from here on downwards nothing is kept; `inherit`: as the directories above say
+    /// Retention time, such as 30d or 12h; `off` keeps nothing in this tree; `inherit` uses the rule of the parent
+    /// directory
     #[arg(long = "for", value_name = "TIME", value_parser = kept)]
     time: Option<Kept>,
-    /// Free files at once that lived for less than this [default: 1m]
+    /// Free files at once that are younger than this [default: 1m]
     #[arg(long, value_name = "TIME", value_parser = times::any, requires = "time")]
     min_age: Option<Duration>,
-    /// Show all directories of the cluster that say something (root)
+    /// List all directories of the cluster that have a rule (root only)
     #[arg(long, conflicts_with = "time")]
     all: bool,
     /// The directory, on a mount
@@ -94,10 +96,10 @@ pub struct KeepOptions {
 /// Options of `brickyard trash list`.
 #[derive(Debug, Clone, Args)]
 pub struct ListOptions {
-    /// One JSON object instead of text
+    /// Print one JSON object instead of text
     #[arg(long)]
     json: bool,
-    /// Where the files were: a directory, or a file itself
+    /// The old path of a directory or a file
     #[arg(value_name = "DIR", default_value = ".")]
     dir: PathBuf,
 }
@@ -105,16 +107,16 @@ pub struct ListOptions {
 /// Options of `brickyard trash restore`.
 #[derive(Debug, Clone, Args)]
 pub struct RestoreOptions {
-    /// As it was removed on this day (UTC), such as 2026-12-19
+    /// Restore the version that was removed on this day (UTC), such as 2026-12-19
     #[arg(long, value_name = "DATE", value_parser = str::parse::<Day>)]
     from: Option<Day>,
-    /// Put it into this directory instead
+    /// Restore into this directory instead
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
-    /// Replace what has the name now, which goes to the trash itself
+    /// Replace an existing file, which moves to the trash
     #[arg(long)]
     replace: bool,
-    /// Files and directories, by the paths they had, or by those in the trash
+    /// Files and directories, by their old paths or their paths in the trash
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<PathBuf>,
 }
@@ -122,18 +124,18 @@ pub struct RestoreOptions {
 /// Options of `brickyard trash empty`.
 #[derive(Debug, Clone, Args)]
 pub struct EmptyOptions {
-    /// Only what was removed longer ago
+    /// Delete only the files that were removed longer ago than this
     #[arg(long, value_name = "TIME", value_parser = times::any)]
     older_than: Option<Duration>,
-    /// Where the files were: a directory, or a file itself
+    /// The old path of a directory or a file
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
 
-/// Carries out an order.
+/// Runs a subcommand.
 ///
 /// # Errors
-/// What kept it from being done, in one line.
+/// The trash cannot be read or changed.
 pub fn run(order: &Order) -> Result<ExitCode> {
     match order {
         Order::Keep(options) => keep(options),
@@ -144,12 +146,12 @@ pub fn run(order: &Order) -> Result<ExitCode> {
 }
 
 fn keep(options: &KeepOptions) -> Result<ExitCode> {
-    // Elsewhere it would be an attribute like any other.
+    // Another filesystem would store the rule as an ordinary attribute.
     watch::open(&options.dir)?;
     let dir = options.dir.canonicalize().with_context(|| options.dir.display().to_string())?;
     let shown = dir.display();
     if options.all {
-        print!("{}", attribute(&dir, ALL).with_context(|| format!("{shown}: only root is told of all"))?);
+        print!("{}", attribute(&dir, ALL).with_context(|| format!("{shown}: only root can list all rules"))?);
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(time) = options.time {
@@ -164,10 +166,10 @@ fn keep(options: &KeepOptions) -> Result<ExitCode> {
         };
         match rustix::fs::setxattr(&dir, RULE, rule.to_string().as_bytes(), XattrFlags::empty()) {
             Ok(()) => {}
-            Err(Errno::PERM | Errno::ACCESS) => bail!("{shown}: only root says what is kept"),
-            Err(Errno::EXIST) => bail!("{shown}/.trash is something else: give it another name first"),
-            Err(Errno::INVAL) => bail!("{shown} is in a trash: what is removed there is freed"),
-            Err(error) => return Err(error).with_context(|| format!("{shown}: cannot say what is kept")),
+            Err(Errno::PERM | Errno::ACCESS) => bail!("{shown}: only root can set the retention"),
+            Err(Errno::EXIST) => bail!("{shown}/.trash exists and is not a trash: rename it first"),
+            Err(Errno::INVAL) => bail!("{shown} is in a trash, where removed files are always freed"),
+            Err(error) => return Err(error).with_context(|| format!("{shown}: cannot set the retention")),
         }
     }
     println!("{}", told(&dir));
@@ -181,7 +183,7 @@ fn attribute(dir: &Path, name: &str) -> Result<String, Errno> {
     Ok(String::from_utf8_lossy(&value).into_owned())
 }
 
-/// What becomes of files that are removed in a directory, in words.
+/// Describes the retention rule that applies to a directory.
 fn told(dir: &Path) -> String {
     let says = |at: &Path| attribute(at, RULE).ok()?.parse::<TrashRule>().ok();
     let said = same_filesystem(dir).find_map(|at| Some((at, says(at)?)));
@@ -196,12 +198,12 @@ fn told(dir: &Path) -> String {
                 at.join(OsStr::from_bytes(TRASH_NAME)).display()
             )
         }
-        Some((at, _)) => format!("{shown}: removed files are freed at once, as is said of {}", at.display()),
-        None => format!("{shown}: removed files are freed at once, since nothing is said of it"),
+        Some((at, _)) => format!("{shown}: removed files are freed at once, by the rule of {}", at.display()),
+        None => format!("{shown}: removed files are freed at once, because no rule applies"),
     }
 }
 
-/// A path and those above it, as far as they are on one filesystem. What is not there counts as being there.
+/// A path and its ancestors on the same filesystem. The missing end of the path is included.
 fn same_filesystem(path: &Path) -> impl Iterator<Item = &Path> {
     let mut device = None;
     path.ancestors().take_while(move |at| match at.symlink_metadata() {
@@ -210,7 +212,7 @@ fn same_filesystem(path: &Path) -> impl Iterator<Item = &Path> {
     })
 }
 
-/// The path from the root of something that need not be there any more.
+/// The absolute form of a path that need not exist.
 fn absolute(path: &Path) -> Result<PathBuf> {
     let whole = std::path::absolute(path)?;
     let (Some(parent), Some(name)) = (whole.parent(), whole.file_name()) else {
@@ -223,11 +225,11 @@ fn absolute(path: &Path) -> Result<PathBuf> {
     }
 }
 
-/// What somebody asks for.
+/// The file or tree that a path argument selects.
 struct Wanted {
-    /// Where it was.
+    /// Its path before the removal.
     path: PathBuf,
-    /// Where it is in the trash, if that was said.
+    /// Its path in the trash, if the argument gave that.
     stored: Option<PathBuf>,
 }
 
@@ -246,7 +248,7 @@ impl Wanted {
         Ok(Self { path: was, stored: Some(path) })
     }
 
-    /// The days on which something was removed near it, the last one first, each with what there is of it.
+    /// The day directories of all trashes above the path, newest first.
     fn days(&self) -> Result<Vec<(Day, Vec<Heap>)>> {
         let mut days: BTreeMap<Day, Vec<Heap>> = BTreeMap::new();
         let mut any = false;
@@ -271,14 +273,14 @@ impl Wanted {
         }
         if !any {
             bail!(
-                "no trash is kept of {0}; root can have one by `brickyard trash keep DIR --for 30d`",
+                "no trash is kept for {0}; root can enable one with `brickyard trash keep DIR --for 30d`",
                 self.path.display()
             );
         }
         Ok(days.into_iter().rev().collect())
     }
 
-    /// Whether this is it, or below it.
+    /// Whether a removed file is selected.
     fn has(&self, found: &Found) -> bool {
         self.stored.as_ref().is_none_or(|stored| found.stored.starts_with(stored))
     }
@@ -288,12 +290,12 @@ fn is_home(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_bytes() == TRASH_NAME)
 }
 
-/// What was removed on a day below a directory.
+/// One day's directory in one trash.
 struct Heap {
     day: Day,
     top: PathBuf,
     stored: PathBuf,
-    /// What is wanted of it, below `top`.
+    /// The components of the selected path below `top`.
     way: Vec<OsString>,
 }
 
@@ -304,16 +306,16 @@ struct Found {
     when: (i64, i64),
     bytes: u64,
     uid: u32,
-    /// Where it was.
+    /// Its path before the removal.
     path: PathBuf,
-    /// Where it is.
+    /// Its path in the trash.
     stored: PathBuf,
 }
 
-/// What to do on the way through a heap.
+/// The callbacks of a walk through a day's directory.
 struct Walk<'a> {
     file: &'a mut dyn FnMut(Found) -> Result<()>,
-    /// With each directory when all in it was seen.
+    /// Called for each directory after its entries.
     dir: &'a mut dyn FnMut(&Path),
 }
 
@@ -322,7 +324,7 @@ impl Heap {
         self.walk_dir((&self.stored, &self.top), &self.way, walk)
     }
 
-    /// Goes through what is wanted of a directory. What others keep private is passed by, and so is what goes meanwhile.
+    /// Walks the selected part of a directory. It skips unreadable entries, and entries that are removed meanwhile.
     fn walk_dir(&self, (stored, path): (&Path, &Path), way: &[OsString], walk: &mut Walk<'_>) -> Result<()> {
         let passed = |error: &std::io::Error| {
             matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound)
@@ -363,7 +365,7 @@ impl Heap {
     }
 }
 
-/// All that is wanted of a day, the newest first.
+/// The selected files of one day, newest first.
 fn found(wanted: &Wanted, heaps: &[Heap]) -> Result<Vec<Found>> {
     let mut all = Vec::new();
     for heap in heaps {
@@ -379,7 +381,7 @@ fn found(wanted: &Wanted, heaps: &[Heap]) -> Result<Vec<Found>> {
     Ok(all)
 }
 
-/// A moment by UTC, to the minute.
+/// Formats a time in UTC, to the minute.
 fn minute((seconds, _): (i64, i64)) -> String {
     jiff::Timestamp::from_second(seconds)
         .map_or_else(|_| "-".to_owned(), |moment| moment.strftime("%Y-%m-%d %H:%M").to_string())
@@ -421,7 +423,7 @@ fn list(options: &ListOptions) -> Result<ExitCode> {
     if options.json {
         println!("{}", json!({ "files": lines }));
     } else if !any {
-        println!("nothing is in the trash that was {} or below it", wanted.path.display());
+        println!("nothing is in the trash from {} or below it", wanted.path.display());
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -430,7 +432,7 @@ fn restore(options: &RestoreOptions) -> Result<ExitCode> {
     let to = options.to.as_ref().map(|to| to.canonicalize().with_context(|| to.display().to_string()));
     let to = to.transpose()?;
     if let Some(to) = to.as_ref().filter(|to| !to.is_dir()) {
-        bail!("{} is no directory", to.display());
+        bail!("{} is not a directory", to.display());
     }
     let mut code = ExitCode::SUCCESS;
     for path in &options.paths {
@@ -445,7 +447,7 @@ fn restore(options: &RestoreOptions) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// Restores a file, or a directory with what was removed in it. What was done, in words.
+/// Restores a file or a tree. Returns the line to print.
 fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Result<String> {
     let wanted = Wanted::new(path)?;
     let shown = wanted.path.display();
@@ -460,11 +462,11 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
     }
     let Some(newest) = all.first() else {
         let day = options.from.map(|day| format!(" of {day}")).unwrap_or_default();
-        bail!("nothing in the trash{day} was {shown}; `brickyard trash list DIR` shows what there is");
+        bail!("nothing in the trash{day} was {shown}; `brickyard trash list DIR` shows its content");
     };
     let (day, when) = (newest.day, newest.when);
     let is_file = newest.path == wanted.path;
-    // The newest of each path, whether the newest of all is the file of that name or was in a directory of it.
+    // The path may have been a file and a directory on the same day. The newest entry decides which is restored.
     let mut chosen: BTreeMap<&Path, &Found> = BTreeMap::new();
     for found in all.iter().filter(|found| (found.path == wanted.path) == is_file) {
         chosen.entry(&found.path).or_insert(found);
@@ -484,7 +486,7 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
     }
     for (dir, like) in made.iter().rev() {
         moves::give_rights(dir, like)
-            .with_context(|| format!("{}: cannot give it the rights it had", dir.display()))?;
+            .with_context(|| format!("{}: cannot restore its permissions", dir.display()))?;
     }
     for found in chosen.values() {
         tidy(&found.stored);
@@ -506,7 +508,7 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
     })
 }
 
-/// Removes directories of the trash that are empty since something is there no more.
+/// Removes the directories that a restore has left empty in the trash.
 fn tidy(stored: &Path) {
     for dir in stored.ancestors().skip(1) {
         if dir.parent().is_none_or(is_home) || moves::remove_dir(dir).is_err() {
@@ -536,7 +538,7 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
                 }
                 Ok(())
             };
-            // Those that are not empty stay.
+            // Removing a directory that is not empty fails, as intended.
             let mut dir = |dir: &Path| drop(moves::remove_dir(dir));
             heap.walk(&mut Walk { file: &mut file, dir: &mut dir })?;
         }
@@ -555,7 +557,6 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
 mod tests {
     use super::*;
 
-    /// Times, and the two words.
     #[test]
     fn what_is_kept_is_a_time_or_a_word() {
         assert_eq!(kept("30d"), Ok(Kept::For(Duration::from_secs(30 * 86_400))));
@@ -566,7 +567,7 @@ mod tests {
         assert!(kept("soon").is_err_and(|error| error.contains("30m") && error.contains("inherit")));
     }
 
-    /// A path in the trash is that of what was removed, and what is gone has a path, too.
+    /// A path in the trash maps to the original path. A path that no longer exists is accepted too.
     #[test]
     fn places_in_the_trash_are_understood() {
         let dir = tempfile::tempdir().unwrap();
@@ -581,7 +582,7 @@ mod tests {
         assert_eq!(minute((1_797_638_400 + 3_661, 0)), "2026-12-19 01:01");
     }
 
-    /// The newest file comes back, and a directory with what was removed last in it; nothing is replaced.
+    /// A restore takes the newest file, or a directory's last day, and replaces nothing.
     #[test]
     fn plain_files_are_enough() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,8 +1,7 @@
-//! `brickyard watch`: what changes in a directory of a mount, line by line; the same for everybody who reads
-//! `.brickyard.watch` there.
+//! `brickyard watch`: copies the lines of a directory's `.brickyard.watch` file to standard output.
 //!
-//! 1. It ends well at SIGINT and SIGTERM, and when nobody reads what it writes (`a_watch_ends_well`).
-//! 2. If changes are missing it says so and ends: whoever goes on without looking would be wrong
+//! 1. It exits with 0 at SIGINT and SIGTERM, and when the reader closes the pipe (`a_watch_ends_well`).
+//! 2. If changes are missing, it reports that and exits, because the reader must rescan
 //!    (`changes_that_are_not_kept_are_told`).
 
 use std::fs::File;
@@ -20,9 +19,9 @@ use wire::id::JournalIndex;
 use crate::connect::connection;
 use crate::term::errors;
 
-/// The file of every directory that tells what changes there.
+/// The special file in every directory that reports its changes.
 const FILE: &str = ".brickyard.watch";
-/// Read at a time, in bytes; a line is far shorter.
+/// The size of the read buffer, which is far longer than a line.
 const ROOM: usize = 256 << 10;
 /// Exit code: changes are missing.
 pub const LOST: u8 = 3;
@@ -30,8 +29,7 @@ pub const LOST: u8 = 3;
 /// Options of `brickyard watch`.
 #[derive(Debug, Clone, Args)]
 pub struct WatchOptions {
-    /// Begin with what changed after this entry of the change journal; 0: with all that ever did. Without it, with what
-    /// changes from now on
+    /// Start after this index of the change journal; 0 starts with the first change [default: start now]
     #[arg(long, value_name = "INDEX", allow_negative_numbers = true, conflicts_with = "index")]
     pub since: Option<u64>,
     /// Only print the index of the newest entry
@@ -46,9 +44,9 @@ pub struct WatchOptions {
 enum Ended {
     /// The directory was removed.
     Removed,
-    /// Nobody reads what is written.
+    /// The reader has closed the pipe.
     Unheard,
-    /// What changed until this entry is not known.
+    /// The changes up to this index are no longer in the journal.
     Lost { index: u64 },
 }
 
@@ -59,10 +57,10 @@ struct LostLine {
     index: u64,
 }
 
-/// Runs until a signal, or the end.
+/// Runs until a signal arrives or the watch ends.
 ///
 /// # Errors
-/// If the directory can't be watched, in one line.
+/// The directory cannot be watched.
 pub fn run(options: &WatchOptions) -> Result<ExitCode> {
     let dir = &options.dir;
     let file = open(dir)?;
@@ -81,8 +79,8 @@ pub fn run(options: &WatchOptions) -> Result<ExitCode> {
         }
         Some(Ended::Lost { index }) => {
             errors::say(&anyhow!(
-                "changes are missing: those asked for are not kept any more. Look at all of {0}, then go on with \
-                 `brickyard watch --since {index} {0}`",
+                "changes are missing: the journal no longer has them. Rescan {0}, then resume with `brickyard watch \
+                 --since {index} {0}`",
                 dir.display()
             ));
             Ok(ExitCode::from(LOST))
@@ -90,14 +88,14 @@ pub fn run(options: &WatchOptions) -> Result<ExitCode> {
     }
 }
 
-/// The watch of a directory, which only a mount of Brickyard has.
+/// Opens a directory's watch file.
 ///
 /// # Errors
-/// If it is no directory of one.
+/// The path is not a directory on a Brickyard mount.
 pub fn open(dir: &Path) -> Result<File> {
     let shown = dir.display();
     if !dir.metadata().with_context(|| format!("{shown}"))?.is_dir() {
-        bail!("{shown} is no directory: give the one it is in");
+        bail!("{shown} is not a directory: give its parent");
     }
     let file = match File::open(dir.join(FILE)) {
         Ok(file) => file,
@@ -108,7 +106,7 @@ pub fn open(dir: &Path) -> Result<File> {
         }
         Err(error) => return Err(error).with_context(|| format!("{shown}/{FILE}")),
     };
-    // Whatever else is called so does not know the question.
+    // An ordinary file with this name rejects the request.
     if fs_client::watch_position(&file).is_err() {
         bail!(
             "{shown}/{FILE} is an ordinary file: give a directory of a Brickyard mount, or rename that file"
@@ -117,7 +115,8 @@ pub fn open(dir: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Copies lines until a signal (`None`) or the end. Whoever reads does so on a thread that may wait for ever: it ends with the process.
+/// Copies lines until a signal arrives (`None`) or the watch ends. The reading thread may block, and ends with the
+/// process.
 async fn until_signal(file: File) -> Result<Option<Ended>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

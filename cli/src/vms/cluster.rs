@@ -22,16 +22,16 @@ pub struct Options {
 
 #[derive(Debug, Args)]
 struct Patience {
-    /// How long the members may take to report in
+    /// How long the VMs may take to report in
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = times::some)]
     timeout: Duration,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make the VMs that a file describes, and wait until all have reported in
+    /// Create the VMs that a file describes, and wait until all have reported in
     Run {
-        /// A TOML file with a [role.NAME] for each kind of member
+        /// A TOML file with a [role.NAME] for each kind of VM
         file: PathBuf,
         /// The cluster's name [default: the file's]
         #[arg(long)]
@@ -39,19 +39,19 @@ enum Verb {
         #[command(flatten)]
         patience: Patience,
     },
-    /// Show the members of your clusters
+    /// Show the VMs of your clusters
     #[command(alias = "show")]
     List {
         /// Only this cluster
         name: Option<String>,
     },
-    /// Boot a cluster's stopped members in their order, and wait until all have reported in
+    /// Boot a cluster's stopped VMs in their order, and wait until all have reported in
     Start {
         name: String,
         #[command(flatten)]
         patience: Patience,
     },
-    /// Change the number of a role's members, and update the lists of all members
+    /// Change the number of VMs in a role, and update the host lists in all VMs
     Scale {
         role: String,
         #[arg(value_name = "N")]
@@ -71,7 +71,7 @@ enum Verb {
 }
 
 /// # Errors
-/// The control directory cannot be used, or the command is refused.
+/// The control directory cannot be used, or the command is rejected.
 pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
     let client = super::client(&control)?;
     let members = match verb {

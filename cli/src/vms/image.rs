@@ -26,7 +26,7 @@ pub struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make the next version of a system image for nodes, with this program in it
+    /// Build the next version of a system image for nodes, with this program in it
     ///
     /// It is made from Debian's packages, with this machine's release and package sources, or from a reference system.
     Build {
@@ -80,7 +80,7 @@ enum Verb {
         #[arg(long, value_name = "FILE")]
         initrd: Option<PathBuf>,
     },
-    /// Make an image from the disk of a stopped VM
+    /// Create an image from the disk of a stopped VM
     Save {
         vm: String,
         /// The new image's name
@@ -124,7 +124,7 @@ fn with_progress<T, E: Into<anyhow::Error>>(
 }
 
 /// # Errors
-/// The control directory cannot be used, or the command is refused.
+/// The control directory cannot be used, or the command is rejected.
 pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
     let root = control.root()?;
     let summary = |image: &Image, done: &str| {

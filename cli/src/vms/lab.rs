@@ -22,7 +22,7 @@ pub struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make one isolated VM for each student, and print their addresses and keys as CSV
+    /// Create one isolated VM for each student, and print their addresses and keys as CSV
     Create {
         /// The image of all VMs
         #[arg(long, required_unless_present = "template")]
@@ -62,13 +62,13 @@ fn print_seats(control: &ControlOptions, seats: &[Seat]) -> Result<()> {
 }
 
 /// # Errors
-/// The control directory cannot be used, or the command is refused.
+/// The control directory cannot be used, or the command is rejected.
 pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
     let client = super::client(&control)?;
     match verb {
         Verb::Create { image, name, machine } => {
             let (is_patient, template) = (machine.wait, machine.template(image)?);
-            ensure!(template.count.is_some(), "how many students are there? Give --count");
+            ensure!(template.count.is_some(), "give --count with the number of students");
             print_seats(&control, &lab::create(&client, &name, template, is_patient)?)
         }
         Verb::Show { name } => print_seats(&control, &lab::seats(&client, &name)?),

@@ -44,7 +44,7 @@ pub struct MachineOptions {
     /// Start the VM elsewhere when its host dies
     #[arg(long)]
     ha: bool,
-    /// Make this many VMs, numbered from 1
+    /// Create this many VMs, numbered from 1
     #[arg(long, value_name = "N")]
     count: Option<u32>,
     /// A #cloud-config document or a script for the guest's first boot

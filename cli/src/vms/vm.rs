@@ -24,7 +24,7 @@ pub struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Make a VM from an image, and wait until it runs
+    /// Create a VM from an image, and wait until it runs
     Run {
         /// The image, unless the template names it
         #[arg(required_unless_present = "template")]
@@ -44,7 +44,7 @@ enum Verb {
     /// Print what a guest has written to its console
     Logs {
         name: String,
-        /// Go on printing
+        /// Keep printing new output
         #[arg(short, long)]
         follow: bool,
     },
@@ -64,7 +64,7 @@ enum Verb {
     Stop {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
-        /// End them at once, like a power failure
+        /// Stop them at once, like a power failure
         #[arg(long)]
         force: bool,
     },
@@ -85,7 +85,7 @@ enum Verb {
         #[arg(long, value_name = "HOST", alias = "host", conflicts_with = "host")]
         to: Option<String>,
     },
-    /// End VMs at once and delete their disks
+    /// Stop VMs at once and delete their disks
     Delete {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
@@ -98,7 +98,7 @@ enum Verb {
 const EXEC_FAILED: u8 = 255;
 
 /// # Errors
-/// The control directory cannot be used, or the command is refused.
+/// The control directory cannot be used, or the command is rejected.
 pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
     let client = client(&control)?;
     let summaries = |vms: Vec<Status>| control.print(&vms, |vms| vms.iter().for_each(summary));

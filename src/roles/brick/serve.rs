@@ -1,15 +1,15 @@
-//! A server of bricks at work: which of its directories it serves, which it waits for, which are over.
+//! A running brick server. It tracks the state of each of its directories.
 //!
 //! ```text
-//!  served ─────────> over      removed from the cluster, replaced by another disk
+//!  served ─────────> retired   removed from the cluster, replaced by another disk
 //!    ^                 ^
-//!    └─── waits ───────┘       can't be read, is not mounted, another process has it: tried again; of another cluster,
-//!                              of a newer format: never
+//!    └─── waiting ─────┘       unreadable, unmounted or locked: retried; from another cluster or of a
+//!                              newer format: never retried
 //! ```
 //!
-//! 1. What keeps one directory from being served is told, and keeps no other one from it (`tests`:
+//! 1. An unusable directory is logged, and the others are still served (`tests`:
 //!    `a_directory_that_cannot_be_served_keeps_no_other_from_it`).
-//! 2. The server ends when all are over, and waits for those that may come back as long as it is let (the same).
+//! 2. The server exits when all directories are retired. It waits indefinitely for the others (the same test).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -37,37 +37,37 @@ use wire::status::Status;
 use crate::roles::exporter::{self, Exporter};
 use crate::roles::renewal;
 
-/// Wait between two looks whether the namespace has let the bricks in.
+/// The interval of the poll for the bricks' admission.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Wait between two looks whether the namespace refuses bricks.
+/// The interval of the poll for rejected registrations.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// So long it must refuse a disk as another one's before that is believed.
+/// A disk is retired after the namespace has rejected it as the wrong disk for this long.
 const REFUSED_FOR: Duration = Duration::from_secs(2);
-/// Wait until it is told again why bricks are not served.
+/// The interval at which unserved bricks are reported to the namespace.
 const TELL_PAUSE: Duration = Duration::from_secs(2);
-/// Wait between two looks whether bricks that are not let in were removed from the cluster.
+/// The interval of the poll for removed bricks, while a brick is not admitted.
 const REMOVED_PAUSE: Duration = Duration::from_secs(5);
-/// The same of bricks that are let in, as far as they have heard.
+/// The same interval while the last cluster map shows all bricks as admitted.
 const REMOVED_PAUSE_KNOWN: Duration = Duration::from_secs(60);
 
-/// What is needed to serve.
+/// The result of the start-up checks.
 pub struct Prepared {
-    /// How others are reached.
+    /// The server's network endpoint.
     pub net: Net,
-    /// The server's own; it says where the namespace is.
+    /// The server's credential, with the addresses of the namespace.
     pub credential: Credential,
-    /// What the server is called.
+    /// The server's address and host name.
     pub server: Server,
     /// Directories with bricks.
     pub places: Vec<Place>,
-    /// The others.
+    /// The directories that cannot be served.
     pub unfit: Vec<Unfit>,
-    /// See [`brick_server::Config::copy_bytes_per_second`]; none: as usual.
+    /// See [`brick_server::Config::copy_bytes_per_second`]. `None` means the default.
     pub copy_rate: Option<u64>,
 }
 
 impl Prepared {
-    /// Its bricks, with their directories.
+    /// The bricks, with their directories.
     pub fn bricks(&self) -> impl Iterator<Item = (BrickId, &Path)> {
         self.places.iter().filter_map(|place| Some((place.brick?.brick, place.dir.as_path())))
     }
@@ -87,10 +87,10 @@ impl Prepared {
     }
 }
 
-/// Serves what can be served, until told to end or all is over.
+/// Serves the usable bricks until a signal arrives or all directories are retired.
 ///
 /// # Errors
-/// If nothing can be served, or not closed cleanly.
+/// No brick can be served, or a brick was not closed cleanly.
 pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -> Result<ExitCode> {
     let net = prepared.net.clone();
     let admin = Admin::over(net.clone(), prepared.credential.namespaces().to_vec())?;
@@ -98,7 +98,7 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -
     let configs = prepared.bricks().map(|(brick, dir)| prepared.config(dir, brick)).collect();
     let (running, refused) = tokio::select! {
         started = brick_server::start_all(configs, net.clone()) => started?,
-        // A disk that does not answer is waited for.
+        // Opening a hung disk never returns.
         () = ending.asked() => return Ok(ExitCode::SUCCESS),
     };
     let crew = Crew::new(prepared, running, refused);
@@ -131,14 +131,14 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -
     Ok(code)
 }
 
-/// Returns when the namespace knows this life of every brick.
+/// Returns when the namespace has admitted the current incarnation of every brick.
 async fn let_in(running: &brick_server::Running) {
     while !are_known(running) {
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Whether the namespace knows this life of every brick, as far as these have heard.
+/// Whether the last cluster map has the current incarnation of every brick.
 fn are_known(running: &brick_server::Running) -> bool {
     let registrations = running.registrations();
     running.map().is_some_and(|map| {
@@ -148,23 +148,23 @@ fn are_known(running: &brick_server::Running) -> bool {
     })
 }
 
-/// How a directory is.
+/// The state of a brick directory.
 #[derive(Debug, Clone)]
 enum Standing {
     /// Its brick is served.
     Served(BrickId),
-    /// It can't be served now. Its brick, where that is known, and why.
+    /// It cannot be served now. Holds its brick, if known, and the reason.
     Waits(Option<BrickId>, String),
-    /// It will not be served any more, and why.
+    /// It will never be served again. Holds the reason.
     Over(String),
 }
 
-/// The directories of a server and what serves them.
+/// A server's directories and its running bricks.
 struct Crew {
     prepared: Arc<Prepared>,
     running: brick_server::Running,
     standings: Mutex<BTreeMap<PathBuf, Standing>>,
-    /// It has said so.
+    /// Whether the ready line has been printed.
     is_ready: AtomicBool,
 }
 
@@ -189,7 +189,7 @@ impl Crew {
         for (config, error) in refused {
             crew.set_unfit(Some(config.brick), Unfit::new(&config.dir, error.into()));
         }
-        // The directories are held now: a start that was refused has changed nothing.
+        // Save only now that the directories are locked, so that a rejected start changes nothing.
         for place in &crew.prepared.places {
             if matches!(crew.standing(&place.dir), Some(Standing::Served(_))) {
                 crew.remember(place);
@@ -198,7 +198,7 @@ impl Crew {
         crew
     }
 
-    /// What is remembered is wanted by the next start: this one goes on without.
+    /// Only the next start needs the saved address, so a failure is not fatal.
     fn remember(&self, place: &Place) {
         if let Err(error) = place.remember_server(&self.prepared.server) {
             tracing::warn!("{}; the next start may need --listen and --host", errors::one_line(&error));
@@ -230,17 +230,17 @@ impl Crew {
         }
     }
 
-    /// A directory can't be served: said once for each reason.
+    /// Marks a directory as unusable. Logs each reason once.
     fn set_unfit(&self, brick: Option<BrickId>, unfit: Unfit) {
         let why = errors::one_line(&unfit.why);
         let before = self.standing(&unfit.dir);
         if unfit.lasts {
             tracing::error!(
-                "{why}; this server's other bricks go on, and it is not tried again before the next start"
+                "{why}; this server's other bricks continue, and this one is not retried before the next start"
             );
             self.set(&unfit.dir, Standing::Over(why));
         } else if !matches!(before, Some(Standing::Waits(_, told)) if told == why) {
-            tracing::error!("{why}; this server's other bricks go on, and it is tried again");
+            tracing::error!("{why}; this server's other bricks continue, and this one is retried");
             self.set(&unfit.dir, Standing::Waits(brick, why));
         }
     }
@@ -253,7 +253,7 @@ impl Crew {
         self.standings().iter().filter_map(waits).collect()
     }
 
-    /// Bricks that are served or may be, with their directories, as far as they are known.
+    /// The known bricks that are served or waiting, with their directories.
     fn bricks(&self) -> Vec<(BrickId, PathBuf)> {
         let known = |(dir, standing): (&PathBuf, &Standing)| match standing {
             Standing::Served(brick) | Standing::Waits(Some(brick), _) => Some((*brick, dir.clone())),
@@ -262,7 +262,7 @@ impl Crew {
         self.standings().iter().filter_map(known).collect()
     }
 
-    /// What is served, and what is not, for people.
+    /// The text of the ready line and of the systemd status.
     fn summary(&self) -> String {
         let standings = self.standings();
         let (mut served, mut others) = (Vec::new(), Vec::new());
@@ -282,14 +282,14 @@ impl Crew {
         text
     }
 
-    /// Tries again until a directory is served, or never can be.
+    /// Retries a directory until it is served or retired.
     async fn wait_for(&self, dir: &Path) {
         let mut pauses = Pauses::default();
         while matches!(self.standing(dir), Some(Standing::Waits(..))) {
             tokio::time::sleep(pauses.next_pause()).await;
             match self.take_up(dir).await {
                 Ok(brick) if matches!(self.standing(dir), Some(Standing::Waits(..))) => {
-                    tracing::info!(%brick, dir = %dir.display(), "is served now");
+                    tracing::info!(%brick, dir = %dir.display(), "the brick is served now");
                     self.set(dir, Standing::Served(brick));
                 }
                 // It was removed from the cluster meanwhile.
@@ -313,7 +313,7 @@ impl Crew {
         Ok(brick)
     }
 
-    /// Tells the namespace, for `status`, why bricks are not served: they have no life that could say so.
+    /// Reports to the namespace why bricks are not served, for `status`. Such bricks send no heartbeats of their own.
     async fn tell_of_unfit(&self, admin: &Admin) -> Infallible {
         loop {
             let waits = |standing: &Standing| match standing {
@@ -327,7 +327,7 @@ impl Crew {
                 let tell = ClusterRequest::Heartbeat { brick, boot, map, mark: None, report };
                 if let Err(error) = admin.cluster(tell).await {
                     tracing::debug!(
-                        %brick, "cannot tell why it is not served: {}", errors::one_line(&error)
+                        %brick, "cannot report why the brick is not served: {}", errors::one_line(&error)
                     );
                 }
             }
@@ -335,8 +335,7 @@ impl Crew {
         }
     }
 
-    /// Closes bricks that are over, each with a line in the log, while the others go on. Returns when all directories are,
-    /// with what is to be said of each.
+    /// Closes and logs each brick that was removed or replaced. Returns the reasons once all directories are retired.
     async fn all_over(&self, admin: &Admin) -> Vec<String> {
         let mut asked = Instant::now();
         loop {
@@ -346,7 +345,7 @@ impl Crew {
                 refused.iter().filter(|(_, why, held)| *why == Status::OtherDisk && *held >= REFUSED_FOR);
             let mut found: Vec<(BrickId, Over)> =
                 others.map(|(brick, _, _)| (*brick, Over::OtherDisk)).collect();
-            // A brick whose disk has failed, or that is removed while the namespace is restored from a backup, does not hear of it.
+            // A brick misses its removal if its disk has failed, or if the namespace was being restored from a backup.
             let pause = if are_known(&self.running) { REMOVED_PAUSE_KNOWN } else { REMOVED_PAUSE };
             if refused.iter().any(|(_, why, _)| *why == Status::Forbidden) || asked.elapsed() >= pause {
                 asked = Instant::now();
@@ -372,7 +371,7 @@ impl Crew {
                 self.set(&dir, Standing::Over(text.clone()));
                 self.running.close(brick).await;
                 if self.over().is_none() {
-                    tracing::warn!("{text}; this server's other bricks go on");
+                    tracing::warn!("{text}; this server's other bricks continue");
                 }
             }
             if let Some(over) = self.over() {
@@ -381,7 +380,7 @@ impl Crew {
         }
     }
 
-    /// Why each directory is over, if all are.
+    /// The reason for each directory, if all are retired.
     fn over(&self) -> Option<Vec<String>> {
         let why =
             |standing: &Standing| if let Standing::Over(why) = standing { Some(why.clone()) } else { None };
@@ -389,28 +388,29 @@ impl Crew {
     }
 }
 
-/// Why a brick will not be served by this directory any more.
+/// The reason why a directory is retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Over {
     /// It was removed from the cluster.
     Removed,
-    /// Another disk has its place, or this one is another brick's.
+    /// Another disk has replaced it, or it belongs to another brick.
     OtherDisk,
 }
 
 impl Over {
-    /// What the administrator reads, with what to do.
+    /// The message for the administrator.
     fn text(self, brick: BrickId, dir: &Path) -> String {
         let dir = dir.display();
         match self {
-            // Nobody is removed who has something that others do not.
+            // The namespace never removes a brick that holds the only replica of a chain.
             Over::Removed => format!(
-                "removed from the cluster: brick {brick}. The other bricks have what it held: to use {dir} again, empty it and \
-                 join anew with --join and --token"
+                "removed from the cluster: brick {brick}. The other bricks have its data: to use {dir} again, empty \
+                 it and rejoin with --join and --token"
             ),
             Over::OtherDisk => format!(
-                "{dir} is not brick {brick} any more: another disk has taken its place, or this one is another brick's. To use it \
-                 again, empty it (`brickyard salvage` gets files off it first) and join anew with --join and --token"
+                "{dir} is not brick {brick} any more: another disk has replaced it, or it belongs to another brick. \
+                 To use it again, empty it (`brickyard salvage` can extract its files first) and rejoin with --join \
+                 and --token"
             ),
         }
     }

@@ -1,7 +1,7 @@
 //! `brickyard namespace move`: gives the only namespace server another address.
 //!
-//! The address stands in the Raft membership, in the directory's credentials and in `member.json`. That file is written
-//! last, so an interrupted move is completed by running it again.
+//! The address is stored in the Raft membership, in the directory's credentials and in `member.json`. That file is
+//! written last, so an interrupted move is completed by running it again.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -27,10 +27,10 @@ pub fn run(options: &MoveOptions) -> Result<ExitCode> {
     let (dir, listen) = (&options.dir, reachable(options.listen)?);
     let mut identity = identity_in(dir)?;
     let _lock = dirs::lock(&dir.join("lock"))?;
-    ensure!(identity.counted && !identity.removed, "{} is no member of a cluster now", dir.display());
+    ensure!(identity.counted && !identity.removed, "{} holds no active namespace server", dir.display());
     ensure_state(dir)?;
     let server = dirs::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
-    // It listens only in memory, so that nobody reaches it meanwhile.
+    // The server listens only in memory, so that no client reaches it meanwhile.
     let mut config = config(dir, &identity, Endpoint::Memory(0));
     config.member =
         Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));

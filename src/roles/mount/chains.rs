@@ -1,4 +1,4 @@
-//! What a mount waits for before it is mounted: chains that are served.
+//! Delays a mount until the cluster serves at least one chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use wire::map::{Chain, ClusterMap};
 use wire::net::{CallError, Net, NetError};
 use wire::ping::ping;
 
-/// Wait between two looks whether the cluster has chains that are served.
+/// The interval of the poll for served chains.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest waits for a brick to show that it is there: one that is late is asked again, since its machine may only have stood still.
+/// The timeouts of the pings to a brick. A late brick gets a second ping, because its machine may only have stalled.
 const LOOKS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 
-/// A cluster that is just being born has nowhere to put files yet, and in one whose bricks are all away whoever touches a file
-/// would hang: both are waited for. Where some chains are served, files of the others wait as they do when bricks go later.
+/// Waits while the cluster has no chains, or serves none, because every file access would hang. If only some chains are
+/// served, accesses to the others block, as they do when a brick fails later.
 pub(super) async fn wait(client: &Client, net: &Net, until: Instant, patience: Duration) -> Result<()> {
     /// Bricks that answer serve their chains within this time.
     const SOON: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) async fn wait(client: &Client, net: &Net, until: Instant, patience: D
                 if away.chains < map.chains.len() {
                     if away.chains > 0 {
                         tracing::warn!(
-                            "files on {} of {} chains wait: {away}",
+                            "files on {} of {} chains are unavailable: {away}",
                             away.chains,
                             map.chains.len()
                         );
@@ -49,10 +49,7 @@ pub(super) async fn wait(client: &Client, net: &Net, until: Instant, patience: D
             }
         };
         if Instant::now() > until {
-            bail!(
-                "{lacking}. Waited for it for {} s (-o wait=SECONDS); see `brickyard status`",
-                patience.as_secs()
-            );
+            bail!("{lacking}. Waited for {} s (-o wait=SECONDS); see `brickyard status`", patience.as_secs());
         }
         if told != lacking {
             tracing::info!("{lacking}");
@@ -62,16 +59,16 @@ pub(super) async fn wait(client: &Client, net: &Net, until: Instant, patience: D
     }
 }
 
-/// What is not there of a cluster's bricks.
+/// The unserved part of a cluster.
 struct Away {
-    /// Chains that nobody serves.
+    /// The number of chains without a reachable head.
     chains: usize,
-    /// The bricks that would serve them, with where they are looked for.
+    /// The unreachable bricks that could serve them, with their addresses.
     bricks: BTreeMap<BrickId, String>,
 }
 
 impl Away {
-    /// Where these bricks are there.
+    /// `there` holds the bricks that answer.
     fn of(map: &ClusterMap, there: &BTreeSet<BrickId>) -> Away {
         let served = |chain: &&Chain| chain.head().is_some_and(|head| there.contains(&head));
         let mut away = Away { chains: 0, bricks: BTreeMap::new() };
@@ -89,7 +86,7 @@ impl Away {
 
 impl std::fmt::Display for Away {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        /// More than these help nobody.
+        /// The most bricks that the message names.
         const SHOWN: usize = 8;
         if self.bricks.is_empty() {
             return write!(f, "their bricks answer, but do not serve them yet");
@@ -105,7 +102,7 @@ impl std::fmt::Display for Away {
     }
 }
 
-/// Whether a brick answers that can be asked until some time.
+/// Whether a brick answers a ping. `ask` sends one with the given deadline.
 async fn is_there<Answer>(mut ask: impl FnMut(Instant) -> Answer) -> bool
 where
     Answer: Future<Output = Result<(), CallError>>,
@@ -120,13 +117,13 @@ where
     false
 }
 
-/// The bricks that may be missed: those that serve chains, or are waited for by them.
+/// The bricks that serve a chain, or that a chain waits for.
 fn needed(map: &ClusterMap) -> BTreeSet<BrickId> {
     map.chains.values().flat_map(Chain::with_all).collect()
 }
 
-/// Those of them that answer. The map alone does not tell: a namespace that has just started takes bricks that it knew for alive until they had
-/// time to speak, and one that has just come up is still gone in it.
+/// The needed bricks that answer a ping. The map alone is not enough. A restarted namespace lists its known bricks as
+/// alive until their heartbeats time out, and a brick that has just started is still listed as dead.
 async fn answering(net: &Net, map: &ClusterMap) -> BTreeSet<BrickId> {
     let mut looks = JoinSet::new();
     for brick in needed(map) {
@@ -139,13 +136,13 @@ async fn answering(net: &Net, map: &ClusterMap) -> BTreeSet<BrickId> {
     looks.join_all().await.into_iter().flatten().collect()
 }
 
-/// What a cluster waits for that has no chains yet.
+/// The message for a cluster that has no chains yet.
 fn lacking(map: &ClusterMap) -> String {
     let up = || map.bricks.values().filter(|brick| brick.alive);
     let machines: BTreeSet<&str> = up().map(|brick| brick.host.as_str()).collect();
     format!(
-        "the cluster can store nothing yet and waits for bricks: {} on {} up; start more, on at least {}, or as many as \
-         `brickyard init --bricks` said",
+        "the cluster can store nothing yet and waits for bricks: {} on {} up; start more, on at least {}, or as many \
+         as `brickyard init --bricks` requires",
         counted(up().count(), "brick", "bricks"),
         counted(machines.len(), "machine is", "machines are"),
         counted(map.replicas, "machine", "machines")
@@ -160,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    /// A brick that has come up a moment ago heads no chain yet. It is asked all the same, and nobody is told to start it.
+    /// A brick that has just registered heads no chain yet. The message must not ask the user to start it.
     #[test]
     fn a_brick_that_is_waited_for_is_asked() {
         let (mut map, id, brick) = (ClusterMap::new(ClusterId([0; 16]), 1), ChainId(1), BrickId(2));
@@ -175,7 +172,7 @@ mod tests {
         assert_eq!(told(BTreeSet::new()), format!("brick 2 ({endpoint} on far) does not answer; start them"));
     }
 
-    /// A brick that is late once is there; one that is late again is away, and one that does not run is not asked again.
+    /// One timeout is forgiven, two are not, and a refused connection is not retried.
     #[tokio::test]
     async fn a_brick_that_is_late_is_asked_again() {
         let to = Endpoint::Memory(1);

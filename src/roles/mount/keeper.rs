@@ -27,7 +27,7 @@ pub(super) fn start(mountpoint: &Path) -> Result<Keeper> {
     Ok(Keeper { _input: child.context("cannot start the mount's keeper")? })
 }
 
-/// Runs it, with the arguments behind its name.
+/// The entry point. `args` excludes the subcommand's name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     keep(&args).map_or_else(|error| super::refused(&error), |()| ExitCode::SUCCESS)
 }

@@ -36,7 +36,7 @@ pub(super) fn register(source: &str, mountpoint: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs it. `umount(8)` gives the mount point first, and then its flags.
+/// The entry point. `umount(8)` passes the mount point first, and then its flags.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     unmount(&args).unwrap_or_else(|error| super::refused(&error))
 }
@@ -49,7 +49,7 @@ fn unmount(args: &[OsString]) -> Result<ExitCode> {
     let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     // Only root can clone a mount. Other users unmount without the wait.
     let clone = waits.then(|| open_tree(rustix::fs::CWD, mountpoint, how).ok()).flatten();
-    // -i: without this helper. -c: without asking the filesystem, which only root may say.
+    // -i skips this helper. -c avoids a request to the filesystem, and only root may use it.
     let own = if rustix::process::geteuid().is_root() { "-ic" } else { "-i" };
     let status = Command::new("umount").arg(own).args(args).status().context("cannot run umount")?;
     if !status.success() {

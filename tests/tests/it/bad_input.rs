@@ -305,7 +305,7 @@ fn foreign_data_is_refused_and_left_alone() -> Result<()> {
         "a damaged identity",
         first.data(),
         &mount,
-        &["cluster.json is damaged", "put its backup back"],
+        &["cluster.json is damaged", "restore it from a backup"],
     )?;
     std::fs::write(&identity, text)?;
 
@@ -486,7 +486,7 @@ fn a_lost_authority_is_not_replaced_unasked() -> Result<()> {
     cluster.stop()?;
     std::fs::remove_file(&authority)?;
     std::fs::remove_file(&admin)?;
-    cluster.allow_log("authority and the administrator's credential are gone");
+    cluster.allow_log("authority and the administrator's credential are missing");
     cluster.up()?;
     ensure!(std::fs::read_to_string(cluster.mount().join("file"))? == "kept", "the file changed");
     cluster.check()?;

@@ -154,7 +154,7 @@ fn a_check_tells_what_it_put_right() -> Result<()> {
 fn a_bad_block_on_the_last_copy_stops_nothing_else() -> Result<()> {
     let mut cluster = Cluster::start(Options { bricks: Some(2), ..Options::default() })?;
     for words in
-        ["corrupt", "brick's directory is gone", "chain", "not heard in time", "reading from another copy"]
+        ["corrupt", "brick's directory is missing", "chain", "not heard in time", "reading from another copy"]
     {
         cluster.allow_log(words);
     }
@@ -229,7 +229,7 @@ fn the_last_copy_is_not_made_anew_unasked() -> Result<()> {
     }
     cluster.up()?;
     wait::until_true("it is said", HEAL_LIMIT, || {
-        Ok(cluster.log().warned("directory is gone, and nobody else has all data"))
+        Ok(cluster.log().warned("directory is missing, and no other brick has all data"))
     })?;
     ensure!(all[..2].iter().all(|brick| !brick.exists()), "a directory was made anew");
     for number in 0..60_u64 {

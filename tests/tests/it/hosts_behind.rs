@@ -334,7 +334,7 @@ fn a_lost_brick_is_given_up_by_word() -> Result<()> {
     let refused = cluster.admin(&["namespace", "adopt"])?.run()?;
     ensure!(!refused.status.success() && refused.error_text().contains("--without 3"), "{refused:?}");
     let told = cluster.admin(&["namespace", "adopt", "--without", "3"])?.ok()?.text();
-    ensure!(told.contains("goes on"), "{told}");
+    ensure!(told.contains("resuming"), "{told}");
     ready(there)?;
     cluster.start_mount()?;
     verify(cluster.mountpoint(), 2)?;

@@ -191,8 +191,7 @@ fn a_mount_waits_for_its_cluster() -> Result<()> {
     figure::timed("failure of a mount whose cluster is down", took)?;
     cluster.namespace.start()?;
     let begun = std::time::Instant::now();
-    let words =
-        ["waits for bricks: 0 bricks on 0 machines are up", "at least 2 machines", "Waited for it for 2 s"];
+    let words = ["waits for bricks: 0 bricks on 0 machines are up", "at least 2 machines", "Waited for 2 s"];
     refused("no bricks", &mount(&cluster, 2)?.run()?, &words)?;
     ensure!(begun.elapsed() >= Duration::from_secs(2), "waited for {:?}", begun.elapsed());
     cluster.add_brick(0)?;

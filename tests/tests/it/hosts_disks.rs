@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 #[test]
 fn a_brick_that_is_over_leaves_the_others_of_its_server() -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
-    for words in ["other bricks go on", "not let in"] {
+    for words in ["other bricks continue", "not let in"] {
         cluster.allow_log(words);
     }
     let host = cluster.new_host()?;
@@ -41,9 +41,9 @@ fn a_brick_that_is_over_leaves_the_others_of_its_server() -> Result<()> {
     server.set_args(two(Vec::new()));
     cluster.admin(&["brick", "drain", "2", "--wait"])?.ok()?;
     cluster.admin(&["brick", "remove", "2"])?.ok()?;
-    let said = "removed from the cluster: brick 2. The other bricks have what it held";
+    let said = "removed from the cluster: brick 2. The other bricks have its data";
     wait::until_true("it says that brick 2 is over", LIMIT, || {
-        Ok(server.log().tail(20).contains(said) && server.log().tail(20).contains("other bricks go on"))
+        Ok(server.log().tail(20).contains(said) && server.log().tail(20).contains("other bricks continue"))
     })?;
     let is_alive = |cluster: &HostCluster| -> Result<bool> {
         let status = cluster.status()?;
@@ -64,7 +64,7 @@ fn a_brick_that_is_over_leaves_the_others_of_its_server() -> Result<()> {
     let mut other = Process::new("other", &host3, &binary()?, args);
     other.start()?;
     let done = brick(&host, &first, vec!["--dir".into(), second.into()])?.run()?;
-    let words = ["removed from the cluster: brick 2", "is not brick 3 any more", "join anew"];
+    let words = ["removed from the cluster: brick 2", "is not brick 3 any more", "rejoin"];
     refused("a server without bricks", &done, &words)?;
     ensure!(done.status.code() == Some(78), "{}", done.status);
     cluster.wait_whole(LIMIT)?;
@@ -117,7 +117,7 @@ fn a_replacement_is_judged_again_when_it_comes_up() -> Result<()> {
     refused(
         "the last disk's place",
         &brick(&host, &dir, args.clone())?.run()?,
-        &["nobody else has", "--lose-data"],
+        &["no other brick has", "--lose-data"],
     )?;
     args.push("--lose-data".into());
     brick(&host, &dir, args)?.ok()?;
@@ -292,8 +292,8 @@ fn a_directory_that_cannot_be_served_keeps_no_other_from_it() -> Result<()> {
         "holds no brick: its disk may not be mounted",
         "has format 4711",
         &format!("is in use by process {}", holder.pid()?),
-        "this server's other bricks go on, and it is not tried again",
-        "this server's other bricks go on, and it is tried again",
+        "this server's other bricks continue, and this one is not retried",
+        "this server's other bricks continue, and this one is retried",
     ] {
         server.log().until_told(20, words)?;
     }

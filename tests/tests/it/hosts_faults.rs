@@ -77,7 +77,7 @@ fn bricks_that_cannot_reach_each_other_stop_nobody() -> Result<()> {
     // It is heard of a moment before anything follows from it.
     wait::until_true("one of the two has stopped serving", LIMIT, || {
         let text = cluster.admin(&["status"])?.ok()?.text();
-        ensure!(text.contains("can't reach each other"), "{text}");
+        ensure!(text.contains("cannot reach each other"), "{text}");
         Ok(!text.contains("healthy"))
     })?;
     steady.advance(600, LIMIT)?;

@@ -610,7 +610,7 @@ fn a_session_is_ended_by_word() -> Result<()> {
     };
     let session = of(&cluster)?.to_string();
     let lives = cluster.admin(&["session", "end", &session])?.run()?;
-    refused("a mount that lives", &lives, &["was heard of", "--force"])?;
+    refused("a mount that lives", &lives, &["sent a heartbeat", "--force"])?;
     let unknown = cluster.admin(&["session", "end", "4711"])?.run()?;
     refused("no session", &unknown, &["there is no session 4711"])?;
     ensure!(attempt("flock", &here.join("locked"), &[])? == "busy");

@@ -143,12 +143,12 @@ fn members_are_replaced_and_the_last_one_goes_on() -> Result<()> {
     cluster.members.iter_mut().try_for_each(Process::kill9)?;
     let told = wait::until("the last one knows that it is alone", LIMIT, || {
         let told = cluster.admin(&["namespace", "list"])?.ok()?.text();
-        Ok(told.contains("no member leads").then_some(told))
+        Ok(told.contains("the namespace has no quorum").then_some(told))
     })?;
     ensure!(told.contains("nothing can be changed, and mounts only read"), "{told}");
     let refused = cluster.admin(&["status"])?.run()?;
     ensure!(!refused.status.success(), "{refused:?}");
-    ensure!(refused.error_text().contains("most members of the namespace cannot be reached"), "{refused:?}");
+    ensure!(refused.error_text().contains("the namespace has no quorum"), "{refused:?}");
     ensure!(refused.error_text().contains("1 of 3 answers, and 2 are needed"), "{refused:?}");
     cluster.namespace.stop()?;
     let place = cluster.workshop().path().join("namespace");
@@ -289,22 +289,25 @@ fn a_member_that_is_away_is_told_and_reckoned_with() -> Result<()> {
     let words = ["nothing is changed: ", &dead, "does not answer", "start it again"];
     refused("a dead member is to lead", &order(["namespace", "lead", &dead])?, &words)?;
     let words =
-        ["2 members that would be left", &dead, "does not answer", "start it again", "namespace remove "];
+        ["2 servers that would be left", &dead, "does not answer", "start it again", "namespace remove "];
     refused("a healthy member is to go", &order(["namespace", "remove", &healthy])?, &words)?;
     let text = wait::until("status tells that it is away", LIMIT, || {
         let text = cluster.admin(&["status"])?.ok()?.text();
-        Ok(text.contains("is away for ").then_some(text))
+        Ok(text.contains("is down for ").then_some(text))
     })?;
-    for words in
-        ["1 of 3 members of the namespace is away", &dead, "start it again", "no other member may go now"]
-    {
+    for words in [
+        "1 of 3 members of the namespace is away",
+        &dead,
+        "start it again",
+        "one more failure loses the quorum",
+    ] {
         ensure!(text.contains(words) && !text.contains("healthy"), "{words:?} is not in {text}");
     }
     let status = cluster.status()?;
     ensure!(status["health"] == "degraded", "{status}");
     let list = cluster.admin(&["namespace", "list"])?.ok()?.text();
     let line = list.lines().find(|line| line.contains(&dead)).context("it is not listed")?;
-    ensure!(line.contains("  away for ") && !line.contains("follows"), "{list}");
+    ensure!(line.contains("  down for ") && !line.contains("follows"), "{list}");
     let leads = cluster.member_list()?.into_iter().find(|member| member["leads"] == true);
     let leads = leads.context("nobody leads")?;
     let is_first = leads["endpoint"].as_str().is_some_and(|at| at.contains(&first));
@@ -313,11 +316,7 @@ fn a_member_that_is_away_is_told_and_reckoned_with() -> Result<()> {
     ensure!(is_first || stood_still, "another one leads: {leads}");
 
     cluster.members[0].kill9()?;
-    let words = [
-        "most members of the namespace cannot be reached: 1 of 3 answers, and 2 are needed",
-        &healthy,
-        &dead,
-    ];
+    let words = ["the namespace has no quorum: 1 of 3 answers, and 2 are needed", &healthy, &dead];
     let mut told = String::new();
     wait::until_true("it is told who is missing", LIMIT, || {
         let done = cluster.admin(&["status"])?.run()?;
@@ -541,7 +540,7 @@ fn a_removed_member_says_so_and_stops() -> Result<()> {
     ensure!(removed.ended_with()? == 78, "{}", removed.log().tail(20));
     let told = removed.log().tail(20);
     for words in
-        ["brickyard: removed from the namespace: member ", "member1", "join anew with --listen", "--token"]
+        ["brickyard: removed from the namespace: server ", "member1", "rejoin with --listen", "--token"]
     {
         ensure!(told.contains(words), "{words:?} is not in {told}");
     }
@@ -578,7 +577,7 @@ fn a_member_is_added_and_started_later() -> Result<()> {
     };
     refused("the address of a member", &add(7000)?, &[":7000"])?;
     add(7001)?.success()?;
-    refused("once more", &add(7001)?, &["holds a member already"])?;
+    refused("once more", &add(7001)?, &["holds a namespace server already"])?;
     cluster.namespace.kill9()?;
     let mut late =
         Process::new("late", &host, &binary()?, vec!["namespace".into(), "--dir".into(), dir.into()]);

@@ -165,7 +165,7 @@ fn a_replaced_empty_disk_is_not_taken_for_the_old_one() -> Result<()> {
     let dir = cluster.brick_dir(1);
     let mut prepare = join.clone();
     prepare.push("--prepare".into());
-    let words = [&format!("{} is brick {number} already", dir.display()), "give an empty or new one"];
+    let words = [&format!("{} is brick {number} already", dir.display()), "give an empty or new directory"];
     refused("a living brick's directory", &brick(&host, &dir, prepare)?.run()?, &words)?;
     let spare = cluster.workshop().path().join("spare");
     let words = [&format!("brick {number} is alive"), "stop it first"];
@@ -227,7 +227,7 @@ fn replaced_disk_ends(cluster: &mut HostCluster, dir: &Path) -> Result<()> {
     let host = cluster.new_host()?;
     let listen = std::net::SocketAddr::new(host.address(), BRICK_PORT);
     let done = brick(&host, dir, vec!["--listen".into(), listen.to_string().into()])?.run()?;
-    let words = ["is not brick 1 any more", "another disk has taken its place", "salvage", "join anew"];
+    let words = ["is not brick 1 any more", "another disk has replaced it", "salvage", "rejoin"];
     refused("a replaced disk", &done, &words)?;
     ensure!(done.status.code() == Some(78), "{}", done.status);
     Ok(())
@@ -464,7 +464,7 @@ fn a_disk_that_was_set_back_within_a_life_is_not_let_in() -> Result<()> {
     cluster.check(true)?;
     // The right disk is lost. What the old one has is better than nothing: somebody says so.
     let alive = cluster.admin(&["brick", "take-back", "0"])?.run()?;
-    refused("one that is alive", &alive, &["brick 0 is alive: nothing keeps it out"])?;
+    refused("one that is alive", &alive, &["brick 0 is alive: it is already admitted"])?;
     cluster.bricks[0].stop()?;
     let mut brick = not_let_in(&mut cluster, "the last one", &old, set_back)?;
     status_tells(&cluster, 0, &["brick take-back 0"])?;
@@ -535,10 +535,10 @@ fn a_member_that_lost_its_state_does_not_start() -> Result<()> {
     let start =
         || cluster.namespace.host().run(binary()?).args(["namespace", "--dir"]).arg(&dir).limit(LIMIT).run();
     std::fs::rename(&dir, &aside)?;
-    refused("a lost directory", &start()?, &["holds no namespace member", "backup", "right disk"])?;
+    refused("a lost directory", &start()?, &["holds no namespace server", "backup", "right disk"])?;
     ensure!(!dir.exists(), "the directory was made anew");
     std::fs::create_dir(&dir)?;
-    refused("an empty directory", &start()?, &["holds no namespace member", "backup", "right disk"])?;
+    refused("an empty directory", &start()?, &["holds no namespace server", "backup", "right disk"])?;
     std::fs::remove_dir(&dir)?;
     std::fs::rename(&aside, &dir)?;
     // Who it is can't be read any more.
@@ -562,9 +562,9 @@ fn lost_credentials_are_told_with_what_to_do() -> Result<()> {
     let aside = cluster.workshop().path().join("aside");
     let credential = dir.join("node/server.cred");
     for (role, dir, file, words) in [
-        ("namespace", &names, names.join("ca.pem"), ["put its backup back", "--join"]),
-        ("namespace", &names, names.join("server.cred"), ["put its backup back", "--join"]),
-        ("brick", &dir, credential.clone(), ["put its backup back", "--token"]),
+        ("namespace", &names, names.join("ca.pem"), ["restore it from a backup", "--join"]),
+        ("namespace", &names, names.join("server.cred"), ["restore it from a backup", "--join"]),
+        ("brick", &dir, credential.clone(), ["restore it from a backup", "--token"]),
     ] {
         std::fs::rename(&file, &aside)?;
         for content in [None, Some(""), Some("garbage"), Some("a directory")] {
@@ -614,7 +614,7 @@ fn the_server_of_a_removed_brick_ends() -> Result<()> {
     refused(
         "a removed brick",
         &done,
-        &["removed from the cluster: brick 1", "other bricks have what it held", "join anew"],
+        &["removed from the cluster: brick 1", "other bricks have its data", "rejoin"],
     )?;
     ensure!(!done.error_text().contains("salvage"), "there is nothing to salvage: {}", done.error_text());
     ensure!(done.status.code() == Some(78), "{}", done.status);

@@ -61,7 +61,12 @@ fn a_substitute_that_fills_up_is_waited_for() -> Result<()> {
     let done = drain(&cluster)?.limit(LIMIT).run()?;
     let said = done.error_text();
     ensure!(done.status.code() == Some(1) && said.lines().count() == 1, "{}: {said}", done.status);
-    for words in ["brick 2 is not empty", "no other brick has room", "add a brick", "brick drain 2 --undo"] {
+    for words in [
+        "brick 2 is not empty",
+        "no other brick has enough free space",
+        "add a brick",
+        "brick drain 2 --undo",
+    ] {
         ensure!(said.contains(words), "{words:?} is not in {said:?}");
     }
 

@@ -114,7 +114,7 @@ fn what_is_removed_comes_back() -> Result<()> {
     refused(
         "a name that is taken",
         &kept.trash(NOBODY, &["restore"], &file)?,
-        &["is there", "--replace", "--to"],
+        &["already exists", "--replace", "--to"],
     )?;
     kept.trash(NOBODY, &["restore", "--to", "tree"], &file)?.exited_with(&[1])?;
     let to = own.join("tree").to_string_lossy().into_owned();

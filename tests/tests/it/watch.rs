@@ -396,7 +396,7 @@ fn a_watch_ends_well() -> Result<()> {
     refused(&local, &[], "is an ordinary file")?;
     refused(&dir.join("missing"), &["--since", "1"], "missing")?;
     fs::write(dir.join("file"), "")?;
-    refused(&dir.join("file"), &[], "is no directory")?;
+    refused(&dir.join("file"), &[], "is not a directory")?;
     let watch = Watch::start(&dir, &["--since", &index(&dir)?.to_string()])?;
     // It has found the directory when it tells of a change there.
     fs::create_dir(dir.join("last"))?;
@@ -444,7 +444,7 @@ fn changes_that_are_not_kept_are_told() -> Result<()> {
         ensure!(done.status.code() == Some(3), "{done:?}");
         let line: Value = serde_json::from_str(&done.text())?;
         ensure!(line["lost"] == true && line["index"].as_u64() > Some(newest), "{done:?}");
-        let advice = format!("go on with `brickyard watch --since {}", line["index"]);
+        let advice = format!("resume with `brickyard watch --since {}", line["index"]);
         ensure!(done.error_text().contains(&advice) && done.error_text().lines().count() == 1, "{done:?}");
     }
     let watch = Watch::start(&dir, &["--since", &(newest - 100).to_string()])?;

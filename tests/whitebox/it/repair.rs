@@ -104,7 +104,7 @@ fn a_damaged_namespace_is_mended_while_it_is_in_use() -> Result<()> {
     })?;
     cluster.up()?;
     let said = check(&cluster, &[])?.exited_with(&[1])?.text();
-    ensure!(said.contains("NOT CONSISTENT") && said.contains("`brickyard check --repair` mends"), "{said}");
+    ensure!(said.contains("NOT CONSISTENT") && said.contains("`brickyard check --repair` fixes"), "{said}");
     let is_over = AtomicBool::new(false);
     let said = std::thread::scope(|scope| -> Result<String> {
         let others = scope.spawn(|| -> Result<u64> {

@@ -69,7 +69,7 @@ impl Journal for ClusterJournal {
     fn newest(&self) -> Result<u64> {
         match self.ask(ClusterRequest::Journal(JournalChange::default()))? {
             ClusterReply::Journal(journal) => Ok(journal.newest().0),
-            other => bail!("the namespace did not answer with its journal: {other:?}"),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         }
     }
 
@@ -85,7 +85,7 @@ impl Journal for ClusterJournal {
                 Ok(Some(page.entries.iter().map(|(directory, change)| event(*directory, change)).collect()))
             }
             ClusterReply::JournalPage(_) => Ok(None),
-            other => bail!("the namespace did not answer with a page of its journal: {other:?}"),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         }
     }
 
@@ -99,7 +99,7 @@ impl Journal for ClusterJournal {
                 ClusterReply::Paths(found) if (1..=most).contains(&found.len()) => {
                     paths.extend(found.iter().map(|path| path.as_deref().map(absolute)));
                 }
-                other => bail!("the namespace did not answer with paths: {other:?}"),
+                other => bail!("unexpected reply from the namespace: {other:?}"),
             }
         }
         Ok(paths)

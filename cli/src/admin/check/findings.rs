@@ -1,4 +1,4 @@
-//! What a check has found, and how it is told.
+//! The findings of a check, and their output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,23 +8,23 @@ use wire::id::{BrickId, ChainEpoch, ChainId, Ino};
 
 use crate::term::show::{self, counted};
 
-/// Exit code: consistent now, after something was put right or mended.
+/// The exit code for a cluster that is consistent after repairs.
 pub(super) const REPAIRED: u8 = 3;
-/// Exit code: consistent, and the notes tell of data that is lost, or may be.
+/// The exit code for a consistent cluster whose notes report lost or possibly lost data.
 pub(super) const LOST: u8 = 4;
-/// Problems told.
+/// The most findings of one kind that are listed.
 const MOST_TOLD: usize = 1000;
 
-/// Something that is wrong.
+/// An inconsistency.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Problem {
-    /// What, in words.
+    /// Its description.
     pub what: String,
-    /// The file it is about, if it is about one.
+    /// The affected file, if there is one.
     pub file: Option<Ino>,
 }
 
-/// Paths of files that something was found of.
+/// The paths of the files with findings.
 pub(super) type Paths = BTreeMap<Ino, String>;
 
 /// A line about a file, with its path if that is known.
@@ -35,32 +35,32 @@ fn with_path(line: &str, file: Option<Ino>, paths: &Paths) -> String {
     }
 }
 
-/// What was looked at and found.
+/// The counts and findings of a check.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub inodes: u64,
     pub entries: u64,
     pub chunks: u64,
     pub problems: BTreeSet<Problem>,
-    /// Not wrong, but worth knowing: copies that are missing because a brick is away.
+    /// Findings that are not problems, such as replicas that were skipped because a brick is down.
     pub notes: BTreeSet<String>,
-    /// Copies of chunks of files whose names were lost.
+    /// The number of chunk replicas of files that were lost in a rollback.
     pub lost: u64,
-    /// Files that were written and of which there is nothing, with the bytes that were written.
+    /// The files that were written but have no chunks, with their written bytes.
     pub empty: BTreeMap<Ino, u64>,
-    /// Chunks with so many bad blocks on a brick that are right again.
+    /// The number of repaired blocks in each chunk replica.
     pub repaired: BTreeMap<(ChunkKey, BrickId), u32>,
-    /// Things that the namespace may mend.
+    /// The number of inconsistencies that the namespace can repair.
     pub mendable: u64,
-    /// The state of some member of the namespace is another one, or not known: nothing is mended then.
+    /// Whether a namespace server's state differs or is unknown. The namespace is not repaired then.
     pub differs: bool,
-    /// Copies that are older than their head's.
+    /// The replicas that are older than their head.
     pub uneven: BTreeSet<Uneven>,
-    /// What was mended, with its path.
+    /// The descriptions of the repairs, with paths.
     pub mended: Vec<String>,
 }
 
-/// A copy that is older than the head's, which is the one that counts.
+/// A chunk replica that is older than the head's, which is authoritative.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Uneven {
     pub key: ChunkKey,
@@ -80,7 +80,7 @@ impl Findings {
         self.problems.insert(Problem { what, file: Some(file) });
     }
 
-    /// Files that something is told of.
+    /// The files that appear in the output.
     pub fn files(&self) -> Vec<Ino> {
         let wrong = self.problems.iter().take(MOST_TOLD).filter_map(|problem| problem.file);
         let repaired = self.repaired.keys().take(MOST_TOLD).map(|(key, _)| key.ino);
@@ -113,12 +113,12 @@ impl Findings {
         self.mended.iter().cloned().chain(self.repaired.iter().take(MOST_TOLD).map(line)).collect()
     }
 
-    /// Whether `--repair` would do something about it.
+    /// Whether `--repair` would fix any problem.
     pub fn can_repair(&self) -> bool {
         !self.problems.is_empty() && ((self.mendable > 0 && !self.differs) || !self.uneven.is_empty())
     }
 
-    /// Whether the notes tell of data that is lost, or may be.
+    /// Whether the notes report lost or possibly lost data.
     pub fn tells_of_loss(&self) -> bool {
         self.lost > 0 || !self.empty.is_empty()
     }

@@ -1,6 +1,6 @@
-//! Whether all members of the namespace have the same state: whoever leads is asked first, and any of the others may lead next.
+//! Compares the findings of all namespace servers, because any of them may become the leader.
 //!
-//! A state that only some members have is not mended: commands go to all, and what mends one would damage the others.
+//! An inconsistency on only some servers is not repaired. A repair is replicated to all, and would damage the others.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,16 @@ use super::findings::{Findings, Problem};
 use crate::connect::connection::Admin;
 use crate::term::errors;
 
-/// Compares what other members find with what the leader found.
+/// Compares the other servers' findings with the leader's.
 pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Findings) -> Result<()> {
     let members = match admin.cluster(ClusterRequest::Members).await? {
         ClusterReply::Members(members) => members,
-        other => bail!("the namespace answered something else than its members: {other:?}"),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
     };
     for member in members.iter().filter(|member| !member.leads && members.len() > 1) {
         match admin.check_of(member.endpoint, CheckRequest::OwnSurvey).await {
             Ok(CheckReply::Surveyed { problems, .. }) => tell(member, leader, &problems, findings),
-            Ok(other) => bail!("the namespace answered {other:?}"),
+            Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
             Err(error) => {
                 findings.differs = true;
                 findings.notes.insert(format!(
@@ -52,7 +52,7 @@ fn tell(member: &MemberInfo, leader: &[String], own: &[String], findings: &mut F
     findings.problems.insert(Problem { what, file: None });
 }
 
-/// A problem without the numbers that may have changed between two looks.
+/// A problem without the numbers that may change between two scans.
 fn gist(problem: impl AsRef<str>) -> String {
     let problem = problem.as_ref();
     let (what, numbers) = match problem.split_once(": ") {
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
     use wire::net::Endpoint;
 
-    /// What changes while it is looked at is no difference, and what only one has is told as such.
+    /// Changed counts are not a difference.
     #[test]
     fn a_member_with_another_state_is_named() {
         let member = MemberInfo {

@@ -47,10 +47,10 @@ impl Listings {
             }
             let request = BrickRequest::List { chain: None, after: listing.last, max: PAGE };
             let BrickReply::Chunks { chunks, end } = admin.brick(map, *brick, request).await? else {
-                bail!("brick {brick} answered something else than was asked")
+                bail!("unexpected reply from brick {brick}")
             };
             if chunks.is_empty() && !end {
-                bail!("brick {brick} lists nothing and says there is more");
+                bail!("brick {brick} sent an empty page before the end of the list");
             }
             (listing.last, listing.has_ended) = (chunks.last().map(|chunk| chunk.key), end);
             listing.chunks.extend(chunks);
@@ -76,11 +76,13 @@ impl Listings {
 /// The page of files after an inode, and the highest inode that the page covers.
 pub(super) async fn files(admin: &Admin, after: Ino) -> Result<(BTreeMap<Ino, InodeSummary>, Ino)> {
     let reply = admin.check(CheckRequest::Files { after, max: PAGE }).await?;
-    let CheckReply::Inodes { inodes, end } = reply else { bail!("the namespace answered {reply:?}") };
+    let CheckReply::Inodes { inodes, end } = reply else {
+        bail!("unexpected reply from the namespace: {reply:?}")
+    };
     let covered = match inodes.last() {
         _ if end => Ino(u64::MAX),
         Some(last) => last.ino,
-        None => bail!("the namespace lists nothing and says there is more"),
+        None => bail!("the namespace sent an empty page before the end of the list"),
     };
     Ok((inodes.into_iter().map(|file| (file.ino, file)).collect(), covered))
 }

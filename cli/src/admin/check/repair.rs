@@ -1,11 +1,12 @@
-//! `check --repair`: what is mended, and how.
+//! `check --repair`.
 //!
-//! 1. The namespace mends itself, by commands that judge again in the moment they are carried out, until it finds nothing more to mend.
-//! 2. A copy that lacks what its chain's head has, by its version, is made equal to the head's, by the head and under its gate, where
-//!    the head's own copy is sound.
+//! 1. The namespace repairs itself until it finds nothing more. Each repair checks its condition again when it is
+//!    applied.
+//! 2. The head overwrites a replica that has an older version. It holds the chunk lock, and its own copy must be
+//!    intact.
 //!
-//! Everything else is told only: a copy of the same version and other content is as good as the other one, and a head that lacks what
-//! a member has may be the one that lost it.
+//! Other problems are only reported. Of two replicas with the same version and different content, either may be right.
+//! A head that lacks a replica's data may be the one that lost it.
 
 use anyhow::{Result, bail};
 use wire::brick::{BrickReply, BrickRequest};
@@ -16,24 +17,24 @@ use super::findings::{Findings, Uneven};
 use crate::connect::connection::Admin;
 use crate::term::{errors, show};
 
-/// Calls that have the namespace mend itself: each mends 4,096 things of a kind at most.
+/// The most repair requests to the namespace. Each repairs up to 4,096 inconsistencies of a kind.
 const CALLS: u32 = 10_000;
 
-/// What was done.
+/// The result of the repairs.
 #[derive(Debug, Default)]
 pub(super) struct Mended {
     pub lines: Vec<String>,
     pub notes: Vec<String>,
 }
 
-/// Mends what can be.
+/// Repairs the problems that have an unambiguous fix.
 pub(super) async fn run(admin: &Admin, findings: &Findings) -> Result<Mended> {
     let mut mended = Mended::default();
     if findings.mendable > 0
         && !findings.differs
         && let Err(error) = namespace(admin, &mut mended).await
     {
-        // What was done until then is done, and told.
+        // The earlier repairs are still reported.
         mended.notes.push(format!("the namespace was not repaired to the end: {}", errors::one_line(&error)));
     }
     if !findings.uneven.is_empty() {
@@ -50,7 +51,7 @@ async fn namespace(admin: &Admin, mended: &mut Mended) -> Result<()> {
     for _ in 0..CALLS {
         let CheckReply::Repaired { repairs, untold, more, sole } = admin.check(CheckRequest::Repair).await?
         else {
-            bail!("the namespace answered something else than what it repaired")
+            bail!("unexpected reply from the namespace")
         };
         is_sole |= sole && !repairs.is_empty();
         mended.lines.extend(repairs.into_iter().map(|repair| {
@@ -76,7 +77,7 @@ async fn namespace(admin: &Admin, mended: &mut Mended) -> Result<()> {
     Ok(())
 }
 
-/// Has the head make a copy equal to its own.
+/// Asks the head to overwrite an outdated replica.
 async fn copy(admin: &Admin, map: &ClusterMap, uneven: &Uneven, mended: &mut Mended) {
     let Uneven { key, head, member, .. } = *uneven;
     let done = async {

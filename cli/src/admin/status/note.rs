@@ -1,4 +1,4 @@
-//! What `status` says of a brick beside numbers: what goes on with it, what is wrong, and what to do.
+//! The note that `status` shows for a brick: its activity, its problems, and advice.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use super::{left_of, report_of, stuck_of, sync_of};
 use crate::admin::bricks::named;
 use crate::term::show::{bytes, counted};
 
-/// A disk that has not answered for so long is worth a note: longer than most need for anything.
+/// A disk that has not answered for this long gets a note.
 const SILENT_MS: u32 = 5000;
 
-/// Whether new files are laid out by a chain.
+/// Whether new files are placed on a chain.
 pub fn takes_new_files(map: &ClusterMap, chain: ChainId) -> bool {
     map.current_table().is_some_and(|table| table.contains(&chain))
 }
 
-/// What else is to be said of a brick.
+/// The text of a brick's `note` column.
 pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     let ms_of = |list: &[(BrickId, u64)]| list.iter().find(|(b, _)| *b == brick.id).map(|(_, ms)| *ms);
     let report = report_of(status, brick.id);
@@ -91,11 +91,11 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     notes.join("; ")
 }
 
-/// What becomes of the chains of a brick that is away.
+/// The notes about the chains of a brick that is down.
 fn absence(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<String> {
     let chains = left_of(status, brick);
     if chains == 0 {
-        // Who is to be emptied is told to be empty already.
+        // A draining brick already has the note "drained".
         let text =
             "no data is missing without it: start it again, or take it out with `brickyard brick remove";
         let draining = status.wishes.draining.contains(&brick);
@@ -135,7 +135,7 @@ fn absence(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<Stri
     notes
 }
 
-/// Why nobody takes the place of a brick that is away, and what helps.
+/// The reason why a dead brick has no replacement, with advice.
 fn stuck_advice(why: Stuck) -> String {
     match why {
         Stuck::NoBrick => {
@@ -154,7 +154,7 @@ fn stuck_advice(why: Stuck) -> String {
     }
 }
 
-/// What is said of a brick that cannot be emptied any further now.
+/// The end of the note for a stalled drain.
 fn hindrance(status: &ClusterStatus, brick: BrickId) -> String {
     let stuck = stuck_of(status, brick);
     let why = match stuck.first() {
@@ -167,7 +167,7 @@ fn hindrance(status: &ClusterStatus, brick: BrickId) -> String {
     format!(": {why} {}", stuck.len())
 }
 
-/// Why a process is not let in as a brick, in a word for programs.
+/// The JSON value for the reason of a rejected registration.
 pub fn refusal_name(why: Status) -> &'static str {
     match why {
         Status::Rival => "rival",
@@ -179,7 +179,7 @@ pub fn refusal_name(why: Status) -> &'static str {
     }
 }
 
-/// Who is not let in as the brick, why, and what to do.
+/// The note for a rejected registration, with advice.
 fn refusal(refused: &RefusedBrick) -> String {
     let RefusedBrick { brick, why, host, endpoint, .. } = refused;
     let (who, why) = match why {

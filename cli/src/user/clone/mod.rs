@@ -32,7 +32,7 @@ pub struct CloneOptions {
 /// Makes the clone. An entry of a tree that fails is reported, and the other entries are still cloned.
 ///
 /// # Errors
-/// The arguments are refused, or the source itself cannot be cloned.
+/// The arguments are rejected, or the source itself cannot be cloned.
 pub fn run(options: &CloneOptions) -> Result<ExitCode> {
     let from = options.source.as_path();
     let source = Node::open(CWD, from).with_context(|| format!("cannot clone {}", shown(from)))?;

@@ -1,7 +1,7 @@
-//! Taking things out of the trash, where others may write on both sides.
+//! Moves and deletes files in the trash, while other users may write to both the source and the target.
 //!
-//! 1. No link is followed, in any part of a path: a user could have root put his files anywhere, or remove any (`no_link_is_followed`). Paths
-//!    that are given here begin at the root, and had no link in them when they were found.
+//! 1. No symbolic link is followed in any path component. Otherwise a user could make root move or delete any file
+//!    (`no_link_is_followed`). The paths are absolute, and had no links when they were found.
 
 use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind};
@@ -14,10 +14,10 @@ use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, XattrFlags, mkdirat, openat
 use rustix::io::Errno;
 use wire::meta::MAX_XATTR_VALUE_BYTES;
 
-/// Access lists, which are restored with a directory.
+/// The ACL attributes, which are restored with a directory.
 const LISTS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 
-/// Opens a directory, part by part; `ENOTDIR` where one is a link.
+/// Opens a directory one component at a time. A symbolic link gives `ENOTDIR`.
 fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
     let flags = access | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if path.parent().is_none() {
@@ -26,7 +26,7 @@ fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
     at(path, |dir, name| openat(dir, name, flags, Mode::empty()))
 }
 
-/// Does something with the last part of a path, in the directory that has it.
+/// Calls `work` with the open parent directory and the last component of a path.
 fn at<T>(path: &Path, work: impl FnOnce(OwnedFd, &Path) -> Result<T, Errno>) -> Result<T, Errno> {
     let (dir, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
     work(open_dir(dir, OFlags::PATH)?, name.as_ref())
@@ -40,7 +40,7 @@ pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
     Ok(at(path, |dir, name| unlinkat(dir, name, AtFlags::REMOVEDIR))?)
 }
 
-/// Moves a file out of the trash. Directories that are `made` for it are noted with those that they are to be like.
+/// Moves a file out of the trash. Adds each created directory to `made`, with its counterpart in the trash.
 pub(super) fn move_back(
     source: &Path,
     target: &Path,
@@ -55,7 +55,7 @@ pub(super) fn move_back(
     match at(source, |from, name| at(target, |to, new_name| renameat_with(from, name, to, new_name, flags))) {
         Ok(()) => Ok(()),
         Err(Errno::EXIST) => Err(anyhow!(
-            "{shown} is there: --replace has it go to the trash, --to DIR puts the old one elsewhere"
+            "{shown} already exists: --replace moves it to the trash, and --to DIR restores elsewhere"
         )),
         Err(Errno::XDEV) => Err(anyhow!("{shown} is on another filesystem: copy it there from {stored}")),
         Err(Errno::PERM | Errno::ACCESS) => Err(anyhow!(
@@ -65,7 +65,7 @@ pub(super) fn move_back(
     }
 }
 
-/// Makes directories that are missing, for nobody else until they have the rights of those in the trash.
+/// Creates the missing directories. They are private until they get the permissions of their counterparts in the trash.
 fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBuf)>) -> Result<()> {
     let shown = dir.display();
     match open_dir(dir, OFlags::PATH) {
@@ -78,12 +78,13 @@ fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBuf)>) -> Res
     if let (Some(up), Some(like_up)) = (dir.parent(), like.parent()) {
         make_dirs(up, like_up, made)?;
     }
-    at(dir, |up, name| mkdirat(up, name, Mode::RWXU)).with_context(|| format!("{shown}: cannot make it"))?;
+    at(dir, |up, name| mkdirat(up, name, Mode::RWXU))
+        .with_context(|| format!("{shown}: cannot create it"))?;
     made.push((dir.to_owned(), like.to_owned()));
     Ok(())
 }
 
-/// Gives a directory owner, group, access lists and mode of another one, as far as the user may.
+/// Copies the owner, group, ACLs and mode of `like` to `dir`, as far as the user is permitted.
 pub(super) fn give_rights(dir: &Path, like: &Path) -> Result<()> {
     let open = |path| open_dir(path, OFlags::RDONLY).map(File::from);
     let (dir, like) = (open(dir)?, open(like)?);
@@ -112,7 +113,6 @@ pub(super) fn give_rights(dir: &Path, like: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Rule 1.
     #[test]
     fn no_link_is_followed() {
         let dir = tempfile::tempdir().unwrap();
