@@ -34,10 +34,10 @@ fn name_process(name: &OsStr) {
 fn launch(command: Launch, log: &LogOptions) -> anyhow::Result<ExitCode> {
     match command {
         Launch::Up(options) => up::run(options, log),
-        Launch::Init(options) => roles::member::init(&options),
-        Launch::Namespace(options) => roles::member::run(&options),
-        Launch::NamespaceAdd(options) => roles::member::add(&options),
-        Launch::NamespaceMove(options) => roles::member::moving::run(&options),
+        Launch::Init(options) => roles::namespace_server::init(&options),
+        Launch::Namespace(options) => roles::namespace_server::run(&options),
+        Launch::NamespaceAdd(options) => roles::namespace_server::add(&options),
+        Launch::NamespaceMove(options) => roles::namespace_server::moving::run(&options),
         Launch::Brick(options) => roles::brick::run(options),
         Launch::Master(options) => roles::master::run(options),
         Launch::Agent(options) => roles::agent::run(options, log),
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
     match cli::run(args, launch) {
         Ok(code) => code,
         Err(error) => {
-            errors::say(&error);
+            errors::report(&error);
             ExitCode::FAILURE
         }
     }

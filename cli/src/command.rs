@@ -9,7 +9,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use wire::handshake::PROTOCOL_VERSION;
 
 use crate::admin::{
-    backup, bricks, check, credentials, masters, members, salvage, services, sessions, status, stuck, token,
+    backup, bricks, check, credentials, masters, salvage, servers, services, sessions, status, stuck, token,
 };
 use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
@@ -57,7 +57,7 @@ enum Command {
     Token(token::Options),
     /// List, revoke and renew the credentials of machines and administrators
     #[command(subcommand)]
-    Credential(credentials::Order),
+    Credential(credentials::Command),
     /// Run a namespace server, which stores the metadata and the cluster map, or administer the servers
     ///
     /// Three servers survive the loss of one, and five the loss of two. `brickyard init` creates the first. Create the
@@ -77,10 +77,10 @@ enum Command {
     Stuck(ClusterOptions),
     /// List the mounts of a running cluster, or end the session of a failed one
     #[command(subcommand)]
-    Session(sessions::Order),
+    Session(sessions::Command),
     /// Show and set the quotas of directories and users
     #[command(subcommand)]
-    Quota(quota::Order),
+    Quota(quota::Command),
     /// Verify the namespace and all bricks of a running cluster against each other
     ///
     /// Exit code 0: consistent; 1: the listed problems were found; 2: the check failed; 3: consistent after corrupt
@@ -103,7 +103,7 @@ enum Command {
     /// A removed file moves to DIR/.trash/DATE. DIR is the nearest directory above it for which root has run `brickyard
     /// trash keep DIR --for 30d`. The trash holds ordinary files, so ls, cp and mv work too.
     #[command(subcommand)]
-    Trash(trash::Order),
+    Trash(trash::Command),
     /// Copy a file or a tree within one mount, sharing its blocks
     ///
     /// The copy takes no space until either side is changed, but quotas count it in full. Files below 256 KiB are copied.
@@ -126,10 +126,10 @@ enum Command {
     Agent(scheduler::AgentOptions),
     /// Keep programs running on a set of hosts, with failover
     #[command(subcommand)]
-    Service(services::Order),
+    Service(services::Command),
     /// Run a command on one of several machines at a time
     #[command(subcommand)]
-    Ha(ha::Order),
+    Ha(ha::Command),
     /// List, install, update and power the cluster's nodes, and run commands on them
     Node(node_admin::node::Options),
     /// Boot and install the listed nodes over the network
@@ -179,10 +179,10 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         // For Nagios, the usual exit code 2 means CRITICAL.
         Err(error) if error.use_stderr() && args.get(1).is_some_and(|name| name == "health") => {
             return Ok(monitor::health::unknown(
-                &errors::refusal(&error, &Cli::command(), &args).unwrap_or_default(),
+                &errors::usage_error(&error, &Cli::command(), &args).unwrap_or_default(),
             ));
         }
-        Err(error) => return Ok(errors::of_command_line(&error, &Cli::command(), &args)?),
+        Err(error) => return Ok(errors::report_usage(&error, &Cli::command(), &args)?),
     };
     let start = |command: Launch, log: &LogOptions| {
         logging::start(log)?;
@@ -192,41 +192,43 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Up(options) => start(Launch::Up(options), &cli.log),
         Command::Init(options) => start(Launch::Init(options), &quieter(cli.log)),
         Command::Token(options) => token::run(&options),
-        Command::Credential(order) => credentials::run(order),
-        Command::Namespace(mut options) => match options.verb.take() {
-            Some(namespace::Verb::Order(order)) => members::run(order),
-            Some(namespace::Verb::Move(options)) => start(Launch::NamespaceMove(options), &quieter(cli.log)),
-            Some(namespace::Verb::Add(member)) => start(Launch::NamespaceAdd(member), &cli.log),
+        Command::Credential(command) => credentials::run(command),
+        Command::Namespace(mut options) => match options.command.take() {
+            Some(namespace::Command::Admin(command)) => servers::run(command),
+            Some(namespace::Command::Move(options)) => {
+                start(Launch::NamespaceMove(options), &quieter(cli.log))
+            }
+            Some(namespace::Command::Add(server)) => start(Launch::NamespaceAdd(server), &cli.log),
             None => start(Launch::Namespace(options), &cli.log),
         },
         Command::Brick(mut options) => {
-            match options.verb.take() {
-                Some(brick::Verb::Order(order)) => return bricks::run(order),
-                Some(brick::Verb::Add(bricks)) => (options.bricks, options.prepare) = (bricks, true),
+            match options.command.take() {
+                Some(brick::Command::Admin(command)) => return bricks::run(command),
+                Some(brick::Command::Add(bricks)) => (options.bricks, options.prepare) = (bricks, true),
                 None => {}
             }
             start(Launch::Brick(options), &cli.log)
         }
         Command::Status(options) => status::run(&options),
         Command::Stuck(options) => stuck::run(&options),
-        Command::Session(order) => sessions::run(order),
-        Command::Quota(order) => quota::run(order),
+        Command::Session(command) => sessions::run(command),
+        Command::Quota(command) => quota::run(command),
         Command::Check(options) => check::run(&options),
         Command::Salvage(options) => salvage::run(&options),
         Command::Watch(options) => watch::run(&options),
-        Command::Trash(order) => trash::run(&order),
+        Command::Trash(command) => trash::run(&command),
         Command::Clone(options) => clone::run(&options),
         Command::Backup(options) => backup::run_backup(&options),
         Command::Restore(options) => backup::run_restore(&options),
-        Command::Master(scheduler::MasterOptions { order: Some(order), .. }) => {
-            masters::run(order).map_err(advise)
+        Command::Master(scheduler::MasterOptions { command: Some(command), .. }) => {
+            masters::run(command).map_err(advise)
         }
         Command::Master(options) => start(Launch::Master(options), &cli.log),
         Command::Agent(options) => start(Launch::Agent(options), &cli.log),
-        Command::Service(order) => services::run(order).map_err(advise),
-        Command::Ha(order) => {
+        Command::Service(command) => services::run(command).map_err(advise),
+        Command::Ha(command) => {
             logging::start(&cli.log)?;
-            ha::run(order)
+            ha::run(command)
         }
         Command::Node(options) => node_admin::node::run(options, &cli.log),
         Command::BootServer(options) => {
@@ -272,12 +274,12 @@ mod tests {
     fn refused(line: &str) -> Option<String> {
         let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
         let error = Cli::try_parse_from(&args).err()?;
-        errors::refusal(&error, &Cli::command(), &args)
+        errors::usage_error(&error, &Cli::command(), &args)
     }
 
     /// Unknown names, missing and invalid values, and conflicts. Each error points to the help of the subcommand.
     #[test]
-    fn what_is_not_understood_is_one_line() {
+    fn usage_error_is_one_line() {
         for (line, words) in [
             ("brickyard frobnicate", &["'frobnicate'", "see \"brickyard --help\""][..]),
             ("brickyard up --nonsense", &["'--nonsense'", "see \"brickyard up --help\""]),
@@ -307,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn help_is_no_refusal() {
+    fn help_is_not_an_error() {
         for line in ["brickyard --help", "brickyard up --help", "brickyard --version", "brickyard"] {
             assert_eq!(refused(line), None, "{line}");
         }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brick_server::store::dir;
 use cli::admin::bricks;
-use cli::connect::address::{addresses, is_ours, reachable};
+use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
 use cli::connect::joining;
 use cli::dirs;
-use cli::dirs::brick_dir::{self, Looked, Place, Server};
+use cli::dirs::brick_dir::{self, BrickDir, Scan, Server};
 use cli::println;
-use cli::process::life::{self, Ending};
+use cli::process::lifecycle::{self, StopSignals};
 use cli::roles::brick::Options;
 use cli::term::errors;
 use tokio::time::Instant;
@@ -27,20 +27,20 @@ use super::exporter::Exporter;
 use serve::Prepared;
 
 /// The timeout of the request that verifies a namespace server's cluster.
-const FIRST_LOOK: Duration = Duration::from_secs(3);
+const PROBE_LIMIT: Duration = Duration::from_secs(3);
 
 /// Serves the bricks until SIGTERM or SIGINT.
 ///
 /// # Errors
 /// No brick can be served. Rejected directories are unchanged.
 pub fn run(options: Options) -> Result<ExitCode> {
-    let looked = brick_dir::look(&options.bricks.dirs)?;
-    life::run(async {
-        let mut ending = Ending::new()?;
+    let scanned = brick_dir::scan(&options.bricks.dirs)?;
+    lifecycle::run(async {
+        let mut stop = StopSignals::new()?;
         let exporter = Exporter::bind(&options.metrics).await?;
         let prepared = tokio::select! {
-            prepared = prepare(&options, looked) => prepared?,
-            () = ending.asked() => return Ok(ExitCode::SUCCESS),
+            prepared = prepare(&options, scanned) => prepared?,
+            () = stop.received() => return Ok(ExitCode::SUCCESS),
         };
         if options.prepare {
             for (brick, dir) in prepared.bricks() {
@@ -48,7 +48,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
             }
             return Ok(ExitCode::SUCCESS);
         }
-        serve::serve(prepared, exporter, ending).await
+        serve::serve(prepared, exporter, stop).await
     })
 }
 
@@ -73,27 +73,31 @@ fn first_good<T>(found: impl Iterator<Item = Result<Option<T>>>) -> Result<Optio
 }
 
 /// Joins the cluster if necessary, and formats the directories that hold no brick.
-async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
-    let Looked { mut places, mut unfit } = looked;
+async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
+    let Scan { mut brick_dirs, mut unusable } = scanned;
     let namespaces = options.bricks.join.as_deref().map(addresses).transpose()?;
     if namespaces.is_none() {
-        unfit.extend(places.extract_if(.., |place| place.brick.is_none()).map(|place| place.missing()));
+        unusable.extend(
+            brick_dirs
+                .extract_if(.., |brick_dir| brick_dir.brick.is_none())
+                .map(|brick_dir| brick_dir.missing()),
+        );
     }
-    let new = places.iter().filter(|place| place.brick.is_none()).count();
+    let new = brick_dirs.iter().filter(|brick_dir| brick_dir.brick.is_none()).count();
     // An administrator who adds bricks is present, and can fix an unusable directory first.
-    if places.is_empty() || !unfit.is_empty() && (new > 0 || options.prepare) {
-        return Err(brick_dir::refusal(unfit));
+    if brick_dirs.is_empty() || !unusable.is_empty() && (new > 0 || options.prepare) {
+        return Err(brick_dir::combined_error(unusable));
     }
-    let Some(first) = places.first() else { bail!("give at least one --dir") };
-    let remembered = first_good(places.iter().map(Place::server))?;
-    let host = match (&options.bricks.host, &remembered) {
+    let Some(first) = brick_dirs.first() else { bail!("give at least one --dir") };
+    let saved = first_good(brick_dirs.iter().map(BrickDir::server))?;
+    let host = match (&options.bricks.host, &saved) {
         (Some(host), _) => host.clone(),
         (None, Some(server)) => server.host.clone(),
         (None, None) => control::config::hostname(),
     };
-    let known = first_good(places.iter().map(Place::credential))?;
+    let known = first_good(brick_dirs.iter().map(BrickDir::credential))?;
     match (options.bricks.replace, new) {
-        (Some(brick), 0) => bail!("{}", no_place_for(brick, &places)),
+        (Some(brick), 0) => bail!("{}", no_replacement(brick, &brick_dirs)),
         (Some(brick), 2..) => {
             bail!("--replace {brick}: give exactly one directory that holds no brick, not {new}")
         }
@@ -110,11 +114,11 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
         return Err(no_credential());
     }
     // Check this before a token or a brick number is used up.
-    for place in places.iter().filter(|place| place.brick.is_none()) {
-        place.refuse_without_parent()?;
-        dir::ensure_room(&place.dir)?;
+    for brick_dir in brick_dirs.iter().filter(|brick_dir| brick_dir.brick.is_none()) {
+        brick_dir.ensure_parent()?;
+        dir::ensure_room(&brick_dir.dir)?;
     }
-    let listen = match (options.bricks.listen, &remembered) {
+    let listen = match (options.bricks.listen, &saved) {
         (Some(listen), _) => reachable(listen)?,
         (None, Some(server)) => server.listen,
         (None, None) => {
@@ -123,13 +127,13 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     };
     let token = options.bricks.token.read()?;
     if let Some(token) = &token {
-        for place in &places {
-            place.check_cluster(token.cluster, "the join token")?;
+        for brick_dir in &brick_dirs {
+            brick_dir.check_cluster(token.cluster, "the join token")?;
         }
     }
     if new > 0 && (token.is_some() || known.is_some()) {
         // The brick to replace may be running on this port. That error is more useful than "port in use".
-        is_ours(listen, !options.prepare && options.bricks.replace.is_none())?;
+        ensure_local(listen, !options.prepare && options.bricks.replace.is_none())?;
     }
     let is_new_here = known.is_none();
     let credential = match (known, &namespaces, token) {
@@ -138,7 +142,7 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
             known.with_namespaces(namespaces.iter().copied().map(Endpoint::Tls).collect())
         }
         (None, Some(namespaces), Some(token)) => {
-            let made = dirs::missing_above(&first.credential_file());
+            let made = dirs::missing_ancestors(&first.credential_file());
             let obtained = async {
                 first.prepare()?;
                 let file = first.credential_file();
@@ -146,20 +150,20 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
                     .bricks
                     .replace
                     .map(|brick| Replaced { brick: BrickId(brick), lose_data: options.bricks.lose_data });
-                let wish = joining::Wish { role: Role::Brick, host: &host, replaces };
-                joining::obtain(&file, namespaces, &token, wish, joining::PATIENCE).await
+                let request = joining::JoinRequest { role: Role::Brick, host: &host, replaces };
+                joining::obtain(&file, namespaces, &token, request, joining::RETRY_LIMIT).await
             };
-            obtained.await.inspect_err(|_| dirs::unmake(&made))?
+            obtained.await.inspect_err(|_| dirs::remove_created(&made))?
         }
         (None, Some(_), None) => bail!("give --token: create one with `brickyard token --cred FILE brick`"),
         (None, None, _) => return Err(no_credential()),
     };
-    for place in &places {
-        place.check_cluster(credential.identity().cluster, "its server's credential")?;
+    for brick_dir in &brick_dirs {
+        brick_dir.check_cluster(credential.identity().cluster, "its server's credential")?;
     }
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
     let server = Server { listen, host };
-    refuse_strangers(&net, credential.namespaces()).await?;
+    ensure_accepted(&net, credential.namespaces()).await?;
     ensure!(
         !credential.namespaces().is_empty(),
         "{} has no namespace address: give --join",
@@ -167,60 +171,62 @@ async fn prepare(options: &Options, looked: Looked) -> Result<Prepared> {
     );
     let cluster = credential.identity().cluster;
     let mut bricks = Vec::new();
-    for mut place in places {
-        if place.brick.is_none() {
-            let made = place.to_be_made();
-            place.remember(&credential)?;
-            place.remember_server(&server)?;
+    for mut brick_dir in brick_dirs {
+        if brick_dir.brick.is_none() {
+            let made = brick_dir.missing_paths();
+            brick_dir.save_credential(&credential)?;
+            brick_dir.save_server(&server)?;
             let admin = Admin::over(net.clone(), credential.namespaces().to_vec())?;
-            let store = place.store_to_be()?;
+            let store = brick_dir.pending_store_id()?;
             let number = match options.bricks.replace {
-                Some(brick) => replaced(&admin, BrickId(brick), store, options.bricks.lose_data)
+                Some(brick) => request_replacement(&admin, BrickId(brick), store, options.bricks.lose_data)
                     .await
                     .map_err(|error| {
-                        dirs::unmake(&made);
+                        dirs::remove_created(&made);
                         match is_new_here {
                             false => error,
-                            true => anyhow!("{}", joined_all_the_same(&error, &place)),
+                            true => anyhow!("{}", failed_after_join(&error, &brick_dir)),
                         }
                     })?,
-                None => added(&admin, store, &server, &credential).await?,
+                None => request_number(&admin, store, &server, &credential).await?,
             };
-            make_brick(&mut place, number, store, cluster).await?;
+            format_brick(&mut brick_dir, number, store, cluster).await?;
         }
-        match brick_dir::fit(&place.dir, cluster, &credential) {
-            Ok(fit) => bricks.push(fit),
-            Err(why) => unfit.push(why),
+        match brick_dir::usable(&brick_dir.dir, cluster, &credential) {
+            Ok(usable) => bricks.push(usable),
+            Err(why) => unusable.push(why),
         }
     }
     if bricks.is_empty() {
-        return Err(brick_dir::refusal(unfit));
+        return Err(brick_dir::combined_error(unusable));
     }
     if options.prepare {
-        bricks.iter().try_for_each(|place| remember_for_later(place, &server))?;
+        bricks.iter().try_for_each(|brick_dir| save_for_next_start(brick_dir, &server))?;
     }
-    Ok(Prepared { copy_rate: options.copy_rate, net, credential, server, places: bricks, unfit })
+    Ok(Prepared { copy_rate: options.copy_rate, net, credential, server, brick_dirs: bricks, unusable })
 }
 
 /// Saves the server's address for `brick add`. A running brick would not see the change, so its directory is rejected.
-fn remember_for_later(place: &Place, server: &Server) -> Result<()> {
-    if place.server()?.as_ref() == Some(server) {
+fn save_for_next_start(brick_dir: &BrickDir, server: &Server) -> Result<()> {
+    if brick_dir.server()?.as_ref() == Some(server) {
         return Ok(());
     }
-    dirs::refuse_if_held(&place.dir.join("lock")).with_context(|| {
+    dirs::ensure_unlocked(&brick_dir.dir.join("lock")).with_context(|| {
         format!(
             "--listen {} (host {}) differs from the address of the running brick",
             server.listen, server.host
         )
     })?;
-    place.remember_server(server)
+    brick_dir.save_server(server)
 }
 
 /// The message for `--replace` when every directory already holds a brick.
-fn no_place_for(brick: u32, places: &[Place]) -> String {
-    let held: Vec<String> = places
+fn no_replacement(brick: u32, brick_dirs: &[BrickDir]) -> String {
+    let held: Vec<String> = brick_dirs
         .iter()
-        .filter_map(|place| Some(format!("{} is brick {} already", place.dir.display(), place.brick?.brick)))
+        .filter_map(|brick_dir| {
+            Some(format!("{} is brick {} already", brick_dir.dir.display(), brick_dir.brick?.brick))
+        })
         .collect();
     format!(
         "--replace {brick}: {}: the replacement must hold no brick, so give an empty or new directory; without \
@@ -230,7 +236,7 @@ fn no_place_for(brick: u32, places: &[Place]) -> String {
 }
 
 /// Fails at once if a namespace server rejects this server permanently, for example as part of another cluster.
-async fn refuse_strangers(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
+async fn ensure_accepted(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
     let call = MetaCall {
         session: None,
         seq: CallSeq(0),
@@ -238,7 +244,7 @@ async fn refuse_strangers(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
         request: MetaRequest::Cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }),
     };
     for namespace in namespaces {
-        let deadline = Instant::now() + FIRST_LOOK;
+        let deadline = Instant::now() + PROBE_LIMIT;
         match net.request::<MetaProtocol>(namespace, &call, Default::default(), deadline).await {
             Err(CallError::Net(error)) if !error.is_transient() => return Err(error.into()),
             _ => {}
@@ -248,14 +254,19 @@ async fn refuse_strangers(net: &Net, namespaces: &[Endpoint]) -> Result<()> {
 }
 
 /// The message for a failure after the token was used.
-fn joined_all_the_same(error: &anyhow::Error, place: &Place) -> String {
-    let file = place.credential_file();
+fn failed_after_join(error: &anyhow::Error, brick_dir: &BrickDir) -> String {
+    let file = brick_dir.credential_file();
     format!("{}; the token is used up, and {} replaces it", errors::one_line(error), file.display())
 }
 
 /// Formats the directory of a brick that has been assigned its number.
-async fn make_brick(place: &mut Place, brick: BrickId, store: StoreId, cluster: ClusterId) -> Result<()> {
-    let dir = place.dir.clone();
+async fn format_brick(
+    brick_dir: &mut BrickDir,
+    brick: BrickId,
+    store: StoreId,
+    cluster: ClusterId,
+) -> Result<()> {
+    let dir = brick_dir.dir.clone();
     let made = tokio::task::spawn_blocking(move || brick_server::format_as(&dir, cluster, brick, store));
     made.await.context("a thread panicked")?.with_context(|| {
         format!(
@@ -263,13 +274,18 @@ async fn make_brick(place: &mut Place, brick: BrickId, store: StoreId, cluster: 
              brick remove {brick}`)"
         )
     })?;
-    place.brick = Some(brick_server::identify(&place.dir)?);
-    tracing::info!(%brick, dir = %place.dir.display(), "formatted a brick");
+    brick_dir.brick = Some(brick_server::identify(&brick_dir.dir)?);
+    tracing::info!(%brick, dir = %brick_dir.dir.display(), "formatted a brick");
     Ok(())
 }
 
 /// Requests a number for a new brick. A repeated request for the same store gets the same number.
-async fn added(admin: &Admin, store: StoreId, server: &Server, credential: &Credential) -> Result<BrickId> {
+async fn request_number(
+    admin: &Admin,
+    store: StoreId,
+    server: &Server,
+    credential: &Credential,
+) -> Result<BrickId> {
     let request = ClusterRequest::AddBrick(NewBrick {
         store,
         node: credential.identity().node,
@@ -284,7 +300,12 @@ async fn added(admin: &Admin, store: StoreId, server: &Server, credential: &Cred
 
 /// Requests the number of a brick whose disk is lost. The brick must exist and be down. Without `lose_data`, other
 /// bricks must have all its data. The namespace checks that now, and again when the new disk registers.
-async fn replaced(admin: &Admin, brick: BrickId, store: StoreId, lose_data: bool) -> Result<BrickId> {
+async fn request_replacement(
+    admin: &Admin,
+    brick: BrickId,
+    store: StoreId,
+    lose_data: bool,
+) -> Result<BrickId> {
     let unknown = || anyhow!("--replace {brick}: the cluster has no brick {brick}; see `brickyard status`");
     let map = admin.map().await?;
     let known = map.bricks.get(&brick).ok_or_else(unknown)?;
@@ -309,7 +330,7 @@ async fn replaced(admin: &Admin, brick: BrickId, store: StoreId, lose_data: bool
 
 #[cfg(test)]
 mod tests {
-    use cli::process::life;
+    use cli::process::lifecycle;
 
     #[test]
     fn the_units_name_the_exit_code() {
@@ -317,7 +338,10 @@ mod tests {
             include_str!("../../dist/systemd/brickyard-brick@.service"),
             include_str!("../../dist/systemd/brickyard-namespace.service"),
         ] {
-            assert!(unit.contains(&format!("\nRestartPreventExitStatus={}\n", life::OVER)), "{unit}");
+            assert!(
+                unit.contains(&format!("\nRestartPreventExitStatus={}\n", lifecycle::EXIT_REMOVED)),
+                "{unit}"
+            );
         }
     }
 }

@@ -7,6 +7,6 @@ pub mod agent;
 pub mod brick;
 mod exporter;
 pub mod master;
-pub mod member;
 pub mod mount;
+pub mod namespace_server;
 mod renewal;

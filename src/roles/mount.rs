@@ -28,9 +28,9 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, anyhow, bail};
 use cli::connect::{address, joining};
-use cli::process::life::{self, Ending};
+use cli::process::lifecycle::{self, StopSignals};
 use cli::roles::MetricsOptions;
-use cli::roles::mount::{PROGRAM, TOKEN_VARIABLE, USAGE, Wanted, without_token};
+use cli::roles::mount::{MountArgs, PROGRAM, TOKEN_VARIABLE, USAGE, without_token};
 use cli::term::errors;
 use cli::term::logging::{self, LogFormat, LogOptions};
 use cli::{dirs, println};
@@ -56,9 +56,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Ok(args) => args,
         // A lossy conversion would select a different path.
         Err(arg) => {
-            return refused(&anyhow!(
-                "{arg:?} is not valid UTF-8, which a mount requires: give another name"
-            ));
+            return fail(&anyhow!("{arg:?} is not valid UTF-8, which a mount requires: give another name"));
         }
     };
     if args.is_empty() || args.iter().any(|arg| arg == "--help" || arg == "-h") {
@@ -69,16 +67,16 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         // All local users can read the command line of a running mount. `exec` returns only if it fails.
         let failed =
             Command::new("/proc/self/exe").arg0(PROGRAM).args(args).env(TOKEN_VARIABLE, token).exec();
-        return refused(&anyhow!(
+        return fail(&anyhow!(
             "cannot remove the token from the command line: {failed}; give it with -o tokenfile=FILE"
         ));
     }
-    let wanted = match Wanted::parse(&args).and_then(with_token) {
-        Ok(wanted) => wanted,
-        Err(error) => return refused(&error),
+    let options = match MountArgs::parse(&args).and_then(with_token) {
+        Ok(options) => options,
+        Err(error) => return fail(&error),
     };
-    let background = wanted.background;
-    match run(wanted, args) {
+    let background = options.background;
+    match run(options, args) {
         Ok(code) => code,
         Err(error) if background => {
             // The parent prints the reason. The log has it in case the parent has exited.
@@ -87,19 +85,19 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             let _ = writeln!(std::io::stdout(), "failed: {why}");
             ExitCode::FAILURE
         }
-        Err(error) => refused(&error),
+        Err(error) => fail(&error),
     }
 }
 
-fn run(wanted: Wanted, args: Vec<String>) -> Result<ExitCode> {
-    if wanted.background {
-        return stay(wanted);
+fn run(options: MountArgs, args: Vec<String>) -> Result<ExitCode> {
+    if options.background {
+        return run_here(options);
     }
-    if wanted.foreground && is_called_by_mount() {
+    if options.foreground && is_called_by_mount() {
         // For mount(8), -f means a dry run.
         return Ok(ExitCode::SUCCESS);
     }
-    if let Some(path) = &wanted.mount_namespace {
+    if let Some(path) = &options.mount_namespace {
         let enter = || {
             Ok::<_, std::io::Error>(move_into_link_name_space(
                 File::open(path)?.as_fd(),
@@ -108,12 +106,12 @@ fn run(wanted: Wanted, args: Vec<String>) -> Result<ExitCode> {
         };
         enter().with_context(|| format!("cannot enter the mount namespace {}", path.display()))?;
     }
-    match (wanted.remount, wanted.foreground) {
-        (true, _) => change(&wanted),
-        (false, true) => stay(wanted),
+    match (options.remount, options.foreground) {
+        (true, _) => remount(&options),
+        (false, true) => run_here(options),
         (false, false) => {
-            let credential = unused_token(&wanted);
-            let code = go(&wanted, args)?;
+            let credential = unused_token(&options);
+            let code = run_in_background(&options, args)?;
             if let Some(path) = credential.filter(|_| code == ExitCode::SUCCESS) {
                 eprintln!(
                     "brickyard: the token is not used, because {} exists; the mount has that credential's rights",
@@ -126,10 +124,10 @@ fn run(wanted: Wanted, args: Vec<String>) -> Result<ExitCode> {
 }
 
 /// The existing credential that is used in place of the given token, whose restrictions then do not apply.
-fn unused_token(wanted: &Wanted) -> Option<PathBuf> {
+fn unused_token(options: &MountArgs) -> Option<PathBuf> {
     // The mount itself reports a token that it cannot read.
-    let token = wanted.token.as_ref()?.read().ok()?;
-    Some(wanted.credential.clone().unwrap_or_else(|| kept(&token.cluster.to_string())))
+    let token = options.token.as_ref()?.read().ok()?;
+    Some(options.credential.clone().unwrap_or_else(|| default_credential(&token.cluster.to_string())))
         .filter(|path| path.exists())
 }
 
@@ -139,52 +137,52 @@ fn is_called_by_mount() -> bool {
 }
 
 /// Takes the token from the environment if the command line has none.
-fn with_token(mut wanted: Wanted) -> Result<Wanted> {
-    if wanted.token.is_none()
+fn with_token(mut options: MountArgs) -> Result<MountArgs> {
+    if options.token.is_none()
         && let Some(token) = std::env::var_os(TOKEN_VARIABLE).filter(|token| !token.is_empty())
     {
-        wanted.token = Some(token.to_string_lossy().parse()?);
+        options.token = Some(token.to_string_lossy().parse()?);
     }
-    Ok(wanted)
+    Ok(options)
 }
 
-fn refused(error: &anyhow::Error) -> ExitCode {
-    errors::say(error);
+fn fail(error: &anyhow::Error) -> ExitCode {
+    errors::report(error);
     // The exit code of mount(8) for a failed mount.
     ExitCode::from(32)
 }
 
 /// The kernel's side of the mount options.
-fn mount_config(wanted: &Wanted) -> MountConfig {
+fn mount_config(options: &MountArgs) -> MountConfig {
     MountConfig {
-        source: wanted.source.clone(),
-        root: wanted.root.clone(),
-        read_only: wanted.read_only,
-        no_atime: wanted.no_atime,
-        no_dir_atime: wanted.no_dir_atime,
-        no_suid: wanted.no_suid,
-        no_dev: wanted.no_dev,
-        no_exec: wanted.no_exec,
-        sync: wanted.sync,
-        dir_sync: wanted.dir_sync,
-        no_symlink_follow: wanted.no_symlink_follow,
-        allow_other: wanted.allow_other,
+        source: options.source.clone(),
+        root: options.root.clone(),
+        read_only: options.read_only,
+        no_atime: options.no_atime,
+        no_dir_atime: options.no_dir_atime,
+        no_suid: options.no_suid,
+        no_dev: options.no_dev,
+        no_exec: options.no_exec,
+        sync: options.sync,
+        dir_sync: options.dir_sync,
+        no_symlink_follow: options.no_symlink_follow,
+        allow_other: options.allow_other,
         allow_non_empty: true,
         ..MountConfig::default()
     }
 }
 
 /// Changes the options of an existing mount.
-fn change(wanted: &Wanted) -> Result<ExitCode> {
-    Mount::change(&wanted.mountpoint, &mount_config(wanted))?;
+fn remount(options: &MountArgs) -> Result<ExitCode> {
+    Mount::change(&options.mountpoint, &mount_config(options))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Starts the program again in the background and waits until it is ready.
-fn go(wanted: &Wanted, args: Vec<String>) -> Result<ExitCode> {
+fn run_in_background(options: &MountArgs, args: Vec<String>) -> Result<ExitCode> {
     // The foreground process reports at once the errors that need no cluster.
-    Mount::check(&wanted.mountpoint, &mount_config(wanted))?;
-    let log = Log::open(wanted);
+    Mount::check(&options.mountpoint, &mount_config(options))?;
+    let log = Log::open(options);
     let mut command = Command::new("/proc/self/exe");
     command.arg0(PROGRAM).args(args).arg("--background").stdin(Stdio::null()).stdout(Stdio::piped());
     command.stderr(log.output());
@@ -194,16 +192,16 @@ fn go(wanted: &Wanted, args: Vec<String>) -> Result<ExitCode> {
     BufReader::new(output).read_line(&mut line).context("cannot read from the background process")?;
     if line.starts_with("ready: ") {
         // With `_netdev`, mount(8) makes a record of its own, which has more options.
-        let needs_record = rustix::process::geteuid().is_root() && !(wanted.netdev && is_called_by_mount());
-        if needs_record && let Err(error) = umount::register(&wanted.source, &wanted.mountpoint) {
-            errors::say(&error.context("it is mounted, but `umount` will not wait for the last flush"));
+        let needs_record = rustix::process::geteuid().is_root() && !(options.netdev && is_called_by_mount());
+        if needs_record && let Err(error) = umount::register(&options.source, &options.mountpoint) {
+            errors::report(&error.context("it is mounted, but `umount` will not wait for the last flush"));
         }
         return Ok(ExitCode::SUCCESS);
     }
     let status = child.wait()?;
     match line.strip_prefix("failed: ") {
         Some(why) => {
-            log.forget();
+            log.discard();
             Err(anyhow!("{}", why.trim_end()))
         }
         None => bail!("the mount ended while starting ({status}); its log is {}", log.name()),
@@ -221,12 +219,12 @@ struct Log {
 }
 
 impl Log {
-    fn open(wanted: &Wanted) -> Log {
-        let path = wanted.log.clone().unwrap_or_else(|| {
-            let name = wanted.mountpoint.to_string_lossy().trim_matches('/').replace('/', "-");
+    fn open(options: &MountArgs) -> Log {
+        let path = options.log.clone().unwrap_or_else(|| {
+            let name = options.mountpoint.to_string_lossy().trim_matches('/').replace('/', "-");
             Path::new(LOGS).join(format!("{name}.log"))
         });
-        let (is_new, made) = (!path.exists(), dirs::missing_above(&path));
+        let (is_new, made) = (!path.exists(), dirs::missing_ancestors(&path));
         let open = || -> std::io::Result<File> {
             if let Some(dir) = path.parent() {
                 std::fs::create_dir_all(dir)?;
@@ -250,39 +248,39 @@ impl Log {
     }
 
     /// Removes the log and its directories if they were created for a rejected mount. The user has seen the error.
-    fn forget(&self) {
+    fn discard(&self) {
         if self.is_new && self.file.is_some() {
             // A leftover log is harmless.
             let _ = std::fs::remove_file(&self.path);
         }
-        dirs::unmake(&self.made);
+        dirs::remove_created(&self.made);
     }
 }
 
 /// Mounts and serves until unmounted.
-fn stay(wanted: Wanted) -> Result<ExitCode> {
-    if wanted.background {
+fn run_here(options: MountArgs) -> Result<ExitCode> {
+    if options.background {
         std::env::set_current_dir("/").context("cannot leave the directory")?;
     }
-    logging::start(&LogOptions { log_format: LogFormat::Text, log: wanted.log_level.clone() })?;
-    Mount::check(&wanted.mountpoint, &mount_config(&wanted))?;
-    life::run(serve(wanted))
+    logging::start(&LogOptions { log_format: LogFormat::Text, log: options.log_level.clone() })?;
+    Mount::check(&options.mountpoint, &mount_config(&options))?;
+    lifecycle::run(serve(options))
 }
 
-async fn serve(wanted: Wanted) -> Result<ExitCode> {
-    let mut ending = Ending::new()?;
-    let exporter = Exporter::bind(&MetricsOptions { metrics: wanted.metrics }).await?;
+async fn serve(options: MountArgs) -> Result<ExitCode> {
+    let mut stop = StopSignals::new()?;
+    let exporter = Exporter::bind(&MetricsOptions { metrics: options.metrics }).await?;
     let mounted = tokio::select! {
-        mounted = mount(&wanted) => mounted?,
-        () = ending.asked() => return Ok(ExitCode::SUCCESS),
+        mounted = mount(&options) => mounted?,
+        () = stop.received() => return Ok(ExitCode::SUCCESS),
     };
     let Mounted { client, mount, net } = mounted;
-    let detached = wanted.background.then(|| detach(mount.path())).transpose();
-    let ready =
-        detached.and_then(|keeper| life::ready(&wanted.mountpoint.display().to_string()).map(|()| keeper));
+    let detached = options.background.then(|| detach(mount.path())).transpose();
+    let ready = detached
+        .and_then(|keeper| lifecycle::ready(&options.mountpoint.display().to_string()).map(|()| keeper));
     if ready.is_ok() {
         tokio::select! {
-            () = ending.asked() => {}
+            () = stop.received() => {}
             () = mount.wait() => tracing::info!("unmounted"),
             () = exporter.serve("mount", || exporter::mount(&client, &net)) => {}
         }
@@ -313,44 +311,44 @@ struct Mounted {
     net: Net,
 }
 
-async fn mount(wanted: &Wanted) -> Result<Mounted> {
+async fn mount(options: &MountArgs) -> Result<Mounted> {
     // One deadline covers reaching the namespace, joining, and waiting for bricks.
-    let until = Instant::now() + wanted.wait;
-    let host = wanted.host.clone().unwrap_or_else(control::config::hostname);
-    let (credential, file) = credential(wanted, &host).await?;
+    let until = Instant::now() + options.wait;
+    let host = options.host.clone().unwrap_or_else(control::config::hostname);
+    let (credential, file) = credential(options, &host).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
     renewal::follow(net.clone(), vec![file.clone()])?;
     let restrictions = credential.holder().restrictions;
-    let place = wanted.mountpoint.canonicalize().unwrap_or_else(|_| wanted.mountpoint.clone());
-    let purpose = format!("mount of {host}: {}", place.display());
-    let namespaces = wanted.namespaces.iter().copied().map(Endpoint::Tls).collect();
+    let mountpoint = options.mountpoint.canonicalize().unwrap_or_else(|_| options.mountpoint.clone());
+    let purpose = format!("mount of {host}: {}", mountpoint.display());
+    let namespaces = options.namespaces.iter().copied().map(Endpoint::Tls).collect();
     let mut config = ClientConfig::for_mount(credential.identity().node.for_purpose(&purpose), namespaces);
-    config.class = wanted.class;
-    config.streams = wanted.streams;
+    config.class = options.class;
+    config.streams = options.streams;
     config.host = host;
-    config.mount = place.display().to_string();
+    config.mount = mountpoint.display().to_string();
     let client = match tokio::time::timeout_at(until, connect(config, &net)).await {
         Ok(connected) => connected
             .with_context(|| format!("cannot open a session with the namespace as {}", file.display()))?,
         Err(_) => {
-            let asked: Vec<_> = wanted.namespaces.iter().map(ToString::to_string).collect();
-            bail!("the namespace has not answered for {} s at {}", wanted.wait.as_secs(), asked.join(", "))
+            let asked: Vec<_> = options.namespaces.iter().map(ToString::to_string).collect();
+            bail!("the namespace has not answered for {} s at {}", options.wait.as_secs(), asked.join(", "))
         }
     };
-    let servers = wanted.servers.clone();
+    let servers = options.servers.clone();
     client.resolve_servers_with(move || {
         address::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
     });
     // A kernel without SELinux would reject the options. mount(8) drops them too.
-    let contexts = if Path::new(SELINUX).exists() { wanted.contexts.clone() } else { Vec::new() };
+    let contexts = if Path::new(SELINUX).exists() { options.contexts.clone() } else { Vec::new() };
     let started = async {
         if restrictions.dir.is_some() {
-            refuse_outside(&client, &wanted.root).await?;
+            ensure_inside(&client, &options.root).await?;
         }
-        chains::wait(&client, &net, until, wanted.wait).await?;
+        chains::wait(&client, &net, until, options.wait).await?;
         let config =
-            MountConfig { read_only: wanted.read_only || restrictions.read_only, ..mount_config(wanted) };
-        Ok(Mount::start_with_contexts(client.clone(), &wanted.mountpoint, config, contexts).await?)
+            MountConfig { read_only: options.read_only || restrictions.read_only, ..mount_config(options) };
+        Ok(Mount::start_with_contexts(client.clone(), &options.mountpoint, config, contexts).await?)
     }
     .await;
     match started {
@@ -365,7 +363,7 @@ async fn mount(wanted: &Wanted) -> Result<Mounted> {
 }
 
 /// Rejects a directory outside the credential's restriction. Every operation in such a mount would fail.
-async fn refuse_outside(client: &Client, root: &Path) -> Result<()> {
+async fn ensure_inside(client: &Client, root: &Path) -> Result<()> {
     let reached =
         async { client.listxattr(client.resolve(root.as_os_str().as_bytes(), true).await?.ino).await };
     match reached.await {
@@ -393,16 +391,16 @@ async fn connect(config: ClientConfig, net: &Net) -> Result<Client, fs_client::E
 }
 
 /// Loads the mount's credential, or obtains one with the token. Returns it with its path.
-async fn credential(wanted: &Wanted, host: &str) -> Result<(Credential, PathBuf)> {
-    let token = wanted.token.as_ref().map(|text| text.read()).transpose()?;
-    let path = match (&wanted.credential, &token) {
+async fn credential(options: &MountArgs, host: &str) -> Result<(Credential, PathBuf)> {
+    let token = options.token.as_ref().map(|text| text.read()).transpose()?;
+    let path = match (&options.credential, &token) {
         (Some(path), _) => path.clone(),
-        (None, Some(token)) => kept(&token.cluster.to_string()),
-        (None, None) => only_kept()?,
+        (None, Some(token)) => default_credential(&token.cluster.to_string()),
+        (None, None) => only_credential()?,
     };
     if path.exists() {
-        let mend = "restore it from a backup, or remove it and give -o token=TOKEN (see `brickyard token`)";
-        let credential = dirs::loaded(Credential::load(&path), mend)?;
+        let advice = "restore it from a backup, or remove it and give -o token=TOKEN (see `brickyard token`)";
+        let credential = dirs::with_advice(Credential::load(&path), advice)?;
         let identity = credential.identity();
         if let Some(token) = token.filter(|token| token.cluster != identity.cluster) {
             bail!(
@@ -424,21 +422,21 @@ async fn credential(wanted: &Wanted, host: &str) -> Result<(Credential, PathBuf)
     let Some(token) = token else {
         bail!("{} does not exist: give -o token=TOKEN once (see `brickyard token`)", path.display());
     };
-    let made = dirs::missing_above(&path);
+    let made = dirs::missing_ancestors(&path);
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        dirs::make(dir)?;
+        dirs::create(dir)?;
     }
-    let wish = joining::Wish { role: Role::Client, host, replaces: None };
-    let joined = joining::obtain(&path, &wanted.namespaces, &token, wish, wanted.wait).await;
-    Ok((joined.inspect_err(|_| dirs::unmake(&made))?, path))
+    let request = joining::JoinRequest { role: Role::Client, host, replaces: None };
+    let joined = joining::obtain(&path, &options.namespaces, &token, request, options.wait).await;
+    Ok((joined.inspect_err(|_| dirs::remove_created(&made))?, path))
 }
 
-fn kept(cluster: &str) -> PathBuf {
+fn default_credential(cluster: &str) -> PathBuf {
     Path::new(CREDENTIALS).join(format!("client-{cluster}.cred"))
 }
 
 /// The credential in the default directory, if there is exactly one.
-fn only_kept() -> Result<PathBuf> {
+fn only_credential() -> Result<PathBuf> {
     let found: Vec<PathBuf> = std::fs::read_dir(CREDENTIALS)
         .map(|entries| entries.flatten().map(|entry| entry.path()).collect())
         .unwrap_or_default();

@@ -19,7 +19,7 @@ use super::storage::Storage;
 /// The longest wait for a child to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(30);
 /// The interval of the poll for a child's readiness.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const POLL_PAUSE: Duration = Duration::from_millis(10);
 /// The time between SIGTERM and SIGKILL. A child exits within milliseconds, unless the mount hangs.
 const STOP_DEADLINE: Duration = Duration::from_secs(3);
 /// The pause before a child that has exited is restarted.
@@ -30,7 +30,7 @@ const SHORT_LIFE: Duration = Duration::from_secs(10);
 /// The pause after a failed start.
 const RETRY_PAUSE: Duration = Duration::from_secs(20);
 /// The interval of the poll for free space.
-const ROOM_PAUSE: Duration = Duration::from_secs(2);
+const SPACE_PAUSE: Duration = Duration::from_secs(2);
 
 struct Role {
     name: &'static str,
@@ -47,7 +47,7 @@ enum Lack {
     #[default]
     Nothing,
     /// The filesystem is full. The mount stays up, so that the user can free space.
-    Room,
+    Space,
     /// The last start failed, or a child exited repeatedly.
     Start,
 }
@@ -64,26 +64,26 @@ impl Children {
     pub async fn try_start(&mut self, options: &UpOptions, log: &LogOptions, storage: &Storage) {
         let lacked = self.lack;
         let started = async {
-            let room = storage.has_room().await?;
-            if room {
+            let has_space = storage.has_free_space().await?;
+            if has_space {
                 self.start(options, log, storage).await?;
             }
-            anyhow::Ok(room)
+            anyhow::Ok(has_space)
         };
         self.lack = match started.await {
             Ok(true) => {
                 match lacked {
                     Lack::Nothing => {}
-                    Lack::Room => tracing::info!("there is free space again: the scheduler is started"),
+                    Lack::Space => tracing::info!("there is free space again: the scheduler is started"),
                     Lack::Start => tracing::info!("the scheduler is started"),
                 }
                 Lack::Nothing
             }
             Ok(false) => {
-                if lacked != Lack::Room {
+                if lacked != Lack::Space {
                     tracing::error!("the filesystem is full: the scheduler starts when there is free space");
                 }
-                Lack::Room
+                Lack::Space
             }
             Err(error) => {
                 tracing::error!(
@@ -99,7 +99,7 @@ impl Children {
     }
 
     /// Keeps the children running. It never returns.
-    pub async fn look_after(&mut self, options: &UpOptions, log: &LogOptions, storage: &Storage) {
+    pub async fn supervise(&mut self, options: &UpOptions, log: &LogOptions, storage: &Storage) {
         loop {
             match self.lack {
                 Lack::Nothing => {
@@ -113,7 +113,7 @@ impl Children {
                     self.lack = Lack::Start;
                     continue;
                 }
-                Lack::Room => tokio::time::sleep(ROOM_PAUSE).await,
+                Lack::Space => tokio::time::sleep(SPACE_PAUSE).await,
                 Lack::Start => tokio::time::sleep(RETRY_PAUSE).await,
             }
             self.try_start(options, log, storage).await;
@@ -164,7 +164,7 @@ impl Children {
                 child.start_kill()?;
                 bail!("the {name} was not ready after {} s", READY_DEADLINE.as_secs());
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_PAUSE).await;
         }
         self.roles.push(Role { name, args, child, born: Instant::now(), short_lives: 0 });
         Ok(())
@@ -235,7 +235,7 @@ pub fn log_args(log: &LogOptions) -> Vec<OsString> {
 }
 
 fn spool(storage: &Storage) -> std::path::PathBuf {
-    storage.home().join("agent")
+    storage.data_dir().join("agent")
 }
 
 /// Powers off the VMs while the mount is still there. They start again with the cluster.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use cli::dirs;
-use cli::dirs::up_dir::{Home, State};
+use cli::dirs::up_dir::{State, UpDir};
 use wire::id::{ClusterId, NodeId};
 use wire::net::pki::random_id;
 use wire::net::{Authority, Credential, MemoryHub, Net, NetConfig, Role};
@@ -17,17 +17,17 @@ impl Credentials {
     ///
     /// # Errors
     /// The authority belongs to another cluster, is damaged or lost, or cannot be written.
-    pub fn open(home: &Home, cluster: ClusterId) -> Result<Self> {
-        let (path, admin) = (home.join("ca.pem"), home.join("admin.cred"));
+    pub fn open(data_dir: &UpDir, cluster: ClusterId) -> Result<Self> {
+        let (path, admin) = (data_dir.join("ca.pem"), data_dir.join("admin.cred"));
         let authority = if path.exists() {
-            let mend = format!(
+            let advice = format!(
                 "restore it from a backup and start again (without a backup, remove it and {}: both are then \
                  recreated, and all earlier credentials become invalid)",
                 admin.display()
             );
-            dirs::loaded(Authority::load(&path), &mend)?
+            dirs::with_advice(Authority::load(&path), &advice)?
         } else {
-            if home.identity.state == State::Ready {
+            if data_dir.identity.state == State::Ready {
                 // A new authority would silently lock out every existing credential.
                 anyhow::ensure!(
                     !admin.exists(),

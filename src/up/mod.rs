@@ -10,7 +10,7 @@
 mod children;
 mod credentials;
 mod dashboard;
-mod places;
+mod preflight;
 mod storage;
 
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use cli::dirs::up_dir::{self, Home, Wanted};
+use cli::dirs::up_dir::{self, ClusterSize, UpDir};
 use cli::roles::up::{TransportKind, UpOptions};
 use cli::term::logging::LogOptions;
 use cli::term::{errors, output};
@@ -41,9 +41,9 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     // The scheduler and its jobs work in other directories than this process.
     options.data = absolute(&options.data)?;
     options.mount = absolute(&options.mount)?;
-    places::check_apart(&options.data, &options.mount)?;
+    preflight::check_apart(&options.data, &options.mount)?;
     fs_client::Mount::check(&options.mount, &fs_client::MountConfig::default())?;
-    up_dir::refuse_if_held(&options.data)?;
+    up_dir::ensure_unlocked(&options.data)?;
     if options.shared && options.transport == TransportKind::Quic {
         bail!(
             "--transport quic works only for this machine's own mount, and the other mounts of --shared use TLS: omit \
@@ -53,15 +53,16 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     let there = up_dir::bricks_of(&options.data)?;
     check_replaced(&options.replace, there, &options.data)?;
     let bricks = there.or(options.bricks).unwrap_or(up_dir::DEFAULT_BRICKS);
-    places::check_addresses(&options, bricks)?;
+    preflight::check_addresses(&options, bricks)?;
     let dashboard = Dashboard::prepare(&options, log)?;
-    let home = Home::take(&options.data, Wanted { bricks: options.bricks, replicas: options.replicas })?;
+    let data_dir =
+        UpDir::take(&options.data, ClusterSize { bricks: options.bricks, replicas: options.replicas })?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("brickyard")
         .build()
         .context("cannot start threads")?;
-    let code = runtime.block_on(serve(options, log, home, dashboard));
+    let code = runtime.block_on(serve(options, log, data_dir, dashboard));
     // A disk that hangs must not keep the process from ending after everything was stopped.
     runtime.shutdown_timeout(LINGER);
     code
@@ -92,18 +93,18 @@ fn absolute(path: &Path) -> Result<PathBuf> {
 async fn serve(
     options: UpOptions,
     log: &LogOptions,
-    home: Home,
+    data_dir: UpDir,
     mut dashboard: Option<Dashboard>,
 ) -> Result<ExitCode> {
     // Registered first, so that a Ctrl-C while starting ends in an orderly stop, too.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let storage = tokio::select! {
-        started = Storage::start(&options, home) => started?,
+        started = Storage::start(&options, data_dir) => started?,
         _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
         _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
     };
-    match storage.home().set_room_aside() {
+    match storage.data_dir().reserve_space() {
         Ok(true) => {}
         Ok(false) => tracing::debug!("there is too little free space to reserve some for a full disk"),
         Err(error) => {
@@ -114,7 +115,7 @@ async fn serve(
         }
     }
     let mut children = Children::default();
-    let asked_to_end = async {
+    let stop_requested = async {
         tokio::select! {
             _ = interrupt.recv() => tracing::info!("interrupted: stopping"),
             _ = terminate.recv() => tracing::info!("terminated: stopping"),
@@ -128,16 +129,16 @@ async fn serve(
         output::announce(format_args!("ready: {}\n", options.mount.display()));
         match (options.no_scheduler, &mut dashboard) {
             (true, _) => std::future::pending().await,
-            (false, None) => children.look_after(&options, log, &storage).await,
+            (false, None) => children.supervise(&options, log, &storage).await,
             (false, Some(dashboard)) => {
                 output::announce(format_args!("dashboard: http://{}/\n", dashboard.address));
-                tokio::join!(children.look_after(&options, log, &storage), dashboard.keep_running());
+                tokio::join!(children.supervise(&options, log, &storage), dashboard.keep_running());
             }
         }
         anyhow::Ok(())
     };
     let outcome = tokio::select! {
-        () = asked_to_end => Ok(()),
+        () = stop_requested => Ok(()),
         failed = work => failed,
     };
     let stop = async {
@@ -161,17 +162,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_bricks_that_were_there_are_replaced() {
+    fn only_existing_bricks_are_replaced() {
         let data = Path::new("/srv/b");
-        for (replaced, bricks, said) in [
+        for (replaced, bricks, expected) in [
             (&[7][..], None, Some("holds no cluster yet")),
             (&[1, 7], Some(6), Some("--replace 7: the cluster in /srv/b has bricks 0 to 5")),
             (&[1, 5], Some(6), None),
             (&[], None, None),
         ] {
-            let refused = check_replaced(replaced, bricks, data).err().map(|error| error.to_string());
-            assert_eq!(refused.is_some(), said.is_some(), "{refused:?}");
-            assert!(said.is_none_or(|said| refused.unwrap().contains(said)));
+            let error = check_replaced(replaced, bricks, data).err().map(|error| error.to_string());
+            assert_eq!(error.is_some(), expected.is_some(), "{error:?}");
+            assert!(expected.is_none_or(|expected| error.unwrap().contains(expected)));
         }
     }
 }

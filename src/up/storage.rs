@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use brick_server::store::dir::{self, DirError};
-use cli::admin::status::{behind_as_text, is_removed};
-use cli::dirs::namespace_dir::unopened;
-use cli::dirs::up_dir::{Home, State};
+use cli::admin::status::{is_removed, rollback_as_text};
+use cli::dirs::namespace_dir::open_error;
+use cli::dirs::up_dir::{State, UpDir};
 use cli::roles::up::{TransportKind, UpOptions};
 use fs_client::{Client, ClientConfig, Mount, MountConfig, Sharing};
 use futures_util::future::join_all;
@@ -35,17 +35,17 @@ const CATCH_UP: Duration = Duration::from_secs(3);
 /// The interval of the poll of the cluster map.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Free bytes of the filesystem below which the scheduler is not started.
-const ROOM_BYTES: u64 = 4 << 20;
+const MIN_FREE_BYTES: u64 = 4 << 20;
 /// The timeout for flushing the kernel's cache, and for each step of unmounting.
-const UNMOUNT_PATIENCE: Duration = Duration::from_secs(3);
+const UNMOUNT_LIMIT: Duration = Duration::from_secs(3);
 /// After unmounting, the client's flush is aborted when it makes no progress for this long.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(6);
+const FLUSH_LIMIT: Duration = Duration::from_secs(6);
 /// The timeout of a request to the namespace.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The running services, in start order.
 pub struct Storage {
-    home: Home,
+    data_dir: UpDir,
     namespace: namespace::Running,
     bricks: Vec<brick_server::Running>,
     client: Client,
@@ -57,19 +57,20 @@ impl Storage {
     ///
     /// # Errors
     /// A service cannot start.
-    pub async fn start(options: &UpOptions, mut home: Home) -> Result<Storage> {
-        let cluster: ClusterId = home.identity.cluster.parse().with_context(|| home.damaged())?;
-        let mount_client: NodeId = home.identity.mount_client.parse().with_context(|| home.damaged())?;
+    pub async fn start(options: &UpOptions, mut data_dir: UpDir) -> Result<Storage> {
+        let cluster: ClusterId = data_dir.identity.cluster.parse().with_context(|| data_dir.damaged())?;
+        let mount_client: NodeId =
+            data_dir.identity.mount_client.parse().with_context(|| data_dir.damaged())?;
         let node = NodeId(random_id()?);
-        let credentials = Credentials::open(&home, cluster)?;
+        let credentials = Credentials::open(&data_dir, cluster)?;
         let host = control::config::hostname();
 
         let listen = match options.transport {
             TransportKind::Tls => Endpoint::Tls(options.listen),
             TransportKind::Quic => Endpoint::Quic(options.listen),
         };
-        let names = home.join("namespace");
-        if home.identity.state == State::Ready && !names.exists() {
+        let names = data_dir.join("namespace");
+        if data_dir.identity.state == State::Ready && !names.exists() {
             bail!(
                 "{} is missing: it holds the names of all files, and without it the bricks would be treated as empty; \
                  restore it from a backup and start again (without a backup, see 'brickyard salvage --help' to \
@@ -78,10 +79,10 @@ impl Storage {
             );
         }
         let mut config = namespace::Config::new(names, listen);
-        config.replicas = home.identity.replicas;
+        config.replicas = data_dir.identity.replicas;
         let namespace = namespace::start(config, credentials.net(Role::Namespace, node)?)
             .await
-            .map_err(unopened)
+            .map_err(open_error)
             .context("cannot start the namespace")?;
         let namespaces = vec![namespace.endpoint()];
 
@@ -89,14 +90,14 @@ impl Storage {
         let started = async {
             let brick_net = credentials.net(Role::Brick, node)?;
             let admin = credentials.net(Role::Admin, node)?;
-            let known = match home.identity.state {
+            let known = match data_dir.identity.state {
                 State::Ready => Some(status(&admin, &namespaces[0]).await?),
                 State::Creating => None,
             };
-            let irreplaceable = known.as_ref().map_or(Ok(BTreeMap::new()), |known| irreplaceable(&home, &known.map))?;
+            let irreplaceable = known.as_ref().map_or(Ok(BTreeMap::new()), |known| irreplaceable(&data_dir, &known.map))?;
             let mut configs = Vec::new();
-            for number in 0..home.identity.bricks {
-                let dir = home.brick(number);
+            for number in 0..data_dir.identity.bricks {
+                let dir = data_dir.brick(number);
                 if known.as_ref().is_some_and(|known| is_removed(known, BrickId(number))) {
                     tracing::info!(brick = number, dir = %dir.display(), "the brick was removed from the cluster, and is not opened");
                     continue;
@@ -112,9 +113,9 @@ impl Storage {
                     );
                     continue;
                 }
-                prepare_brick(&home, &dir, cluster, BrickId(number))?;
+                prepare_brick(&data_dir, &dir, cluster, BrickId(number))?;
                 if options.replace.contains(&number) {
-                    give_up(&admin, &namespaces[0], BrickId(number), &dir).await?;
+                    replace_disk(&admin, &namespaces[0], BrickId(number), &dir).await?;
                 }
                 let mut config = brick_server::Config::new(
                     dir,
@@ -130,10 +131,10 @@ impl Storage {
                 configs.push(config);
             }
             starting.start_bricks(configs, &brick_net).await?;
-            add_bricks(&admin, &namespaces[0], &starting.bricks, &home).await?;
-            home.set_ready()?;
-            wait_for_chains(&admin, &namespaces[0], &home).await?;
-            home.publish_endpoints(&[namespaces[0].to_string()])?;
+            add_bricks(&admin, &namespaces[0], &starting.bricks, &data_dir).await?;
+            data_dir.set_ready()?;
+            wait_for_chains(&admin, &namespaces[0], &data_dir).await?;
+            data_dir.publish_endpoints(&[namespaces[0].to_string()])?;
 
             let mut config = ClientConfig::for_mount(mount_client, namespaces.clone());
             config.host = host.clone();
@@ -144,14 +145,14 @@ impl Storage {
                 .context("cannot open a session with the namespace")?;
             starting.client = Some(client.clone());
             give_root_directory_to_user(&client).await.context("cannot take over the root directory")?;
-            let mount_config = MountConfig { stop_timeout: UNMOUNT_PATIENCE, ..MountConfig::default() };
+            let mount_config = MountConfig { stop_timeout: UNMOUNT_LIMIT, ..MountConfig::default() };
             let mount = Mount::start(client.clone(), &options.mount, mount_config).await?;
             anyhow::Ok((client, mount))
         }
         .await;
         match (started, starting.namespace.take()) {
             (Ok((client, mount)), Some(namespace)) => {
-                Ok(Storage { home, namespace, bricks: starting.bricks, client, mount })
+                Ok(Storage { data_dir, namespace, bricks: starting.bricks, client, mount })
             }
             (Err(error), namespace) => {
                 starting.namespace = namespace;
@@ -163,8 +164,8 @@ impl Storage {
     }
 
     /// The data directory.
-    pub fn home(&self) -> &Home {
-        &self.home
+    pub fn data_dir(&self) -> &UpDir {
+        &self.data_dir
     }
 
     /// The library behind the mount.
@@ -176,9 +177,9 @@ impl Storage {
     ///
     /// # Errors
     /// The namespace does not answer.
-    pub async fn has_room(&self) -> Result<bool> {
+    pub async fn has_free_space(&self) -> Result<bool> {
         let space = self.client.statfs(Ino::ROOT).await.context("cannot read the filesystem's free space")?;
-        Ok(space.free_bytes >= ROOM_BYTES)
+        Ok(space.free_bytes >= MIN_FREE_BYTES)
     }
 
     /// Returns when another process has unmounted the filesystem.
@@ -195,11 +196,11 @@ impl Storage {
             // This is not final, because the client keeps flushing.
             tracing::info!(%error, "not everything is written yet");
         }
-        let closed = self.client.shutdown_within(FLUSH_PATIENCE).await.context("stopped with data unwritten");
+        let closed = self.client.shutdown_within(FLUSH_LIMIT).await.context("stopped with data unwritten");
         self.namespace.bricks_stop();
         let committed = stop_bricks(self.bricks).await;
         self.namespace.stop().await;
-        drop(self.home);
+        drop(self.data_dir);
         closed.and(committed)
     }
 }
@@ -281,7 +282,7 @@ pub fn brick_address(listen: SocketAddr, number: u32) -> Result<SocketAddr> {
 }
 
 /// Whether a brick's directory is missing or empty.
-fn is_gone(path: &Path) -> Result<bool> {
+fn is_missing(path: &Path) -> Result<bool> {
     match std::fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.all(|e| e.is_ok_and(|e| e.file_name() == "lost+found"))),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(true),
@@ -290,18 +291,18 @@ fn is_gone(path: &Path) -> Result<bool> {
 }
 
 /// The bricks with missing directories, each with the chains that have no other complete replica.
-fn irreplaceable(home: &Home, map: &ClusterMap) -> Result<BTreeMap<BrickId, Vec<ChainId>>> {
+fn irreplaceable(data_dir: &UpDir, map: &ClusterMap) -> Result<BTreeMap<BrickId, Vec<ChainId>>> {
     let mut gone = BTreeSet::new();
-    for number in 0..home.identity.bricks {
-        if is_gone(&home.brick(number))? {
+    for number in 0..data_dir.identity.bricks {
+        if is_missing(&data_dir.brick(number))? {
             gone.insert(BrickId(number));
         }
     }
-    Ok(only_there(map, &gone))
+    Ok(sole_holders(map, &gone))
 }
 
 /// Maps each brick in `gone` to the chains whose complete replicas are all in `gone`.
-fn only_there(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId, Vec<ChainId>> {
+fn sole_holders(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId, Vec<ChainId>> {
     let mut only: BTreeMap<BrickId, Vec<ChainId>> = BTreeMap::new();
     for chain in map.chains.values() {
         let holders: Vec<BrickId> = chain.with_all().collect();
@@ -315,11 +316,11 @@ fn only_there(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId, V
 }
 
 /// Formats a brick if its directory is missing or empty.
-fn prepare_brick(home: &Home, path: &Path, cluster: ClusterId, brick: BrickId) -> Result<()> {
-    if !is_gone(path)? {
+fn prepare_brick(data_dir: &UpDir, path: &Path, cluster: ClusterId, brick: BrickId) -> Result<()> {
+    if !is_missing(path)? {
         return Ok(());
     }
-    if home.identity.state == State::Ready {
+    if data_dir.identity.state == State::Ready {
         tracing::warn!(
             %brick, dir = %path.display(),
             "a brick's directory is missing; it is recreated and resynced from the replicas"
@@ -331,7 +332,7 @@ fn prepare_brick(home: &Home, path: &Path, cluster: ClusterId, brick: BrickId) -
 }
 
 /// Lets the new disk replace a brick's old one, even if that loses data.
-async fn give_up(admin: &Net, namespace: &Endpoint, brick: BrickId, dir: &Path) -> Result<()> {
+async fn replace_disk(admin: &Net, namespace: &Endpoint, brick: BrickId, dir: &Path) -> Result<()> {
     // Starting the brick reports an unreadable directory.
     let Ok(identity) = dir::identify(dir) else { return Ok(()) };
     let request = ClusterRequest::ReplaceBrick { brick, store: identity.store, lose_data: true };
@@ -380,12 +381,12 @@ async fn add_bricks(
     admin: &Net,
     namespace: &Endpoint,
     bricks: &[brick_server::Running],
-    home: &Home,
+    data_dir: &UpDir,
 ) -> Result<()> {
     let registrations: Vec<_> = bricks.iter().flat_map(brick_server::Running::registrations).collect();
     loop {
         match ask(admin, namespace, ClusterRequest::AddBricks(registrations.clone())).await {
-            Err(error) if is_behind(&error) => catch_up(admin, namespace, home).await?,
+            Err(error) if is_rolled_back(&error) => catch_up(admin, namespace, data_dir).await?,
             added => return added.map(drop),
         }
     }
@@ -393,17 +394,20 @@ async fn add_bricks(
 
 /// Waits until a rolled-back namespace has adopted the state that the bricks have seen. If a brick is lost, the
 /// administrator must run `namespace adopt`, which works during this wait.
-async fn catch_up(admin: &Net, namespace: &Endpoint, home: &Home) -> Result<()> {
+async fn catch_up(admin: &Net, namespace: &Endpoint, data_dir: &UpDir) -> Result<()> {
     let begun = Instant::now();
-    let mut told = String::new();
+    let mut logged = String::new();
     loop {
         let status = status(admin, namespace).await?;
         let Some(behind) = &status.behind else { return Ok(()) };
-        let text = behind_as_text(status.map.epoch, behind);
-        if begun.elapsed() >= CATCH_UP && text != told {
-            home.publish_endpoints(&[namespace.to_string()])?;
-            tracing::error!("{text} (with --data {}). This start waits for that", home.join("").display());
-            told = text;
+        let text = rollback_as_text(status.map.epoch, behind);
+        if begun.elapsed() >= CATCH_UP && text != logged {
+            data_dir.publish_endpoints(&[namespace.to_string()])?;
+            tracing::error!(
+                "{text} (with --data {}). This start waits for that",
+                data_dir.join("").display()
+            );
+            logged = text;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -417,18 +421,18 @@ async fn status(admin: &Net, namespace: &Endpoint) -> Result<ClusterStatus> {
 }
 
 /// Whether the namespace was rolled back and still waits for the bricks' state.
-fn is_behind(error: &anyhow::Error) -> bool {
+fn is_rolled_back(error: &anyhow::Error) -> bool {
     let behind = |cause: &CallError| matches!(cause, CallError::Status(Status::NamespaceBehind));
     error.chain().any(|cause| cause.downcast_ref().is_some_and(behind))
 }
 
 /// Returns once every chain that can be served is served, and the space of the bricks is known.
-async fn wait_for_chains(admin: &Net, namespace: &Endpoint, home: &Home) -> Result<()> {
+async fn wait_for_chains(admin: &Net, namespace: &Endpoint, data_dir: &UpDir) -> Result<()> {
     let mut until = Instant::now() + CHAINS_DEADLINE;
     loop {
         let status = status(admin, namespace).await?;
         if status.behind.is_some() {
-            catch_up(admin, namespace, home).await?;
+            catch_up(admin, namespace, data_dir).await?;
             until = Instant::now() + CHAINS_DEADLINE;
             continue;
         }
@@ -476,7 +480,7 @@ mod tests {
 
     /// A missing directory can be recreated only while another brick has all its data.
     #[test]
-    fn the_last_copies_are_told() {
+    fn sole_complete_replicas_are_found() {
         use MemberState::{LastServing, Offline, Serving, Syncing};
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
         for (id, members) in [
@@ -488,7 +492,7 @@ mod tests {
             map.chains.insert(ChainId(id), Chain { id: ChainId(id), epoch: ChainEpoch(1), members });
         }
         let only = |gone: &[u32]| -> Vec<(u32, Vec<u32>)> {
-            let only = only_there(&map, &gone.iter().copied().map(BrickId).collect());
+            let only = sole_holders(&map, &gone.iter().copied().map(BrickId).collect());
             only.into_iter().map(|(b, chains)| (b.0, chains.iter().map(|chain| chain.0).collect())).collect()
         };
         assert_eq!(only(&[]), []);

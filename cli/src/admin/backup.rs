@@ -115,7 +115,7 @@ fn print_backup(report: &backup::BackupReport) {
     }
     if report.failed > 0 {
         let failed = show::counted(report.failed, "entry", "entries");
-        errors::say(&anyhow!("{failed} could not be copied; the next backup tries again"));
+        errors::report(&anyhow!("{failed} could not be copied; the next backup tries again"));
     }
 }
 
@@ -168,7 +168,7 @@ struct Messages<'a> {
 
 impl Messages<'_> {
     fn say(&self, path: &Path, problem: &str) {
-        errors::say(&anyhow!("{}: {problem}", show::path(self.top.join(path).as_os_str().as_bytes())));
+        errors::report(&anyhow!("{}: {problem}", show::path(self.top.join(path).as_os_str().as_bytes())));
     }
 }
 

@@ -17,24 +17,24 @@ use wire::meta::{BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, Sett
 
 use crate::admin::status;
 use crate::connect::connection::{self, Admin, ClusterOptions};
-use crate::term::progress::{Emptying, Progress};
+use crate::term::progress::{DrainProgress, Progress};
 use crate::term::show::{self, counted};
 use crate::term::times;
 
 /// The interval of the progress poll.
 const PAUSE: Duration = Duration::from_millis(250);
 /// `--wait` fails when no brick has been able to take the remaining chains for this long.
-const STUCK_FOR: Duration = Duration::from_secs(10);
+const STUCK_LIMIT: Duration = Duration::from_secs(10);
 /// `--wait` fails when the drain has stalled for this long and a target brick is full.
-const STANDS_FOR: Duration = Duration::from_secs(20);
+const STALL_LIMIT: Duration = Duration::from_secs(20);
 /// The lowest `--repair-after`. A restarting brick is down for about this long.
 const SHORTEST_REPAIR: Duration = Duration::from_secs(3);
 /// `--wait` fails when the namespace has not answered, or a drained brick has freed nothing, for this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The subcommands for the bricks of a running cluster.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// Show all bricks
     List(ClusterOptions),
     /// Move all data off a brick, so that it can be removed
@@ -146,16 +146,16 @@ fn repair_after(text: &str) -> Result<Duration, String> {
 ///
 /// # Errors
 /// The request is rejected, or the cluster does not answer.
-pub fn run(order: Order) -> Result<ExitCode> {
+pub fn run(command: Command) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
-        match order {
-            Order::List(cluster) => list(&cluster).await,
-            Order::Drain(options) => drain(&options).await,
-            Order::Remove(options) => remove(&options).await,
-            Order::TakeBack(options) => take_back(&options).await,
-            Order::Rebalance(options) => rebalance(&options).await,
-            Order::Scrub(options) => scrub(&options).await,
-            Order::Settings(options) => settings(&options).await,
+        match command {
+            Command::List(cluster) => list(&cluster).await,
+            Command::Drain(options) => drain(&options).await,
+            Command::Remove(options) => remove(&options).await,
+            Command::TakeBack(options) => take_back(&options).await,
+            Command::Rebalance(options) => rebalance(&options).await,
+            Command::Scrub(options) => scrub(&options).await,
+            Command::Settings(options) => settings(&options).await,
         }
     })
 }
@@ -176,29 +176,30 @@ async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
     if admin.status().await?.map.is_alive(brick) {
         bail!("brick {brick} is alive: it is already admitted");
     }
-    order(&admin, brick, ClusterRequest::TakeBack(brick)).await?;
+    send(&admin, brick, ClusterRequest::TakeBack(brick)).await?;
     let text = format!(
         "brick {brick} will be admitted with its current disk at its next registration; data that only its newer \
          state had is lost"
     );
-    tell(&options.cluster, json!({ "taken_back": true }), &text)
+    print_result(&options.cluster, json!({ "taken_back": true }), &text)
 }
 
 async fn drain(options: &DrainOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
-    order(&admin, brick, ClusterRequest::DrainBrick { brick, drain: !options.undo }).await?;
+    send(&admin, brick, ClusterRequest::DrainBrick { brick, drain: !options.undo }).await?;
     if options.undo {
-        return tell(
+        return print_result(
             &options.cluster,
             json!({ "draining": false }),
             &format!("the drain of brick {brick} is cancelled"),
         );
     }
     if options.wait {
-        let mut emptying = Emptying::default();
-        let mut hindered = None;
-        watch(&admin, &options.cluster, |status| empty(status, brick, &mut emptying, &mut hindered)).await?;
+        let mut drain = DrainProgress::default();
+        let mut stuck_since = None;
+        watch(&admin, &options.cluster, |status| drain_left(status, brick, &mut drain, &mut stuck_since))
+            .await?;
         let is_down = !admin.status().await?.map.is_alive(brick);
         let text = match is_down {
             false => format!("brick {brick} is empty: `brickyard brick remove {brick}` removes it"),
@@ -208,45 +209,45 @@ async fn drain(options: &DrainOptions) -> Result<ExitCode> {
                  {brick}` removes it"
             ),
         };
-        return tell(&options.cluster, json!({ "empty": true, "down": is_down }), &text);
+        return print_result(&options.cluster, json!({ "empty": true, "down": is_down }), &text);
     }
     let left = admin.map().await?.chains_of(brick).count();
     let text = format!(
         "brick {brick} is draining: {} to move; `brickyard status` shows the progress",
         counted(left, "chain", "chains")
     );
-    tell(&options.cluster, json!({ "draining": true, "chains_left": left }), &text)
+    print_result(&options.cluster, json!({ "draining": true, "chains_left": left }), &text)
 }
 
 /// The remaining work of a drain. A stalled drain fails only after a delay, because a target may just be restarting.
-fn empty(
+fn drain_left(
     status: &ClusterStatus,
     brick: BrickId,
-    emptying: &mut Emptying,
-    hindered: &mut Option<Instant>,
+    drain: &mut DrainProgress,
+    stuck_since: &mut Option<Instant>,
 ) -> Result<Option<Left>> {
     let chains = status.map.chains_of(brick).count();
     if chains == 0 {
         let chunks = leftovers(status, brick);
         if let Some(chunks @ 1..) = chunks
-            && emptying.stands_for((0, chunks), Instant::now()) >= PATIENCE
+            && drain.stalled_for((0, chunks), Instant::now()) >= WAIT_LIMIT
         {
             bail!("{}", leftovers_text(brick, chunks));
         }
         return Ok((chunks != Some(0)).then_some(Left { steps: 0, bytes: None }));
     }
-    let stuck = status::stuck_of(status, brick);
+    let stuck = status::stuck_chains(status, brick);
     if stuck.len() < chains {
-        *hindered = None;
-    } else if hindered.get_or_insert_with(Instant::now).elapsed() >= STUCK_FOR {
+        *stuck_since = None;
+    } else if stuck_since.get_or_insert_with(Instant::now).elapsed() >= STUCK_LIMIT {
         bail!("{}", stuck_text(brick, &stuck));
     }
     let report = status.bricks.iter().find(|(id, _)| *id == brick);
     let used = report.map_or(0, |(_, r)| r.total_bytes.saturating_sub(r.free_bytes));
     let copied = status.bricks.iter().map(|(id, report)| (id.0, report.sync_done_bytes));
-    let done = emptying.see(used, copied);
+    let done = drain.update(used, copied);
     let full = status::full_targets(status, status.map.chains_of(brick));
-    if emptying.stands_for((chains, done.1), Instant::now()) >= STANDS_FOR && !full.is_empty() {
+    if drain.stalled_for((chains, done.1), Instant::now()) >= STALL_LIMIT && !full.is_empty() {
         bail!("{}", full_text(brick, chains, &full));
     }
     Ok(Some(Left { steps: chains, bytes: Some(done) }))
@@ -287,13 +288,13 @@ fn full_text(brick: BrickId, chains: usize, full: &BTreeSet<BrickId>) -> String 
 /// The message for a drain whose chains have no target.
 fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
     let chains: Vec<ChainId> = stuck.iter().map(|(chain, _)| *chain).collect();
-    let mut whys: Vec<String> = Vec::new();
+    let mut reasons: Vec<String> = Vec::new();
     let needs = |why: &Stuck| if let Stuck::NoRoom { needed_bytes, .. } = why { *needed_bytes } else { 0 };
     // Advice for the chain that needs the most space covers the others too.
     if let Some((_, Stuck::NoRoom { most_bytes, needed_bytes })) =
         stuck.iter().max_by_key(|(_, why)| needs(why))
     {
-        whys.push(format!(
+        reasons.push(format!(
             "no other brick has enough free space: a chain needs about {}, and the most available is {}; add a brick, \
              or free some space",
             show::bytes(*needed_bytes),
@@ -310,10 +311,10 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
         ),
     ] {
         if stuck.iter().any(|(_, why)| *why == what) {
-            whys.push(text.to_owned());
+            reasons.push(text.to_owned());
         }
     }
-    let why = whys.join("; and ");
+    let why = reasons.join("; and ");
     format!(
         "brick {brick} is not empty: {} cannot move: {why}. The drain then continues, and `brickyard brick drain \
          {brick} --undo` cancels it",
@@ -324,8 +325,8 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
 async fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
-    order(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
-    tell(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is removed"))
+    send(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
+    print_result(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is removed"))
 }
 
 async fn rebalance(options: &RebalanceOptions) -> Result<ExitCode> {
@@ -335,7 +336,7 @@ async fn rebalance(options: &RebalanceOptions) -> Result<ExitCode> {
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
     if options.stop {
-        return tell(&options.cluster, json!({ "rebalancing": false }), "rebalancing is stopped");
+        return print_result(&options.cluster, json!({ "rebalancing": false }), "rebalancing is stopped");
     }
     if options.wait {
         watch(&admin, &options.cluster, |status| {
@@ -343,10 +344,10 @@ async fn rebalance(options: &RebalanceOptions) -> Result<ExitCode> {
             Ok(status.wishes.rebalancing.then(left))
         })
         .await?;
-        return tell(&options.cluster, json!({ "even": true }), "every brick has its share");
+        return print_result(&options.cluster, json!({ "even": true }), "every brick has its share");
     }
     let text = "replicas are being moved; `brickyard status` shows the progress";
-    tell(&options.cluster, json!({ "rebalancing": true }), text)
+    print_result(&options.cluster, json!({ "rebalancing": true }), text)
 }
 
 async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
@@ -362,10 +363,10 @@ async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
             "scrubbing {}; `brickyard brick list` counts the corrupt blocks",
             counted(bricks.len(), "brick", "bricks")
         );
-        return tell(&options.cluster, json!({ "scrubbing": bricks.len() }), &text);
+        return print_result(&options.cluster, json!({ "scrubbing": bricks.len() }), &text);
     }
     let reports = until_scrubbed(&admin, &map, &bricks, &rounds, !options.cluster.json).await?;
-    until_told(&admin, &bricks, &reports).await;
+    until_reported(&admin, &bricks, &reports).await;
     let bad: u64 = reports.iter().map(|r| r.bad_chunks).sum();
     let lost: u64 = reports.iter().map(|r| r.lost_blocks).sum();
     let text = format!(
@@ -375,7 +376,7 @@ async fn scrub(options: &ScrubOptions) -> Result<ExitCode> {
         counted(lost, "block", "blocks")
     );
     let value = json!({ "bricks": bricks.len(), "bad_chunks": bad, "lost_blocks": lost });
-    tell(&options.cluster, value, &text)?;
+    print_result(&options.cluster, value, &text)?;
     Ok(if lost == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -384,7 +385,7 @@ fn to_scrub(map: &ClusterMap, named: &[u32]) -> Result<Vec<BrickId>> {
     let named: BTreeSet<BrickId> = named.iter().copied().map(BrickId).collect();
     for brick in &named {
         match map.bricks.get(brick) {
-            None => bail!("{}", refusal(*brick, &BrickRefusal::Unknown)),
+            None => bail!("{}", rejection(*brick, &BrickRefusal::Unknown)),
             Some(info) if !info.alive => {
                 bail!(
                     "brick {brick} on {} is not alive, so it cannot be scrubbed: see `brickyard status`",
@@ -434,17 +435,17 @@ async fn until_scrubbed(
 
 /// Waits until the bricks' heartbeats have carried the results to the namespace, so that `status` shows them. It does
 /// not wait for a dead brick.
-async fn until_told(admin: &Admin, bricks: &[BrickId], reports: &[ScrubReport]) {
-    let until = Instant::now() + PATIENCE;
+async fn until_reported(admin: &Admin, bricks: &[BrickId], reports: &[ScrubReport]) {
+    let until = Instant::now() + WAIT_LIMIT;
     while Instant::now() < until {
         // If the namespace does not answer, `status` cannot show a stale result either.
         let Ok(status) = admin.status().await else { return };
-        let told = |brick: BrickId, ended: &ScrubReport| {
+        let is_reported = |brick: BrickId, ended: &ScrubReport| {
             let alive = status.map.is_alive(brick);
             let known = status.bricks.iter().find(|(of, _)| *of == brick);
             !alive || known.is_some_and(|(_, report)| report.scrub_rounds >= ended.rounds)
         };
-        if bricks.iter().zip(reports).all(|(brick, ended)| told(*brick, ended)) {
+        if bricks.iter().zip(reports).all(|(brick, ended)| is_reported(*brick, ended)) {
             return;
         }
         tokio::time::sleep(PAUSE).await;
@@ -479,10 +480,10 @@ async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
     );
     let value =
         json!({ "repair_after_ms": wishes.repair_after_ms, "copies_at_a_time": wishes.syncs_a_brick });
-    tell(&options.cluster, value, &text)
+    print_result(&options.cluster, value, &text)
 }
 
-fn tell(cluster: &ClusterOptions, value: serde_json::Value, text: &str) -> Result<ExitCode> {
+fn print_result(cluster: &ClusterOptions, value: serde_json::Value, text: &str) -> Result<ExitCode> {
     if cluster.json {
         println!("{value:#}");
     } else {
@@ -492,10 +493,10 @@ fn tell(cluster: &ClusterOptions, value: serde_json::Value, text: &str) -> Resul
 }
 
 /// Sends a request about one brick.
-async fn order(admin: &Admin, brick: BrickId, request: ClusterRequest) -> Result<()> {
+async fn send(admin: &Admin, brick: BrickId, request: ClusterRequest) -> Result<()> {
     match admin.cluster(request).await? {
         ClusterReply::Done => Ok(()),
-        ClusterReply::Refused(why) => bail!("{}", refusal(brick, &why)),
+        ClusterReply::Refused(why) => bail!("{}", rejection(brick, &why)),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
@@ -512,7 +513,7 @@ pub fn named(chains: &[ChainId]) -> String {
 }
 
 /// The message for a rejected request, with advice.
-fn refusal(brick: BrickId, why: &BrickRefusal) -> String {
+fn rejection(brick: BrickId, why: &BrickRefusal) -> String {
     match why {
         BrickRefusal::Unknown => format!("there is no brick {brick}: see `brickyard brick list`"),
         BrickRefusal::HoldsChains(chains) => format!(
@@ -577,12 +578,12 @@ async fn watch(
                 let Some(left) = left(&status).inspect_err(|_| wipe())? else { break };
                 most = most.max(left.steps);
                 if bar {
-                    write!(out, "\r\x1b[K{}", how_far(&left, most, begun.elapsed(), &status))?;
+                    write!(out, "\r\x1b[K{}", progress_line(&left, most, begun.elapsed(), &status))?;
                     out.flush()?;
                 }
             }
             // The namespace may be restarting, and then resumes the work.
-            Err(error) if answered.elapsed() >= PATIENCE => {
+            Err(error) if answered.elapsed() >= WAIT_LIMIT => {
                 return Err(error).context("the operation continues, but its progress is unknown");
             }
             Err(_) => {}
@@ -594,14 +595,14 @@ async fn watch(
 }
 
 /// The progress line: in bytes if they are known, or else in steps.
-fn how_far(left: &Left, most: usize, elapsed: Duration, status: &ClusterStatus) -> String {
+fn progress_line(left: &Left, most: usize, elapsed: Duration, status: &ClusterStatus) -> String {
     match left.bytes {
         Some((total, done)) if total > 0 => {
             let bar = show::bar(done as usize, total as usize);
             let progress = Progress { total, done, elapsed };
             format!("{bar}  {progress}; {} left", counted(left.steps, "chain", "chains"))
         }
-        _ => format!("{}  {}", show::bar(most - left.steps, most), status::under_way(status)),
+        _ => format!("{}  {}", show::bar(most - left.steps, most), status::resyncs_as_text(status)),
     }
 }
 
@@ -612,7 +613,7 @@ mod tests {
 
     /// A brick that only restarts must not be replaced.
     #[test]
-    fn repair_has_its_time() {
+    fn repair_after_has_a_minimum() {
         assert_eq!(repair_after("2d").unwrap(), Duration::from_secs(172_800));
         assert!(repair_after("5").unwrap_err().contains("s, m, h or d"));
         assert_eq!(repair_after("3s").unwrap(), Duration::from_secs(3));
@@ -622,13 +623,13 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_what_to_do() {
+    fn rejections_give_advice() {
         let chains: Vec<ChainId> = (1..20).map(ChainId).collect();
-        let text = refusal(BrickId(7), &BrickRefusal::HoldsChains(chains.clone()));
+        let text = rejection(BrickId(7), &BrickRefusal::HoldsChains(chains.clone()));
         assert!(text.contains("brick drain 7") && text.contains("and 11 more"), "{text}");
-        let text = refusal(BrickId(7), &BrickRefusal::OnlyCopy(chains[..1].to_vec()));
+        let text = rejection(BrickId(7), &BrickRefusal::OnlyCopy(chains[..1].to_vec()));
         assert!(text.contains("data of chain 1:"), "{text}");
-        for (why, says) in [
+        for (why, expected) in [
             (
                 Stuck::NoRoom { most_bytes: 1 << 30, needed_bytes: 3 << 30 },
                 "3.0 GiB, and the most available is 1.0 GiB",
@@ -639,9 +640,9 @@ mod tests {
         ] {
             let text = stuck_text(BrickId(7), &[(ChainId(4), why), (ChainId(9), Stuck::NoBrick)]);
             assert!(text.contains("chains 4, 9 cannot move") && text.contains("drain 7 --undo"), "{text}");
-            assert!(text.contains(says) && text.contains("every other brick has a replica"), "{text}");
+            assert!(text.contains(expected) && text.contains("every other brick has a replica"), "{text}");
         }
-        let text = refusal(BrickId(7), &BrickRefusal::TooFewBricks { left: 1, replicas: 2 });
+        let text = rejection(BrickId(7), &BrickRefusal::TooFewBricks { left: 1, replicas: 2 });
         assert!(text.contains("1 brick would") && text.contains("add a brick"), "{text}");
     }
 
@@ -667,28 +668,28 @@ mod tests {
 
     /// A brick outside all chains is waited for until it reports no chunks, as long as its count keeps falling.
     #[test]
-    fn who_frees_nothing_for_long_is_not_called_empty() {
+    fn drain_fails_if_chunks_are_not_freed() {
         let mut status = crate::admin::status::tests::of(three_bricks());
-        let says = |chunks| vec![(BrickId(0), wire::meta::BrickReport { chunks, ..Default::default() })];
+        let expected = |chunks| vec![(BrickId(0), wire::meta::BrickReport { chunks, ..Default::default() })];
         let is_waited_for = |status: &ClusterStatus, brick| {
-            let mut emptying = Emptying::default();
-            emptying.stands_for((0, 5), Instant::now() - PATIENCE);
-            empty(status, BrickId(brick), &mut emptying, &mut None).map(|left| left.is_some())
+            let mut drain = DrainProgress::default();
+            drain.stalled_for((0, 5), Instant::now() - WAIT_LIMIT);
+            drain_left(status, BrickId(brick), &mut drain, &mut None).map(|left| left.is_some())
         };
         assert!(is_waited_for(&status, 0).unwrap(), "it has not reported yet");
         assert!(!is_waited_for(&status, 1).unwrap(), "it is down");
-        status.bricks = says(5);
-        let said = is_waited_for(&status, 0).unwrap_err().to_string();
-        assert!(said.contains("has not freed 5 chunks"), "{said}");
-        status.bricks = says(4);
+        status.bricks = expected(5);
+        let error = is_waited_for(&status, 0).unwrap_err().to_string();
+        assert!(error.contains("has not freed 5 chunks"), "{error}");
+        status.bricks = expected(4);
         assert!(is_waited_for(&status, 0).unwrap());
-        status.bricks = says(0);
+        status.bricks = expected(0);
         assert!(!is_waited_for(&status, 0).unwrap());
     }
 
     /// No scrub starts if one of the named bricks is unknown or dead.
     #[test]
-    fn bricks_to_scrub_are_there() {
+    fn scrub_needs_live_bricks() {
         let none = ClusterMap { bricks: Default::default(), ..three_bricks() };
         assert!(to_scrub(&none, &[]).unwrap_err().to_string().contains("no brick is alive"));
         let map = three_bricks();
@@ -697,13 +698,13 @@ mod tests {
         for (named, words) in
             [(99, "there is no brick 99: see `brickyard brick list`"), (1, "brick 1 on shelf is not alive")]
         {
-            let said = to_scrub(&map, &[0, named]).unwrap_err().to_string();
-            assert!(said.contains(words), "{said}");
+            let error = to_scrub(&map, &[0, named]).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
         }
     }
 
     #[test]
-    fn full_bricks_that_take_copies_are_named() {
+    fn full_resync_targets_are_named() {
         use wire::id::{BootId, ChainEpoch, ClusterId, NodeId, StoreId};
         use wire::map::{BrickInfo, Chain, Member, MemberState};
         use wire::meta::BrickReport;

@@ -17,9 +17,9 @@
 //! The cluster may be in use, so a problem is reported only if consecutive passes find it.
 
 mod findings;
-mod members;
 mod pages;
 mod repair;
+mod servers;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -38,7 +38,7 @@ use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::errors;
 use crate::term::show::counted;
 
-use findings::{Findings, Problem, Uneven};
+use findings::{Findings, OutdatedReplica, Problem};
 use pages::{Copies, Listings};
 
 /// The most passes. The check ends earlier when two consecutive passes find the same problems.
@@ -70,22 +70,22 @@ pub struct CheckOptions {
 /// # Errors
 /// The runtime cannot be started.
 pub fn run(options: &CheckOptions) -> Result<ExitCode> {
-    let looked: Result<_> = connection::runtime()?.block_on(async {
+    let scanned: Result<_> = connection::runtime()?.block_on(async {
         let admin = Admin::of(&options.cluster)?;
-        let mut findings = look_until_stable(&admin, options.data_too).await?;
+        let mut findings = scan_until_stable(&admin, options.data_too).await?;
         if options.repair && findings.can_repair() {
-            let mended = repair::run(&admin, &findings).await?;
+            let repairs_done = repair::run(&admin, &findings).await?;
             let before = findings;
-            findings = look_until_stable(&admin, options.data_too).await?;
+            findings = scan_until_stable(&admin, options.data_too).await?;
             findings.repaired.extend(before.repaired);
-            findings.mended = mended.lines;
-            findings.notes.extend(mended.notes);
+            findings.repairs_done = repairs_done.lines;
+            findings.notes.extend(repairs_done.notes);
         }
         let paths = admin.paths(&findings.files()).await?;
         Ok((findings, paths))
     });
-    let (findings, paths) = match looked {
-        Ok(told) => told,
+    let (findings, paths) = match scanned {
+        Ok(result) => result,
         Err(error) => {
             eprintln!("brickyard: could not check: {}", errors::one_line(&error));
             return Ok(ExitCode::from(2));
@@ -96,7 +96,7 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             "inodes": findings.inodes, "entries": findings.entries, "chunks": findings.chunks,
             "problems": findings.problem_lines(&paths), "repaired": findings.repaired_lines(&paths),
             "notes": findings.note_lines(&paths), "repairable": findings.can_repair(),
-            "data_lost": findings.tells_of_loss(),
+            "data_lost": findings.reports_loss(),
         });
         println!("{object:#}");
     } else {
@@ -116,7 +116,7 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             counted(findings.entries, "name", "names"),
             counted(findings.chunks, "chunk copy", "chunk copies"),
             counted(findings.problems.len(), "problem", "problems"),
-            match findings.repaired.len() + findings.mended.len() {
+            match findings.repaired.len() + findings.repairs_done.len() {
                 0 => String::new(),
                 n => format!(", {} repaired", counted(n, "item", "items")),
             }
@@ -131,17 +131,17 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
 }
 
 /// Repeats the check, and keeps only the findings of consecutive passes.
-async fn look_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
-    let mut last = look(admin, data_too).await?;
+async fn scan_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
+    let mut last = scan(admin, data_too).await?;
     for _ in 1..ROUNDS {
         if last.problems.is_empty() && last.empty.is_empty() {
             break;
         }
         tokio::time::sleep(PAUSE).await;
-        let mut now = look(admin, data_too).await?;
+        let mut now = scan(admin, data_too).await?;
         let stable = now.problems == last.problems && now.empty == last.empty;
         now.problems = now.problems.intersection(&last.problems).cloned().collect();
-        now.uneven = now.uneven.intersection(&last.uneven).copied().collect();
+        now.outdated = now.outdated.intersection(&last.outdated).copied().collect();
         now.empty.retain(|file, _| last.empty.contains_key(file));
         now.repaired.append(&mut last.repaired);
         last = now;
@@ -152,14 +152,14 @@ async fn look_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
     Ok(last)
 }
 
-async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
+async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     let mut findings = Findings::default();
     match admin.check(CheckRequest::Survey).await? {
         CheckReply::Surveyed { inodes, entries, problems, mendable } => {
             findings.inodes = inodes;
             findings.entries = entries;
             findings.mendable = mendable;
-            members::compare(admin, &problems, &mut findings).await?;
+            servers::compare(admin, &problems, &mut findings).await?;
             let of = |p| Problem { what: format!("namespace: {p}"), file: None };
             findings.problems.extend(problems.into_iter().map(of));
         }
@@ -177,7 +177,7 @@ async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
         );
         findings.problems.insert(Problem { what, file: None });
     }
-    look_at_chunks(admin, &status, data_too, &mut findings).await?;
+    scan_chunks(admin, &status, data_too, &mut findings).await?;
     // A brick that is down may hold the missing chunks.
     if map.bricks.values().any(|brick| !brick.alive)
         || map.chains.values().any(|chain| chain.head().is_none())
@@ -195,7 +195,7 @@ async fn look(admin: &Admin, data_too: bool) -> Result<Findings> {
 }
 
 /// Rules 2 to 6. Chunks are listed before their files, so that a new file's chunk does not pass for leaked.
-async fn look_at_chunks(
+async fn scan_chunks(
     admin: &Admin,
     status: &ClusterStatus,
     data_too: bool,
@@ -217,7 +217,7 @@ async fn look_at_chunks(
                     findings.lost += copies.len() as u64;
                     continue;
                 }
-                judge(&status.map, &files, *key, copies, findings);
+                check_chunk(&status.map, &files, *key, copies, findings);
                 if data_too {
                     compare_content(admin, &status.map, *key, copies, findings).await?;
                 }
@@ -244,7 +244,7 @@ fn empty(files: &BTreeMap<Ino, InodeSummary>, copies: &Copies) -> BTreeMap<Ino, 
 }
 
 /// Rules 2 to 4 for one chunk.
-fn judge(
+fn check_chunk(
     map: &ClusterMap,
     files: &BTreeMap<Ino, InodeSummary>,
     key: ChunkKey,
@@ -253,7 +253,7 @@ fn judge(
 ) {
     let on = || copies.iter().map(|(b, _)| b.to_string()).collect::<Vec<_>>().join(", ");
     let Some(file) = files.get(&key.ino) else {
-        findings.wrong(key.ino, format!("leaked: chunk {key} on bricks {} belongs to no file", on()));
+        findings.add_problem(key.ino, format!("leaked: chunk {key} on bricks {} belongs to no file", on()));
         return;
     };
     if file.trimming {
@@ -265,7 +265,7 @@ fn judge(
         for (brick, copy) in copies {
             if start.saturating_add(u64::from(copy.len)) > file.size {
                 let (end, size) = (start + u64::from(copy.len), file.size);
-                findings.wrong(
+                findings.add_problem(
                     key.ino,
                     format!("beyond the end: chunk {key} on brick {brick} ends at {end}, its file at {size}"),
                 );
@@ -274,13 +274,13 @@ fn judge(
     }
     let Some(chain) = file.layout.chain(map, key.index).and_then(|id| map.chains.get(&id)) else {
         let what = format!("misplaced: the layout of file {} has no chain for chunk {key}", key.ino);
-        findings.wrong(key.ino, what);
+        findings.add_problem(key.ino, what);
         return;
     };
     for (brick, _) in copies {
         if chain.state_of(*brick).is_none() {
             let what = format!("misplaced: chunk {key} is on brick {brick}, not of chain {}", chain.id);
-            findings.wrong(key.ino, what);
+            findings.add_problem(key.ino, what);
         }
     }
     let serving: Vec<BrickId> = chain.serving().collect();
@@ -299,7 +299,7 @@ fn judge(
         if of(*brick) != of(*first) {
             // Only a replica that is older than the head has an unambiguous fix.
             if of(*brick).map(|(version, ..)| version) < of(*first).map(|(version, ..)| version) {
-                findings.uneven.insert(Uneven {
+                findings.outdated.insert(OutdatedReplica {
                     key,
                     chain: (chain.id, chain.epoch),
                     head: *first,
@@ -307,7 +307,7 @@ fn judge(
                 });
             }
             let (one, other) = (version(of(*first)), version(of(*brick)));
-            findings.wrong(
+            findings.add_problem(
                 key.ino,
                 format!("differs: chunk {key} is {one} on brick {first} and {other} on brick {brick}"),
             );
@@ -332,11 +332,13 @@ async fn compare_content(
 ) -> Result<()> {
     let mut first: Option<(BrickId, [u8; 32])> = None;
     for (brick, _) in copies {
-        let Some(hash) = sound(admin, map, key, *brick, findings).await? else { continue };
+        let Some(hash) = verified_hash(admin, map, key, *brick, findings).await? else { continue };
         match first {
             Some((other, theirs)) if theirs != hash => {
-                findings
-                    .wrong(key.ino, format!("differs: content of chunk {key} on bricks {other} and {brick}"));
+                findings.add_problem(
+                    key.ino,
+                    format!("differs: content of chunk {key} on bricks {other} and {brick}"),
+                );
             }
             Some(_) => {}
             None => first = Some((*brick, hash)),
@@ -347,7 +349,7 @@ async fn compare_content(
 
 /// The hash of a chunk on one brick. It waits for the repair of corrupt blocks. If they stay corrupt, it records a
 /// problem and returns `None`.
-async fn sound(
+async fn verified_hash(
     admin: &Admin,
     map: &ClusterMap,
     key: ChunkKey,
@@ -372,7 +374,7 @@ async fn sound(
             let bad = counted(corrupt_blocks, "bad block", "bad blocks");
             let what =
                 format!("corrupt: chunk {key} on brick {brick} has {bad} that no other copy could put right");
-            findings.wrong(key.ino, what);
+            findings.add_problem(key.ino, what);
             return Ok(None);
         }
         tokio::time::sleep(REPAIR_PAUSE).await;
@@ -414,7 +416,7 @@ mod tests {
 
     /// Files that are being changed, were never written, or have a chunk are not reported.
     #[test]
-    fn files_of_which_nothing_is_left_are_named() {
+    fn written_file_without_chunks_is_noted() {
         let files = [
             file(2),
             file(3),
@@ -439,24 +441,24 @@ mod tests {
         copy(ino, version, len, 7)
     }
 
-    fn judged(copies: &[(BrickId, ChunkSummary)], size: u64) -> Findings {
+    fn checked(copies: &[(BrickId, ChunkSummary)], size: u64) -> Findings {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
         let members = [0, 1].map(|b| Member { brick: BrickId(b), state: MemberState::Serving }).to_vec();
         map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(1), members });
         map.add_table(vec![ChainId(1)]);
         let file = InodeSummary { size, ..file(2) };
         let mut findings = Findings::default();
-        judge(&map, &BTreeMap::from([(Ino(2), file)]), copies[0].1.key, copies, &mut findings);
+        check_chunk(&map, &BTreeMap::from([(Ino(2), file)]), copies[0].1.key, copies, &mut findings);
         findings
     }
 
     fn problems(copies: &[(BrickId, ChunkSummary)], size: u64) -> Vec<String> {
-        judged(copies, size).problem_lines(&Paths::new())
+        checked(copies, size).problem_lines(&Paths::new())
     }
 
     /// A replica is overwritten only if the head has a newer version.
     #[test]
-    fn only_older_copies_are_made_equal() {
+    fn only_outdated_replicas_are_repaired() {
         let (zero, one) = (BrickId(0), BrickId(1));
         for (copies, can) in [
             (vec![(zero, chunk(2, 5, 100)), (one, chunk(2, 4, 100))], true),
@@ -465,8 +467,8 @@ mod tests {
             (vec![(one, chunk(2, 5, 100))], false),
             (vec![(zero, chunk(2, 5, 100)), (one, copy(2, 5, 100, 8))], false),
         ] {
-            let found = judged(&copies, 100);
-            let of: Vec<_> = found.uneven.iter().map(|uneven| (uneven.head, uneven.member)).collect();
+            let found = checked(&copies, 100);
+            let of: Vec<_> = found.outdated.iter().map(|outdated| (outdated.head, outdated.member)).collect();
             assert_eq!((of, found.can_repair()), (if can { vec![(zero, one)] } else { vec![] }, can));
             assert_eq!(found.problem_lines(&Paths::new()).len(), 1);
         }
@@ -474,11 +476,12 @@ mod tests {
 
     /// Repairs give their own exit code only if no problem remains.
     #[test]
-    fn what_was_mended_is_told() {
-        let mut findings = Findings { mended: vec!["namespace: a: /b".to_owned()], ..Findings::default() };
+    fn repairs_are_reported() {
+        let mut findings =
+            Findings { repairs_done: vec!["namespace: a: /b".to_owned()], ..Findings::default() };
         assert_eq!((findings.repaired_lines(&Paths::new()).len(), findings.exit_code()), (1, REPAIRED));
         assert!(!findings.can_repair());
-        findings.wrong(Ino(3), "leaked".to_owned());
+        findings.add_problem(Ino(3), "leaked".to_owned());
         assert_eq!((findings.exit_code(), findings.can_repair()), (1, false));
         findings.mendable = 1;
         assert!(findings.can_repair());
@@ -487,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_repaired_has_its_own_exit_code() {
+    fn repaired_blocks_have_their_own_exit_code() {
         let mut findings = Findings::default();
         assert_eq!(findings.exit_code(), 0);
         findings.repaired.insert((ChunkKey { ino: Ino(2), index: 0 }, BrickId(1)), 3);
@@ -496,25 +499,25 @@ mod tests {
         let lines = findings.repaired_lines(&Paths::from([(Ino(2), "/home/two".to_owned())]));
         let line = "chunk 2.0 on brick 1 had 3 bad blocks, put right from another copy: /home/two";
         assert_eq!(lines, [line]);
-        findings.wrong(Ino(3), "leaked".to_owned());
+        findings.add_problem(Ino(3), "leaked".to_owned());
         assert_eq!(findings.problem_lines(&Paths::new()), ["leaked"]);
         assert_eq!(findings.exit_code(), 1);
     }
 
     /// Lost data takes precedence over repairs, and a problem over both.
     #[test]
-    fn what_is_lost_has_its_own_exit_code() {
+    fn lost_data_has_its_own_exit_code() {
         let mut findings = Findings { lost: 2, ..Findings::default() };
         assert_eq!(findings.exit_code(), LOST);
         assert!(findings.verdict().contains("data is lost"), "{}", findings.verdict());
         findings.repaired.insert((ChunkKey { ino: Ino(2), index: 0 }, BrickId(1)), 3);
         assert_eq!(findings.exit_code(), LOST);
-        findings.wrong(Ino(3), "leaked".to_owned());
+        findings.add_problem(Ino(3), "leaked".to_owned());
         assert_eq!((findings.exit_code(), findings.verdict()), (1, "NOT CONSISTENT"));
     }
 
     #[test]
-    fn each_mistake_is_named() {
+    fn each_problem_has_its_label() {
         let (zero, one) = (BrickId(0), BrickId(1));
         assert!(problems(&[(zero, chunk(2, 5, 100)), (one, chunk(2, 5, 100))], 100).is_empty());
         for (copies, size, word) in [

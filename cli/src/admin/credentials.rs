@@ -23,7 +23,7 @@ const SHORTEST_ID: usize = 8;
 
 /// The subcommands.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// Show the credentials that the cluster has issued or seen
     List(ClusterOptions),
     /// Revoke a credential, also on open connections
@@ -79,13 +79,13 @@ pub struct NewAdminOptions {
 ///
 /// # Errors
 /// The request is rejected, or the namespace does not answer.
-pub fn run(order: Order) -> Result<ExitCode> {
+pub fn run(command: Command) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
-        match order {
-            Order::List(options) => list(&options).await,
-            Order::Revoke(options) => revoke(&options).await,
-            Order::NewAdmin(options) => new_admin(&options).await,
-            Order::Renew(options) => {
+        match command {
+            Command::List(options) => list(&options).await,
+            Command::Revoke(options) => revoke(&options).await,
+            Command::NewAdmin(options) => new_admin(&options).await,
+            Command::Renew(options) => {
                 for file in &options.files {
                     let renewed = renew(file, options.join.as_deref()).await;
                     let expires = renewed.with_context(|| format!("cannot renew {}", file.display()))?;

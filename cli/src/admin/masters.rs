@@ -15,7 +15,7 @@ const NONE_ACTIVE: u8 = 3;
 
 /// The subcommands of `brickyard master`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// Show the active master and the standbys
     ///
     /// Exit code 0: a master is active; 3: none is.
@@ -36,17 +36,19 @@ pub enum Order {
 
 /// # Errors
 /// The control directory cannot be used, or the command fails.
-pub fn run(order: Order) -> Result<ExitCode> {
-    match order {
-        Order::Status(control) => {
+pub fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Status(control) => {
             let status = admin::status(&control.root()?)?;
             control.print(&status, show_status)?;
             return Ok(if status.active.is_some() { ExitCode::SUCCESS } else { NONE_ACTIVE.into() });
         }
-        Order::StepDown(control) => control.print(&admin::step_down(&control.root()?)?, |new: &Leader| {
-            println!("The master on {} is active.", new.process.host);
-        })?,
-        Order::Recover { dry_run, control } => {
+        Command::StepDown(control) => {
+            control.print(&admin::step_down(&control.root()?)?, |new: &Leader| {
+                println!("The master on {} is active.", new.process.host);
+            })?
+        }
+        Command::Recover { dry_run, control } => {
             control.print(&repair::recover(&control.root()?, dry_run)?, show_recovery)?
         }
     }

@@ -33,8 +33,8 @@ const NAMED: usize = 1000;
 /// # Errors
 /// The salvage could not run.
 pub fn run(options: &SalvageOptions) -> Result<ExitCode> {
-    dirs::refuse_file(&options.dir)?;
-    dirs::refuse_file(&options.out).context("--out")?;
+    dirs::ensure_directory(&options.dir)?;
+    dirs::ensure_directory(&options.out).context("--out")?;
     let mut last = std::time::Instant::now();
     let shown = std::io::stderr().is_terminal();
     let report = salvage(&options.dir, &options.out, options.chunk_mib << 20, &mut |progress| {

@@ -13,7 +13,7 @@ use crate::term::show::{Table, plain};
 
 /// The subcommands of `brickyard service`.
 #[derive(Debug, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// Check a service file, install it, and wait until the service is up
     Add {
         /// A TOML file. It needs at least a line such as: command = "nginx -g 'daemon off;'"
@@ -61,27 +61,27 @@ pub struct Named {
 
 /// # Errors
 /// The control directory cannot be used, or the command fails.
-pub fn run(order: Order) -> Result<ExitCode> {
-    match order {
-        Order::Add { file, name, replace, control } => {
+pub fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Add { file, name, replace, control } => {
             let stem = file.file_stem().map(|stem| stem.to_string_lossy().into_owned());
             let name = name.or(stem).context("give the service a name with --name")?;
             control.print(&admin::add(&control.root()?, &name, &file, replace)?, summary)
         }
-        Order::List(control) => control.print(&status::list(&control.root()?)?, |all| table(all)),
-        Order::Show(Named { name, control }) => {
+        Command::List(control) => control.print(&status::list(&control.root()?)?, |all| table(all)),
+        Command::Show(Named { name, control }) => {
             control.print(&status::show(&control.root()?, &name)?, details)
         }
-        Order::Move { service: Named { name, control }, to, from } => {
+        Command::Move { service: Named { name, control }, to, from } => {
             control.print(&admin::relocate(&control.root()?, &name, from.as_deref(), to.as_deref())?, summary)
         }
-        Order::Stop(Named { name, control }) => {
+        Command::Stop(Named { name, control }) => {
             control.print(&admin::stop(&control.root()?, &name)?, summary)
         }
-        Order::Start(Named { name, control }) => {
+        Command::Start(Named { name, control }) => {
             control.print(&admin::start(&control.root()?, &name)?, summary)
         }
-        Order::Remove(Named { name, control }) => {
+        Command::Remove(Named { name, control }) => {
             admin::remove(&control.root()?, &name)?;
             control.print(&serde_json::json!({ "removed": name }), |_| println!("{name}: removed"))
         }

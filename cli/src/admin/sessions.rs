@@ -13,7 +13,7 @@ use crate::term::show::{self, Table};
 
 /// The subcommands of `brickyard session`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// List all mounts with the time of their last heartbeat
     List(ClusterOptions),
     /// End the session of a failed machine's mount now, without waiting for another client to need its locks
@@ -40,16 +40,16 @@ pub struct EndOptions {
 ///
 /// # Errors
 /// The request is rejected, or the namespace does not answer.
-pub fn run(order: Order) -> Result<ExitCode> {
-    let done = match order {
-        Order::List(cluster) => connection::runtime()?.block_on(async {
+pub fn run(command: Command) -> Result<ExitCode> {
+    let done = match command {
+        Command::List(cluster) => connection::runtime()?.block_on(async {
             let sessions = Admin::of(&cluster)?.status().await?.sessions;
             Ok::<_, anyhow::Error>(match cluster.json {
                 true => format!("{}\n", json!({ "sessions": as_json(&sessions) })),
                 false => table(&sessions).to_string(),
             })
         })?,
-        Order::End(options) => connection::runtime()?.block_on(end(options))?,
+        Command::End(options) => connection::runtime()?.block_on(end(options))?,
     };
     print!("{done}");
     Ok(ExitCode::SUCCESS)

@@ -14,8 +14,8 @@ use wire::map::{BrickInfo, Chain, MemberState};
 use wire::meta::{Behind, BrickReport, ClusterStatus, Stuck};
 
 use crate::admin::sessions::{as_json as sessions_as_json, table};
-use crate::connect::census;
 use crate::connect::connection::{self, Admin, ClusterOptions};
+use crate::connect::quorum;
 use crate::term::progress::Progress;
 use crate::term::show::{Table, bytes, counted};
 use note::brick_note;
@@ -61,7 +61,7 @@ fn brick_state(status: &ClusterStatus, brick: &BrickInfo) -> &'static str {
 }
 
 /// The number of chains that a brick is in.
-fn left_of(status: &ClusterStatus, brick: BrickId) -> usize {
+fn chain_count(status: &ClusterStatus, brick: BrickId) -> usize {
     status.map.chains_of(brick).count()
 }
 
@@ -88,7 +88,7 @@ pub fn full_targets<'a>(
 }
 
 /// The chains of a brick that have no replacement for it, with the reasons.
-pub fn stuck_of(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, Stuck)> {
+pub fn stuck_chains(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, Stuck)> {
     let mine = |chain: &ChainId| status.map.chains.get(chain).is_some_and(|c| c.state_of(brick).is_some());
     status.stuck.iter().filter(|(chain, _)| mine(chain)).copied().collect()
 }
@@ -108,7 +108,7 @@ fn is_whole(status: &ClusterStatus, chain: &Chain) -> bool {
 pub fn health(status: &ClusterStatus) -> (&'static str, String) {
     let map = &status.map;
     if let Some(behind) = &status.behind {
-        return ("behind", behind_as_text(map.epoch, behind));
+        return ("behind", rollback_as_text(map.epoch, behind));
     }
     if let Some(damage) = &status.damage {
         return ("damaged", damage_as_text(damage));
@@ -145,7 +145,7 @@ fn damage_as_text(damage: &str) -> String {
 
 /// The health of a cluster in which no chain is known to lack a replica.
 fn whole(status: &ClusterStatus) -> (&'static str, String) {
-    let (awaited, troubled) = (status.unheard.len(), census::troubled(&status.members));
+    let (awaited, unhealthy) = (status.unheard.len(), quorum::unhealthy(&status.members));
     if awaited > 0 {
         let text = format!(
             "waiting to hear from {awaited} of {}: the namespace has just started, or another member leads since a moment; who stays \
@@ -154,11 +154,11 @@ fn whole(status: &ClusterStatus) -> (&'static str, String) {
         );
         return ("waiting", text);
     }
-    if troubled > 0 {
+    if unhealthy > 0 {
         let text = format!(
-            "degraded: every chain has all its copies, but {troubled} of {} of the namespace {} away or far behind",
+            "degraded: every chain has all its copies, but {unhealthy} of {} of the namespace {} away or far behind",
             counted(status.members.len(), "member", "members"),
-            if troubled == 1 { "is" } else { "are" }
+            if unhealthy == 1 { "is" } else { "are" }
         );
         return ("degraded", text);
     }
@@ -177,7 +177,7 @@ pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
 }
 
 /// The summary for a rolled-back namespace, with the bricks that it waits for.
-pub fn behind_as_text(here: MapEpoch, behind: &Behind) -> String {
+pub fn rollback_as_text(here: MapEpoch, behind: &Behind) -> String {
     let Behind { newest, by, waits_for } = behind;
     let waits = match waits_for.len() {
         0 => "what they know is adopted in a moment".to_owned(),
@@ -197,7 +197,7 @@ pub fn behind_as_text(here: MapEpoch, behind: &Behind) -> String {
 }
 
 /// Describes the running resyncs and their progress.
-pub fn under_way(status: &ClusterStatus) -> String {
+pub fn resyncs_as_text(status: &ClusterStatus) -> String {
     let copies: usize = status.map.chains.values().map(|c| c.syncing().count()).sum();
     let all = status.map.bricks.values().filter_map(|brick| sync_of(status, brick));
     // The resyncs run in parallel, so the longest gives the elapsed time.
@@ -224,7 +224,8 @@ pub fn under_way(status: &ClusterStatus) -> String {
 /// The number of replicas above their bricks' equal share: the remaining work of a rebalance.
 pub fn unevenness(status: &ClusterStatus) -> usize {
     let keeps = |b: &&BrickInfo| !status.wishes.draining.contains(&b.id);
-    let loads: Vec<usize> = status.map.bricks.values().filter(keeps).map(|b| left_of(status, b.id)).collect();
+    let loads: Vec<usize> =
+        status.map.bricks.values().filter(keeps).map(|b| chain_count(status, b.id)).collect();
     let share = loads.iter().sum::<usize>().div_ceil(loads.len().max(1));
     loads.iter().map(|load| load.saturating_sub(share)).sum()
 }
@@ -237,7 +238,7 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
         let refused: Vec<Value> = refused
             .map(|r| {
                 json!({
-                    "why": note::refusal_name(r.why),
+                    "why": note::rejection_name(r.why),
                     "host": r.host,
                     "endpoint": r.endpoint.to_string(),
                     "heard_ms": r.heard_ms,
@@ -252,7 +253,7 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
             "draining": status.wishes.draining.contains(&brick.id),
             "note": brick_note(status, brick),
             "refused": refused,
-            "chains": left_of(status, brick.id),
+            "chains": chain_count(status, brick.id),
             "total_bytes": report.total_bytes,
             "free_bytes": report.free_bytes,
             "disk_bytes": report.disk_bytes,
@@ -293,7 +294,7 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
             brick.id.to_string(),
             brick.host.clone(),
             brick_state(status, brick).to_owned(),
-            left_of(status, brick.id).to_string(),
+            chain_count(status, brick.id).to_string(),
             bytes(report.total_bytes.saturating_sub(report.free_bytes)),
             bytes(report.free_bytes),
             report.chunks.to_string(),
@@ -343,7 +344,7 @@ fn as_json(status: &ClusterStatus) -> Value {
         "apart": apart,
         "copies_under_way": map.chains.values().map(|c| c.syncing().count()).sum::<usize>(),
         "bricks": bricks_as_json(status),
-        "members": census::as_json(&status.members),
+        "members": quorum::as_json(&status.members),
         "chains": chains,
         "sessions": sessions_as_json(&status.sessions),
         "inodes": status.inodes,
@@ -380,7 +381,7 @@ fn as_text(status: &ClusterStatus) -> String {
         status.trims
     );
     text.push_str(&bricks_as_text(status));
-    for note in census::notes(&status.members) {
+    for note in quorum::notes(&status.members) {
         text.push_str(&format!("\n{note}\n"));
     }
     for (pair, ms) in &status.apart_ms {
@@ -389,7 +390,7 @@ fn as_text(status: &ClusterStatus) -> String {
     let moving = map.chains.values().any(|c| c.syncing().next().is_some());
     if moving || status.wishes.rebalancing {
         let why = if status.wishes.rebalancing { "; rebalancing" } else { "" };
-        text.push_str(&format!("\n{}{why}\n", under_way(status)));
+        text.push_str(&format!("\n{}{why}\n", resyncs_as_text(status)));
     }
     if map.chains.values().any(|c| !is_whole(status, c)) {
         let mut chains = Table::new(&["chain", ">epoch", "replicas"]);
@@ -452,12 +453,14 @@ pub(crate) mod tests {
     }
 
     /// Whether a row of the page matches a summary. `N` and `M` match numbers, and `...` matches the rest.
-    fn is_meant(row: &str, said: &str) -> bool {
+    fn matches_row(row: &str, summary: &str) -> bool {
         let bare = |word: &str| word.trim_end_matches([':', ',', ';']).to_owned();
-        let mut said = said.split(' ').map(bare);
+        let mut summary = summary.split(' ').map(bare);
         row.split(' ').take_while(|word| *word != "...").map(bare).all(|word| {
             let is_number = ["N", "M"].contains(&word.as_str());
-            said.next().is_some_and(|said| said == word || (is_number && said.parse::<u64>().is_ok()))
+            summary
+                .next()
+                .is_some_and(|summary| summary == word || (is_number && summary.parse::<u64>().is_ok()))
         })
     }
 
@@ -470,8 +473,8 @@ pub(crate) mod tests {
         let rows: BTreeSet<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
 
         let whole = || with([MemberState::Serving, MemberState::Serving]);
-        let mut unborn = whole();
-        unborn.map.chains.clear();
+        let mut no_chains = whole();
+        no_chains.map.chains.clear();
         let away = MemberInfo {
             id: 1,
             endpoint: Endpoint::Memory(1),
@@ -483,7 +486,7 @@ pub(crate) mod tests {
         let behind = Behind { newest: MapEpoch(9), by: BrickId(0), waits_for: BTreeSet::new() };
         let all = [
             whole(),
-            unborn,
+            no_chains,
             with([MemberState::Serving, MemberState::Waiting]),
             with([MemberState::LastServing, MemberState::Waiting]),
             ClusterStatus { unheard: BTreeSet::from([BrickId(0)]), ..whole() },
@@ -493,9 +496,9 @@ pub(crate) mod tests {
         ];
         let mut explained = BTreeSet::new();
         for status in &all {
-            let said = health(status).1;
-            let meant: Vec<&str> = rows.iter().copied().filter(|row| is_meant(row, &said)).collect();
-            assert_eq!(meant.len(), 1, "{said:?} is explained by {meant:?}");
+            let summary = health(status).1;
+            let meant: Vec<&str> = rows.iter().copied().filter(|row| matches_row(row, &summary)).collect();
+            assert_eq!(meant.len(), 1, "{summary:?} is explained by {meant:?}");
             explained.extend(meant);
         }
         assert_eq!(explained, rows);

@@ -104,7 +104,7 @@ fn text(stuck: &Stuck) -> String {
 }
 
 fn as_json(stuck: &Stuck) -> Value {
-    let place = |session: &SessionId, pid: u32| {
+    let process = |session: &SessionId, pid: u32| {
         let mount = stuck.sessions.get(session);
         json!({
             "session": session.0,
@@ -121,7 +121,7 @@ fn as_json(stuck: &Stuck) -> Value {
         .map(|LockWaiter { session, wish, waits_ms, by, held_ms }| {
             let by = by.map(|by| {
                 json!({
-                    "who": place(&by.session, by.pid),
+                    "who": process(&by.session, by.pid),
                     "mode": mode_name(by.mode),
                     "start": by.range.start,
                     "end": end(by.range),
@@ -136,7 +136,7 @@ fn as_json(stuck: &Stuck) -> Value {
                 "mode": mode_name(wish.mode),
                 "start": wish.range.start,
                 "end": end(wish.range),
-                "who": place(session, wish.pid),
+                "who": process(session, wish.pid),
                 "waits_ms": waits_ms,
                 "by": by,
             })
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_says_who_holds_what() {
+    fn waiters_and_holders_are_listed() {
         let (owner, handle, range) = (LockOwner(1), LockHandle(1), LockRange { start: 5, end: u64::MAX });
         let (kind, mode) = (LockKind::Range, LockMode::Exclusive);
         let wish = LockWish { ino: Ino(9), kind, owner, handle, range, mode, pid: 70 };

@@ -102,7 +102,7 @@ pub fn reachable(listen: SocketAddr) -> Result<SocketAddr> {
 ///
 /// # Errors
 /// The address is not local, or another program listens there.
-pub fn is_ours(listen: SocketAddr, at_once: bool) -> Result<()> {
+pub fn ensure_local(listen: SocketAddr, at_once: bool) -> Result<()> {
     let port = if at_once { listen.port() } else { 0 };
     match std::net::TcpListener::bind((listen.ip(), port)) {
         Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
@@ -121,12 +121,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_in_use_is_refused() {
+    fn port_in_use_is_rejected() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
-        let refused = is_ours(address, true).unwrap_err().to_string();
-        assert!(refused.contains("another program listens there"), "{refused}");
-        is_ours(address, false).unwrap();
+        let error = ensure_local(address, true).unwrap_err().to_string();
+        assert!(error.contains("another program listens there"), "{error}");
+        ensure_local(address, false).unwrap();
     }
 
     /// A missing port gets the default. An error quotes the invalid text.
@@ -139,7 +139,7 @@ mod tests {
             let error = addresses(wrong).unwrap_err().to_string();
             assert!(error.contains(wrong), "{error}");
         }
-        for (wrong, said) in [
+        for (wrong, expected) in [
             ("10.0.0.1", "10.0.0.1:7000"),
             ("::1", "[::1]:7000"),
             ("10.0.0.1:65536", "up to 65535"),
@@ -149,7 +149,7 @@ mod tests {
             ("", "an IP address and a port"),
         ] {
             let error = listen_address(wrong).unwrap_err();
-            assert!(error.contains(said), "{wrong:?}: {error}");
+            assert!(error.contains(expected), "{wrong:?}: {error}");
         }
         assert_eq!(listen_address("[::1]:0").unwrap().to_string(), "[::1]:0");
         assert!(reachable("0.0.0.0:1".parse().unwrap()).is_err());

@@ -23,14 +23,14 @@ use wire::net::{
 use wire::status::{FsError, Status};
 
 use super::address::addresses;
-use super::census::Census;
+use super::quorum::QuorumStatus;
 use crate::dirs::{self, namespace_dir, up_dir};
 use crate::term::{errors, show};
 
 /// The timeout of one request.
 const CALL_DEADLINE: Duration = Duration::from_secs(120);
 /// How long a request looks for the leader, or retries a single server that may have stalled.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_LIMIT: Duration = Duration::from_secs(10);
 /// The timeout for reaching one particular namespace server.
 const REACH_LIMIT: Duration = Duration::from_secs(3);
 /// The longest wait for a refused connection.
@@ -95,7 +95,7 @@ impl Admin {
                 Admin::new(&credential, options.join.as_deref())
                     .with_context(|| format!("{}", file.display()))
             }
-            (None, Some(dir)) if namespace_dir::is_member(dir) => {
+            (None, Some(dir)) if namespace_dir::holds_server(dir) => {
                 Admin::new(&credential(&namespace_dir::admin_credential(dir))?, None)
             }
             (None, Some(dir)) => Admin::of_data_dir(dir),
@@ -211,8 +211,8 @@ impl Admin {
     /// The request fails, or gets an unexpected reply.
     pub async fn check_of(&self, member: Endpoint, request: CheckRequest) -> Result<CheckReply> {
         // Probe first, so that a dead server does not cost the long timeout of a full scan.
-        let is_told = matches!(member, Endpoint::Tls(_) | Endpoint::Memory(_));
-        if is_told && self.net.probe(&member, REACH_LIMIT).await != Probed::Listens {
+        let can_probe = matches!(member, Endpoint::Tls(_) | Endpoint::Memory(_));
+        if can_probe && self.net.probe(&member, REACH_LIMIT).await != Probed::Listens {
             bail!("it cannot be reached");
         }
         self.finish_check(member, self.ask_server(member, request).await?).await
@@ -244,23 +244,23 @@ impl Admin {
     }
 
     /// Asks each namespace server for its list of servers.
-    pub async fn census(&self) -> Census {
-        let mut census = Census::default();
+    pub async fn quorum(&self) -> QuorumStatus {
+        let mut quorum = QuorumStatus::default();
         let mut asked: Vec<Endpoint> = Vec::new();
         loop {
             let mut next: Vec<Endpoint> = Vec::new();
-            for known in self.namespaces.known().into_iter().chain(census.endpoints()) {
+            for known in self.namespaces.known().into_iter().chain(quorum.endpoints()) {
                 if !asked.contains(&known) && !next.contains(&known) {
                     next.push(known);
                 }
             }
             if next.is_empty() {
-                return census;
+                return quorum;
             }
-            let told = join_all(next.iter().map(|by| self.members_by(*by))).await;
-            for (by, told) in next.iter().zip(told) {
-                if let Some(told) = told {
-                    census.add(*by, told);
+            let answers = join_all(next.iter().map(|by| self.members_by(*by))).await;
+            for (by, answers) in next.iter().zip(answers) {
+                if let Some(answers) = answers {
+                    quorum.add(*by, answers);
                 }
             }
             asked.append(&mut next);
@@ -289,9 +289,9 @@ impl Admin {
             let asked = &left[..left.len().min(MAX_PATHS)];
             match self.cluster(ClusterRequest::Paths(asked.to_vec())).await? {
                 ClusterReply::Paths(paths) if (1..=asked.len()).contains(&paths.len()) => {
-                    let (told, rest) = left.split_at(paths.len());
-                    let told = told.iter().zip(paths);
-                    known.extend(told.filter_map(|(ino, path)| Some((*ino, show::path(&path?)))));
+                    let (answers, rest) = left.split_at(paths.len());
+                    let answers = answers.iter().zip(paths);
+                    known.extend(answers.filter_map(|(ino, path)| Some((*ino, show::path(&path?)))));
                     left = rest;
                 }
                 other => bail!("unexpected reply from the namespace: {other:?}"),
@@ -360,24 +360,24 @@ impl Admin {
             };
             // Several servers have a leader, or will elect one soon.
             let alone = self.namespaces.count() == 1 && failed.status().is_none();
-            let over = !Members::is_elsewhere(&failed)
-                || begun.elapsed() > PATIENCE
+            let is_final = !Members::is_elsewhere(&failed)
+                || begun.elapsed() > RETRY_LIMIT
                 || (alone && !self.may_answer_yet(&namespace, &failed).await);
             let is_answer = failed.status().is_some();
-            let is_led = is_answer && !Members::is_elsewhere(&failed);
+            let from_leader = is_answer && !Members::is_elsewhere(&failed);
             let asked_for = match begun.elapsed() {
-                long if long > PATIENCE => format!(", and was asked for {} s", long.as_secs()),
+                long if long > RETRY_LIMIT => format!(", and was asked for {} s", long.as_secs()),
                 _ => String::new(),
             };
             let what = format!("the namespace at {namespace} does not answer{asked_for}");
             let error = anyhow::Error::from(failed).context(what);
-            if over && !is_led && (is_answer || answered.is_some()) {
+            if is_final && !from_leader && (is_answer || answered.is_some()) {
                 // Servers answer, but there is no leader. The list of missing servers is the most useful error.
-                if let Some(told) = self.census().await.leaderless() {
-                    bail!("{told}");
+                if let Some(answers) = self.quorum().await.no_leader_message() {
+                    bail!("{answers}");
                 }
             }
-            match (over, is_answer) {
+            match (is_final, is_answer) {
                 (true, true) => return Err(error),
                 // A server's rejection is more useful than another server's timeout.
                 (true, false) => return Err(answered.unwrap_or(error)),
@@ -394,7 +394,10 @@ impl Admin {
 /// # Errors
 /// The file is unusable. The message has advice.
 pub fn credential(file: &Path) -> Result<Credential> {
-    dirs::loaded(Credential::load(file), "give --cred FILE with another one, or restore it from a backup")
+    dirs::with_advice(
+        Credential::load(file),
+        "give --cred FILE with another one, or restore it from a backup",
+    )
 }
 
 fn status_of(error: &anyhow::Error) -> Option<Status> {
@@ -439,7 +442,7 @@ mod tests {
 
     /// A single server is retried while it accepts connections, and not after it has stopped listening.
     #[tokio::test]
-    async fn who_may_only_stand_still_is_asked_again() {
+    async fn stalled_server_is_retried() {
         let authority = Authority::create(ClusterId([1; 16])).unwrap();
         let credential = authority.issue(Role::Admin, NodeId([1; 16])).unwrap();
         let config = NetConfig { connect_timeout: Duration::from_millis(200), ..NetConfig::default() };

@@ -15,7 +15,7 @@ use wire::join::{Replaced, Token};
 use wire::net::{Credential, JoinKey, Role};
 
 /// The default time for which an unresponsive namespace is retried.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const RETRY_LIMIT: Duration = Duration::from_secs(30);
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -82,7 +82,7 @@ impl TokenOptions {
 
 /// The parameters of a join request.
 #[derive(Debug, Clone, Copy)]
-pub struct Wish<'a> {
+pub struct JoinRequest<'a> {
     /// The role, which must match the token's.
     pub role: Role,
     /// The machine's name, for display.
@@ -100,16 +100,16 @@ pub async fn obtain(
     path: &Path,
     namespaces: &[SocketAddr],
     token: &Token,
-    wish: Wish<'_>,
-    patience: Duration,
+    request: JoinRequest<'_>,
+    retry_limit: Duration,
 ) -> Result<Credential> {
-    let Wish { role, host, replaces } = wish;
+    let JoinRequest { role, host, replaces } = request;
     let mut key_file = path.as_os_str().to_owned();
     key_file.push(".key");
     let key_file = PathBuf::from(key_file);
     let key_is_new = !key_file.exists();
     let key = JoinKey::load_or_create(&key_file)?;
-    let until = Instant::now() + patience;
+    let until = Instant::now() + retry_limit;
     let credential = loop {
         match wire::net::join_in_place_of(namespaces, token, role, &key, host, replaces).await {
             Ok(credential) => break credential,

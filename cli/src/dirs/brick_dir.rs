@@ -30,7 +30,7 @@ use crate::dirs::{self, Kind};
 const KIND: Kind = Kind {
     magic: "brickyard brick server",
     format: 1,
-    mend: "remove it, and give --listen ADDR:PORT (and --host, if it was used) again",
+    advice: "remove it, and give --listen ADDR:PORT (and --host, if it was used) again",
 };
 
 /// The content of `server.json`.
@@ -44,7 +44,7 @@ pub struct Server {
 
 /// A directory that holds a brick or is empty.
 #[derive(Debug)]
-pub struct Place {
+pub struct BrickDir {
     /// Its path.
     pub dir: PathBuf,
     /// The brick in it, if there is one.
@@ -55,13 +55,13 @@ fn node(dir: &Path) -> PathBuf {
     dir.join(brick_server::store::dir::NODE_DIR)
 }
 
-impl Place {
+impl BrickDir {
     /// Inspects a directory without changing it.
     ///
     /// # Errors
     /// It is neither a brick nor empty, or cannot be read.
-    pub fn look(dir: &Path) -> Result<Place> {
-        dirs::refuse_unfit(dir).context("--dir")?;
+    pub fn inspect(dir: &Path) -> Result<BrickDir> {
+        dirs::ensure_usable(dir).context("--dir")?;
         let brick = match brick_server::identify(dir) {
             Ok(identity) => Some(identity),
             Err(brick_server::Error::Dir(DirError::NoBrick { .. })) => {
@@ -76,17 +76,17 @@ impl Place {
             }
             Err(error) => return Err(error.into()),
         };
-        Ok(Place { dir: dir.to_owned(), brick })
+        Ok(BrickDir { dir: dir.to_owned(), brick })
     }
 
     /// The error for a directory that should hold a brick and is empty.
-    pub fn missing(&self) -> Unfit {
+    pub fn missing(&self) -> Unusable {
         let why = anyhow!(
             "{} holds no brick: its disk may not be mounted, so check that first; if the disk was replaced, join \
              again with --join, --token and --replace BRICK; to create a new brick, join with --join and --token",
             self.dir.display()
         );
-        Unfit::new(&self.dir, why)
+        Unusable::new(&self.dir, why)
     }
 
     /// The path of the server's credential.
@@ -103,8 +103,8 @@ impl Place {
         if !file.exists() {
             return Ok(None);
         }
-        let mend = "restore it from a backup, or remove it and join again with --join and --token";
-        let credential = dirs::loaded(Credential::load(&file), mend)?;
+        let advice = "restore it from a backup, or remove it and join again with --join and --token";
+        let credential = dirs::with_advice(Credential::load(&file), advice)?;
         self.check_cluster(credential.identity().cluster, &file.display().to_string())?;
         Ok(Some(credential))
     }
@@ -137,7 +137,7 @@ impl Place {
     ///
     /// # Errors
     /// The parent is missing.
-    pub fn refuse_without_parent(&self) -> Result<()> {
+    pub fn ensure_parent(&self) -> Result<()> {
         let parent = self.dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         if let Some(parent) = parent.filter(|parent| !parent.exists()) {
             bail!(
@@ -152,9 +152,9 @@ impl Place {
 
     /// The paths that [`Self::save_credential`], [`Self::save_server`] and [`Self::pending_store_id`] will create, for
     /// [`dirs::remove_created`].
-    pub fn to_be_made(&self) -> Vec<PathBuf> {
+    pub fn missing_paths(&self) -> Vec<PathBuf> {
         let files = ["server.cred", "server.json", "store"].map(|name| node(&self.dir).join(name));
-        let above = dirs::missing_above(&self.credential_file());
+        let above = dirs::missing_ancestors(&self.credential_file());
         files.into_iter().filter(|file| !file.exists()).chain(above).collect()
     }
 
@@ -163,15 +163,15 @@ impl Place {
     /// # Errors
     /// A directory cannot be created.
     pub fn prepare(&self) -> Result<()> {
-        dirs::make(&self.dir)?;
-        dirs::make(&node(&self.dir))
+        dirs::create(&self.dir)?;
+        dirs::create(&node(&self.dir))
     }
 
     /// Saves the credential, unless the directory has one.
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn remember(&self, credential: &Credential) -> Result<()> {
+    pub fn save_credential(&self, credential: &Credential) -> Result<()> {
         self.prepare()?;
         if !self.credential_file().exists() {
             credential.save(&self.credential_file())?;
@@ -183,7 +183,7 @@ impl Place {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn remember_namespaces(&self, namespaces: &[Endpoint]) -> Result<()> {
+    pub fn save_namespaces(&self, namespaces: &[Endpoint]) -> Result<()> {
         // If this credential is damaged, the start has logged that and used another directory's.
         let Ok(Some(credential)) = self.credential() else { return Ok(()) };
         if namespaces.iter().all(|namespace| credential.namespaces().contains(namespace)) {
@@ -198,7 +198,7 @@ impl Place {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn remember_server(&self, server: &Server) -> Result<()> {
+    pub fn save_server(&self, server: &Server) -> Result<()> {
         if self.server()?.as_ref() != Some(server) {
             dirs::write(&node(&self.dir).join("server.json"), KIND, server)?;
         }
@@ -209,7 +209,7 @@ impl Place {
     ///
     /// # Errors
     /// Its file cannot be read or written.
-    pub fn store_to_be(&self) -> Result<StoreId> {
+    pub fn pending_store_id(&self) -> Result<StoreId> {
         let file = node(&self.dir).join("store");
         match std::fs::read_to_string(&file) {
             Ok(text) => text.trim().parse().with_context(|| format!("{} is damaged", file.display())),
@@ -225,31 +225,31 @@ impl Place {
 
 /// A directory that cannot be served.
 #[derive(Debug)]
-pub struct Unfit {
+pub struct Unusable {
     /// Its path.
     pub dir: PathBuf,
     /// The reason, with advice.
     pub why: anyhow::Error,
     /// Whether a retry is pointless until the server restarts.
-    pub lasts: bool,
+    pub is_permanent: bool,
 }
 
-impl Unfit {
+impl Unusable {
     /// The error's type decides whether the failure is permanent.
-    pub fn new(dir: &Path, why: anyhow::Error) -> Unfit {
-        let lasts = why.downcast_ref::<brick_server::Error>().is_some_and(brick_server::Error::lasts);
-        Unfit { dir: dir.to_owned(), why, lasts }
+    pub fn new(dir: &Path, why: anyhow::Error) -> Unusable {
+        let is_permanent = why.downcast_ref::<brick_server::Error>().is_some_and(brick_server::Error::lasts);
+        Unusable { dir: dir.to_owned(), why, is_permanent }
     }
 
     /// A directory of another cluster.
-    fn foreign(dir: &Path, why: anyhow::Error) -> Unfit {
-        Unfit { dir: dir.to_owned(), why, lasts: true }
+    fn foreign(dir: &Path, why: anyhow::Error) -> Unusable {
+        Unusable { dir: dir.to_owned(), why, is_permanent: true }
     }
 }
 
 /// Combines the errors of several unusable directories.
-pub fn refusal(unfit: Vec<Unfit>) -> anyhow::Error {
-    let mut reasons: Vec<anyhow::Error> = unfit.into_iter().map(|unfit| unfit.why).collect();
+pub fn combined_error(unusable: Vec<Unusable>) -> anyhow::Error {
+    let mut reasons: Vec<anyhow::Error> = unusable.into_iter().map(|unusable| unusable.why).collect();
     if reasons.len() > 1 {
         let texts: Vec<String> = reasons.iter().map(crate::term::errors::one_line).collect();
         return anyhow!("{}", texts.join("; and "));
@@ -259,18 +259,18 @@ pub fn refusal(unfit: Vec<Unfit>) -> anyhow::Error {
 
 /// The directories of a server.
 #[derive(Debug)]
-pub struct Looked {
+pub struct Scan {
     /// The bricks of one cluster, and the empty directories.
-    pub places: Vec<Place>,
+    pub brick_dirs: Vec<BrickDir>,
     /// The other directories.
-    pub unfit: Vec<Unfit>,
+    pub unusable: Vec<Unusable>,
 }
 
 /// Inspects all directories of a server. The server's cluster is that of most bricks; in a tie, that of the first.
 ///
 /// # Errors
 /// A directory is given twice, or lies inside another.
-pub fn look(dirs: &[PathBuf]) -> Result<Looked> {
+pub fn scan(dirs: &[PathBuf]) -> Result<Scan> {
     let mut seen = BTreeSet::new();
     for dir in dirs {
         ensure!(
@@ -289,47 +289,54 @@ pub fn look(dirs: &[PathBuf]) -> Result<Looked> {
             );
         }
     }
-    let mut looked = Looked { places: Vec::new(), unfit: Vec::new() };
+    let mut scanned = Scan { brick_dirs: Vec::new(), unusable: Vec::new() };
     for dir in dirs {
-        match Place::look(dir) {
-            Ok(place) => looked.places.push(place),
-            Err(why) => looked.unfit.push(Unfit::new(dir, why)),
+        match BrickDir::inspect(dir) {
+            Ok(brick_dir) => scanned.brick_dirs.push(brick_dir),
+            Err(why) => scanned.unusable.push(Unusable::new(dir, why)),
         }
     }
-    let Some(home) = home(&looked.places).map(|place| (place.dir.clone(), place.brick)) else {
-        return Ok(looked);
+    let Some(majority_brick) =
+        majority_brick(&scanned.brick_dirs).map(|brick_dir| (brick_dir.dir.clone(), brick_dir.brick))
+    else {
+        return Ok(scanned);
     };
-    if let (dir, Some(brick)) = home {
-        for place in std::mem::take(&mut looked.places) {
-            match place.check_cluster(brick.cluster, &dir.display().to_string()) {
-                Ok(()) => looked.places.push(place),
-                Err(why) => looked.unfit.push(Unfit::foreign(&place.dir, why)),
+    if let (dir, Some(brick)) = majority_brick {
+        for brick_dir in std::mem::take(&mut scanned.brick_dirs) {
+            match brick_dir.check_cluster(brick.cluster, &dir.display().to_string()) {
+                Ok(()) => scanned.brick_dirs.push(brick_dir),
+                Err(why) => scanned.unusable.push(Unusable::foreign(&brick_dir.dir, why)),
             }
         }
     }
-    Ok(looked)
+    Ok(scanned)
 }
 
 /// The first brick of the cluster to which most bricks belong.
-fn home(places: &[Place]) -> Option<&Place> {
-    let cluster = |place: &Place| place.brick.map(|brick| brick.cluster);
-    let fellows = |place: &Place| places.iter().filter(|other| cluster(other) == cluster(place)).count();
+fn majority_brick(brick_dirs: &[BrickDir]) -> Option<&BrickDir> {
+    let cluster = |brick_dir: &BrickDir| brick_dir.brick.map(|brick| brick.cluster);
+    let peers =
+        |brick_dir: &BrickDir| brick_dirs.iter().filter(|other| cluster(other) == cluster(brick_dir)).count();
     // In a tie, `max_by_key` takes the last.
-    places.iter().rev().filter(|place| place.brick.is_some()).max_by_key(|place| fellows(place))
+    brick_dirs
+        .iter()
+        .rev()
+        .filter(|brick_dir| brick_dir.brick.is_some())
+        .max_by_key(|brick_dir| peers(brick_dir))
 }
 
 /// Inspects a directory again before its brick is served, and saves the credential in it.
 ///
 /// # Errors
 /// The directory is unusable.
-pub fn fit(dir: &Path, cluster: ClusterId, credential: &Credential) -> Result<Place, Unfit> {
-    let place = Place::look(dir).map_err(|why| Unfit::new(dir, why))?;
-    if place.brick.is_none() {
-        return Err(place.missing());
+pub fn usable(dir: &Path, cluster: ClusterId, credential: &Credential) -> Result<BrickDir, Unusable> {
+    let brick_dir = BrickDir::inspect(dir).map_err(|why| Unusable::new(dir, why))?;
+    if brick_dir.brick.is_none() {
+        return Err(brick_dir.missing());
     }
-    place.check_cluster(cluster, "this server").map_err(|why| Unfit::foreign(dir, why))?;
-    place.remember(credential).map_err(|why| Unfit::new(dir, why))?;
-    Ok(place)
+    brick_dir.check_cluster(cluster, "this server").map_err(|why| Unusable::foreign(dir, why))?;
+    brick_dir.save_credential(credential).map_err(|why| Unusable::new(dir, why))?;
+    Ok(brick_dir)
 }
 
 #[cfg(test)]
@@ -348,21 +355,23 @@ mod tests {
             path
         };
         let (a, b, c) = (brick("a", 7, 0), brick("b", 1, 0), brick("c", 1, 1));
-        let names = |places: &[Place]| places.iter().map(|place| place.dir.clone()).collect::<Vec<_>>();
-        let looked = look(&[a.clone(), b.clone(), c.clone()]).unwrap();
-        assert_eq!(names(&looked.places), [b.clone(), c.clone()]);
-        assert!(looked.unfit[0].lasts && looked.unfit[0].dir == a);
-        let looked = look(&[a.clone(), b.clone()]).unwrap();
-        assert_eq!(names(&looked.places), std::slice::from_ref(&a));
+        let names = |brick_dirs: &[BrickDir]| {
+            brick_dirs.iter().map(|brick_dir| brick_dir.dir.clone()).collect::<Vec<_>>()
+        };
+        let scanned = scan(&[a.clone(), b.clone(), c.clone()]).unwrap();
+        assert_eq!(names(&scanned.brick_dirs), [b.clone(), c.clone()]);
+        assert!(scanned.unusable[0].is_permanent && scanned.unusable[0].dir == a);
+        let scanned = scan(&[a.clone(), b.clone()]).unwrap();
+        assert_eq!(names(&scanned.brick_dirs), std::slice::from_ref(&a));
         // An unreadable directory may hold a brick of any cluster.
         std::fs::write(c.join("brick.json"), "{").unwrap();
         std::fs::write(c.join("brick.json.copy"), "").unwrap();
-        let looked = look(&[b.clone(), c.clone(), dir.path().join("none")]).unwrap();
-        assert_eq!(names(&looked.places), [b, dir.path().join("none")]);
-        assert!(!looked.unfit[0].lasts && looked.unfit[0].dir == c);
-        let said = refusal(looked.unfit).to_string();
-        assert!(said.contains("brick.json is damaged") && said.contains("salvage"), "{said}");
-        let said = refusal(looked.places.iter().map(Place::missing).collect()).to_string();
-        assert!(said.contains("; and ") && said.lines().count() == 1, "{said}");
+        let scanned = scan(&[b.clone(), c.clone(), dir.path().join("none")]).unwrap();
+        assert_eq!(names(&scanned.brick_dirs), [b, dir.path().join("none")]);
+        assert!(!scanned.unusable[0].is_permanent && scanned.unusable[0].dir == c);
+        let error = combined_error(scanned.unusable).to_string();
+        assert!(error.contains("brick.json is damaged") && error.contains("salvage"), "{error}");
+        let error = combined_error(scanned.brick_dirs.iter().map(BrickDir::missing).collect()).to_string();
+        assert!(error.contains("; and ") && error.lines().count() == 1, "{error}");
     }
 }

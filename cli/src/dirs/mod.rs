@@ -29,14 +29,14 @@ pub struct Kind {
     /// Value of `format`; newer ones are rejected.
     pub format: u32,
     /// The advice for a damaged file.
-    pub mend: &'static str,
+    pub advice: &'static str,
 }
 
 /// Creates a directory with mode 0700, unless it exists.
 ///
 /// # Errors
 /// It cannot be created, or the path is not a directory.
-pub fn make(dir: &Path) -> Result<()> {
+pub fn create(dir: &Path) -> Result<()> {
     match fs::metadata(dir) {
         Ok(meta) if !meta.is_dir() => Err(no_directory(dir, &meta)),
         Ok(_) => Ok(()),
@@ -50,15 +50,15 @@ pub fn make(dir: &Path) -> Result<()> {
 }
 
 /// The missing ancestors of a path, innermost first. [`create`] would create these.
-pub fn missing_above(path: &Path) -> Vec<PathBuf> {
+pub fn missing_ancestors(path: &Path) -> Vec<PathBuf> {
     path.ancestors().skip(1).take_while(|dir| !dir.exists()).map(Path::to_owned).collect()
 }
 
 /// Removes the files and empty directories of a failed attempt, in order. It stops at the first that cannot be removed.
-pub fn unmake(made: &[PathBuf]) {
-    for path in made {
-        let gone = if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
-        if gone.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+pub fn remove_created(created: &[PathBuf]) {
+    for path in created {
+        let removed = if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
+        if removed.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
             break;
         }
     }
@@ -80,7 +80,7 @@ fn no_directory(dir: &Path, meta: &Metadata) -> anyhow::Error {
 ///
 /// # Errors
 /// The path is a file or a device.
-pub fn refuse_file(dir: &Path) -> Result<()> {
+pub fn ensure_directory(dir: &Path) -> Result<()> {
     match fs::metadata(dir) {
         Ok(meta) if !meta.is_dir() => Err(no_directory(dir, &meta)),
         // The first use of the directory reports any other problem.
@@ -92,8 +92,8 @@ pub fn refuse_file(dir: &Path) -> Result<()> {
 ///
 /// # Errors
 /// The path is not a directory, or lies on a Brickyard mount.
-pub fn refuse_unfit(dir: &Path) -> Result<()> {
-    refuse_file(dir)?;
+pub fn ensure_usable(dir: &Path) -> Result<()> {
+    ensure_directory(dir)?;
     if let Some(mount) = fs_client::mount_that_has(dir) {
         bail!(
             "{} is on the Brickyard filesystem that is mounted on {}: a server cannot store its data there; give a \
@@ -109,7 +109,7 @@ pub fn refuse_unfit(dir: &Path) -> Result<()> {
 ///
 /// # Errors
 /// The directory cannot be read.
-pub fn stranger(dir: &Path, ours: &[&str]) -> Result<Option<String>> {
+pub fn foreign_entry(dir: &Path, ours: &[&str]) -> Result<Option<String>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -153,7 +153,7 @@ pub fn lock(path: &Path) -> Result<File> {
 ///
 /// # Errors
 /// The lock is held. The message has the holder's PID.
-pub fn refuse_if_held(path: &Path) -> Result<()> {
+pub fn ensure_unlocked(path: &Path) -> Result<()> {
     let dir = path.parent().unwrap_or(Path::new("."));
     match File::open(path) {
         Ok(mut file) => match flock(&file, FlockOperation::NonBlockingLockShared) {
@@ -177,7 +177,7 @@ fn in_use(dir: &Path, path: &Path, lock: &mut File) -> Result<anyhow::Error> {
 /// # Errors
 /// The file is of another kind, of a newer format, or damaged.
 pub fn read<T: DeserializeOwned>(path: &Path, kind: Kind) -> Result<Option<T>> {
-    let damaged = || format!("{} is damaged: {}", path.display(), kind.mend);
+    let damaged = || format!("{} is damaged: {}", path.display(), kind.advice);
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -189,7 +189,7 @@ pub fn read<T: DeserializeOwned>(path: &Path, kind: Kind) -> Result<Option<T>> {
     // Check magic and format first, so that another format is not reported as a syntax error.
     let loose: serde_json::Value = serde_json::from_str(&text).with_context(damaged)?;
     if loose.get("magic").and_then(serde_json::Value::as_str) != Some(kind.magic) {
-        bail!("{} does not describe a {}: {}", path.display(), kind.magic, kind.mend);
+        bail!("{} does not describe a {}: {}", path.display(), kind.magic, kind.advice);
     }
     match loose.get("format").and_then(serde_json::Value::as_u64) {
         Some(format) if format == u64::from(kind.format) => {}
@@ -208,10 +208,10 @@ pub fn read<T: DeserializeOwned>(path: &Path, kind: Kind) -> Result<Option<T>> {
 ///
 /// # Errors
 /// `loaded` is an error.
-pub fn loaded<T>(loaded: Result<T, CredentialError>, mend: &str) -> Result<T> {
+pub fn with_advice<T>(loaded: Result<T, CredentialError>, advice: &str) -> Result<T> {
     loaded.map_err(|error| match &error {
         CredentialError::Io { why, .. } if why.kind() == ErrorKind::PermissionDenied => error.into(),
-        _ => anyhow::anyhow!("{error}; {mend}"),
+        _ => anyhow::anyhow!("{error}; {advice}"),
     })
 }
 
@@ -253,7 +253,7 @@ mod tests {
 
     use super::*;
 
-    const KIND: Kind = Kind { magic: "brickyard test", format: 1, mend: "mend it" };
+    const KIND: Kind = Kind { magic: "brickyard test", format: 1, advice: "mend it" };
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Content {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn other_identities_are_refused() {
+    fn other_identities_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("identity.json");
         assert_eq!(read::<Content>(&file, KIND).unwrap(), None);
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_holder_is_refused_by_name() {
+    fn second_lock_names_the_holder() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("lock");
         let first = lock(&file).unwrap();
@@ -299,29 +299,29 @@ mod tests {
 
     /// The cleanup keeps a directory that existed before, or that has other entries.
     #[test]
-    fn directories_made_in_vain_go() {
+    fn failed_attempt_leaves_no_directories() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a/b/file");
-        let made = missing_above(&file);
-        assert_eq!(made, [dir.path().join("a/b"), dir.path().join("a")]);
-        make(&dir.path().join("a/b")).unwrap();
-        assert!(missing_above(&file).is_empty());
+        let created = missing_ancestors(&file);
+        assert_eq!(created, [dir.path().join("a/b"), dir.path().join("a")]);
+        create(&dir.path().join("a/b")).unwrap();
+        assert!(missing_ancestors(&file).is_empty());
         fs::write(dir.path().join("a/other"), "x").unwrap();
         fs::write(&file, "y").unwrap();
-        unmake(&[vec![file.clone(), dir.path().join("a/b/never")], made].concat());
-        assert_eq!(stranger(dir.path(), &[]).unwrap().unwrap(), "a");
-        assert_eq!(stranger(&dir.path().join("a"), &[]).unwrap().unwrap(), "other");
+        remove_created(&[vec![file.clone(), dir.path().join("a/b/never")], created].concat());
+        assert_eq!(foreign_entry(dir.path(), &[]).unwrap().unwrap(), "a");
+        assert_eq!(foreign_entry(&dir.path().join("a"), &[]).unwrap().unwrap(), "other");
     }
 
     /// Our own entries and `lost+found` are not foreign.
     #[test]
-    fn strangers_are_named() {
+    fn foreign_entries_are_named() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(stranger(&dir.path().join("absent"), &[]).unwrap(), None);
+        assert_eq!(foreign_entry(&dir.path().join("absent"), &[]).unwrap(), None);
         for name in ["lost+found", "lock"] {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
-        assert_eq!(stranger(dir.path(), &["lock"]).unwrap(), None);
-        assert_eq!(stranger(dir.path(), &[]).unwrap(), Some("lock".to_owned()));
+        assert_eq!(foreign_entry(dir.path(), &["lock"]).unwrap(), None);
+        assert_eq!(foreign_entry(dir.path(), &[]).unwrap(), Some("lock".to_owned()));
     }
 }

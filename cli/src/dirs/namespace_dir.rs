@@ -28,7 +28,7 @@ use crate::dirs::{self, Kind};
 pub const KIND: Kind = Kind {
     magic: "brickyard namespace member",
     format: 1,
-    mend: "restore it from a backup, or, if other servers are left, create a new server in an empty directory with \
+    advice: "restore it from a backup, or, if other servers are left, create a new server in an empty directory with \
          --join",
 };
 /// The name of the identity file.
@@ -70,13 +70,13 @@ impl Identity {
 }
 
 /// A new server ID. It is random, so that none is ever reused.
-pub fn new_number() -> Result<String> {
+pub fn new_server_id() -> Result<String> {
     let random = random_id()?;
     Ok(format!("{:016x}", u64::from_be_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|at| random[at])) | 1))
 }
 
 /// Whether a directory holds a namespace server.
-pub fn is_member(dir: &Path) -> bool {
+pub fn holds_server(dir: &Path) -> bool {
     dir.join(IDENTITY).exists()
 }
 
@@ -91,16 +91,16 @@ pub fn admin_credential(dir: &Path) -> PathBuf {
 /// The directory holds no server, or cannot be read.
 pub fn new_admin(dir: &Path) -> Result<Credential> {
     let identity = identity_in(dir)?;
-    let authority = dirs::loaded(Authority::load(&dir.join("ca.pem")), KIND.mend)?;
-    let server = dirs::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
+    let authority = dirs::with_advice(Authority::load(&dir.join("ca.pem")), KIND.advice)?;
+    let server = dirs::with_advice(Credential::load(&dir.join("server.cred")), KIND.advice)?;
     let known = [Endpoint::Tls(identity.listen)].into_iter().chain(server.namespaces().iter().copied());
     let issued = authority.issue(Role::Admin, NodeId(random_id()?))?;
-    Ok(known.fold(issued, |credential, member| knowing(credential, [member].into_iter())))
+    Ok(known.fold(issued, |credential, member| with_servers(credential, [member].into_iter())))
 }
 
 /// Reads the identity file, which must exist.
 pub fn identity_in(dir: &Path) -> Result<Identity> {
-    dirs::refuse_file(dir).context("--dir")?;
+    dirs::ensure_directory(dir).context("--dir")?;
     let identity = dirs::read(&dir.join(IDENTITY), KIND)?;
     identity.with_context(|| format!("{} holds no namespace server (no {IDENTITY})", dir.display()))
 }
@@ -114,9 +114,9 @@ pub fn config(dir: &Path, identity: &Identity, listen: Endpoint) -> namespace::C
 }
 
 /// Fails if the database is missing.
-pub fn ensure_state(dir: &Path) -> Result<()> {
+pub fn ensure_database(dir: &Path) -> Result<()> {
     let state = dir.join(STATE);
-    let database = namespace::store::db::current_dir(&state).map_err(unopened)?;
+    let database = namespace::store::db::current_dir(&state).map_err(open_error)?;
     ensure!(
         state.join("namespace.json").exists() && database.join("CURRENT").exists(),
         "{} is missing or incomplete: it held the names of all files; restore it from a backup, because this program \
@@ -127,14 +127,14 @@ pub fn ensure_state(dir: &Path) -> Result<()> {
 }
 
 /// Adds the addresses of these servers to a credential.
-pub fn knowing(credential: Credential, members: impl Iterator<Item = Endpoint>) -> Credential {
+pub fn with_servers(credential: Credential, members: impl Iterator<Item = Endpoint>) -> Credential {
     let mut known = credential.namespaces().to_vec();
     known.extend(members.filter(|member| !credential.namespaces().contains(member)));
     credential.with_namespaces(known)
 }
 
 /// Adds the advice to an error that prevents the namespace from opening.
-pub fn unopened(error: namespace::Error) -> anyhow::Error {
+pub fn open_error(error: namespace::Error) -> anyhow::Error {
     match error.advice() {
         Some(advice) => anyhow::anyhow!("{error}; {advice}"),
         None => error.into(),
@@ -154,8 +154,8 @@ pub async fn recover(dir: &Path) -> Result<u64> {
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
     config.member =
         Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
-    let applied = namespace::recover(&config, cluster).await.map_err(unopened)?;
-    identity.member = Some(new_number()?);
+    let applied = namespace::recover(&config, cluster).await.map_err(open_error)?;
+    identity.member = Some(new_server_id()?);
     identity.joined = false;
     identity.removed = false;
     dirs::write(&dir.join(IDENTITY), KIND, &identity)?;

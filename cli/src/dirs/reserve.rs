@@ -16,17 +16,17 @@ use rustix::fs::{FallocateFlags, fallocate};
 /// Name of the file.
 const RESERVE_FILE: &str = "reserve";
 /// The reserve is 1% of the disk, but at least this many bytes.
-const LEAST_BYTES: u64 = 16 << 20;
+const MIN_BYTES: u64 = 16 << 20;
 /// The largest reserve.
-const MOST_BYTES: u64 = 64 << 20;
+const MAX_BYTES: u64 = 64 << 20;
 /// On a tiny disk, the reserve is at most the disk's size divided by this.
 const TINY_PART: u64 = 16;
 /// The reserve is filled only if this multiple of its missing bytes is free.
-const ROOM_TIMES: u64 = 4;
+const FREE_FACTOR: u64 = 4;
 
 /// The size of the reserve on a disk.
 fn bytes_on(space: Space) -> u64 {
-    (space.total_bytes / 100).clamp(LEAST_BYTES, MOST_BYTES).min(space.total_bytes / TINY_PART)
+    (space.total_bytes / 100).clamp(MIN_BYTES, MAX_BYTES).min(space.total_bytes / TINY_PART)
 }
 
 /// The reserve in one directory.
@@ -48,29 +48,29 @@ impl Reserve {
     ///
     /// # Errors
     /// The free space cannot be read, or the file cannot be removed.
-    pub fn give_up_if_full(&self) -> io::Result<bool> {
-        self.give_up_in(space_at(&self.dir)?)
+    pub fn release_if_full(&self) -> io::Result<bool> {
+        self.release_in(space_at(&self.dir)?)
     }
 
-    fn give_up_in(&self, space: Space) -> io::Result<bool> {
+    fn release_in(&self, space: Space) -> io::Result<bool> {
         if space.available_bytes >= bytes_on(space) {
             return Ok(false);
         }
         match std::fs::remove_file(self.file()) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) if error.kind() == ErrorKind::IsADirectory => self.clear_place().map(|()| false),
+            Err(error) if error.kind() == ErrorKind::IsADirectory => self.remove_obstacle().map(|()| false),
             Err(error) => Err(error),
         }
     }
 
     /// Removes an empty directory that has the file's name.
-    fn clear_place(&self) -> io::Result<()> {
+    fn remove_obstacle(&self) -> io::Result<()> {
         std::fs::remove_dir(self.file()).map_err(|error| {
-            let place = self.file();
+            let path = self.file();
             io::Error::new(
                 error.kind(),
-                format!("a directory has the name of the reserve file: move {} away", place.display()),
+                format!("a directory has the name of the reserve file: move {} away", path.display()),
             )
         })
     }
@@ -79,21 +79,21 @@ impl Reserve {
     ///
     /// # Errors
     /// The file cannot be written, although there is space.
-    pub fn set_aside(&self) -> io::Result<bool> {
-        self.set_aside_in(space_at(&self.dir)?)
+    pub fn fill(&self) -> io::Result<bool> {
+        self.fill_in(space_at(&self.dir)?)
     }
 
-    fn set_aside_in(&self, space: Space) -> io::Result<bool> {
+    fn fill_in(&self, space: Space) -> io::Result<bool> {
         let (path, bytes) = (self.file(), bytes_on(space));
         let have = path.metadata().map_or(0, |meta| meta.len());
         if have >= bytes {
             return Ok(true);
         }
-        if space.available_bytes < ROOM_TIMES * (bytes - have) {
+        if space.available_bytes < FREE_FACTOR * (bytes - have) {
             return Ok(false);
         }
         if path.is_dir() {
-            self.clear_place()?;
+            self.remove_obstacle()?;
         }
         let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
         let taken = match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
@@ -124,37 +124,37 @@ mod tests {
     }
 
     #[test]
-    fn it_grows_with_the_disk() {
+    fn reserve_grows_with_the_disk() {
         let of = |mib| bytes_on(Space { total_bytes: mib * MIB, available_bytes: 0 }) / MIB;
         assert_eq!([64, 400, 3200, 100_000].map(of), [4, 16, 32, 64]);
     }
 
     #[test]
-    fn given_up_when_full_and_made_again_with_room() {
+    fn reserve_is_released_when_full_and_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = Reserve::in_dir(dir.path());
         let space = |available_bytes| Space { total_bytes: 1000 * MIB, available_bytes };
-        assert!(!reserve.set_aside_in(space(63 * MIB)).unwrap() && held(&reserve) == 0);
-        assert!(reserve.set_aside_in(space(64 * MIB)).unwrap() && held(&reserve) == 16 * MIB);
+        assert!(!reserve.fill_in(space(63 * MIB)).unwrap() && held(&reserve) == 0);
+        assert!(reserve.fill_in(space(64 * MIB)).unwrap() && held(&reserve) == 16 * MIB);
         assert!(reserve.file().metadata().unwrap().blocks() * 512 >= 16 * MIB, "nothing is set aside");
-        assert!(!reserve.give_up_in(space(16 * MIB)).unwrap() && held(&reserve) == 16 * MIB);
-        assert!(reserve.give_up_in(space(16 * MIB - 1)).unwrap() && held(&reserve) == 0);
-        assert!(!reserve.give_up_in(space(0)).unwrap());
+        assert!(!reserve.release_in(space(16 * MIB)).unwrap() && held(&reserve) == 16 * MIB);
+        assert!(reserve.release_in(space(16 * MIB - 1)).unwrap() && held(&reserve) == 0);
+        assert!(!reserve.release_in(space(0)).unwrap());
     }
 
     /// An empty directory is removed. One with entries is named in the error.
     #[test]
-    fn a_directory_in_its_place_is_no_obstacle() {
+    fn empty_directory_with_its_name_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = Reserve::in_dir(dir.path());
         let space = |available_bytes| Space { total_bytes: 1 << 30, available_bytes };
         std::fs::create_dir(reserve.file()).unwrap();
-        assert!(!reserve.give_up_in(space(0)).unwrap() && !reserve.file().exists());
+        assert!(!reserve.release_in(space(0)).unwrap() && !reserve.file().exists());
         std::fs::create_dir(reserve.file()).unwrap();
-        assert!(reserve.set_aside_in(space(1 << 30)).unwrap() && reserve.file().is_file());
+        assert!(reserve.fill_in(space(1 << 30)).unwrap() && reserve.file().is_file());
         std::fs::remove_file(reserve.file()).unwrap();
         std::fs::create_dir_all(reserve.file().join("somebody's")).unwrap();
-        let refused = reserve.set_aside_in(space(1 << 30)).unwrap_err().to_string();
-        assert!(refused.contains(&format!("move {} away", reserve.file().display())), "{refused}");
+        let error = reserve.fill_in(space(1 << 30)).unwrap_err().to_string();
+        assert!(error.contains(&format!("move {} away", reserve.file().display())), "{error}");
     }
 }

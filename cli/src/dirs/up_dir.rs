@@ -41,7 +41,7 @@ const DEFAULT_REPLICAS: u8 = 2;
 const KIND: Kind = Kind {
     magic: "brickyard cluster",
     format: 1,
-    mend: "restore it from a backup (without a backup, see 'brickyard salvage --help' to extract files from the bricks)",
+    advice: "restore it from a backup (without a backup, see 'brickyard salvage --help' to extract files from the bricks)",
 };
 /// The entries that an interrupted first start leaves, and `bricks`, where disks may be mounted beforehand.
 const FRESH: [&str; 3] = ["lock", "cluster.json.new", "bricks"];
@@ -73,7 +73,7 @@ pub struct Identity {
 
 /// A data directory, held by this process.
 #[derive(Debug)]
-pub struct Home {
+pub struct UpDir {
     dir: PathBuf,
     /// The cluster's identity.
     pub identity: Identity,
@@ -82,14 +82,14 @@ pub struct Home {
 
 /// The size of a cluster as the command line gives it.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted {
+pub struct ClusterSize {
     /// The value of `--bricks`.
     pub bricks: Option<u32>,
     /// The value of `--replicas`.
     pub replicas: Option<u8>,
 }
 
-impl Wanted {
+impl ClusterSize {
     /// Rejects a new cluster with fewer bricks than replicas.
     fn check(self) -> Result<()> {
         let (bricks, replicas) =
@@ -105,36 +105,36 @@ impl Wanted {
     }
 }
 
-impl Home {
+impl UpDir {
     /// Locks the directory. If it is empty or missing, creates a cluster's identity in it.
     ///
     /// # Errors
     /// The directory is locked, has foreign content or a newer format, contradicts `size`, or cannot be written.
-    pub fn take(dir: &Path, wanted: Wanted) -> Result<Home> {
+    pub fn take(dir: &Path, size: ClusterSize) -> Result<UpDir> {
         let cluster_file = dir.join("cluster.json");
         if !cluster_file.exists() {
-            wanted.check()?;
+            size.check()?;
         }
-        dirs::make(dir).context("give --data another directory, or create it yourself")?;
-        if !cluster_file.exists() && dirs::stranger(dir, &FRESH)?.is_some() {
+        dirs::create(dir).context("give --data another directory, or create it yourself")?;
+        if !cluster_file.exists() && dirs::foreign_entry(dir, &FRESH)?.is_some() {
             bail!(
                 "{} is not empty and holds no cluster (no cluster.json): give --data an empty or new directory",
                 dir.display()
             );
         }
         let lock = dirs::lock(&dir.join("lock"))?;
-        give_up_reserve(dir)?;
+        release_reserve(dir)?;
         let identity = match read_identity(&cluster_file)? {
             Some(identity) => {
-                compare(&identity, wanted, dir)?;
+                compare(&identity, size, dir)?;
                 identity
             }
             None => {
                 let identity = Identity {
                     state: State::Creating,
                     cluster: random_id()?,
-                    replicas: wanted.replicas.unwrap_or(DEFAULT_REPLICAS),
-                    bricks: wanted.bricks.unwrap_or(DEFAULT_BRICKS),
+                    replicas: size.replicas.unwrap_or(DEFAULT_REPLICAS),
+                    bricks: size.bricks.unwrap_or(DEFAULT_BRICKS),
                     mount_client: random_id()?,
                 };
                 dirs::write(&cluster_file, KIND, &identity)?;
@@ -143,12 +143,12 @@ impl Home {
         };
         fs::create_dir_all(dir.join("run")).context("cannot create DIR/run")?;
         dirs::publish(&dir.join("run/up.pid"), format!("{}\n", std::process::id()).as_bytes())?;
-        Ok(Home { dir: dir.to_owned(), identity, _lock: lock })
+        Ok(UpDir { dir: dir.to_owned(), identity, _lock: lock })
     }
 
     /// The message for an invalid identity.
     pub fn damaged(&self) -> String {
-        format!("{} is damaged: {}", self.dir.join("cluster.json").display(), KIND.mend)
+        format!("{} is damaged: {}", self.dir.join("cluster.json").display(), KIND.advice)
     }
 
     /// Records that the cluster is complete.
@@ -177,9 +177,9 @@ impl Home {
     ///
     /// # Errors
     /// The reservation fails for another reason.
-    pub fn set_room_aside(&self) -> Result<bool> {
+    pub fn reserve_space(&self) -> Result<bool> {
         Reserve::in_dir(&self.dir)
-            .set_aside()
+            .fill()
             .with_context(|| format!("cannot reserve space in {}", self.dir.display()))
     }
 
@@ -194,7 +194,7 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for UpDir {
     fn drop(&mut self) {
         // Leftover files are harmless, because their readers also test the lock.
         let _ = fs::remove_file(self.dir.join("run/endpoints"));
@@ -207,7 +207,7 @@ impl Drop for Home {
 /// # Errors
 /// The directory holds no cluster, or the cluster is not running.
 pub fn running_endpoints(dir: &Path) -> Result<Vec<String>> {
-    dirs::refuse_unfit(dir).context("--data")?;
+    dirs::ensure_usable(dir).context("--data")?;
     if read_identity(&dir.join("cluster.json"))?.is_none() {
         bail!(
             "{} holds no cluster (no cluster.json, no member.json): give --data the directory of `brickyard up \
@@ -235,7 +235,7 @@ pub fn running_endpoints(dir: &Path) -> Result<Vec<String>> {
 /// # Errors
 /// The identity cannot be read.
 pub fn bricks_of(dir: &Path) -> Result<Option<u32>> {
-    dirs::refuse_unfit(dir).context("--data")?;
+    dirs::ensure_usable(dir).context("--data")?;
     Ok(read_identity(&dir.join("cluster.json"))?.map(|identity| identity.bricks))
 }
 
@@ -243,15 +243,15 @@ pub fn bricks_of(dir: &Path) -> Result<Option<u32>> {
 ///
 /// # Errors
 /// The lock is held. The message has the holder's PID.
-pub fn refuse_if_held(dir: &Path) -> Result<()> {
-    dirs::refuse_if_held(&dir.join("lock"))
+pub fn ensure_unlocked(dir: &Path) -> Result<()> {
+    dirs::ensure_unlocked(&dir.join("lock"))
 }
 
-fn give_up_reserve(dir: &Path) -> Result<()> {
-    let given_up = Reserve::in_dir(dir)
-        .give_up_if_full()
+fn release_reserve(dir: &Path) -> Result<()> {
+    let released = Reserve::in_dir(dir)
+        .release_if_full()
         .with_context(|| format!("cannot release the reserved space in {}", dir.display()))?;
-    if given_up {
+    if released {
         tracing::warn!(
             dir = %dir.display(),
             "the disk is full: this start uses the reserved space. Free some space, in the filesystem or beside it"
@@ -264,15 +264,15 @@ fn read_identity(path: &Path) -> Result<Option<Identity>> {
     dirs::read(path, KIND)
 }
 
-fn compare(identity: &Identity, wanted: Wanted, dir: &Path) -> Result<()> {
-    if let Some(bricks) = wanted.bricks.filter(|b| *b != identity.bricks) {
+fn compare(identity: &Identity, size: ClusterSize, dir: &Path) -> Result<()> {
+    if let Some(bricks) = size.bricks.filter(|b| *b != identity.bricks) {
         bail!(
             "{} has {}, not {bricks}: omit --bricks to use it",
             dir.display(),
             counted(identity.bricks, "brick", "bricks")
         );
     }
-    if let Some(replicas) = wanted.replicas.filter(|r| *r != identity.replicas) {
+    if let Some(replicas) = size.replicas.filter(|r| *r != identity.replicas) {
         bail!(
             "{} keeps {}, not {replicas}: omit --replicas to use it",
             dir.display(),
@@ -293,55 +293,56 @@ fn random_id() -> Result<String> {
 mod tests {
     use super::*;
 
-    const ANY: Wanted = Wanted { bricks: None, replicas: None };
+    const ANY: ClusterSize = ClusterSize { bricks: None, replicas: None };
 
     #[test]
-    fn a_foreign_directory_is_refused_untouched() {
+    fn foreign_directory_is_rejected_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), "x").unwrap();
-        let error = Home::take(dir.path(), ANY).unwrap_err().to_string();
+        let error = UpDir::take(dir.path(), ANY).unwrap_err().to_string();
         assert!(error.contains("not empty"), "{error}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_cluster_that_cannot_be_leaves_no_directory() {
+    fn invalid_size_leaves_no_directory() {
         let dir = tempfile::tempdir().unwrap();
         let new = dir.path().join("new");
-        let error = Home::take(&new, Wanted { bricks: Some(1), replicas: None }).unwrap_err().to_string();
+        let error =
+            UpDir::take(&new, ClusterSize { bricks: Some(1), replicas: None }).unwrap_err().to_string();
         assert!(error.contains("1 brick cannot hold 2 replicas: give --bricks 2 or more"), "{error}");
         assert!(!new.exists(), "a directory is left");
     }
 
     #[test]
-    fn a_second_holder_is_refused_by_name() {
+    fn second_lock_names_the_holder() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Home::take(dir.path(), ANY).unwrap();
-        let error = Home::take(dir.path(), ANY).unwrap_err().to_string();
+        let first = UpDir::take(dir.path(), ANY).unwrap();
+        let error = UpDir::take(dir.path(), ANY).unwrap_err().to_string();
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
         drop(first);
-        assert!(Home::take(dir.path(), ANY).is_ok());
+        assert!(UpDir::take(dir.path(), ANY).is_ok());
     }
 
     /// The cluster is the same after a restart. A newer format or another size is rejected.
     #[test]
-    fn identity_survives_and_newer_is_refused() {
+    fn identity_survives_and_newer_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = Home::take(dir.path(), Wanted { bricks: Some(4), replicas: Some(2) }).unwrap();
+        let mut first = UpDir::take(dir.path(), ClusterSize { bricks: Some(4), replicas: Some(2) }).unwrap();
         assert_eq!(first.identity.state, State::Creating);
         first.set_ready().unwrap();
         let identity = first.identity.clone();
         drop(first);
-        let again = Home::take(dir.path(), ANY).unwrap();
+        let again = UpDir::take(dir.path(), ANY).unwrap();
         assert_eq!(again.identity, identity);
         drop(again);
         let error =
-            Home::take(dir.path(), Wanted { bricks: Some(6), replicas: None }).unwrap_err().to_string();
+            UpDir::take(dir.path(), ClusterSize { bricks: Some(6), replicas: None }).unwrap_err().to_string();
         assert!(error.contains("has 4 bricks, not 6"), "{error}");
         let file = dir.path().join("cluster.json");
         let newer = fs::read_to_string(&file).unwrap().replace("\"format\": 1", "\"format\": 2");
         fs::write(&file, &newer).unwrap();
-        let error = Home::take(dir.path(), ANY).unwrap_err().to_string();
+        let error = UpDir::take(dir.path(), ANY).unwrap_err().to_string();
         assert!(error.contains("format 2"), "{error}");
         assert_eq!(fs::read_to_string(&file).unwrap(), newer);
     }

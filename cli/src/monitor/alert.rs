@@ -21,7 +21,7 @@ use crate::term::times;
 #[derive(Debug, Clone, Args)]
 pub struct Options {
     #[command(subcommand)]
-    order: Order,
+    command: Command,
     /// The directory that `brickyard dashboard --alerts` uses on this machine
     #[arg(
         long,
@@ -34,7 +34,7 @@ pub struct Options {
 }
 
 #[derive(Debug, Clone, Subcommand)]
-enum Order {
+enum Command {
     /// Show the active alerts and the silences
     List {
         /// Print JSON instead of text
@@ -61,9 +61,9 @@ enum Order {
 /// The directory cannot be used, or the silence is invalid.
 pub fn run(options: Options) -> Result<ExitCode> {
     let directory = Directory::open(&options.alerts)?;
-    match options.order {
-        Order::List { json } => list(&directory, json)?,
-        Order::Silence { pattern, time, comment, end } => {
+    match options.command {
+        Command::List { json } => list(&directory, json)?,
+        Command::Silence { pattern, time, comment, end } => {
             let (shown, until_s) = (plain(&pattern), if end { 0 } else { now_s() + time.as_secs() });
             directory.silence(Silence { pattern, until_s, comment })?;
             println!(

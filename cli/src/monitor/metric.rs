@@ -17,7 +17,7 @@ use crate::term::times;
 #[derive(Debug, Clone, Args)]
 pub struct Options {
     #[command(subcommand)]
-    order: Order,
+    command: Command,
     /// The host that the metric belongs to [default: the local host name]
     #[arg(long, global = true, value_name = "NAME")]
     host: Option<String>,
@@ -26,7 +26,7 @@ pub struct Options {
 }
 
 #[derive(Debug, Clone, Subcommand)]
-enum Order {
+enum Command {
     /// Set a metric of your own; the host's agent records it every 10 s
     Set {
         /// Up to 48 bytes; a host has up to 32 such metrics
@@ -56,14 +56,14 @@ fn number(text: &str) -> Result<f64, &'static str> {
 
 /// # Errors
 /// The control directory cannot be used, or the metric is rejected.
-pub fn run(Options { order, host, control }: Options) -> Result<ExitCode> {
+pub fn run(Options { command, host, control }: Options) -> Result<ExitCode> {
     let (root, host) = (control.root()?, host.unwrap_or_else(control::config::hostname));
-    match order {
-        Order::Set { name, value, units, expires } => {
+    match command {
+        Command::Set { name, value, units, expires } => {
             custom::set(&root, &host, &name, Reading { value, units }, expires)?
         }
-        Order::Unset { name } => custom::unset(&root, &host, &name)?,
-        Order::List => {
+        Command::Unset { name } => custom::unset(&root, &host, &name)?,
+        Command::List => {
             let with_units = |(name, reading): (String, Reading)| {
                 let units = units_of(&name, &reading).to_owned();
                 (name, Reading { units, ..reading })

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 
 use super::StorageOptions;
 use crate::connect::address::listen_address;
-use crate::process::life::{self, Ending};
+use crate::process::lifecycle::{self, StopSignals};
 use crate::process::signals::ParentOptions;
 
 /// The dashboard's default address.
@@ -75,13 +75,13 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let observer =
         Arc::new(Observer::start(&options.root, options.storage.reader()?).context("cannot start threads")?);
     let alerts = Alerts::start(observer.clone(), options.alerts.as_deref())?;
-    life::run(async {
-        let mut ending = Ending::new()?;
+    lifecycle::run(async {
+        let mut stop = StopSignals::new()?;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        life::ready(&format!("http://{address}/"))?;
+        lifecycle::ready(&format!("http://{address}/"))?;
         tokio::select! {
-            () = ending.asked() => Ok(ExitCode::SUCCESS),
+            () = stop.received() => Ok(ExitCode::SUCCESS),
             never = dashboard::http::serve(&listener, web::router(observer, alerts, passwords)) => match never {},
         }
     })

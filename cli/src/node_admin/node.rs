@@ -19,13 +19,13 @@ use crate::term::output;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
     #[command(flatten)]
     control: ControlOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Add a node, with its DHCP, DNS and /etc/hosts entries, its host group and its queue
     Add(inventory::AddOptions),
     /// Add or change the nodes of a CSV file with the columns name, mac, address, group, role and optionally image
@@ -88,20 +88,20 @@ fn daemon(control: &ControlOptions, DaemonOptions { host, sysroot, systemctl }: 
 
 /// # Errors
 /// The control directory cannot be used, or the command is rejected.
-pub fn run(Options { verb, control }: Options, log: &LogOptions) -> Result<ExitCode> {
-    match verb {
-        Verb::Add(options) => inventory::add(&control, options)?,
-        Verb::Import { file } => inventory::import(&control, &file)?,
-        Verb::List { nodes } => inventory::list(&control, nodes.as_deref())?,
-        Verb::Show { name } => inventory::show(&control, &name)?,
-        Verb::Set(options) => inventory::set(&control, options)?,
-        Verb::Remove { name } => inventory::remove(&control, &name)?,
-        Verb::Group(options) => group::run(&control, &options)?,
-        Verb::Update(options) => running::update(&control, &options)?,
-        Verb::Exec(options) => running::exec(&control, options)?,
-        Verb::Power(options) => running::power(&control, &options)?,
-        Verb::Daemon(options) => logging::start(log).and_then(|()| daemon(&control, options))?,
-        Verb::Installer => println!("{}", nodes::installer::run()?.display()),
+pub fn run(Options { command, control }: Options, log: &LogOptions) -> Result<ExitCode> {
+    match command {
+        Command::Add(options) => inventory::add(&control, options)?,
+        Command::Import { file } => inventory::import(&control, &file)?,
+        Command::List { nodes } => inventory::list(&control, nodes.as_deref())?,
+        Command::Show { name } => inventory::show(&control, &name)?,
+        Command::Set(options) => inventory::set(&control, options)?,
+        Command::Remove { name } => inventory::remove(&control, &name)?,
+        Command::Group(options) => group::run(&control, &options)?,
+        Command::Update(options) => running::update(&control, &options)?,
+        Command::Exec(options) => running::exec(&control, options)?,
+        Command::Power(options) => running::power(&control, &options)?,
+        Command::Daemon(options) => logging::start(log).and_then(|()| daemon(&control, options))?,
+        Command::Installer => println!("{}", nodes::installer::run()?.display()),
     }
     Ok(ExitCode::SUCCESS)
 }

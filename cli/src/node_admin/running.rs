@@ -35,7 +35,7 @@ pub struct UpdateOptions {
 
 /// Prints a step of a long command: as a line, or as one JSON object a line. The command outlasts its terminal, so that
 /// it can enable the queues again.
-pub fn tell(control: &ControlOptions, step: &str) {
+pub fn print_step(control: &ControlOptions, step: &str) {
     let line = if control.is_json() { json!({ "step": step }).to_string() } else { plain(step) };
     output::announce(format_args!("{line}\n"));
 }
@@ -49,7 +49,9 @@ pub fn update(control: &ControlOptions, options: &UpdateOptions) -> Result<()> {
         boot_limit: options.timeout,
         own_host: own_host(),
     };
-    update::run(&site, &storage, nodes, &how, &stop_on_signal_or_hangup()?, &mut |step| tell(control, step))
+    update::run(&site, &storage, nodes, &how, &stop_on_signal_or_hangup()?, &mut |step| {
+        print_step(control, step)
+    })
 }
 
 #[derive(Debug, Args)]
@@ -139,6 +141,6 @@ pub fn power(control: &ControlOptions, options: &PowerOptions) -> Result<()> {
     }
     print_done(control, if options.state == State::On { "on" } else { "off" }, &done)?;
     let last = failures.pop();
-    failures.iter().for_each(errors::say);
+    failures.iter().for_each(errors::report);
     last.map_or(Ok(()), Err)
 }

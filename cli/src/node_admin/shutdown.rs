@@ -8,7 +8,7 @@ use nodes::Storage;
 use nodes::inventory::Node;
 use nodes::shutdown::Plan;
 
-use super::running::tell;
+use super::running::print_step;
 use super::storage::StorageOptions;
 use super::{own_host, site};
 use crate::connect::control_directory::ControlOptions;
@@ -48,6 +48,6 @@ pub fn run(control: &ControlOptions, options: &Options) -> Result<ExitCode> {
     let plan = Plan::new(&site, &options.storage.connect()?.servers()?, &own_host())?;
     control.print(&plan, print_plan)?;
     ensure!(options.yes, "nothing is switched off without --yes");
-    plan.run(&site, options.now, &stop_on_signal_or_hangup()?, &mut |step| tell(control, step))?;
+    plan.run(&site, options.now, &stop_on_signal_or_hangup()?, &mut |step| print_step(control, step))?;
     Ok(ExitCode::SUCCESS)
 }

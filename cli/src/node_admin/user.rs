@@ -18,13 +18,13 @@ use crate::user::quota::{self, Limit};
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
     #[command(flatten)]
     control: ControlOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Give a user an account on all nodes, a home in MNT/home, and a place in the group's access list
     ///
     /// For a user who exists, it adds the keys and changes what is given. Where LDAP or sssd provides the accounts, it
@@ -73,7 +73,7 @@ fn add(
             user: None,
             each_user: false,
         };
-        quota::run(quota::Order::Set(limit)).context("the user is added, but the quota is not set")?;
+        quota::run(quota::Command::Set(limit)).context("the user is added, but the quota is not set")?;
     }
     Ok(account)
 }
@@ -91,19 +91,19 @@ fn print_table(accounts: &[Account]) {
 
 /// # Errors
 /// The control directory cannot be used, or the command is rejected.
-pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let site = site(&control)?;
-    match verb {
-        Verb::Add(options) => control.print(&add(&site, options)?, |account| {
+    match command {
+        Command::Add(options) => control.print(&add(&site, options)?, |account| {
             let Account { name, uid, group, .. } = account;
             println!("{name}: uid {uid}, group {group}, home {}", account.home(&site).display());
         })?,
-        Verb::List => {
+        Command::List => {
             let accounts: Vec<_> =
                 users::list(&site)?.into_iter().filter(|account| !account.removed).collect();
             control.print(&accounts, |accounts| print_table(accounts))?;
         }
-        Verb::Remove { name } => control.print(&users::remove(&site, &name)?, |account| {
+        Command::Remove { name } => control.print(&users::remove(&site, &name)?, |account| {
             println!("{name}: removed; {} stays", account.home(&site).display());
         })?,
     }

@@ -1,5 +1,5 @@
 //! Signals and readiness of long-running commands.
 
-pub mod life;
+pub mod lifecycle;
 pub mod notify;
 pub mod signals;

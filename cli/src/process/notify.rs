@@ -5,12 +5,12 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Reports that the service is ready. Without `NOTIFY_SOCKET` it does nothing.
 pub fn ready(status: &str) {
-    tell(&format!("READY=1\n{}", status_line(status)));
+    notify(&format!("READY=1\n{}", status_line(status)));
 }
 
 /// Updates the service's status text.
 pub fn status(status: &str) {
-    tell(&status_line(status));
+    notify(&status_line(status));
 }
 
 /// A status is one line of the protocol.
@@ -20,10 +20,10 @@ fn status_line(status: &str) -> String {
 
 /// Reports that the service is stopping.
 pub fn stopping() {
-    tell("STOPPING=1");
+    notify("STOPPING=1");
 }
 
-fn tell(state: &str) {
+fn notify(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&name, state) {
         tracing::warn!(%error, "cannot notify the service manager");
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_manager_hears_it() {
+    fn notification_reaches_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let name = format!("brickyard-notify-{}", std::process::id());
@@ -60,9 +60,9 @@ mod tests {
         ];
         for (name, socket) in sockets {
             send(&name, "READY=1\nSTATUS=up").unwrap();
-            let mut heard = [0; 64];
-            let length = socket.recv(&mut heard).unwrap();
-            assert_eq!(&heard[..length], b"READY=1\nSTATUS=up");
+            let mut received = [0; 64];
+            let length = socket.recv(&mut received).unwrap();
+            assert_eq!(&received[..length], b"READY=1\nSTATUS=up");
         }
     }
 }

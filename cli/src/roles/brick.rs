@@ -20,7 +20,7 @@ const SLOWEST_COPIES: u64 = 1 << 20;
 pub struct Options {
     /// The subcommand; without one, the bricks are served.
     #[command(subcommand)]
-    pub verb: Option<Verb>,
+    pub command: Option<Command>,
     /// The bricks to serve.
     #[command(flatten)]
     pub bricks: Bricks,
@@ -38,14 +38,14 @@ pub struct Options {
 
 /// The subcommands of `brickyard brick`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Verb {
+pub enum Command {
     /// Format directories on this machine as bricks and join them to the cluster, then exit; run it before starting the
     /// service
     #[command(mut_arg("join", |join| join.required(true)))]
     Add(Bricks),
     /// The subcommands for a running cluster.
     #[command(flatten)]
-    Order(bricks::Order),
+    Admin(bricks::Command),
 }
 
 /// The brick directories, and the options for joining.

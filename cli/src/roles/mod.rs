@@ -22,7 +22,7 @@ pub enum Launch {
     /// `brickyard namespace` without a subcommand.
     Namespace(namespace::NamespaceOptions),
     /// `brickyard namespace add`.
-    NamespaceAdd(namespace::Member),
+    NamespaceAdd(namespace::ServerOptions),
     /// `brickyard namespace move`.
     NamespaceMove(namespace::MoveOptions),
     /// `brickyard brick` without a subcommand, and `brickyard brick add`.

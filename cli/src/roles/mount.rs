@@ -53,7 +53,7 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
 pub const TOKEN_VARIABLE: &str = "BRICKYARD_TOKEN";
 
 /// The largest `-o wait`: a day.
-const MOST_WAIT: Duration = Duration::from_secs(86_400);
+const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// The end of a usage error.
 const HELP: &str = "see \"mount.brickyard --help\"";
 
@@ -84,11 +84,11 @@ const WITHOUT_EFFECT: [&str; 13] = [
 ];
 
 /// Options that the mount table shows for a FUSE mount, and that `mount -o remount` passes back.
-const OF_A_MOUNT: [&str; 3] = ["user_id", "group_id", "max_read"];
+const IN_MOUNT_TABLE: [&str; 3] = ["user_id", "group_id", "max_read"];
 
 /// The parsed command line.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct MountArgs {
     /// The source argument, as it was given.
     pub source: String,
     /// The names or addresses of the namespace servers, as they were given.
@@ -151,12 +151,12 @@ pub struct Wanted {
     pub host: Option<String>,
 }
 
-impl Wanted {
+impl MountArgs {
     /// Parses a command line, without the program's name.
     ///
     /// # Errors
     /// An argument or option is invalid.
-    pub fn parse(args: &[String]) -> Result<Wanted> {
+    pub fn parse(args: &[String]) -> Result<MountArgs> {
         let mut plain = Vec::new();
         let mut options = Vec::new();
         let (mut foreground, mut background, mut sloppy) = (false, false, false);
@@ -199,7 +199,7 @@ impl Wanted {
             bail!("give a source and a mount point, as in mount.brickyard ADDR[,ADDR...]:/[DIR] MNT; {HELP}");
         };
         let (servers, root) = source_parts(source)?;
-        let mut wanted = Wanted {
+        let mut parsed = MountArgs {
             source: source.clone(),
             servers: servers.to_owned(),
             namespaces: addresses(servers)?,
@@ -234,15 +234,15 @@ impl Wanted {
         let options = || options.iter().flat_map(|list| split(list)).filter(|option| !option.is_empty());
         let is_remount = options().any(|option| option == "remount");
         for option in options() {
-            if !wanted.take(option)? && !sloppy {
+            if !parsed.take(option)? && !sloppy {
                 let name = option.split_once('=').map_or(option, |(name, _)| name);
-                if is_remount && OF_A_MOUNT.contains(&name) {
+                if is_remount && IN_MOUNT_TABLE.contains(&name) {
                     continue;
                 }
                 bail!("unknown mount option {name:?}; {HELP}");
             }
         }
-        Ok(wanted)
+        Ok(parsed)
     }
 
     /// Applies one option. Returns whether it is known.
@@ -268,9 +268,9 @@ impl Wanted {
                 self.host = Some(host.map_err(|why| anyhow!("mount option host: {why}"))?);
             }
             "wait" => {
-                let seconds = some()?.parse().ok().filter(|seconds| *seconds <= MOST_WAIT.as_secs());
+                let seconds = some()?.parse().ok().filter(|seconds| *seconds <= MAX_WAIT.as_secs());
                 let seconds = seconds.with_context(|| {
-                    format!("mount option wait needs a number of seconds, {} at most", MOST_WAIT.as_secs())
+                    format!("mount option wait needs a number of seconds, {} at most", MAX_WAIT.as_secs())
                 })?;
                 self.wait = Duration::from_secs(seconds);
             }
@@ -383,20 +383,20 @@ fn source_parts(source: &str) -> Result<(&str, PathBuf)> {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Wanted> {
-        Wanted::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    fn parse(line: &str) -> Result<MountArgs> {
+        MountArgs::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
-    fn paths_are_those_of_the_caller() {
+    fn relative_paths_are_made_absolute() {
         let here = std::env::current_dir().unwrap();
-        let wanted = parse("10.0.0.1:/ mnt -o cred=a/c,log=l").unwrap();
-        assert_eq!(wanted.mountpoint, here.join("mnt"));
-        assert_eq!(wanted.credential, Some(here.join("a/c")));
-        assert_eq!(wanted.log, Some(here.join("l")));
+        let parsed = parse("10.0.0.1:/ mnt -o cred=a/c,log=l").unwrap();
+        assert_eq!(parsed.mountpoint, here.join("mnt"));
+        assert_eq!(parsed.credential, Some(here.join("a/c")));
+        assert_eq!(parsed.log, Some(here.join("l")));
         let token = parse("10.0.0.1:/ mnt -o token=@no-such-file").unwrap().token.unwrap();
-        let refused = token.read().unwrap_err().to_string();
-        assert!(refused.contains(&here.join("no-such-file").display().to_string()), "{refused}");
+        let error = token.read().unwrap_err().to_string();
+        assert!(error.contains(&here.join("no-such-file").display().to_string()), "{error}");
     }
 
     #[test]
@@ -422,45 +422,45 @@ mod tests {
 
     /// Covers the forms in which mount(8), fstab and users write options.
     #[test]
-    fn options_are_understood_or_refused() {
-        let wanted = parse(
+    fn options_are_parsed_or_rejected() {
+        let parsed = parse(
             "10.0.0.1,10.0.0.2:71:/ /mnt -n -o rw,noatime,_netdev,x-systemd.automount,cred=/c -o log=/l",
         )
         .unwrap();
-        assert_eq!(wanted.namespaces.len(), 2);
-        assert_eq!(wanted.namespaces[1].port(), 71);
-        assert_eq!(wanted.credential, Some("/c".into()));
-        assert_eq!(wanted.log, Some("/l".into()));
-        assert!(wanted.no_atime && !wanted.read_only && !wanted.foreground && wanted.allow_other);
-        assert_eq!(wanted.class, SessionClass::Standard);
+        assert_eq!(parsed.namespaces.len(), 2);
+        assert_eq!(parsed.namespaces[1].port(), 71);
+        assert_eq!(parsed.credential, Some("/c".into()));
+        assert_eq!(parsed.log, Some("/l".into()));
+        assert!(parsed.no_atime && !parsed.read_only && !parsed.foreground && parsed.allow_other);
+        assert_eq!(parsed.class, SessionClass::Standard);
         assert_eq!(parse("10.0.0.1:/ /mnt -o ro,class=ha").unwrap().class, SessionClass::Ha);
-        let wanted = parse("10.0.0.1:/ /mnt -fo ro,nosuid,nodev,noexec,wait=5,noallow_other");
-        assert!(wanted.is_err(), "-o inside a group of letters takes no value");
-        let wanted =
+        let parsed = parse("10.0.0.1:/ /mnt -fo ro,nosuid,nodev,noexec,wait=5,noallow_other");
+        assert!(parsed.is_err(), "-o inside a group of letters takes no value");
+        let parsed =
             parse("10.0.0.1:/ /mnt -f -oro,nosuid,nodev,noexec,wait=5,noallow_other,defaults").unwrap();
-        assert!(wanted.read_only && wanted.no_suid && wanted.no_dev && wanted.no_exec && !wanted.allow_other);
-        assert!(wanted.foreground);
-        assert_eq!(wanted.wait, Duration::from_secs(5));
-        assert_eq!(wanted.root, Path::new("/"));
+        assert!(parsed.read_only && parsed.no_suid && parsed.no_dev && parsed.no_exec && !parsed.allow_other);
+        assert!(parsed.foreground);
+        assert_eq!(parsed.wait, Duration::from_secs(5));
+        assert_eq!(parsed.root, Path::new("/"));
         assert_eq!(parse("10.0.0.1:/home/ann /mnt").unwrap().root, Path::new("/home/ann"));
         assert!(parse("10.0.0.1:/ /mnt -s -o frobnicate").is_ok(), "sloppy");
-        let wanted =
+        let parsed =
             parse("10.0.0.1:/ /mnt -o rw,nodiratime,user_id=0,default_permissions,allow_other,remount")
                 .unwrap();
-        assert!(wanted.remount && wanted.no_dir_atime && !wanted.no_atime);
+        assert!(parsed.remount && parsed.no_dir_atime && !parsed.no_atime);
         for option in WITHOUT_EFFECT {
             assert!(parse(&format!("10.0.0.1:/ /mnt -o {option}")).is_ok(), "{option}");
         }
-        let wanted = parse("10.0.0.1:/ /mnt -o noatime,strictatime,sync,dirsync,nosymfollow").unwrap();
-        assert!(wanted.sync && wanted.dir_sync && wanted.no_symlink_follow && !wanted.no_atime);
+        let parsed = parse("10.0.0.1:/ /mnt -o noatime,strictatime,sync,dirsync,nosymfollow").unwrap();
+        assert!(parsed.sync && parsed.dir_sync && parsed.no_symlink_follow && !parsed.no_atime);
         for (options, dir_sync) in
             [("rw", false), ("nodirsync", false), ("dirsync,nodirsync", false), ("dirsync", true)]
         {
-            let wanted = parse(&format!("10.0.0.1:/ /mnt -o {options}")).unwrap();
-            assert_eq!(wanted.dir_sync, dir_sync, "{options}");
+            let parsed = parse(&format!("10.0.0.1:/ /mnt -o {options}")).unwrap();
+            assert_eq!(parsed.dir_sync, dir_sync, "{options}");
         }
-        let wanted = parse("10.0.0.1:/ /mnt -o sync,nosymfollow,async,symfollow").unwrap();
-        assert!(!wanted.sync && !wanted.no_symlink_follow);
+        let parsed = parse("10.0.0.1:/ /mnt -o sync,nosymfollow,async,symfollow").unwrap();
+        assert!(!parsed.sync && !parsed.no_symlink_follow);
         for (line, word) in [
             ("10.0.0.1:/ /mnt -o frobnicate", "frobnicate"),
             ("10.0.0.1:/ /mnt -o remount,frobnicate", "frobnicate"),
@@ -494,9 +494,9 @@ mod tests {
 
     #[test]
     fn contexts_keep_their_commas() {
-        let wanted = parse(r#"10.0.0.1:/ /mnt -o context="u:r:t:s0:c1,c2",ro,rootcontext=u:r:t:s0"#).unwrap();
-        assert_eq!(wanted.contexts, [r#"context="u:r:t:s0:c1,c2""#, "rootcontext=u:r:t:s0"]);
-        assert!(wanted.read_only);
+        let parsed = parse(r#"10.0.0.1:/ /mnt -o context="u:r:t:s0:c1,c2",ro,rootcontext=u:r:t:s0"#).unwrap();
+        assert_eq!(parsed.contexts, [r#"context="u:r:t:s0:c1,c2""#, "rootcontext=u:r:t:s0"]);
+        assert!(parsed.read_only);
     }
 
     #[test]
@@ -504,7 +504,7 @@ mod tests {
         for option in include_str!("../../../tests/released/mount-options.txt").lines() {
             let args: Vec<String> =
                 format!("127.0.0.1:/ /mnt {option}").split(' ').map(str::to_owned).collect();
-            assert!(Wanted::parse(&args).is_ok(), "{option}: {:?}", Wanted::parse(&args));
+            assert!(MountArgs::parse(&args).is_ok(), "{option}: {:?}", MountArgs::parse(&args));
         }
     }
 }

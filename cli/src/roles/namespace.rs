@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 
 use super::MetricsOptions;
-use crate::admin::members;
+use crate::admin::servers;
 use crate::connect::address::listen_address;
 use crate::connect::joining;
 use crate::dirs;
@@ -36,10 +36,10 @@ pub struct InitOptions {
 pub struct NamespaceOptions {
     /// The subcommand; without one, the server runs.
     #[command(subcommand)]
-    pub verb: Option<Verb>,
+    pub command: Option<Command>,
     /// The server to run.
     #[command(flatten)]
-    pub member: Member,
+    pub server: ServerOptions,
     /// The address for metrics.
     #[command(flatten)]
     pub metrics: MetricsOptions,
@@ -55,13 +55,13 @@ fn cache_size(text: &str) -> Result<usize, String> {
 
 /// The subcommands of `brickyard namespace`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Verb {
+pub enum Command {
     /// Create another namespace server in a directory on this machine, then exit; run it before starting the service
     ///
     /// At its first start, the server copies the state from the others and becomes a voter. Until then it is not
     /// listed, and does not count towards the quorum.
     #[command(mut_arg("join", |join| join.required(true)), mut_arg("listen", |listen| listen.required(true)))]
-    Add(Member),
+    Add(ServerOptions),
     /// Give the only namespace server another address, while it is stopped
     ///
     /// Afterwards start each brick once with --join ADDR:PORT, and change the address in /etc/fstab. With several
@@ -69,12 +69,12 @@ pub enum Verb {
     Move(MoveOptions),
     /// The subcommands for an existing cluster.
     #[command(flatten)]
-    Order(members::Order),
+    Admin(servers::Command),
 }
 
 /// The server's directory, and the options for joining.
 #[derive(Debug, Clone, Args)]
-pub struct Member {
+pub struct ServerOptions {
     /// The server's directory, from `brickyard init`; with --join, an empty or new one
     #[arg(long, value_name = "DIR", required = true)]
     pub dir: Option<PathBuf>,
@@ -89,11 +89,11 @@ pub struct Member {
     pub token: joining::TokenOptions,
 }
 
-impl Member {
+impl ServerOptions {
     /// The value of `--dir`, if a server can use that directory.
     pub fn dir(&self) -> Result<&Path> {
         let dir = self.dir.as_ref().context("give --dir")?;
-        dirs::refuse_unfit(dir).context("--dir")?;
+        dirs::ensure_usable(dir).context("--dir")?;
         Ok(dir)
     }
 }

@@ -14,7 +14,7 @@ use crate::process::signals::ParentOptions;
 pub struct MasterOptions {
     /// The subcommand; without one, the master runs.
     #[command(subcommand)]
-    pub order: Option<masters::Order>,
+    pub command: Option<masters::Command>,
     /// Control directory on the mount: MNT/.cluster; created if it does not exist
     #[arg(long, value_name = "DIR", required = true)]
     pub root: Option<PathBuf>,

@@ -10,29 +10,29 @@ use clap::Command;
 use clap::error::ErrorKind;
 
 /// Clap's rendering of the two options that select a cluster.
-const WHICH: &str = "<--data <DIR>|--cred <FILE>>";
-/// Replaces [`WHICH`] in usage errors.
-const WAYS: &str = "--data DIR (on the cluster's machine: the directory of `brickyard up --data` or `brickyard namespace --dir`) or \
+const CLUSTER_USAGE: &str = "<--data <DIR>|--cred <FILE>>";
+/// Replaces [`CLUSTER_USAGE`] in usage errors.
+const CLUSTER_HELP: &str = "--data DIR (on the cluster's machine: the directory of `brickyard up --data` or `brickyard namespace --dir`) or \
      --cred FILE (on any machine: the administrator's credential, with --join ADDR:PORT if it has no namespace \
      address)";
 
 /// The exit code for an invalid command line.
-pub const MISUSED: u8 = 2;
+pub const EXIT_USAGE: u8 = 2;
 
 /// Prints an error on standard error.
-pub fn say(error: &anyhow::Error) {
+pub fn report(error: &anyhow::Error) {
     eprintln!("brickyard: {}", one_line(error));
 }
 
 /// Formats an error and its causes as one line. Omits a cause that the previous message already contains.
 pub fn one_line(error: &anyhow::Error) -> String {
     let mut text = String::new();
-    let mut told = String::new();
+    let mut previous = String::new();
     for cause in error.chain().map(ToString::to_string) {
-        if !told.contains(&cause) {
+        if !previous.contains(&cause) {
             text.push_str(if text.is_empty() { "" } else { ": " });
             text.push_str(&cause);
-            told = cause;
+            previous = cause;
         }
     }
     text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
@@ -42,20 +42,16 @@ pub fn one_line(error: &anyhow::Error) -> String {
 ///
 /// # Errors
 /// The help cannot be printed.
-pub fn of_command_line(
-    error: &clap::Error,
-    command: &Command,
-    args: &[OsString],
-) -> std::io::Result<ExitCode> {
-    match refusal(error, command, args) {
+pub fn report_usage(error: &clap::Error, command: &Command, args: &[OsString]) -> std::io::Result<ExitCode> {
+    match usage_error(error, command, args) {
         Some(line) => eprintln!("brickyard: {line}"),
         None => error.print()?,
     }
-    Ok(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(MISUSED)))
+    Ok(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE)))
 }
 
 /// The usage error as one line. `None` for a request for help.
-pub fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Option<String> {
+pub fn usage_error(error: &clap::Error, command: &Command, args: &[OsString]) -> Option<String> {
     let help = [
         ErrorKind::DisplayHelp,
         ErrorKind::DisplayVersion,
@@ -64,8 +60,8 @@ pub fn refusal(error: &clap::Error, command: &Command, args: &[OsString]) -> Opt
     if help.contains(&error.kind()) {
         return None;
     }
-    let what = condensed(&error.render().to_string()).replace(WHICH, WAYS);
-    Some(format!("{what}; see \"{} --help\"", called(command, args)))
+    let what = condensed(&error.render().to_string()).replace(CLUSTER_USAGE, CLUSTER_HELP);
+    Some(format!("{what}; see \"{} --help\"", subcommand_path(command, args)))
 }
 
 /// Clap's message without the usage text. Of the tips it keeps only those that suggest a similar name.
@@ -92,7 +88,7 @@ fn condensed(text: &str) -> String {
 }
 
 /// The full name of the subcommand, such as `brickyard brick drain`.
-fn called(command: &Command, args: &[OsString]) -> String {
+fn subcommand_path(command: &Command, args: &[OsString]) -> String {
     let (mut at, mut names) = (command, command.get_name().to_owned());
     for arg in args.iter().skip(1).filter_map(|arg| arg.to_str()) {
         if arg == "--" {
@@ -112,19 +108,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cause_of_several_lines_is_told_in_one() {
+    fn multi_line_cause_is_joined() {
         let error = anyhow::anyhow!("first\n  second\n").context("above");
         assert_eq!(one_line(&error), "above: first second");
     }
 
     /// Some libraries include the cause in the error's own message.
     #[test]
-    fn a_cause_is_told_once() {
+    fn cause_is_not_repeated() {
         #[derive(Debug, thiserror::Error)]
         #[error("x: {0}; do that")]
-        struct Telling(#[from] std::fmt::Error);
+        struct Wrapper(#[from] std::fmt::Error);
         let cause = std::fmt::Error.to_string();
-        let error = anyhow::Error::from(Telling(std::fmt::Error)).context("above");
+        let error = anyhow::Error::from(Wrapper(std::fmt::Error)).context("above");
         assert_eq!(one_line(&error), format!("above: x: {cause}; do that"));
         let error = anyhow::anyhow!("inner").context("outer").context("inner");
         assert_eq!(one_line(&error), "inner: outer: inner");
@@ -132,7 +128,7 @@ mod tests {
 
     /// Our own error types do not repeat the server's status or the system's error.
     #[test]
-    fn errors_of_calls_and_credentials_have_no_echo() {
+    fn rpc_and_credential_errors_do_not_repeat_causes() {
         use wire::net::{CallError, Credential};
         let status = wire::status::Status::Forbidden;
         let missing = Credential::load(std::path::Path::new("/none/x.cred")).err().map(anyhow::Error::from);
@@ -140,8 +136,8 @@ mod tests {
             (anyhow::Error::from(CallError::Status(status)), status.to_string()),
             (missing.unwrap_or_else(|| anyhow::anyhow!("it was read")), "No such file".to_owned()),
         ] {
-            let told = format!("{error:#}");
-            assert_eq!(told.matches(&words).count(), 1, "{told}");
+            let previous = format!("{error:#}");
+            assert_eq!(previous.matches(&words).count(), 1, "{previous}");
         }
     }
 }

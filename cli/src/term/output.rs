@@ -9,22 +9,22 @@ use std::fmt::Arguments;
 use std::io::{self, ErrorKind, Write};
 
 /// 128 plus the number of SIGPIPE.
-const GONE: i32 = 141;
+const EXIT_SIGPIPE: i32 = 141;
 
 /// Prints a line.
 #[macro_export]
 macro_rules! println {
-    ($($what:tt)*) => { $crate::term::output::say(format_args!("{}\n", format_args!($($what)*))) };
+    ($($args:tt)*) => { $crate::term::output::print(format_args!("{}\n", format_args!($($args)*))) };
 }
 
 /// Prints without a final newline.
 macro_rules! print {
-    ($($what:tt)*) => { $crate::term::output::say(format_args!($($what)*)) };
+    ($($args:tt)*) => { $crate::term::output::print(format_args!($($args)*)) };
 }
 
 /// Writes to standard output. Exits the process if that fails.
-pub fn say(what: Arguments<'_>) {
-    end_on_error(write(what));
+pub fn print(args: Arguments<'_>) {
+    exit_on_error(write(args));
 }
 
 /// Standard output for bytes that need not be text, under the same two rules.
@@ -32,7 +32,7 @@ pub struct Raw;
 
 impl Write for Raw {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        end_on_error(io::stdout().write_all(bytes).and_then(|()| io::stdout().flush()));
+        exit_on_error(io::stdout().write_all(bytes).and_then(|()| io::stdout().flush()));
         Ok(bytes.len())
     }
 
@@ -41,27 +41,27 @@ impl Write for Raw {
     }
 }
 
-fn end_on_error(written: io::Result<()>) {
+fn exit_on_error(written: io::Result<()>) {
     let error = match written {
         Ok(()) => return,
         Err(error) => error,
     };
     if error.kind() == ErrorKind::BrokenPipe {
-        std::process::exit(GONE);
+        std::process::exit(EXIT_SIGPIPE);
     }
     eprintln!("brickyard: cannot write to standard output: {error}");
     std::process::exit(1);
 }
 
 /// Prints a line of a long-running command, which continues if the write fails.
-pub fn announce(what: Arguments<'_>) {
-    if let Err(error) = write(what) {
+pub fn announce(args: Arguments<'_>) {
+    if let Err(error) = write(args) {
         tracing::debug!(%error, "cannot write to standard output");
     }
 }
 
-fn write(what: Arguments<'_>) -> io::Result<()> {
+fn write(args: Arguments<'_>) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    out.write_fmt(what)?;
+    out.write_fmt(args)?;
     out.flush()
 }

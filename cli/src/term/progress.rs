@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::term::show::{bytes, time};
 
 /// No rate is shown before this much time has elapsed.
-const SETTLED: Duration = Duration::from_secs(1);
+const MIN_ELAPSED: Duration = Duration::from_secs(1);
 
 /// A sample of a running task's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -25,7 +25,7 @@ impl Progress {
     pub fn rate(&self) -> Option<u64> {
         let ms = self.elapsed.as_millis();
         let rate = (u128::from(self.done) * 1000).checked_div(ms)?;
-        (self.elapsed >= SETTLED && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
+        (self.elapsed >= MIN_ELAPSED && rate > 0).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
     }
 
     /// The time left at the average rate.
@@ -50,24 +50,24 @@ impl std::fmt::Display for Progress {
 /// The progress of a drain. It is the larger of the bytes that bricks report as copied and the bytes that the drained
 /// brick has freed. A brick's count of copied bytes may restart from zero.
 #[derive(Debug, Default)]
-pub struct Emptying {
+pub struct DrainProgress {
     first_used: Option<u64>,
     /// The last count of copied bytes from each brick.
-    said: std::collections::BTreeMap<u32, u64>,
+    reported: std::collections::BTreeMap<u32, u64>,
     copied: u64,
     done: u64,
     /// The last progress, and the time when it was reached.
-    stands: Option<((usize, u64), Instant)>,
+    last_change: Option<((usize, u64), Instant)>,
 }
 
-impl Emptying {
+impl DrainProgress {
     /// Records the drained brick's used bytes and each brick's count of copied bytes. Returns the total and the bytes
     /// done, neither of which ever decreases.
-    pub fn see(&mut self, used: u64, copied: impl IntoIterator<Item = (u32, u64)>) -> (u64, u64) {
+    pub fn update(&mut self, used: u64, copied: impl IntoIterator<Item = (u32, u64)>) -> (u64, u64) {
         let first = self.first_used.is_none();
         let total = *self.first_used.get_or_insert(used);
         for (brick, now) in copied {
-            let before = self.said.insert(brick, now).unwrap_or(0);
+            let before = self.reported.insert(brick, now).unwrap_or(0);
             // Bytes copied before the first sample do not count.
             if !first {
                 self.copied += if now >= before { now - before } else { now };
@@ -78,11 +78,11 @@ impl Emptying {
     }
 
     /// Returns for how long the progress has stayed at `reached`.
-    pub fn stands_for(&mut self, reached: (usize, u64), now: Instant) -> Duration {
-        match self.stands {
+    pub fn stalled_for(&mut self, reached: (usize, u64), now: Instant) -> Duration {
+        match self.last_change {
             Some((before, since)) if before == reached => now.saturating_duration_since(since),
             _ => {
-                self.stands = Some((reached, now));
+                self.last_change = Some((reached, now));
                 Duration::ZERO
             }
         }
@@ -107,25 +107,25 @@ mod tests {
     }
 
     #[test]
-    fn it_stands_while_nothing_gets_on() {
-        let (mut emptying, begun) = (Emptying::default(), Instant::now());
+    fn progress_resets_the_stall_time() {
+        let (mut drain, begun) = (DrainProgress::default(), Instant::now());
         let at = |seconds| begun + Duration::from_secs(seconds);
-        assert_eq!(emptying.stands_for((3, 10), at(0)), Duration::ZERO);
-        assert_eq!(emptying.stands_for((3, 10), at(5)), Duration::from_secs(5));
-        assert_eq!(emptying.stands_for((3, 11), at(6)), Duration::ZERO);
-        assert_eq!(emptying.stands_for((2, 11), at(9)), Duration::ZERO);
-        assert_eq!(emptying.stands_for((2, 11), at(19)), Duration::from_secs(10));
+        assert_eq!(drain.stalled_for((3, 10), at(0)), Duration::ZERO);
+        assert_eq!(drain.stalled_for((3, 10), at(5)), Duration::from_secs(5));
+        assert_eq!(drain.stalled_for((3, 11), at(6)), Duration::ZERO);
+        assert_eq!(drain.stalled_for((2, 11), at(9)), Duration::ZERO);
+        assert_eq!(drain.stalled_for((2, 11), at(19)), Duration::from_secs(10));
     }
 
     /// Covers counts that restart, and bytes that were freed without a report.
     #[test]
-    fn emptying_never_goes_back() {
-        let mut emptying = Emptying::default();
-        assert_eq!(emptying.see(1000, [(1, 70), (2, 0)]), (1000, 0), "earlier copies do not count");
-        assert_eq!(emptying.see(1000, [(1, 170), (2, 50)]), (1000, 150));
-        assert_eq!(emptying.see(1000, [(1, 20), (2, 50)]), (1000, 170), "the count of brick 1 restarted");
-        assert_eq!(emptying.see(600, [(1, 20), (2, 50)]), (1000, 400), "freed bytes count");
-        assert_eq!(emptying.see(900, [(1, 20), (2, 0)]), (1000, 400));
-        assert_eq!(emptying.see(0, [(1, 9_999)]), (1000, 1000));
+    fn drain_progress_never_decreases() {
+        let mut drain = DrainProgress::default();
+        assert_eq!(drain.update(1000, [(1, 70), (2, 0)]), (1000, 0), "earlier copies do not count");
+        assert_eq!(drain.update(1000, [(1, 170), (2, 50)]), (1000, 150));
+        assert_eq!(drain.update(1000, [(1, 20), (2, 50)]), (1000, 170), "the count of brick 1 restarted");
+        assert_eq!(drain.update(600, [(1, 20), (2, 50)]), (1000, 400), "freed bytes count");
+        assert_eq!(drain.update(900, [(1, 20), (2, 0)]), (1000, 400));
+        assert_eq!(drain.update(0, [(1, 9_999)]), (1000, 1000));
     }
 }

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_no_plural() {
+    fn only_one_is_singular() {
         assert_eq!(counted(0_u8, "copy", "copies"), "0 copies");
         assert_eq!(counted(1_usize, "copy", "copies"), "1 copy");
         assert_eq!(counted(2_u64, "copy", "copies"), "2 copies");

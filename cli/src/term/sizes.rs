@@ -28,7 +28,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
 mod tests {
     use super::*;
 
-    /// Sizes have units of 1024, and nonsense is refused by its text with the form that is wanted.
+    /// Units are powers of 1024. An error shows the expected form.
     #[test]
     fn sizes_have_units() {
         for (text, expected) in
@@ -38,7 +38,7 @@ mod tests {
         }
         for wrong in ["", "G", "-1G", "1.5G", "5 G", "5GB", "iB", "5iB", "x"] {
             assert!(
-                bytes(wrong).is_err_and(|told| told.contains("is no size") && told.contains("20G")),
+                bytes(wrong).is_err_and(|error| error.contains("is no size") && error.contains("20G")),
                 "{wrong}"
             );
         }

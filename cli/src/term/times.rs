@@ -34,7 +34,7 @@ pub fn some(text: &str) -> Result<Duration, String> {
 mod tests {
     use super::*;
 
-    /// Times need their unit, and nonsense is refused by its text with the form that is wanted.
+    /// A time needs a unit. An error shows the expected form.
     #[test]
     fn times_have_units() {
         for (text, seconds) in [
@@ -50,8 +50,8 @@ mod tests {
             assert_eq!(any(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
         for wrong in ["", "h", "5", "-1h", "+1h", "1\u{fc}", "1hm"] {
-            let said = any(wrong).err().unwrap_or_default();
-            assert!(said.contains("is no time") && said.contains("2h or 1d"), "{wrong}: {said}");
+            let error = any(wrong).err().unwrap_or_default();
+            assert!(error.contains("is no time") && error.contains("2h or 1d"), "{wrong}: {error}");
         }
         for long in ["366d", "99999999999999999999s", "9999999h", "9999999999999999999d"] {
             assert_eq!(any(long), Err(format!("{long} is too long: give 365d at most")));

@@ -14,7 +14,7 @@ use crate::term::times;
 
 /// The subcommands of `brickyard ha`.
 #[derive(Debug, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// Wait for a lock, and run a command while the lock is held
     ///
     /// If the lock is lost, the command is killed, and the mount rejects all further changes by its processes.
@@ -42,6 +42,6 @@ fn heartbeat_timeout(text: &str) -> Result<Duration, String> {
 
 /// # Errors
 /// See [`run::run`].
-pub fn run(Order::Run { lock, timeout, stop_timeout, command }: Order) -> Result<ExitCode> {
+pub fn run(Command::Run { lock, timeout, stop_timeout, command }: Command) -> Result<ExitCode> {
     Ok(run::run(&run::Config { lock, command, timeout, stop_timeout }, &stop_on_signal()?)?.into())
 }

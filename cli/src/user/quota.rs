@@ -17,7 +17,7 @@ use crate::term::sizes;
 
 /// The subcommands of `brickyard quota`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// Show the usage and limits of a directory tree, and your own
     Show(ShowOptions),
     /// Set the limits of a directory tree or a user (root only)
@@ -133,11 +133,11 @@ struct More {
 ///
 /// # Errors
 /// The directory is not on a Brickyard mount, or the request is rejected.
-pub fn run(order: Order) -> Result<ExitCode> {
-    match order {
-        Order::Show(options) => show(&options)?,
-        Order::Set(options) => set(&options)?,
-        Order::List(options) => list(&options)?,
+pub fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Show(options) => show(&options)?,
+        Command::Set(options) => set(&options)?,
+        Command::List(options) => list(&options)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -190,14 +190,14 @@ fn list(options: &ListOptions) -> Result<()> {
     let mut quotas: Vec<Quota> = Vec::new();
     loop {
         let text = ask(&options.dir, &format!("quota.list.{}", quotas.len()))?;
-        let mut goes_on = false;
+        let mut has_more = false;
         for line in text.lines() {
-            goes_on = serde_json::from_str::<More>(line).is_ok_and(|last| last.more > 0);
-            if !goes_on {
+            has_more = serde_json::from_str::<More>(line).is_ok_and(|last| last.more > 0);
+            if !has_more {
                 quotas.push(read(line)?);
             }
         }
-        if !goes_on {
+        if !has_more {
             break;
         }
     }
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_say_whose() {
+    fn table_names_the_owner_of_each_quota() {
         let quotas: Vec<Quota> = [
             r#"{"directory":7,"path":"/home","bytes":1536,"files":3,"directories":1,"most_bytes":2048,"most_files":null}"#,
             r#"{"uid":1000,"bytes":0,"files":3,"directories":0,"most_bytes":null,"most_files":9}"#,
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!((size_limit("2K"), size_limit("none")), (Ok(Limit(Some(2048))), Ok(Limit(None))));
         assert_eq!((number_limit("7"), number_limit("none")), (Ok(Limit(Some(7))), Ok(Limit(None))));
         for wrong in ["", "x", "-1", "+1", "1K"] {
-            assert!(number_limit(wrong).is_err_and(|told| told.contains("such as")), "{wrong}");
+            assert!(number_limit(wrong).is_err_and(|error| error.contains("such as")), "{wrong}");
         }
     }
 }

@@ -38,7 +38,7 @@ const ALL: &str = "user.brickyard.trash.all";
 
 /// The subcommands of `brickyard trash`.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// Set (root only) or show how long removed files are kept in a directory tree
     ///
     /// A file that loses its last name, by rm or by a rename over it, moves to DIR/.trash. The rule of the nearest
@@ -61,17 +61,17 @@ pub enum Order {
 
 /// The value of `--for`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kept {
+enum Retention {
     For(Duration),
     Off,
     Inherit,
 }
 
-fn kept(text: &str) -> Result<Kept, String> {
+fn retention(text: &str) -> Result<Retention, String> {
     match text {
-        "off" | "0" => Ok(Kept::Off),
-        "inherit" => Ok(Kept::Inherit),
-        time => times::some(time).map(Kept::For).map_err(|error| format!("{error}; or off, or inherit")),
+        "off" | "0" => Ok(Retention::Off),
+        "inherit" => Ok(Retention::Inherit),
+        time => times::some(time).map(Retention::For).map_err(|error| format!("{error}; or off, or inherit")),
     }
 }
 
@@ -80,8 +80,8 @@ fn kept(text: &str) -> Result<Kept, String> {
 pub struct KeepOptions {
     /// Retention time, such as 30d or 12h; `off` keeps nothing in this tree; `inherit` uses the rule of the parent
     /// directory
-    #[arg(long = "for", value_name = "TIME", value_parser = kept)]
-    time: Option<Kept>,
+    #[arg(long = "for", value_name = "TIME", value_parser = retention)]
+    time: Option<Retention>,
     /// Free files at once that are younger than this [default: 1m]
     #[arg(long, value_name = "TIME", value_parser = times::any, requires = "time")]
     min_age: Option<Duration>,
@@ -136,12 +136,12 @@ pub struct EmptyOptions {
 ///
 /// # Errors
 /// The trash cannot be read or changed.
-pub fn run(order: &Order) -> Result<ExitCode> {
-    match order {
-        Order::Keep(options) => keep(options),
-        Order::List(options) => list(options),
-        Order::Restore(options) => restore(options),
-        Order::Empty(options) => empty(options),
+pub fn run(command: &Command) -> Result<ExitCode> {
+    match command {
+        Command::Keep(options) => keep(options),
+        Command::List(options) => list(options),
+        Command::Restore(options) => restore(options),
+        Command::Empty(options) => empty(options),
     }
 }
 
@@ -157,9 +157,9 @@ fn keep(options: &KeepOptions) -> Result<ExitCode> {
     if let Some(time) = options.time {
         let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
         let rule = match time {
-            Kept::Off => TrashRule::Free,
-            Kept::Inherit => TrashRule::AsAbove,
-            Kept::For(time) => TrashRule::Keep {
+            Retention::Off => TrashRule::Free,
+            Retention::Inherit => TrashRule::AsAbove,
+            Retention::For(time) => TrashRule::Keep {
                 for_s: seconds(time),
                 min_age_s: options.min_age.map_or(TRASH_MIN_AGE_S, seconds),
             },
@@ -172,7 +172,7 @@ fn keep(options: &KeepOptions) -> Result<ExitCode> {
             Err(error) => return Err(error).with_context(|| format!("{shown}: cannot set the retention")),
         }
     }
-    println!("{}", told(&dir));
+    println!("{}", describe_rule(&dir));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -184,11 +184,11 @@ fn attribute(dir: &Path, name: &str) -> Result<String, Errno> {
 }
 
 /// Describes the retention rule that applies to a directory.
-fn told(dir: &Path) -> String {
-    let says = |at: &Path| attribute(at, RULE).ok()?.parse::<TrashRule>().ok();
-    let said = same_filesystem(dir).find_map(|at| Some((at, says(at)?)));
+fn describe_rule(dir: &Path) -> String {
+    let rule_of = |at: &Path| attribute(at, RULE).ok()?.parse::<TrashRule>().ok();
+    let rule = same_filesystem(dir).find_map(|at| Some((at, rule_of(at)?)));
     let shown = dir.display();
-    match said {
+    match rule {
         Some((at, TrashRule::Keep { for_s, min_age_s })) => {
             let time = |seconds: u32| show::time(Duration::from_secs(seconds.into()));
             format!(
@@ -226,48 +226,48 @@ fn absolute(path: &Path) -> Result<PathBuf> {
 }
 
 /// The file or tree that a path argument selects.
-struct Wanted {
+struct Selection {
     /// Its path before the removal.
     path: PathBuf,
     /// Its path in the trash, if the argument gave that.
     stored: Option<PathBuf>,
 }
 
-impl Wanted {
+impl Selection {
     fn new(path: &Path) -> Result<Self> {
         let path = if path.is_dir() { path.canonicalize()? } else { absolute(path)? };
-        let home = path.ancestors().find(|at| {
+        let trash = path.ancestors().find(|at| {
             let is_day = |name: &OsStr| Day::called(name.as_bytes()).is_some();
-            at.file_name().is_some_and(is_day) && at.parent().is_some_and(is_home)
+            at.file_name().is_some_and(is_day) && at.parent().is_some_and(is_trash)
         });
-        let Some((home, top)) = home.and_then(|day| Some((day, day.parent()?.parent()?))) else {
+        let Some((trash, top)) = trash.and_then(|day| Some((day, day.parent()?.parent()?))) else {
             return Ok(Self { path, stored: None });
         };
         let mut was = top.to_owned();
-        was.extend(path.strip_prefix(home)?.iter().map(|name| OsStr::from_bytes(original(name.as_bytes()))));
+        was.extend(path.strip_prefix(trash)?.iter().map(|name| OsStr::from_bytes(original(name.as_bytes()))));
         Ok(Self { path: was, stored: Some(path) })
     }
 
     /// The day directories of all trashes above the path, newest first.
-    fn days(&self) -> Result<Vec<(Day, Vec<Heap>)>> {
-        let mut days: BTreeMap<Day, Vec<Heap>> = BTreeMap::new();
+    fn days(&self) -> Result<Vec<(Day, Vec<DayDir>)>> {
+        let mut days: BTreeMap<Day, Vec<DayDir>> = BTreeMap::new();
         let mut any = false;
         for top in same_filesystem(&self.path) {
-            let home = top.join(OsStr::from_bytes(TRASH_NAME));
-            let entries = match std::fs::read_dir(&home) {
+            let trash = top.join(OsStr::from_bytes(TRASH_NAME));
+            let entries = match std::fs::read_dir(&trash) {
                 Ok(entries) => entries,
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
                     continue;
                 }
-                Err(error) => return Err(error).with_context(|| home.display().to_string()),
+                Err(error) => return Err(error).with_context(|| trash.display().to_string()),
             };
             any = true;
-            let way: Vec<OsString> = self.path.strip_prefix(top)?.iter().map(OsStr::to_owned).collect();
+            let subpath: Vec<OsString> = self.path.strip_prefix(top)?.iter().map(OsStr::to_owned).collect();
             for entry in entries {
                 let stored = entry?.path();
                 if let Some(day) = stored.file_name().and_then(|name| Day::called(name.as_bytes())) {
-                    let heap = Heap { day, top: top.to_owned(), stored, way: way.clone() };
-                    days.entry(day).or_default().push(heap);
+                    let day_dir = DayDir { day, top: top.to_owned(), stored, subpath: subpath.clone() };
+                    days.entry(day).or_default().push(day_dir);
                 }
             }
         }
@@ -281,26 +281,26 @@ impl Wanted {
     }
 
     /// Whether a removed file is selected.
-    fn has(&self, found: &Found) -> bool {
+    fn has(&self, found: &RemovedFile) -> bool {
         self.stored.as_ref().is_none_or(|stored| found.stored.starts_with(stored))
     }
 }
 
-fn is_home(path: &Path) -> bool {
+fn is_trash(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_bytes() == TRASH_NAME)
 }
 
 /// One day's directory in one trash.
-struct Heap {
+struct DayDir {
     day: Day,
     top: PathBuf,
     stored: PathBuf,
     /// The components of the selected path below `top`.
-    way: Vec<OsString>,
+    subpath: Vec<OsString>,
 }
 
 /// A removed file.
-struct Found {
+struct RemovedFile {
     day: Day,
     /// Seconds and nanoseconds since 1970.
     when: (i64, i64),
@@ -314,18 +314,23 @@ struct Found {
 
 /// The callbacks of a walk through a day's directory.
 struct Walk<'a> {
-    file: &'a mut dyn FnMut(Found) -> Result<()>,
+    file: &'a mut dyn FnMut(RemovedFile) -> Result<()>,
     /// Called for each directory after its entries.
     dir: &'a mut dyn FnMut(&Path),
 }
 
-impl Heap {
+impl DayDir {
     fn walk(&self, walk: &mut Walk<'_>) -> Result<()> {
-        self.walk_dir((&self.stored, &self.top), &self.way, walk)
+        self.walk_dir((&self.stored, &self.top), &self.subpath, walk)
     }
 
     /// Walks the selected part of a directory. It skips unreadable entries, and entries that are removed meanwhile.
-    fn walk_dir(&self, (stored, path): (&Path, &Path), way: &[OsString], walk: &mut Walk<'_>) -> Result<()> {
+    fn walk_dir(
+        &self,
+        (stored, path): (&Path, &Path),
+        subpath: &[OsString],
+        walk: &mut Walk<'_>,
+    ) -> Result<()> {
         let passed = |error: &std::io::Error| {
             matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound)
                 || error.raw_os_error() == Some(Errno::STALE.raw_os_error())
@@ -335,9 +340,9 @@ impl Heap {
             Err(error) if passed(&error) => return Ok(()),
             Err(error) => return Err(error).with_context(|| stored.display().to_string()),
         };
-        let (next, rest) = match way.split_first() {
+        let (next, rest) = match subpath.split_first() {
             Some((next, rest)) => (Some(next), rest),
-            None => (None, way),
+            None => (None, subpath),
         };
         for entry in entries {
             let entry = match entry {
@@ -357,7 +362,7 @@ impl Heap {
             } else if rest.is_empty() {
                 let when = (seen.ctime(), seen.ctime_nsec());
                 let (day, bytes, uid) = (self.day, seen.len(), seen.uid());
-                (walk.file)(Found { day, when, bytes, uid, path, stored })?;
+                (walk.file)(RemovedFile { day, when, bytes, uid, path, stored })?;
             }
         }
         (walk.dir)(stored);
@@ -366,16 +371,16 @@ impl Heap {
 }
 
 /// The selected files of one day, newest first.
-fn found(wanted: &Wanted, heaps: &[Heap]) -> Result<Vec<Found>> {
+fn found(selection: &Selection, day_dirs: &[DayDir]) -> Result<Vec<RemovedFile>> {
     let mut all = Vec::new();
-    for heap in heaps {
-        let mut file = |found: Found| {
-            if wanted.has(&found) {
+    for day_dir in day_dirs {
+        let mut file = |found: RemovedFile| {
+            if selection.has(&found) {
                 all.push(found);
             }
             Ok(())
         };
-        heap.walk(&mut Walk { file: &mut file, dir: &mut |_| {} })?;
+        day_dir.walk(&mut Walk { file: &mut file, dir: &mut |_| {} })?;
     }
     all.sort_by(|a, b| (b.when, &a.path).cmp(&(a.when, &b.path)));
     Ok(all)
@@ -388,12 +393,12 @@ fn minute((seconds, _): (i64, i64)) -> String {
 }
 
 fn list(options: &ListOptions) -> Result<ExitCode> {
-    let wanted = Wanted::new(&options.dir)?;
+    let selection = Selection::new(&options.dir)?;
     let mut names: HashMap<u32, Option<String>> = HashMap::new();
     let mut lines: Vec<Value> = Vec::new();
     let mut any = false;
-    for (_, heaps) in wanted.days()? {
-        for found in found(&wanted, &heaps)? {
+    for (_, day_dirs) in selection.days()? {
+        for found in found(&selection, &day_dirs)? {
             let owner = names.entry(found.uid).or_insert_with(|| control::user_name(found.uid));
             if options.json {
                 lines.push(json!({
@@ -423,7 +428,7 @@ fn list(options: &ListOptions) -> Result<ExitCode> {
     if options.json {
         println!("{}", json!({ "files": lines }));
     } else if !any {
-        println!("nothing is in the trash from {} or below it", wanted.path.display());
+        println!("nothing is in the trash from {} or below it", selection.path.display());
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -437,9 +442,9 @@ fn restore(options: &RestoreOptions) -> Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     for path in &options.paths {
         match restore_one(options, path, to.as_deref()) {
-            Ok(told) => println!("{told}"),
+            Ok(line) => println!("{line}"),
             Err(error) => {
-                errors::say(&error);
+                errors::report(&error);
                 code = ExitCode::FAILURE;
             }
         }
@@ -449,12 +454,12 @@ fn restore(options: &RestoreOptions) -> Result<ExitCode> {
 
 /// Restores a file or a tree. Returns the line to print.
 fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Result<String> {
-    let wanted = Wanted::new(path)?;
-    let shown = wanted.path.display();
+    let selection = Selection::new(path)?;
+    let shown = selection.path.display();
     let mut all = Vec::new();
-    for (day, heaps) in wanted.days()? {
+    for (day, day_dirs) in selection.days()? {
         if options.from.is_none_or(|from| from == day) {
-            all = found(&wanted, &heaps)?;
+            all = found(&selection, &day_dirs)?;
         }
         if !all.is_empty() {
             break;
@@ -465,27 +470,27 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
         bail!("nothing in the trash{day} was {shown}; `brickyard trash list DIR` shows its content");
     };
     let (day, when) = (newest.day, newest.when);
-    let is_file = newest.path == wanted.path;
+    let is_file = newest.path == selection.path;
     // The path may have been a file and a directory on the same day. The newest entry decides which is restored.
-    let mut chosen: BTreeMap<&Path, &Found> = BTreeMap::new();
-    for found in all.iter().filter(|found| (found.path == wanted.path) == is_file) {
+    let mut chosen: BTreeMap<&Path, &RemovedFile> = BTreeMap::new();
+    for found in all.iter().filter(|found| (found.path == selection.path) == is_file) {
         chosen.entry(&found.path).or_insert(found);
     }
-    let target = match (to, wanted.path.file_name()) {
+    let target = match (to, selection.path.file_name()) {
         (Some(to), Some(name)) => to.join(name),
         (Some(to), None) => to.to_owned(),
-        (None, _) => wanted.path.clone(),
+        (None, _) => selection.path.clone(),
     };
     let (mut made, mut failed) = (Vec::new(), Vec::new());
     for (path, found) in &chosen {
-        let below = path.strip_prefix(&wanted.path)?;
+        let below = path.strip_prefix(&selection.path)?;
         let target = if below.as_os_str().is_empty() { target.clone() } else { target.join(below) };
         if let Err(error) = moves::move_back(&found.stored, &target, options.replace, &mut made) {
             failed.push(error);
         }
     }
     for (dir, like) in made.iter().rev() {
-        moves::give_rights(dir, like)
+        moves::copy_permissions(dir, like)
             .with_context(|| format!("{}: cannot restore its permissions", dir.display()))?;
     }
     for found in chosen.values() {
@@ -511,27 +516,27 @@ fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Resu
 /// Removes the directories that a restore has left empty in the trash.
 fn tidy(stored: &Path) {
     for dir in stored.ancestors().skip(1) {
-        if dir.parent().is_none_or(is_home) || moves::remove_dir(dir).is_err() {
+        if dir.parent().is_none_or(is_trash) || moves::remove_dir(dir).is_err() {
             return;
         }
     }
 }
 
 fn empty(options: &EmptyOptions) -> Result<ExitCode> {
-    let wanted = Wanted::new(&options.dir)?;
+    let selection = Selection::new(&options.dir)?;
     let age_s = options.older_than.map_or(i64::MIN, |age| i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
     let now_s = Timestamp::now().secs;
-    let (mut files, mut bytes, mut refused) = (0u64, 0u64, 0u64);
-    for (_, heaps) in wanted.days()? {
-        for heap in &heaps {
-            let mut file = |found: Found| {
-                if !wanted.has(&found) || now_s.saturating_sub(found.when.0) < age_s {
+    let (mut files, mut bytes, mut denied) = (0u64, 0u64, 0u64);
+    for (_, day_dirs) in selection.days()? {
+        for day_dir in &day_dirs {
+            let mut file = |found: RemovedFile| {
+                if !selection.has(&found) || now_s.saturating_sub(found.when.0) < age_s {
                     return Ok(());
                 }
                 match moves::remove_file(&found.stored) {
                     Ok(()) => (files, bytes) = (files + 1, bytes + found.bytes),
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    Err(error) if error.kind() == ErrorKind::PermissionDenied => refused += 1,
+                    Err(error) if error.kind() == ErrorKind::PermissionDenied => denied += 1,
                     Err(error) => {
                         return Err(error).with_context(|| found.stored.display().to_string());
                     }
@@ -540,13 +545,13 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
             };
             // Removing a directory that is not empty fails, as intended.
             let mut dir = |dir: &Path| drop(moves::remove_dir(dir));
-            heap.walk(&mut Walk { file: &mut file, dir: &mut dir })?;
+            day_dir.walk(&mut Walk { file: &mut file, dir: &mut dir })?;
         }
     }
     println!("{} freed, {}", show::counted(files, "file", "files"), show::bytes(bytes));
-    if refused > 0 {
-        let left = show::counted(refused, "file stays that is", "files stay that are");
-        errors::say(&anyhow!("{left} not yours to remove"));
+    if denied > 0 {
+        let left = show::counted(denied, "file stays that is", "files stay that are");
+        errors::report(&anyhow!("{left} not yours to remove"));
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
@@ -558,33 +563,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_a_time_or_a_word() {
-        assert_eq!(kept("30d"), Ok(Kept::For(Duration::from_secs(30 * 86_400))));
+    fn retention_is_a_time_or_a_keyword() {
+        assert_eq!(retention("30d"), Ok(Retention::For(Duration::from_secs(30 * 86_400))));
         assert_eq!(
-            (kept("off"), kept("0"), kept("inherit")),
-            (Ok(Kept::Off), Ok(Kept::Off), Ok(Kept::Inherit))
+            (retention("off"), retention("0"), retention("inherit")),
+            (Ok(Retention::Off), Ok(Retention::Off), Ok(Retention::Inherit))
         );
-        assert!(kept("soon").is_err_and(|error| error.contains("30m") && error.contains("inherit")));
+        assert!(retention("soon").is_err_and(|error| error.contains("30m") && error.contains("inherit")));
     }
 
     /// A path in the trash maps to the original path. A path that no longer exists is accepted too.
     #[test]
-    fn places_in_the_trash_are_understood() {
+    fn trash_path_maps_to_original_path() {
         let dir = tempfile::tempdir().unwrap();
         let top = dir.path().canonicalize().unwrap();
         std::fs::create_dir_all(top.join(".trash/2026-12-19/a/b.~2~")).unwrap();
-        let wanted = Wanted::new(&top.join(".trash/2026-12-19/a/b.~2~/c")).unwrap();
-        assert_eq!(wanted.path, top.join("a/b/c"));
-        assert_eq!(wanted.stored, Some(top.join(".trash/2026-12-19/a/b.~2~/c")));
-        let wanted = Wanted::new(&top.join("x/../gone/c")).err();
-        assert!(wanted.is_none_or(|error| error.to_string().contains('x')));
-        assert_eq!(Wanted::new(&top.join("gone/c")).unwrap().path, top.join("gone/c"));
+        let selection = Selection::new(&top.join(".trash/2026-12-19/a/b.~2~/c")).unwrap();
+        assert_eq!(selection.path, top.join("a/b/c"));
+        assert_eq!(selection.stored, Some(top.join(".trash/2026-12-19/a/b.~2~/c")));
+        let selection = Selection::new(&top.join("x/../gone/c")).err();
+        assert!(selection.is_none_or(|error| error.to_string().contains('x')));
+        assert_eq!(Selection::new(&top.join("gone/c")).unwrap().path, top.join("gone/c"));
         assert_eq!(minute((1_797_638_400 + 3_661, 0)), "2026-12-19 01:01");
     }
 
     /// A restore takes the newest file, or a directory's last day, and replaces nothing.
     #[test]
-    fn plain_files_are_enough() {
+    fn restore_works_on_ordinary_files() {
         let dir = tempfile::tempdir().unwrap();
         let top = dir.path().canonicalize().unwrap();
         let put = |path: &str, text: &str| {
@@ -603,13 +608,13 @@ mod tests {
         assert_eq!(std::fs::read_to_string(top.join("a/f")).unwrap(), "newer");
         assert_eq!(std::fs::read_to_string(top.join("a/sub/g")).unwrap(), "g");
         assert!(!top.join(".trash/2026-12-19/a").exists() && top.join(".trash/2026-12-18/a/h").exists());
-        let refused = restore(&options("a/f")).unwrap_err().to_string();
-        assert!(refused.contains("--replace"), "{refused}");
+        let denied = restore(&options("a/f")).unwrap_err().to_string();
+        assert!(denied.contains("--replace"), "{denied}");
         restore(&RestoreOptions { replace: true, ..options("a/f") }).unwrap();
         assert_eq!(std::fs::read_to_string(top.join("a/f")).unwrap(), "old");
         assert!(restore(&options("a/f")).unwrap_err().to_string().contains("nothing in the trash was"));
-        let wanted = EmptyOptions { older_than: None, dir: top.join("a") };
-        empty(&wanted).unwrap();
+        let selection = EmptyOptions { older_than: None, dir: top.join("a") };
+        empty(&selection).unwrap();
         assert!(!top.join(".trash/2026-12-18").exists());
     }
 }

@@ -22,7 +22,7 @@ use crate::term::errors;
 /// The special file in every directory that reports its changes.
 const FILE: &str = ".brickyard.watch";
 /// The size of the read buffer, which is far longer than a line.
-const ROOM: usize = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 /// Exit code: changes are missing.
 pub const LOST: u8 = 3;
 
@@ -45,7 +45,7 @@ enum Ended {
     /// The directory was removed.
     Removed,
     /// The reader has closed the pipe.
-    Unheard,
+    ReaderClosed,
     /// The changes up to this index are no longer in the journal.
     Lost { index: u64 },
 }
@@ -72,13 +72,13 @@ pub fn run(options: &WatchOptions) -> Result<ExitCode> {
         fs_client::watch_from(&file, JournalIndex(since))?;
     }
     match connection::runtime()?.block_on(until_signal(file))? {
-        None | Some(Ended::Unheard) => Ok(ExitCode::SUCCESS),
+        None | Some(Ended::ReaderClosed) => Ok(ExitCode::SUCCESS),
         Some(Ended::Removed) => {
-            errors::say(&anyhow!("{} was removed", dir.display()));
+            errors::report(&anyhow!("{} was removed", dir.display()));
             Ok(ExitCode::SUCCESS)
         }
         Some(Ended::Lost { index }) => {
-            errors::say(&anyhow!(
+            errors::report(&anyhow!(
                 "changes are missing: the journal no longer has them. Rescan {0}, then resume with `brickyard watch \
                  --since {index} {0}`",
                 dir.display()
@@ -120,8 +120,8 @@ pub fn open(dir: &Path) -> Result<File> {
 async fn until_signal(file: File) -> Result<Option<Ended>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let (told, ended) = oneshot::channel();
-    std::thread::Builder::new().name("watch".to_owned()).spawn(move || told.send(copy(file)).is_ok())?;
+    let (sender, ended) = oneshot::channel();
+    std::thread::Builder::new().name("watch".to_owned()).spawn(move || sender.send(copy(file)).is_ok())?;
     tokio::select! {
         ended = ended => Ok(Some(ended.context("the reader ended")??)),
         _ = interrupt.recv() => Ok(None),
@@ -130,7 +130,7 @@ async fn until_signal(file: File) -> Result<Option<Ended>> {
 }
 
 fn copy(mut file: File) -> Result<Ended> {
-    let mut buffer = vec![0; ROOM];
+    let mut buffer = vec![0; BUFFER_BYTES];
     let mut out = std::io::stdout().lock();
     loop {
         let lines = match file.read(&mut buffer) {
@@ -141,7 +141,7 @@ fn copy(mut file: File) -> Result<Ended> {
         };
         match out.write_all(lines).and_then(|()| out.flush()) {
             Ok(()) => {}
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(Ended::Unheard),
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(Ended::ReaderClosed),
             Err(error) => return Err(error).context("writing changes"),
         }
         // A read gives whole lines.

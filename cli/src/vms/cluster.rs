@@ -15,20 +15,20 @@ use crate::term::times;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
     #[command(flatten)]
     control: ControlOptions,
 }
 
 #[derive(Debug, Args)]
-struct Patience {
+struct BootTimeout {
     /// How long the VMs may take to report in
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = times::some)]
     timeout: Duration,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Create the VMs that a file describes, and wait until all have reported in
     Run {
         /// A TOML file with a [role.NAME] for each kind of VM
@@ -37,7 +37,7 @@ enum Verb {
         #[arg(long)]
         name: Option<String>,
         #[command(flatten)]
-        patience: Patience,
+        boot: BootTimeout,
     },
     /// Show the VMs of your clusters
     #[command(alias = "show")]
@@ -49,7 +49,7 @@ enum Verb {
     Start {
         name: String,
         #[command(flatten)]
-        patience: Patience,
+        boot: BootTimeout,
     },
     /// Change the number of VMs in a role, and update the host lists in all VMs
     Scale {
@@ -60,7 +60,7 @@ enum Verb {
         #[arg(long, value_name = "NAME")]
         cluster: Option<String>,
         #[command(flatten)]
-        patience: Patience,
+        boot: BootTimeout,
     },
     /// Delete a cluster with its VMs and their disks
     Delete { name: String },
@@ -72,13 +72,11 @@ enum Verb {
 
 /// # Errors
 /// The control directory cannot be used, or the command is rejected.
-pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let client = super::client(&control)?;
-    let members = match verb {
-        Verb::Run { file, name, patience } => {
-            cluster::run(&client, &file, name.as_deref(), patience.timeout)?
-        }
-        Verb::List { name } => {
+    let members = match command {
+        Command::Run { file, name, boot } => cluster::run(&client, &file, name.as_deref(), boot.timeout)?,
+        Command::List { name } => {
             let mut names = cluster::names(&client)?;
             if let Some(name) = name {
                 anyhow::ensure!(names.contains(&name), "you have no cluster called {name}");
@@ -86,13 +84,13 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
             }
             names.iter().map(|name| cluster::members(&client, name)).collect::<Result<Vec<_>, _>>()?.concat()
         }
-        Verb::Start { name, patience } => Cluster::open(&client, &name)?.start(patience.timeout)?,
-        Verb::Scale { role, count, cluster, patience } => {
+        Command::Start { name, boot } => Cluster::open(&client, &name)?.start(boot.timeout)?,
+        Command::Scale { role, count, cluster, boot } => {
             let name = cluster.map_or_else(|| cluster::with_role(&client, &role), Ok)?;
-            Cluster::open(&client, &name)?.scale(&role, count, patience.timeout)?
+            Cluster::open(&client, &name)?.scale(&role, count, boot.timeout)?
         }
-        Verb::Shutdown(options) => return crate::node_admin::shutdown::run(&control, &options),
-        Verb::Delete { name } => {
+        Command::Shutdown(options) => return crate::node_admin::shutdown::run(&control, &options),
+        Command::Delete { name } => {
             let names = Cluster::open(&client, &name)?.delete()?;
             return print_done(&control, "deleted", &names).map(|()| ExitCode::SUCCESS);
         }

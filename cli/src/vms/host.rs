@@ -12,13 +12,13 @@ use crate::term::show::counted;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
     #[command(flatten)]
     control: ControlOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Give a host no new jobs or VMs, and migrate its VMs to other hosts
     ///
     /// Its running jobs go on. `qmod -e '*@HOST'` puts the host back into service.
@@ -27,7 +27,7 @@ enum Verb {
 
 /// # Errors
 /// The caller is no operator, or a VM stays on the host.
-pub fn run(Options { verb: Verb::Evacuate { host }, control }: Options) -> Result<ExitCode> {
+pub fn run(Options { command: Command::Evacuate { host }, control }: Options) -> Result<ExitCode> {
     let (mut moved, mut left) = (serde_json::Map::new(), 0usize);
     super::client(&control)?.evacuate(&host, |vm, outcome| match outcome {
         Ok(to) => {
@@ -35,7 +35,7 @@ pub fn run(Options { verb: Verb::Evacuate { host }, control }: Options) -> Resul
             moved.insert(vm.to_owned(), to.into());
         }
         Err(error) => {
-            crate::term::errors::say(&error.into());
+            crate::term::errors::report(&error.into());
             left += 1;
         }
     })?;

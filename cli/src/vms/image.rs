@@ -19,13 +19,13 @@ use crate::term::show::{Table, bytes, plain, print_fields};
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
     #[command(flatten)]
     control: ControlOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Build the next version of a system image for nodes, with this program in it
     ///
     /// It is made from Debian's packages, with this machine's release and package sources, or from a reference system.
@@ -125,7 +125,7 @@ fn with_progress<T, E: Into<anyhow::Error>>(
 
 /// # Errors
 /// The control directory cannot be used, or the command is rejected.
-pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let root = control.root()?;
     let summary = |image: &Image, done: &str| {
         let line = format!(
@@ -136,30 +136,30 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
         );
         control.print(image, |_| println!("{line}"))
     };
-    match verb {
-        Verb::Build { name, include, kernel, from } => {
+    match command {
+        Command::Build { name, include, kernel, from } => {
             let site = crate::node_admin::site(&control)?;
             let built =
                 Built::from(&from.map_or(Source::Debian { kernel, packages: include }, Source::Directory))?;
             summary(&with_progress(|progress| built.publish(&site, &name, progress))?, "built")?;
         }
-        Verb::Import { file, name, kernel, initrd, append, private } => {
+        Command::Import { file, name, kernel, initrd, append, private } => {
             let file = if file.as_os_str() == "-" { "/dev/stdin".into() } else { file };
             let import = Import { name, disk: file, kernel, initrd, append, origin: None, private };
             summary(&with_progress(|progress| image::import(&root, &import, progress))?, "imported")?;
         }
-        Verb::List => {
+        Command::List => {
             let (images, damaged) = image::list(&root)?;
             control.print(&images, |images| table(images))?;
             damaged.iter().for_each(|error| eprintln!("brickyard: {}", plain(&error.to_string())));
         }
-        Verb::Show { name } => control.print(&Image::find(&root, &name)?, details)?,
-        Verb::Verify { name } => {
+        Command::Show { name } => control.print(&Image::find(&root, &name)?, details)?,
+        Command::Verify { name } => {
             let image = Image::find(&root, &name)?;
             with_progress(|progress| image.verify(progress))?;
             summary(&image, "intact")?;
         }
-        Verb::Export { name, file, kernel, initrd } => {
+        Command::Export { name, file, kernel, initrd } => {
             let image = Image::find(&root, &name)?;
             let file = file.unwrap_or_else(|| format!("{}.{}", image.name, image.description.format).into());
             with_progress(|progress| {
@@ -167,11 +167,11 @@ pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
             })?;
             summary(&image, &format!("exported to {}", file.display()))?;
         }
-        Verb::Save { vm, name, public } => {
+        Command::Save { vm, name, public } => {
             let client = super::client(&control)?;
             summary(&with_progress(|progress| client.save(&vm, &name, !public, progress))?, "saved")?;
         }
-        Verb::Delete { name } => {
+        Command::Delete { name } => {
             // Nodes boot only the administrator's images, which nobody else can delete.
             if root.join("nodes").read_dir().is_ok() {
                 nodes::image::check_unassigned(&crate::node_admin::site(&control)?, &name)?;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use control::vm::lab::{self, Seat};
 
-use super::options::MachineOptions;
+use super::options::VmOptions;
 use crate::connect::control_directory::{ControlOptions, print_done};
 
 const DEFAULT_NAME: &str = "lab";
@@ -15,13 +15,13 @@ const DEFAULT_NAME: &str = "lab";
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
     #[command(flatten)]
     control: ControlOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Create one isolated VM for each student, and print their addresses and keys as CSV
     Create {
         /// The image of all VMs
@@ -31,7 +31,7 @@ enum Verb {
         #[arg(long, default_value = DEFAULT_NAME)]
         name: String,
         #[command(flatten)]
-        machine: Box<MachineOptions>,
+        vm: Box<VmOptions>,
     },
     /// Print a lab's CSV again
     #[command(alias = "list")]
@@ -63,17 +63,17 @@ fn print_seats(control: &ControlOptions, seats: &[Seat]) -> Result<()> {
 
 /// # Errors
 /// The control directory cannot be used, or the command is rejected.
-pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let client = super::client(&control)?;
-    match verb {
-        Verb::Create { image, name, machine } => {
-            let (is_patient, template) = (machine.wait, machine.template(image)?);
+    match command {
+        Command::Create { image, name, vm } => {
+            let (wait, template) = (vm.wait, vm.template(image)?);
             ensure!(template.count.is_some(), "give --count with the number of students");
-            print_seats(&control, &lab::create(&client, &name, template, is_patient)?)
+            print_seats(&control, &lab::create(&client, &name, template, wait)?)
         }
-        Verb::Show { name } => print_seats(&control, &lab::seats(&client, &name)?),
-        Verb::Reset { name, vms } => print_done(&control, "reset", &lab::reset(&client, &name, &vms)?),
-        Verb::Delete { name } => print_done(&control, "deleted", &lab::delete(&client, &name)?),
+        Command::Show { name } => print_seats(&control, &lab::seats(&client, &name)?),
+        Command::Reset { name, vms } => print_done(&control, "reset", &lab::reset(&client, &name, &vms)?),
+        Command::Delete { name } => print_done(&control, "deleted", &lab::delete(&client, &name)?),
     }
     .map(|()| ExitCode::SUCCESS)
 }

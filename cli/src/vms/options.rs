@@ -16,7 +16,7 @@ enum Policy {
 
 /// Options of `vm run` and `lab create`.
 #[derive(Debug, Args)]
-pub struct MachineOptions {
+pub struct VmOptions {
     /// Virtual processors; each takes one slot of the host [default: 1]
     #[arg(long, value_name = "N")]
     cpus: Option<u32>,
@@ -61,7 +61,7 @@ pub struct MachineOptions {
     pub wait: bool,
 }
 
-impl MachineOptions {
+impl VmOptions {
     /// The options, completed by the template file.
     pub fn template(self, image: Option<String>) -> Result<Template> {
         let given = Template {

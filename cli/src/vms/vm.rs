@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use control::vm::Status;
 
 use super::client;
-use super::options::MachineOptions;
+use super::options::VmOptions;
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::term::show::{Table, plain, print_fields};
 use crate::term::times;
@@ -17,13 +17,13 @@ use crate::term::times;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
     #[command(flatten)]
     control: ControlOptions,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Create a VM from an image, and wait until it runs
     Run {
         /// The image, unless the template names it
@@ -33,7 +33,7 @@ enum Verb {
         #[arg(long)]
         name: String,
         #[command(flatten)]
-        machine: Box<MachineOptions>,
+        vm: Box<VmOptions>,
     },
     /// Show all VMs
     List,
@@ -99,45 +99,46 @@ const EXEC_FAILED: u8 = 255;
 
 /// # Errors
 /// The control directory cannot be used, or the command is rejected.
-pub fn run(Options { verb, control }: Options) -> Result<ExitCode> {
+pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let client = client(&control)?;
     let summaries = |vms: Vec<Status>| control.print(&vms, |vms| vms.iter().for_each(summary));
-    match verb {
-        Verb::Run { image, name, machine } => {
-            let is_patient = machine.wait;
-            summaries(client.run(&name, &machine.template(image)?, is_patient)?)?;
+    match command {
+        Command::Run { image, name, vm } => {
+            let wait = vm.wait;
+            summaries(client.run(&name, &vm.template(image)?, wait)?)?;
         }
-        Verb::List => control.print(&client.list()?, |vms| table(vms))?,
-        Verb::Show { name } => {
+        Command::List => control.print(&client.list()?, |vms| table(vms))?,
+        Command::Show { name } => {
             client.statuses(&[name])?.iter().try_for_each(|vm| control.print(vm, details))?
         }
-        Verb::Console { name } => client.console(&name)?,
-        Verb::Logs { name, follow } => {
+        Command::Console { name } => client.console(&name)?,
+        Command::Logs { name, follow } => {
             // A signal ends this process, so nothing sets the token.
             client.logs(&name, crate::term::output::Raw, follow.then(control::Stop::new).as_ref())?;
         }
-        Verb::Exec { name, timeout, command } => {
-            let code =
-                client.exec(&name, command, timeout).map_err(|error| crate::term::errors::say(&error.into()));
+        Command::Exec { name, timeout, command } => {
+            let code = client
+                .exec(&name, command, timeout)
+                .map_err(|error| crate::term::errors::report(&error.into()));
             return Ok(code.unwrap_or(EXEC_FAILED).into());
         }
-        Verb::Stop { names, force } => {
+        Command::Stop { names, force } => {
             client.stop(&names, force)?;
             print_done(&control, "stopped", &names)?;
         }
-        Verb::Start { names, wait } => {
+        Command::Start { names, wait } => {
             client.start(&names, wait)?;
             summaries(client.statuses(&names)?)?;
         }
-        Verb::Migrate { name, host, to } => {
+        Command::Migrate { name, host, to } => {
             client.migrate(&name, host.or(to).as_deref())?;
             summaries(client.statuses(&[name])?)?;
         }
-        Verb::Delete { names } => {
+        Command::Delete { names } => {
             client.delete(&names)?;
             print_done(&control, "deleted", &names)?;
         }
-        Verb::KnownHosts => control.print(&client.known_hosts()?, |lines| {
+        Command::KnownHosts => control.print(&client.known_hosts()?, |lines| {
             lines.iter().for_each(|line| println!("{}", plain(line)))
         })?,
     }

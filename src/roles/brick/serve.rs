@@ -23,8 +23,8 @@ use anyhow::{Context, Result, anyhow};
 use brick_server::Pauses;
 use cli::admin::status;
 use cli::connect::connection::Admin;
-use cli::dirs::brick_dir::{self, Place, Server, Unfit};
-use cli::process::life::{self, Ending};
+use cli::dirs::brick_dir::{self, BrickDir, Server, Unusable};
+use cli::process::lifecycle::{self, StopSignals};
 use cli::process::notify;
 use cli::term::errors;
 use futures_util::future::join_all;
@@ -40,11 +40,11 @@ use crate::roles::renewal;
 /// The interval of the poll for the bricks' admission.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The interval of the poll for rejected registrations.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const REJECTION_PAUSE: Duration = Duration::from_secs(1);
 /// A disk is retired after the namespace has rejected it as the wrong disk for this long.
-const REFUSED_FOR: Duration = Duration::from_secs(2);
+const REJECTED_FOR: Duration = Duration::from_secs(2);
 /// The interval at which unserved bricks are reported to the namespace.
-const TELL_PAUSE: Duration = Duration::from_secs(2);
+const REPORT_PAUSE: Duration = Duration::from_secs(2);
 /// The interval of the poll for removed bricks, while a brick is not admitted.
 const REMOVED_PAUSE: Duration = Duration::from_secs(5);
 /// The same interval while the last cluster map shows all bricks as admitted.
@@ -59,9 +59,9 @@ pub struct Prepared {
     /// The server's address and host name.
     pub server: Server,
     /// Directories with bricks.
-    pub places: Vec<Place>,
+    pub brick_dirs: Vec<BrickDir>,
     /// The directories that cannot be served.
-    pub unfit: Vec<Unfit>,
+    pub unusable: Vec<Unusable>,
     /// See [`brick_server::Config::copy_bytes_per_second`]. `None` means the default.
     pub copy_rate: Option<u64>,
 }
@@ -69,7 +69,7 @@ pub struct Prepared {
 impl Prepared {
     /// The bricks, with their directories.
     pub fn bricks(&self) -> impl Iterator<Item = (BrickId, &Path)> {
-        self.places.iter().filter_map(|place| Some((place.brick?.brick, place.dir.as_path())))
+        self.brick_dirs.iter().filter_map(|brick_dir| Some((brick_dir.brick?.brick, brick_dir.dir.as_path())))
     }
 
     fn config(&self, dir: &Path, brick: BrickId) -> brick_server::Config {
@@ -91,55 +91,55 @@ impl Prepared {
 ///
 /// # Errors
 /// No brick can be served, or a brick was not closed cleanly.
-pub async fn serve(prepared: Prepared, exporter: Exporter, mut ending: Ending) -> Result<ExitCode> {
+pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals) -> Result<ExitCode> {
     let net = prepared.net.clone();
     let admin = Admin::over(net.clone(), prepared.credential.namespaces().to_vec())?;
-    renewal::follow(net.clone(), prepared.places.iter().map(Place::credential_file).collect())?;
+    renewal::follow(net.clone(), prepared.brick_dirs.iter().map(BrickDir::credential_file).collect())?;
     let configs = prepared.bricks().map(|(brick, dir)| prepared.config(dir, brick)).collect();
     let (running, refused) = tokio::select! {
         started = brick_server::start_all(configs, net.clone()) => started?,
         // Opening a hung disk never returns.
-        () = ending.asked() => return Ok(ExitCode::SUCCESS),
+        () = stop.received() => return Ok(ExitCode::SUCCESS),
     };
-    let crew = Crew::new(prepared, running, refused);
-    let life = async {
-        let_in(&crew.running).await;
-        crew.remember_namespaces();
-        life::ready(&crew.summary())?;
-        crew.is_ready.store(true, Ordering::Relaxed);
+    let set = BrickSet::new(prepared, running, refused);
+    let ready = async {
+        until_admitted(&set.running).await;
+        set.save_namespaces();
+        lifecycle::ready(&set.summary())?;
+        set.is_ready.store(true, Ordering::Relaxed);
         std::future::pending::<Result<ExitCode>>().await
     };
     let waiting = async {
-        join_all(crew.waiting().iter().map(|dir| crew.wait_for(dir))).await;
+        join_all(set.waiting().iter().map(|dir| set.wait_for(dir))).await;
         std::future::pending::<Result<ExitCode>>().await
     };
-    let lived = tokio::select! {
-        lived = life => lived,
+    let outcome = tokio::select! {
+        outcome = ready => outcome,
         never = waiting => never,
-        never = crew.tell_of_unfit(&admin) => match never {},
-        () = exporter.serve("brick", || exporter::bricks(&crew.running, &net)) => Ok(ExitCode::SUCCESS),
-        () = ending.asked() => Ok(ExitCode::SUCCESS),
-        why = crew.all_over(&admin) => {
-            errors::say(&anyhow!("{}", why.join("; and ")));
+        never = set.report_unusable(&admin) => match never {},
+        () = exporter.serve("brick", || exporter::bricks(&set.running, &net)) => Ok(ExitCode::SUCCESS),
+        () = stop.received() => Ok(ExitCode::SUCCESS),
+        why = set.all_retired(&admin) => {
+            errors::report(&anyhow!("{}", why.join("; and ")));
             // All of its bricks were removed from the cluster or replaced.
-            Ok(ExitCode::from(life::OVER))
+            Ok(ExitCode::from(lifecycle::EXIT_REMOVED))
         }
     };
-    let stopped = crew.running.stop().await.context("a brick could not be closed cleanly");
-    let code = lived?;
+    let stopped = set.running.stop().await.context("a brick could not be closed cleanly");
+    let code = outcome?;
     stopped?;
     Ok(code)
 }
 
 /// Returns when the namespace has admitted the current incarnation of every brick.
-async fn let_in(running: &brick_server::Running) {
-    while !are_known(running) {
+async fn until_admitted(running: &brick_server::Running) {
+    while !are_admitted(running) {
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 /// Whether the last cluster map has the current incarnation of every brick.
-fn are_known(running: &brick_server::Running) -> bool {
+fn are_admitted(running: &brick_server::Running) -> bool {
     let registrations = running.registrations();
     running.map().is_some_and(|map| {
         registrations
@@ -150,126 +150,126 @@ fn are_known(running: &brick_server::Running) -> bool {
 
 /// The state of a brick directory.
 #[derive(Debug, Clone)]
-enum Standing {
+enum DirState {
     /// Its brick is served.
     Served(BrickId),
     /// It cannot be served now. Holds its brick, if known, and the reason.
-    Waits(Option<BrickId>, String),
+    Waiting(Option<BrickId>, String),
     /// It will never be served again. Holds the reason.
-    Over(String),
+    Retired(String),
 }
 
 /// A server's directories and its running bricks.
-struct Crew {
+struct BrickSet {
     prepared: Arc<Prepared>,
     running: brick_server::Running,
-    standings: Mutex<BTreeMap<PathBuf, Standing>>,
+    states: Mutex<BTreeMap<PathBuf, DirState>>,
     /// Whether the ready line has been printed.
     is_ready: AtomicBool,
 }
 
-impl Crew {
+impl BrickSet {
     fn new(
         mut prepared: Prepared,
         running: brick_server::Running,
         refused: Vec<(brick_server::Config, brick_server::Error)>,
-    ) -> Crew {
-        let unfit = std::mem::take(&mut prepared.unfit);
+    ) -> BrickSet {
+        let unusable = std::mem::take(&mut prepared.unusable);
         let served =
-            prepared.bricks().map(|(brick, dir)| (dir.to_owned(), Standing::Served(brick))).collect();
-        let crew = Crew {
+            prepared.bricks().map(|(brick, dir)| (dir.to_owned(), DirState::Served(brick))).collect();
+        let set = BrickSet {
             prepared: Arc::new(prepared),
             running,
-            standings: Mutex::new(served),
+            states: Mutex::new(served),
             is_ready: AtomicBool::new(false),
         };
-        for unfit in unfit {
-            crew.set_unfit(None, unfit);
+        for unusable in unusable {
+            set.set_unusable(None, unusable);
         }
         for (config, error) in refused {
-            crew.set_unfit(Some(config.brick), Unfit::new(&config.dir, error.into()));
+            set.set_unusable(Some(config.brick), Unusable::new(&config.dir, error.into()));
         }
         // Save only now that the directories are locked, so that a rejected start changes nothing.
-        for place in &crew.prepared.places {
-            if matches!(crew.standing(&place.dir), Some(Standing::Served(_))) {
-                crew.remember(place);
+        for brick_dir in &set.prepared.brick_dirs {
+            if matches!(set.state(&brick_dir.dir), Some(DirState::Served(_))) {
+                set.save_address(brick_dir);
             }
         }
-        crew
+        set
     }
 
     /// Only the next start needs the saved address, so a failure is not fatal.
-    fn remember(&self, place: &Place) {
-        if let Err(error) = place.remember_server(&self.prepared.server) {
+    fn save_address(&self, brick_dir: &BrickDir) {
+        if let Err(error) = brick_dir.save_server(&self.prepared.server) {
             tracing::warn!("{}; the next start may need --listen and --host", errors::one_line(&error));
         }
     }
 
     /// Stores the addresses of `--join`, now that they have proven right.
-    fn remember_namespaces(&self) {
-        let is_served = |place: &&Place| matches!(self.standing(&place.dir), Some(Standing::Served(_)));
-        for place in self.prepared.places.iter().filter(is_served) {
-            if let Err(error) = place.remember_namespaces(self.prepared.credential.namespaces()) {
+    fn save_namespaces(&self) {
+        let is_served =
+            |brick_dir: &&BrickDir| matches!(self.state(&brick_dir.dir), Some(DirState::Served(_)));
+        for brick_dir in self.prepared.brick_dirs.iter().filter(is_served) {
+            if let Err(error) = brick_dir.save_namespaces(self.prepared.credential.namespaces()) {
                 tracing::warn!("{}; the next start may need --join", errors::one_line(&error));
             }
         }
     }
 
-    fn standings(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Standing>> {
-        self.standings.lock().unwrap_or_else(PoisonError::into_inner)
+    fn states(&self) -> MutexGuard<'_, BTreeMap<PathBuf, DirState>> {
+        self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn standing(&self, dir: &Path) -> Option<Standing> {
-        self.standings().get(dir).cloned()
+    fn state(&self, dir: &Path) -> Option<DirState> {
+        self.states().get(dir).cloned()
     }
 
-    fn set(&self, dir: &Path, standing: Standing) {
-        self.standings().insert(dir.to_owned(), standing);
+    fn set(&self, dir: &Path, state: DirState) {
+        self.states().insert(dir.to_owned(), state);
         if self.is_ready.load(Ordering::Relaxed) {
             notify::status(&self.summary());
         }
     }
 
     /// Marks a directory as unusable. Logs each reason once.
-    fn set_unfit(&self, brick: Option<BrickId>, unfit: Unfit) {
-        let why = errors::one_line(&unfit.why);
-        let before = self.standing(&unfit.dir);
-        if unfit.lasts {
+    fn set_unusable(&self, brick: Option<BrickId>, unusable: Unusable) {
+        let why = errors::one_line(&unusable.why);
+        let before = self.state(&unusable.dir);
+        if unusable.is_permanent {
             tracing::error!(
                 "{why}; this server's other bricks continue, and this one is not retried before the next start"
             );
-            self.set(&unfit.dir, Standing::Over(why));
-        } else if !matches!(before, Some(Standing::Waits(_, told)) if told == why) {
+            self.set(&unusable.dir, DirState::Retired(why));
+        } else if !matches!(before, Some(DirState::Waiting(_, logged)) if logged == why) {
             tracing::error!("{why}; this server's other bricks continue, and this one is retried");
-            self.set(&unfit.dir, Standing::Waits(brick, why));
+            self.set(&unusable.dir, DirState::Waiting(brick, why));
         }
     }
 
     /// Directories that may be served later.
     fn waiting(&self) -> Vec<PathBuf> {
-        let waits = |(dir, standing): (&PathBuf, &Standing)| {
-            matches!(standing, Standing::Waits(..)).then(|| dir.clone())
-        };
-        self.standings().iter().filter_map(waits).collect()
+        let waits =
+            |(dir, state): (&PathBuf, &DirState)| matches!(state, DirState::Waiting(..)).then(|| dir.clone());
+        self.states().iter().filter_map(waits).collect()
     }
 
     /// The known bricks that are served or waiting, with their directories.
     fn bricks(&self) -> Vec<(BrickId, PathBuf)> {
-        let known = |(dir, standing): (&PathBuf, &Standing)| match standing {
-            Standing::Served(brick) | Standing::Waits(Some(brick), _) => Some((*brick, dir.clone())),
-            Standing::Waits(None, _) | Standing::Over(_) => None,
+        let known = |(dir, state): (&PathBuf, &DirState)| match state {
+            DirState::Served(brick) | DirState::Waiting(Some(brick), _) => Some((*brick, dir.clone())),
+            DirState::Waiting(None, _) | DirState::Retired(_) => None,
         };
-        self.standings().iter().filter_map(known).collect()
+        self.states().iter().filter_map(known).collect()
     }
 
     /// The text of the ready line and of the systemd status.
     fn summary(&self) -> String {
-        let standings = self.standings();
+        let states = self.states();
         let (mut served, mut others) = (Vec::new(), Vec::new());
-        for (dir, standing) in standings.iter() {
-            match standing {
-                Standing::Served(brick) => served.push(*brick),
-                Standing::Waits(..) | Standing::Over(_) => others.push(dir.display().to_string()),
+        for (dir, state) in states.iter() {
+            match state {
+                DirState::Served(brick) => served.push(*brick),
+                DirState::Waiting(..) | DirState::Retired(_) => others.push(dir.display().to_string()),
             }
         }
         served.sort();
@@ -285,75 +285,79 @@ impl Crew {
     /// Retries a directory until it is served or retired.
     async fn wait_for(&self, dir: &Path) {
         let mut pauses = Pauses::default();
-        while matches!(self.standing(dir), Some(Standing::Waits(..))) {
+        while matches!(self.state(dir), Some(DirState::Waiting(..))) {
             tokio::time::sleep(pauses.next_pause()).await;
-            match self.take_up(dir).await {
-                Ok(brick) if matches!(self.standing(dir), Some(Standing::Waits(..))) => {
+            match self.try_serve(dir).await {
+                Ok(brick) if matches!(self.state(dir), Some(DirState::Waiting(..))) => {
                     tracing::info!(%brick, dir = %dir.display(), "the brick is served now");
-                    self.set(dir, Standing::Served(brick));
+                    self.set(dir, DirState::Served(brick));
                 }
                 // It was removed from the cluster meanwhile.
                 Ok(brick) => self.running.close(brick).await,
-                Err((brick, unfit)) => self.set_unfit(brick, unfit),
+                Err((brick, unusable)) => self.set_unusable(brick, unusable),
             }
         }
     }
 
-    async fn take_up(&self, dir: &Path) -> Result<BrickId, (Option<BrickId>, Unfit)> {
+    async fn try_serve(&self, dir: &Path) -> Result<BrickId, (Option<BrickId>, Unusable)> {
         let (prepared, path) = (self.prepared.clone(), dir.to_owned());
         let cluster = prepared.credential.identity().cluster;
-        let look = move || brick_dir::fit(&path, cluster, &prepared.credential);
-        let looked = tokio::task::spawn_blocking(look).await.context("a thread panicked");
-        let place =
-            looked.map_err(|why| Unfit::new(dir, why)).and_then(|fit| fit).map_err(|unfit| (None, unfit))?;
-        let Some(brick) = place.brick.map(|brick| brick.brick) else { return Err((None, place.missing())) };
+        let scan = move || brick_dir::usable(&path, cluster, &prepared.credential);
+        let scanned = tokio::task::spawn_blocking(scan).await.context("a thread panicked");
+        let brick_dir = scanned
+            .map_err(|why| Unusable::new(dir, why))
+            .and_then(|usable| usable)
+            .map_err(|unusable| (None, unusable))?;
+        let Some(brick) = brick_dir.brick.map(|brick| brick.brick) else {
+            return Err((None, brick_dir.missing()));
+        };
         let added = self.running.add(self.prepared.config(dir, brick)).await;
-        added.map_err(|error| (Some(brick), Unfit::new(dir, error.into())))?;
-        self.remember(&place);
+        added.map_err(|error| (Some(brick), Unusable::new(dir, error.into())))?;
+        self.save_address(&brick_dir);
         Ok(brick)
     }
 
     /// Reports to the namespace why bricks are not served, for `status`. Such bricks send no heartbeats of their own.
-    async fn tell_of_unfit(&self, admin: &Admin) -> Infallible {
+    async fn report_unusable(&self, admin: &Admin) -> Infallible {
         loop {
-            let waits = |standing: &Standing| match standing {
-                Standing::Waits(Some(brick), why) => Some((*brick, why.clone())),
+            let waits = |state: &DirState| match state {
+                DirState::Waiting(Some(brick), why) => Some((*brick, why.clone())),
                 _ => None,
             };
-            let unfit: Vec<(BrickId, String)> = self.standings().values().filter_map(waits).collect();
-            for (brick, why) in unfit {
+            let unusable: Vec<(BrickId, String)> = self.states().values().filter_map(waits).collect();
+            for (brick, why) in unusable {
                 let report = BrickReport { failed: Some(why), ..BrickReport::default() };
                 let (boot, map) = (BootId(0), MapEpoch(0));
-                let tell = ClusterRequest::Heartbeat { brick, boot, map, mark: None, report };
-                if let Err(error) = admin.cluster(tell).await {
+                let request = ClusterRequest::Heartbeat { brick, boot, map, mark: None, report };
+                if let Err(error) = admin.cluster(request).await {
                     tracing::debug!(
                         %brick, "cannot report why the brick is not served: {}", errors::one_line(&error)
                     );
                 }
             }
-            tokio::time::sleep(TELL_PAUSE).await;
+            tokio::time::sleep(REPORT_PAUSE).await;
         }
     }
 
     /// Closes and logs each brick that was removed or replaced. Returns the reasons once all directories are retired.
-    async fn all_over(&self, admin: &Admin) -> Vec<String> {
+    async fn all_retired(&self, admin: &Admin) -> Vec<String> {
         let mut asked = Instant::now();
         loop {
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(REJECTION_PAUSE).await;
             let refused = self.running.refusals();
             let others =
-                refused.iter().filter(|(_, why, held)| *why == Status::OtherDisk && *held >= REFUSED_FOR);
-            let mut found: Vec<(BrickId, Over)> =
-                others.map(|(brick, _, _)| (*brick, Over::OtherDisk)).collect();
+                refused.iter().filter(|(_, why, held)| *why == Status::OtherDisk && *held >= REJECTED_FOR);
+            let mut found: Vec<(BrickId, Retirement)> =
+                others.map(|(brick, _, _)| (*brick, Retirement::OtherDisk)).collect();
             // A brick misses its removal if its disk has failed, or if the namespace was being restored from a backup.
-            let pause = if are_known(&self.running) { REMOVED_PAUSE_KNOWN } else { REMOVED_PAUSE };
+            let pause = if are_admitted(&self.running) { REMOVED_PAUSE_KNOWN } else { REMOVED_PAUSE };
             if refused.iter().any(|(_, why, _)| *why == Status::Forbidden) || asked.elapsed() >= pause {
                 asked = Instant::now();
                 match admin.status().await {
                     Ok(now) => {
                         let removed =
                             self.bricks().into_iter().filter(|(brick, _)| status::is_removed(&now, *brick));
-                        found.extend(removed.map(|(brick, _)| (brick, Over::Removed)));
+                        found.extend(removed.map(|(brick, _)| (brick, Retirement::Removed)));
                     }
                     Err(error) => {
                         tracing::debug!(
@@ -368,46 +372,46 @@ impl Crew {
                     continue;
                 };
                 let text = why.text(brick, &dir);
-                self.set(&dir, Standing::Over(text.clone()));
+                self.set(&dir, DirState::Retired(text.clone()));
                 self.running.close(brick).await;
-                if self.over().is_none() {
+                if self.retired().is_none() {
                     tracing::warn!("{text}; this server's other bricks continue");
                 }
             }
-            if let Some(over) = self.over() {
-                return over;
+            if let Some(retired) = self.retired() {
+                return retired;
             }
         }
     }
 
     /// The reason for each directory, if all are retired.
-    fn over(&self) -> Option<Vec<String>> {
+    fn retired(&self) -> Option<Vec<String>> {
         let why =
-            |standing: &Standing| if let Standing::Over(why) = standing { Some(why.clone()) } else { None };
-        self.standings().values().map(why).collect()
+            |state: &DirState| if let DirState::Retired(why) = state { Some(why.clone()) } else { None };
+        self.states().values().map(why).collect()
     }
 }
 
 /// The reason why a directory is retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Over {
+enum Retirement {
     /// It was removed from the cluster.
     Removed,
     /// Another disk has replaced it, or it belongs to another brick.
     OtherDisk,
 }
 
-impl Over {
+impl Retirement {
     /// The message for the administrator.
     fn text(self, brick: BrickId, dir: &Path) -> String {
         let dir = dir.display();
         match self {
             // The namespace never removes a brick that holds the only replica of a chain.
-            Over::Removed => format!(
+            Retirement::Removed => format!(
                 "removed from the cluster: brick {brick}. The other bricks have its data: to use {dir} again, empty \
                  it and rejoin with --join and --token"
             ),
-            Over::OtherDisk => format!(
+            Retirement::OtherDisk => format!(
                 "{dir} is not brick {brick} any more: another disk has replaced it, or it belongs to another brick. \
                  To use it again, empty it (`brickyard salvage` can extract its files first) and rejoin with --join \
                  and --token"

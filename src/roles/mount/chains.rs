@@ -16,75 +16,78 @@ use wire::ping::ping;
 /// The interval of the poll for served chains.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The timeouts of the pings to a brick. A late brick gets a second ping, because its machine may only have stalled.
-const LOOKS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+const PING_LIMITS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 
 /// Waits while the cluster has no chains, or serves none, because every file access would hang. If only some chains are
 /// served, accesses to the others block, as they do when a brick fails later.
-pub(super) async fn wait(client: &Client, net: &Net, until: Instant, patience: Duration) -> Result<()> {
+pub(super) async fn wait(client: &Client, net: &Net, until: Instant, wait_limit: Duration) -> Result<()> {
     /// Bricks that answer serve their chains within this time.
     const SOON: Duration = Duration::from_secs(5);
-    let (mut told, soon) = (String::new(), until.min(Instant::now() + SOON));
+    let (mut message, soon) = (String::new(), until.min(Instant::now() + SOON));
     loop {
         let map = client.map();
         let lacking = match map.current_table() {
             None => lacking(&map),
             Some(_) => {
-                let away = Away::of(&map, &answering(net, &map).await);
-                let is_coming = away.chains > 0 && away.bricks.is_empty() && Instant::now() < soon;
+                let unserved = Unserved::of(&map, &answering(net, &map).await);
+                let is_coming = unserved.chains > 0 && unserved.bricks.is_empty() && Instant::now() < soon;
                 if is_coming {
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
-                if away.chains < map.chains.len() {
-                    if away.chains > 0 {
+                if unserved.chains < map.chains.len() {
+                    if unserved.chains > 0 {
                         tracing::warn!(
-                            "files on {} of {} chains are unavailable: {away}",
-                            away.chains,
+                            "files on {} of {} chains are unavailable: {unserved}",
+                            unserved.chains,
                             map.chains.len()
                         );
                     }
                     return Ok(());
                 }
-                format!("no file can be read or written: {away}")
+                format!("no file can be read or written: {unserved}")
             }
         };
         if Instant::now() > until {
-            bail!("{lacking}. Waited for {} s (-o wait=SECONDS); see `brickyard status`", patience.as_secs());
+            bail!(
+                "{lacking}. Waited for {} s (-o wait=SECONDS); see `brickyard status`",
+                wait_limit.as_secs()
+            );
         }
-        if told != lacking {
+        if message != lacking {
             tracing::info!("{lacking}");
-            told = lacking;
+            message = lacking;
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 /// The unserved part of a cluster.
-struct Away {
+struct Unserved {
     /// The number of chains without a reachable head.
     chains: usize,
     /// The unreachable bricks that could serve them, with their addresses.
     bricks: BTreeMap<BrickId, String>,
 }
 
-impl Away {
+impl Unserved {
     /// `there` holds the bricks that answer.
-    fn of(map: &ClusterMap, there: &BTreeSet<BrickId>) -> Away {
-        let served = |chain: &&Chain| chain.head().is_some_and(|head| there.contains(&head));
-        let mut away = Away { chains: 0, bricks: BTreeMap::new() };
+    fn of(map: &ClusterMap, reachable: &BTreeSet<BrickId>) -> Unserved {
+        let served = |chain: &&Chain| chain.head().is_some_and(|head| reachable.contains(&head));
+        let mut unserved = Unserved { chains: 0, bricks: BTreeMap::new() };
         for chain in map.chains.values().filter(|chain| !served(chain)) {
-            away.chains += 1;
-            for brick in chain.with_all().filter(|brick| !there.contains(brick)) {
+            unserved.chains += 1;
+            for brick in chain.with_all().filter(|brick| !reachable.contains(brick)) {
                 if let Some(info) = map.bricks.get(&brick) {
-                    away.bricks.insert(brick, format!("{} on {}", info.endpoint, info.host));
+                    unserved.bricks.insert(brick, format!("{} on {}", info.endpoint, info.host));
                 }
             }
         }
-        away
+        unserved
     }
 }
 
-impl std::fmt::Display for Away {
+impl std::fmt::Display for Unserved {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         /// The most bricks that the message names.
         const SHOWN: usize = 8;
@@ -92,7 +95,7 @@ impl std::fmt::Display for Away {
             return write!(f, "their bricks answer, but do not serve them yet");
         }
         let bricks: Vec<String> =
-            self.bricks.iter().take(SHOWN).map(|(brick, place)| format!("{brick} ({place})")).collect();
+            self.bricks.iter().take(SHOWN).map(|(brick, address)| format!("{brick} ({address})")).collect();
         let more = match self.bricks.len().saturating_sub(SHOWN) {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -103,12 +106,12 @@ impl std::fmt::Display for Away {
 }
 
 /// Whether a brick answers a ping. `ask` sends one with the given deadline.
-async fn is_there<Answer>(mut ask: impl FnMut(Instant) -> Answer) -> bool
+async fn answers_ping<Answer>(mut ask: impl FnMut(Instant) -> Answer) -> bool
 where
     Answer: Future<Output = Result<(), CallError>>,
 {
-    for look in LOOKS {
-        match ask(Instant::now() + look).await {
+    for limit in PING_LIMITS {
+        match ask(Instant::now() + limit).await {
             Ok(()) => return true,
             Err(CallError::Net(NetError::Deadline { .. })) => {}
             Err(_) => return false,
@@ -125,15 +128,15 @@ fn needed(map: &ClusterMap) -> BTreeSet<BrickId> {
 /// The needed bricks that answer a ping. The map alone is not enough. A restarted namespace lists its known bricks as
 /// alive until their heartbeats time out, and a brick that has just started is still listed as dead.
 async fn answering(net: &Net, map: &ClusterMap) -> BTreeSet<BrickId> {
-    let mut looks = JoinSet::new();
+    let mut pings = JoinSet::new();
     for brick in needed(map) {
         let Some(endpoint) = map.endpoint_of(brick).copied() else { continue };
         let (net, epoch) = (net.clone(), map.epoch);
-        looks.spawn(async move {
-            is_there(|until| ping(&net, (brick, &endpoint), epoch, until)).await.then_some(brick)
+        pings.spawn(async move {
+            answers_ping(|until| ping(&net, (brick, &endpoint), epoch, until)).await.then_some(brick)
         });
     }
-    looks.join_all().await.into_iter().flatten().collect()
+    pings.join_all().await.into_iter().flatten().collect()
 }
 
 /// The message for a cluster that has no chains yet.
@@ -159,7 +162,7 @@ mod tests {
 
     /// A brick that has just registered heads no chain yet. The message must not ask the user to start it.
     #[test]
-    fn a_brick_that_is_waited_for_is_asked() {
+    fn last_serving_brick_is_pinged() {
         let (mut map, id, brick) = (ClusterMap::new(ClusterId([0; 16]), 1), ChainId(1), BrickId(2));
         let members = vec![Member { brick, state: MemberState::LastServing }];
         map.chains.insert(id, Chain { id, epoch: ChainEpoch(1), members });
@@ -167,23 +170,26 @@ mod tests {
         let host = "far".to_owned();
         let info = BrickInfo { id: brick, store, node, host, endpoint, boot: BootId(0), alive: false };
         map.bricks.insert(brick, info);
-        let told = |there| Away::of(&map, &there).to_string();
-        assert_eq!(told(needed(&map)), "their bricks answer, but do not serve them yet");
-        assert_eq!(told(BTreeSet::new()), format!("brick 2 ({endpoint} on far) does not answer; start them"));
+        let message = |reachable| Unserved::of(&map, &reachable).to_string();
+        assert_eq!(message(needed(&map)), "their bricks answer, but do not serve them yet");
+        assert_eq!(
+            message(BTreeSet::new()),
+            format!("brick 2 ({endpoint} on far) does not answer; start them")
+        );
     }
 
     /// One timeout is forgiven, two are not, and a refused connection is not retried.
     #[tokio::test]
-    async fn a_brick_that_is_late_is_asked_again() {
+    async fn late_brick_is_pinged_twice() {
         let to = Endpoint::Memory(1);
         let late = || Err(CallError::Net(NetError::Deadline { to, delivery: Delivery::Sent }));
-        let away = || Err(CallError::Net(NetError::Unreachable { to, detail: "refused".to_owned() }));
+        let unserved = || Err(CallError::Net(NetError::Unreachable { to, detail: "refused".to_owned() }));
         for (answers, expected) in
-            [([late(), Ok(())], true), ([late(), late()], false), ([away(), Ok(())], false)]
+            [([late(), Ok(())], true), ([late(), late()], false), ([unserved(), Ok(())], false)]
         {
             let mut answers = answers.into_iter();
             let ask = |_| std::future::ready(answers.next().unwrap_or(Ok(())));
-            assert_eq!(is_there(ask).await, expected);
+            assert_eq!(answers_ping(ask).await, expected);
         }
     }
 }

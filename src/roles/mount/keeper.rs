@@ -29,7 +29,7 @@ pub(super) fn start(mountpoint: &Path) -> Result<Keeper> {
 
 /// The entry point. `args` excludes the subcommand's name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    keep(&args).map_or_else(|error| super::refused(&error), |()| ExitCode::SUCCESS)
+    keep(&args).map_or_else(|error| super::fail(&error), |()| ExitCode::SUCCESS)
 }
 
 fn keep(args: &[OsString]) -> Result<()> {

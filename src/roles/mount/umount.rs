@@ -38,7 +38,7 @@ pub(super) fn register(source: &str, mountpoint: &Path) -> Result<()> {
 
 /// The entry point. `umount(8)` passes the mount point first, and then its flags.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    unmount(&args).unwrap_or_else(|error| super::refused(&error))
+    unmount(&args).unwrap_or_else(|error| super::fail(&error))
 }
 
 fn unmount(args: &[OsString]) -> Result<ExitCode> {

@@ -13,7 +13,7 @@ pub(super) const REPAIRED: u8 = 3;
 /// The exit code for a consistent cluster whose notes report lost or possibly lost data.
 pub(super) const LOST: u8 = 4;
 /// The most findings of one kind that are listed.
-const MOST_TOLD: usize = 1000;
+const MAX_LISTED: usize = 1000;
 
 /// An inconsistency.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,36 +55,36 @@ pub(super) struct Findings {
     /// Whether a namespace server's state differs or is unknown. The namespace is not repaired then.
     pub differs: bool,
     /// The replicas that are older than their head.
-    pub uneven: BTreeSet<Uneven>,
+    pub outdated: BTreeSet<OutdatedReplica>,
     /// The descriptions of the repairs, with paths.
-    pub mended: Vec<String>,
+    pub repairs_done: Vec<String>,
 }
 
 /// A chunk replica that is older than the head's, which is authoritative.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Uneven {
+pub(super) struct OutdatedReplica {
     pub key: ChunkKey,
     pub chain: (ChainId, ChainEpoch),
     pub head: BrickId,
     pub member: BrickId,
 }
 
-impl Uneven {
+impl OutdatedReplica {
     pub fn chain(&self) -> ChainRef {
         ChainRef { id: self.chain.0, epoch: self.chain.1 }
     }
 }
 
 impl Findings {
-    pub fn wrong(&mut self, file: Ino, what: String) {
+    pub fn add_problem(&mut self, file: Ino, what: String) {
         self.problems.insert(Problem { what, file: Some(file) });
     }
 
     /// The files that appear in the output.
     pub fn files(&self) -> Vec<Ino> {
-        let wrong = self.problems.iter().take(MOST_TOLD).filter_map(|problem| problem.file);
-        let repaired = self.repaired.keys().take(MOST_TOLD).map(|(key, _)| key.ino);
-        let empty = self.empty.keys().take(MOST_TOLD).copied();
+        let wrong = self.problems.iter().take(MAX_LISTED).filter_map(|problem| problem.file);
+        let repaired = self.repaired.keys().take(MAX_LISTED).map(|(key, _)| key.ino);
+        let empty = self.empty.keys().take(MAX_LISTED).copied();
         wrong.chain(repaired).chain(empty).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -96,12 +96,12 @@ impl Findings {
             );
             with_path(&line, Some(*file), paths)
         };
-        self.notes.iter().cloned().chain(self.empty.iter().take(MOST_TOLD).map(line)).collect()
+        self.notes.iter().cloned().chain(self.empty.iter().take(MAX_LISTED).map(line)).collect()
     }
 
     pub fn problem_lines(&self, paths: &Paths) -> Vec<String> {
         let line = |problem: &Problem| with_path(&problem.what, problem.file, paths);
-        self.problems.iter().take(MOST_TOLD).map(line).collect()
+        self.problems.iter().take(MAX_LISTED).map(line).collect()
     }
 
     pub fn repaired_lines(&self, paths: &Paths) -> Vec<String> {
@@ -110,22 +110,22 @@ impl Findings {
             let line = format!("chunk {key} on brick {brick} had {bad}, put right from another copy");
             with_path(&line, Some(key.ino), paths)
         };
-        self.mended.iter().cloned().chain(self.repaired.iter().take(MOST_TOLD).map(line)).collect()
+        self.repairs_done.iter().cloned().chain(self.repaired.iter().take(MAX_LISTED).map(line)).collect()
     }
 
     /// Whether `--repair` would fix any problem.
     pub fn can_repair(&self) -> bool {
-        !self.problems.is_empty() && ((self.mendable > 0 && !self.differs) || !self.uneven.is_empty())
+        !self.problems.is_empty() && ((self.mendable > 0 && !self.differs) || !self.outdated.is_empty())
     }
 
     /// Whether the notes report lost or possibly lost data.
-    pub fn tells_of_loss(&self) -> bool {
+    pub fn reports_loss(&self) -> bool {
         self.lost > 0 || !self.empty.is_empty()
     }
 
     /// The summary in a word.
     pub fn verdict(&self) -> &'static str {
-        match (self.problems.is_empty(), self.tells_of_loss()) {
+        match (self.problems.is_empty(), self.reports_loss()) {
             (true, false) => "consistent",
             (true, true) => "consistent, but data is lost or may be, see the notes",
             (false, _) => "NOT CONSISTENT",
@@ -133,9 +133,9 @@ impl Findings {
     }
 
     pub fn exit_code(&self) -> u8 {
-        match (self.problems.is_empty(), self.repaired.is_empty() && self.mended.is_empty()) {
+        match (self.problems.is_empty(), self.repaired.is_empty() && self.repairs_done.is_empty()) {
             (false, _) => 1,
-            (true, _) if self.tells_of_loss() => LOST,
+            (true, _) if self.reports_loss() => LOST,
             (true, false) => REPAIRED,
             (true, true) => 0,
         }

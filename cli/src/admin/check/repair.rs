@@ -13,7 +13,7 @@ use wire::brick::{BrickReply, BrickRequest};
 use wire::map::ClusterMap;
 use wire::meta::{CheckReply, CheckRequest};
 
-use super::findings::{Findings, Uneven};
+use super::findings::{Findings, OutdatedReplica};
 use crate::connect::connection::Admin;
 use crate::term::{errors, show};
 
@@ -22,31 +22,33 @@ const CALLS: u32 = 10_000;
 
 /// The result of the repairs.
 #[derive(Debug, Default)]
-pub(super) struct Mended {
+pub(super) struct Repairs {
     pub lines: Vec<String>,
     pub notes: Vec<String>,
 }
 
 /// Repairs the problems that have an unambiguous fix.
-pub(super) async fn run(admin: &Admin, findings: &Findings) -> Result<Mended> {
-    let mut mended = Mended::default();
+pub(super) async fn run(admin: &Admin, findings: &Findings) -> Result<Repairs> {
+    let mut repairs_done = Repairs::default();
     if findings.mendable > 0
         && !findings.differs
-        && let Err(error) = namespace(admin, &mut mended).await
+        && let Err(error) = namespace(admin, &mut repairs_done).await
     {
         // The earlier repairs are still reported.
-        mended.notes.push(format!("the namespace was not repaired to the end: {}", errors::one_line(&error)));
+        repairs_done
+            .notes
+            .push(format!("the namespace was not repaired to the end: {}", errors::one_line(&error)));
     }
-    if !findings.uneven.is_empty() {
+    if !findings.outdated.is_empty() {
         let map = admin.map().await?;
-        for uneven in &findings.uneven {
-            copy(admin, &map, uneven, &mut mended).await;
+        for outdated in &findings.outdated {
+            copy(admin, &map, outdated, &mut repairs_done).await;
         }
     }
-    Ok(mended)
+    Ok(repairs_done)
 }
 
-async fn namespace(admin: &Admin, mended: &mut Mended) -> Result<()> {
+async fn namespace(admin: &Admin, repairs_done: &mut Repairs) -> Result<()> {
     let mut is_sole = false;
     for _ in 0..CALLS {
         let CheckReply::Repaired { repairs, untold, more, sole } = admin.check(CheckRequest::Repair).await?
@@ -54,7 +56,7 @@ async fn namespace(admin: &Admin, mended: &mut Mended) -> Result<()> {
             bail!("unexpected reply from the namespace")
         };
         is_sole |= sole && !repairs.is_empty();
-        mended.lines.extend(repairs.into_iter().map(|repair| {
+        repairs_done.lines.extend(repairs.into_iter().map(|repair| {
             let path = repair.path.map(|path| show::path(&path));
             let place = path.map(|path| if path.is_empty() { "/".to_owned() } else { path });
             match place {
@@ -63,14 +65,14 @@ async fn namespace(admin: &Admin, mended: &mut Mended) -> Result<()> {
             }
         }));
         if untold > 0 {
-            mended.lines.push(format!("namespace: and {untold} more, which its log tells"));
+            repairs_done.lines.push(format!("namespace: and {untold} more, which its log tells"));
         }
         if !more {
             break;
         }
     }
     if is_sole {
-        mended.notes.push(
+        repairs_done.notes.push(
             "the mount of `brickyard up` may go on showing names as they were: start it anew".to_owned(),
         );
     }
@@ -78,21 +80,21 @@ async fn namespace(admin: &Admin, mended: &mut Mended) -> Result<()> {
 }
 
 /// Asks the head to overwrite an outdated replica.
-async fn copy(admin: &Admin, map: &ClusterMap, uneven: &Uneven, mended: &mut Mended) {
-    let Uneven { key, head, member, .. } = *uneven;
+async fn copy(admin: &Admin, map: &ClusterMap, outdated: &OutdatedReplica, repairs_done: &mut Repairs) {
+    let OutdatedReplica { key, head, member, .. } = *outdated;
     let done = async {
         let verified = admin.brick(map, head, BrickRequest::Verify { key }).await?;
         if !matches!(verified, BrickReply::Verified { corrupt_blocks: 0, .. }) {
             bail!("its copy has bad blocks");
         }
-        let level = BrickRequest::Level { chain: uneven.chain(), key, member };
+        let level = BrickRequest::Level { chain: outdated.chain(), key, member };
         admin.brick(map, head, level).await
     };
     match done.await {
-        Ok(_) => mended
+        Ok(_) => repairs_done
             .lines
             .push(format!("chunk {key} on brick {member} was made equal to the one on brick {head}")),
-        Err(error) => mended.notes.push(format!(
+        Err(error) => repairs_done.notes.push(format!(
             "chunk {key} on brick {member} was not made equal to the one on brick {head}: {}",
             errors::one_line(&error)
         )),

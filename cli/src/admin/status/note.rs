@@ -9,7 +9,7 @@ use wire::map::{BrickInfo, Chain, ClusterMap, MemberState};
 use wire::meta::{ClusterStatus, RefusedBrick, Stuck};
 use wire::status::Status;
 
-use super::{left_of, report_of, stuck_of, sync_of};
+use super::{chain_count, report_of, stuck_chains, sync_of};
 use crate::admin::bricks::named;
 use crate::term::show::{bytes, counted};
 
@@ -27,13 +27,17 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     let report = report_of(status, brick.id);
     let mut notes = Vec::new();
     if status.wishes.draining.contains(&brick.id) {
-        notes.push(match left_of(status, brick.id) {
+        notes.push(match chain_count(status, brick.id) {
             0 if brick.alive && report.chunks > 0 => {
                 format!("draining, {} left to free", counted(report.chunks, "chunk", "chunks"))
             }
             0 => "drained".to_owned(),
             left => {
-                format!("draining, {} left{}", counted(left, "chain", "chains"), hindrance(status, brick.id))
+                format!(
+                    "draining, {} left{}",
+                    counted(left, "chain", "chains"),
+                    stall_reason(status, brick.id)
+                )
             }
         });
     }
@@ -78,7 +82,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
         && brick.boot != BootId(0)
         && let Some(missed) = ms_of(&status.missed_ms)
     {
-        notes.extend(absence(status, brick.id, Duration::from_millis(missed)));
+        notes.extend(down_notes(status, brick.id, Duration::from_millis(missed)));
     }
     let percent = |done: u64, total: u64| u128::from(done.min(total)) * 100 / u128::from(total.max(1));
     if let Some(sync) = sync_of(status, brick) {
@@ -87,13 +91,13 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     if brick.alive && report.scrub_total_bytes > 0 {
         notes.push(format!("scrubbing, {} %", percent(report.scrub_done_bytes, report.scrub_total_bytes)));
     }
-    notes.extend(status.refused.iter().filter(|refused| refused.brick == brick.id).map(refusal));
+    notes.extend(status.refused.iter().filter(|refused| refused.brick == brick.id).map(rejection_note));
     notes.join("; ")
 }
 
 /// The notes about the chains of a brick that is down.
-fn absence(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<String> {
-    let chains = left_of(status, brick);
+fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<String> {
+    let chains = chain_count(status, brick);
     if chains == 0 {
         // A draining brick already has the note "drained".
         let text =
@@ -155,8 +159,8 @@ fn stuck_advice(why: Stuck) -> String {
 }
 
 /// The end of the note for a stalled drain.
-fn hindrance(status: &ClusterStatus, brick: BrickId) -> String {
-    let stuck = stuck_of(status, brick);
+fn stall_reason(status: &ClusterStatus, brick: BrickId) -> String {
+    let stuck = stuck_chains(status, brick);
     let why = match stuck.first() {
         None => return String::new(),
         Some((_, Stuck::Unserved)) => "nobody serves",
@@ -168,7 +172,7 @@ fn hindrance(status: &ClusterStatus, brick: BrickId) -> String {
 }
 
 /// The JSON value for the reason of a rejected registration.
-pub fn refusal_name(why: Status) -> &'static str {
+pub fn rejection_name(why: Status) -> &'static str {
     match why {
         Status::Rival => "rival",
         Status::SetBack => "set-back",
@@ -180,7 +184,7 @@ pub fn refusal_name(why: Status) -> &'static str {
 }
 
 /// The note for a rejected registration, with advice.
-fn refusal(refused: &RefusedBrick) -> String {
+fn rejection_note(refused: &RefusedBrick) -> String {
     let RefusedBrick { brick, why, host, endpoint, .. } = refused;
     let (who, why) = match why {
         Status::Rival => (

@@ -8,9 +8,9 @@ use wire::id::BootId;
 use wire::map::BrickInfo;
 use wire::meta::ClusterStatus;
 
-use super::{brick_note, brick_state, copies, health, left_of, report_of, state_name, sync_of};
-use crate::connect::census::{self, Census};
+use super::{brick_note, brick_state, chain_count, copies, health, report_of, state_name, sync_of};
 use crate::connect::connection::Admin;
+use crate::connect::quorum::{self, QuorumStatus};
 use crate::term::errors::one_line;
 
 /// Longer than an election.
@@ -20,7 +20,7 @@ fn brick(status: &ClusterStatus, info: &BrickInfo) -> Brick {
     let (report, state) = (report_of(status, info.id), brick_state(status, info));
     let is_unreached = state == "alive" && status.unreached_ms.iter().any(|(id, _)| *id == info.id);
     let is_unused = info.boot == BootId(0)
-        || (status.wishes.draining.contains(&info.id) && left_of(status, info.id) == 0);
+        || (status.wishes.draining.contains(&info.id) && chain_count(status, info.id) == 0);
     Brick {
         id: info.id.0,
         host: info.host.clone(),
@@ -40,7 +40,7 @@ fn with_leader(status: &ClusterStatus) -> Storage {
     let server = |member: &wire::meta::MemberInfo| {
         let (state, is_well) = match member {
             _ if member.away.is_some() => ("down", false),
-            _ if census::lacks(&status.members, member).is_some() => ("far behind", false),
+            _ if quorum::lag(&status.members, member).is_some() => ("far behind", false),
             _ if member.leads => ("leader", true),
             _ => (if member.votes { "follower" } else { "joining" }, true),
         };
@@ -64,9 +64,9 @@ fn with_leader(status: &ClusterStatus) -> Storage {
     Storage { servers: status.members.iter().map(server).collect(), data: Some(data), outage }
 }
 
-fn without_leader(census: &Census, error: String) -> Storage {
+fn without_leader(quorum: &QuorumStatus, error: String) -> Storage {
     let server = |member| {
-        let own = census.own_answer(member);
+        let own = quorum.own_answer(member);
         let state = if own.is_some() { "answers" } else { "down" };
         Server {
             address: member.endpoint.to_string(),
@@ -75,7 +75,7 @@ fn without_leader(census: &Census, error: String) -> Storage {
             log: own.and_then(|own| own.has),
         }
     };
-    let servers: Vec<Server> = census.members().iter().map(server).collect();
+    let servers: Vec<Server> = quorum.members().iter().map(server).collect();
     let (answering, all) = (servers.iter().filter(|server| server.is_well).count(), servers.len());
     let outage = if all > 0 && answering <= all / 2 {
         format!("no quorum, {answering} of {all} servers answer")
@@ -93,5 +93,5 @@ pub async fn read(admin: &Admin) -> Storage {
         Ok(Err(error)) => one_line(&error),
         Err(_) => format!("no leader has answered within {} s", STATUS_LIMIT.as_secs()),
     };
-    without_leader(&admin.census().await, error)
+    without_leader(&admin.quorum().await, error)
 }

@@ -52,7 +52,7 @@ impl Walk<'_> {
         for name in names {
             let below = below.join(&name);
             if let Err(error) = self.entry(source, copy, &name, &below) {
-                errors::say(&error.context(format!("cannot clone {}", shown(&self.source.join(below)))));
+                errors::report(&error.context(format!("cannot clone {}", shown(&self.source.join(below)))));
                 self.failures += 1;
             }
         }

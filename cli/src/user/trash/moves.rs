@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use wire::meta::MAX_XATTR_VALUE_BYTES;
 
 /// The ACL attributes, which are restored with a directory.
-const LISTS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
+const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 
 /// Opens a directory one component at a time. A symbolic link gives `ENOTDIR`.
 fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
@@ -85,7 +85,7 @@ fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBuf)>) -> Res
 }
 
 /// Copies the owner, group, ACLs and mode of `like` to `dir`, as far as the user is permitted.
-pub(super) fn give_rights(dir: &Path, like: &Path) -> Result<()> {
+pub(super) fn copy_permissions(dir: &Path, like: &Path) -> Result<()> {
     let open = |path| open_dir(path, OFlags::RDONLY).map(File::from);
     let (dir, like) = (open(dir)?, open(like)?);
     let was = like.metadata()?;
@@ -94,7 +94,7 @@ pub(super) fn give_rights(dir: &Path, like: &Path) -> Result<()> {
         _ => {}
     }
     dir.set_permissions(Permissions::from_mode(was.mode() & 0o7777))?;
-    for list in LISTS {
+    for list in ACLS {
         let mut value = vec![0; MAX_XATTR_VALUE_BYTES];
         match rustix::fs::fgetxattr(&like, list, value.as_mut_slice()) {
             Ok(length) => {
@@ -132,11 +132,11 @@ mod tests {
         assert!(move_back(&path("link/precious"), &path("stolen"), true, &mut Vec::new()).is_err());
         assert!(remove_file(&path("link/precious")).is_err() && remove_dir(&path("link/sub")).is_err());
         for dir in ["link", "link/sub"] {
-            assert!(give_rights(&path(dir), &path("trash")).is_err());
+            assert!(copy_permissions(&path(dir), &path("trash")).is_err());
             assert_eq!(mode(dir), 0o700);
         }
         assert_eq!(std::fs::read_dir(path("other")).unwrap().count(), 2);
-        give_rights(&path("other"), &path("trash")).unwrap();
+        copy_permissions(&path("other"), &path("trash")).unwrap();
         assert_eq!(mode("other"), 0o755);
     }
 }

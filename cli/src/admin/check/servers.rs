@@ -19,7 +19,9 @@ pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Fin
     };
     for member in members.iter().filter(|member| !member.leads && members.len() > 1) {
         match admin.check_of(member.endpoint, CheckRequest::OwnSurvey).await {
-            Ok(CheckReply::Surveyed { problems, .. }) => tell(member, leader, &problems, findings),
+            Ok(CheckReply::Surveyed { problems, .. }) => {
+                record_difference(member, leader, &problems, findings)
+            }
             Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
             Err(error) => {
                 findings.differs = true;
@@ -35,7 +37,7 @@ pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Fin
     Ok(())
 }
 
-fn tell(member: &MemberInfo, leader: &[String], own: &[String], findings: &mut Findings) {
+fn record_difference(member: &MemberInfo, leader: &[String], own: &[String], findings: &mut Findings) {
     let (theirs, ours): (BTreeSet<String>, BTreeSet<String>) =
         (leader.iter().map(gist).collect(), own.iter().map(gist).collect());
     if theirs == ours {
@@ -70,7 +72,7 @@ mod tests {
 
     /// Changed counts are not a difference.
     #[test]
-    fn a_member_with_another_state_is_named() {
+    fn server_with_another_state_is_named() {
         let member = MemberInfo {
             id: 0xab,
             endpoint: Endpoint::Memory(1),
@@ -83,10 +85,10 @@ mod tests {
             ["directory 7: size 9, 2 entries".to_owned(), "counted inodes (4), found (5)".to_owned()];
         let mut findings = Findings { mendable: 2, ..Findings::default() };
         let own = ["directory 7: size 9, 3 entries".to_owned(), "counted inodes (6), found (7)".to_owned()];
-        tell(&member, &leader, &own, &mut findings);
+        record_difference(&member, &leader, &own, &mut findings);
         assert!(findings.problems.is_empty() && !findings.differs);
         let own = ["directory 8: size 9, 3 entries".to_owned()];
-        tell(&member, &leader, &own, &mut findings);
+        record_difference(&member, &leader, &own, &mut findings);
         assert_eq!((findings.problems.len(), findings.differs, findings.can_repair()), (2, true, false));
     }
 }

@@ -112,7 +112,7 @@ mod tests {
 
     /// The comparison is by path components, follows links, and covers paths that do not exist yet.
     #[test]
-    fn nested_places_are_told_apart() {
+    fn nested_directories_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         std::fs::create_dir(at("data")).unwrap();

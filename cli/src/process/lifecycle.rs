@@ -13,7 +13,7 @@ use super::notify;
 const LINGER: Duration = Duration::from_secs(5);
 
 /// The exit code of a server that was removed from the cluster. The units in `dist/systemd` do not restart it.
-pub const OVER: u8 = 78;
+pub const EXIT_REMOVED: u8 = 78;
 
 /// Runs a role on a new runtime.
 ///
@@ -36,25 +36,25 @@ pub fn run<T>(role: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// The signals that stop a role.
-pub struct Ending {
+pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Ending {
+impl StopSignals {
     /// Installs the handlers, so that the signals no longer kill the process.
     ///
     /// # Errors
     /// A handler cannot be installed.
-    pub fn new() -> Result<Ending> {
-        Ok(Ending {
+    pub fn new() -> Result<StopSignals> {
+        Ok(StopSignals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
         })
     }
 
     /// Returns when a signal arrives.
-    pub async fn asked(&mut self) {
+    pub async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => tracing::info!("interrupted: stopping"),
             _ = self.terminate.recv() => tracing::info!("terminated: stopping"),

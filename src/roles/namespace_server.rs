@@ -10,17 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use cli::admin::members;
-use cli::connect::address::{addresses, is_ours, reachable};
+use cli::admin::servers;
+use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
 use cli::connect::joining;
 use cli::dirs::namespace_dir::{
-    IDENTITY, Identity, KIND, admin_credential, config, ensure_state, is_member, knowing, new_number,
-    unopened,
+    IDENTITY, Identity, KIND, admin_credential, config, ensure_database, holds_server, new_server_id,
+    open_error, with_servers,
 };
-use cli::process::life::{self, Ending, OVER};
+use cli::process::lifecycle::{self, EXIT_REMOVED, StopSignals};
 use cli::roles::MetricsOptions;
-use cli::roles::namespace::{InitOptions, Member, NamespaceOptions};
+use cli::roles::namespace::{InitOptions, NamespaceOptions, ServerOptions};
 use cli::term::errors;
 use cli::term::show::counted;
 use cli::{dirs, println};
@@ -36,20 +36,20 @@ use super::renewal;
 /// The longest wait for a leader before the server prints its ready line.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 /// The pause between two requests to add this server to the Raft membership.
-const ENLIST_PAUSE: Duration = Duration::from_millis(500);
+const VOTER_PAUSE: Duration = Duration::from_millis(500);
 /// Shifts the clock that join tokens expire by, in seconds. For tests only.
 const CLOCK_OFFSET: &str = "BRICKYARD_TEST_CLOCK_OFFSET_S";
 
 /// Prints the error for a removed server, and returns its exit code.
-fn say_removed(identity: &Identity, dir: &Path) -> ExitCode {
-    errors::say(&anyhow!(
+fn report_removed(identity: &Identity, dir: &Path) -> ExitCode {
+    errors::report(&anyhow!(
         "removed from the namespace: server {} in {dir} cannot rejoin; the other servers have its data. To run a \
          server here again, empty {dir} and rejoin with --listen {}, --join and --token",
         identity.member.as_deref().unwrap_or_default(),
         identity.listen,
         dir = dir.display()
     ));
-    ExitCode::from(OVER)
+    ExitCode::from(EXIT_REMOVED)
 }
 
 /// Creates a cluster.
@@ -59,7 +59,7 @@ fn say_removed(identity: &Identity, dir: &Path) -> ExitCode {
 pub fn init(options: &InitOptions) -> Result<ExitCode> {
     let listen = reachable(options.listen)?;
     let dir = &options.dir;
-    dirs::refuse_unfit(dir).context("--dir")?;
+    dirs::ensure_usable(dir).context("--dir")?;
     if let Some(bricks) = options.bricks.filter(|bricks| *bricks < u32::from(options.replicas)) {
         bail!(
             "{} cannot hold {}: give --bricks {} or more",
@@ -69,15 +69,15 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         );
     }
     ensure!(
-        !is_member(dir),
+        !holds_server(dir),
         "{} holds a cluster already: start it with `brickyard namespace --dir`",
         dir.display()
     );
-    if let Some(what) = dirs::stranger(dir, &["lock"])? {
+    if let Some(what) = dirs::foreign_entry(dir, &["lock"])? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());
     }
-    is_ours(listen, false)?;
-    dirs::make(dir)?;
+    ensure_local(listen, false)?;
+    dirs::create(dir)?;
     let _lock = dirs::lock(&dir.join("lock"))?;
     let cluster = ClusterId(random_id()?);
     let authority = Authority::create(cluster)?;
@@ -93,13 +93,13 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
         listen,
         replicas: options.replicas,
         bricks: options.bricks.unwrap_or(0),
-        member: Some(new_number()?),
+        member: Some(new_server_id()?),
         joined: false,
         counted: true,
         removed: false,
     };
     // The server creates its database here, once. At any later start a missing database is a loss.
-    life::run(async {
+    lifecycle::run(async {
         let net = Net::new(&server, MemoryHub::new(), NetConfig::default())?;
         let running = namespace::start(config(dir, &identity, Endpoint::Memory(0)), net)
             .await
@@ -124,14 +124,14 @@ pub fn init(options: &InitOptions) -> Result<ExitCode> {
 ///
 /// # Errors
 /// The directory is not empty, or the cluster rejects the server.
-pub fn add(member: &Member) -> Result<ExitCode> {
-    let dir = member.dir()?;
+pub fn add(options: &ServerOptions) -> Result<ExitCode> {
+    let dir = options.dir()?;
     let shown = dir.display();
     ensure!(
-        !is_member(dir),
+        !holds_server(dir),
         "{shown} holds a namespace server already: start it with `brickyard namespace --dir {shown}`"
     );
-    join(dir, member)?;
+    join(dir, options)?;
     println!(
         "a new namespace server is in {shown}, and becomes a voter when it runs\nstart it:  brickyard namespace --dir {shown}"
     );
@@ -143,9 +143,9 @@ pub fn add(member: &Member) -> Result<ExitCode> {
 /// # Errors
 /// The server cannot start.
 pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
-    let dir = options.member.dir()?;
-    if options.member.join.is_some() && !is_member(dir) {
-        join(dir, &options.member)?;
+    let dir = options.server.dir()?;
+    if options.server.join.is_some() && !holds_server(dir) {
+        join(dir, &options.server)?;
     }
     let Some(mut identity) = dirs::read::<Identity>(&dir.join(IDENTITY), KIND)? else {
         bail!(
@@ -156,7 +156,7 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
         );
     };
     let cluster: ClusterId = identity.cluster.parse().with_context(|| format!("{} is damaged", IDENTITY))?;
-    if let Some(listen) = options.member.listen.filter(|listen| *listen != identity.listen) {
+    if let Some(listen) = options.server.listen.filter(|listen| *listen != identity.listen) {
         bail!(
             "this cluster's machines expect its namespace at {}, not at {listen}: omit --listen, or change the \
              address with `brickyard namespace move`",
@@ -165,16 +165,16 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     }
     let _lock = dirs::lock(&dir.join("lock"))?;
     if identity.removed {
-        return Ok(say_removed(&identity, dir));
+        return Ok(report_removed(&identity, dir));
     }
     if identity.member.is_none() {
         // An older version ran this server alone. It needs an ID before others can join.
-        identity.member = Some(new_number()?);
+        identity.member = Some(new_server_id()?);
         identity.counted = true;
         dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
     }
-    let authority = dirs::loaded(Authority::load(&dir.join("ca.pem")), KIND.mend)?;
-    let credential = dirs::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
+    let authority = dirs::with_advice(Authority::load(&dir.join("ca.pem")), KIND.advice)?;
+    let credential = dirs::with_advice(Credential::load(&dir.join("server.cred")), KIND.advice)?;
     for (file, found) in [("ca.pem", authority.cluster()), ("server.cred", credential.identity().cluster)] {
         ensure!(
             found == cluster,
@@ -185,7 +185,7 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     }
     // A joining server has no state until it has copied it from the others.
     if !identity.joined || identity.counted {
-        ensure_state(dir)?;
+        ensure_database(dir)?;
     }
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
     config.cache_bytes = options.cache.unwrap_or(config.cache_bytes);
@@ -199,20 +199,20 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
         Err(_) => 0,
     };
     // The server through which this one joined may be down.
-    let named = options.member.join.as_deref().map(addresses).transpose()?.unwrap_or_default();
-    let credential = knowing(credential, named.into_iter().map(Endpoint::Tls));
-    life::run(serve(config, credential, options.metrics.clone(), dir, identity))
+    let named = options.server.join.as_deref().map(addresses).transpose()?.unwrap_or_default();
+    let credential = with_servers(credential, named.into_iter().map(Endpoint::Tls));
+    lifecycle::run(serve(config, credential, options.metrics.clone(), dir, identity))
 }
 
 /// Creates the directory of an additional server, except for the state, which it copies at its first start.
-fn join(dir: &Path, options: &Member) -> Result<()> {
+fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
     let namespaces = addresses(options.join.as_deref().unwrap_or_default())?;
     let listen = options
         .listen
         .context("give --listen ADDR:PORT: the address at which other machines reach this one")?;
     let listen = reachable(listen)?;
     let ours = ["lock", "server.cred", "server.cred.key", "ca.pem"];
-    if let Some(what) = dirs::stranger(dir, &ours)? {
+    if let Some(what) = dirs::foreign_entry(dir, &ours)? {
         bail!("{} is not empty ({what} is in it): give an empty or new directory", dir.display());
     }
     let file = dir.join("server.cred");
@@ -221,18 +221,18 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
         token.is_some() || file.exists(),
         "give --token: create one with `brickyard token --cred FILE namespace`"
     );
-    is_ours(listen, false)?;
-    dirs::make(dir)?;
+    ensure_local(listen, false)?;
+    dirs::create(dir)?;
     let _lock = dirs::lock(&dir.join("lock"))?;
     let host = control::config::hostname();
-    life::run(async {
+    lifecycle::run(async {
         let credential = if file.exists() {
-            dirs::loaded(Credential::load(&file), "remove it and join again with --token")?
+            dirs::with_advice(Credential::load(&file), "remove it and join again with --token")?
         } else {
             let token =
                 token.context("give --token: create one with `brickyard token --cred FILE namespace`")?;
-            let wish = joining::Wish { role: Role::Namespace, host: &host, replaces: None };
-            joining::obtain(&file, &namespaces, &token, wish, joining::PATIENCE).await?
+            let request = joining::JoinRequest { role: Role::Namespace, host: &host, replaces: None };
+            joining::obtain(&file, &namespaces, &token, request, joining::RETRY_LIMIT).await?
         };
         let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
         let admin = Admin::over(net, namespaces.iter().copied().map(Endpoint::Tls).collect())?;
@@ -245,9 +245,9 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
             other => bail!("unexpected reply from the namespace: {other:?}"),
         };
         if let Some(there) = members.iter().find(|member| member.endpoint == Endpoint::Tls(listen)) {
-            bail!("{}", members::why(&MemberRefusal::Contradicts(*there)));
+            bail!("{}", servers::rejection_message(&MemberRefusal::Contradicts(*there)));
         }
-        let credential = knowing(credential, members.iter().map(|member| member.endpoint));
+        let credential = with_servers(credential, members.iter().map(|member| member.endpoint));
         credential.save(&file)?;
         let map = admin.map().await?;
         Authority::from_pem(&pem)?.save(&dir.join("ca.pem"))?;
@@ -256,7 +256,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
             listen,
             replicas: map.replicas,
             bricks: 0,
-            member: Some(new_number()?),
+            member: Some(new_server_id()?),
             joined: true,
             counted: false,
             removed: false,
@@ -266,7 +266,7 @@ fn join(dir: &Path, options: &Member) -> Result<()> {
 }
 
 /// Asks the leader to make this server a voter, until it succeeds. The leader first lets the server catch up.
-async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Identity) -> Result<()> {
+async fn become_voter(net: Net, credential: &Credential, dir: &Path, identity: &mut Identity) -> Result<()> {
     let admin = Admin::over(net, credential.namespaces().to_vec())?;
     let request =
         ClusterRequest::AddMember { id: identity.number()?, endpoint: Endpoint::Tls(identity.listen) };
@@ -276,14 +276,14 @@ async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Id
             Ok(ClusterReply::MemberRefused(MemberRefusal::TimedOut)) => {
                 tracing::info!("this server is catching up with the leader");
             }
-            Ok(ClusterReply::MemberRefused(why)) => bail!("{}", members::why(&why)),
+            Ok(ClusterReply::MemberRefused(why)) => bail!("{}", servers::rejection_message(&why)),
             Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
             Err(error) => {
                 let error = errors::one_line(&error);
                 tracing::info!("this server is not a voter yet: {error}; trying again");
             }
         }
-        tokio::time::sleep(ENLIST_PAUSE).await;
+        tokio::time::sleep(VOTER_PAUSE).await;
     }
     identity.counted = true;
     dirs::write(&dir.join(IDENTITY), KIND, identity)
@@ -291,7 +291,7 @@ async fn enlist(net: Net, credential: &Credential, dir: &Path, identity: &mut Id
 
 /// The reason why a server exits.
 enum End {
-    Asked,
+    Signal,
     Removed,
 }
 
@@ -302,19 +302,19 @@ async fn serve(
     dir: &Path,
     mut identity: Identity,
 ) -> Result<ExitCode> {
-    let mut ending = Ending::new()?;
+    let mut stop = StopSignals::new()?;
     let exporter = Exporter::bind(&metrics).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
     renewal::follow(net.clone(), vec![dir.join("server.cred")])?;
-    let running = namespace::start(config, net.clone()).await.map_err(unopened)?;
+    let running = namespace::start(config, net.clone()).await.map_err(open_error)?;
     let cluster = credential.identity().cluster;
-    let life = async {
+    let work = async {
         if !identity.counted {
-            enlist(net.clone(), &credential, dir, &mut identity).await?;
+            become_voter(net.clone(), &credential, dir, &mut identity).await?;
         }
         let ready = async {
             running.settled(LEADER_WAIT).await;
-            life::ready(&format!("namespace of cluster {cluster} at {}", running.endpoint()))?;
+            lifecycle::ready(&format!("namespace of cluster {cluster} at {}", running.endpoint()))?;
             std::future::pending().await
         };
         tokio::select! {
@@ -322,18 +322,18 @@ async fn serve(
             () = running.removed() => Ok(End::Removed),
         }
     };
-    let lived: Result<End> = tokio::select! {
-        lived = life => lived,
-        () = ending.asked() => Ok(End::Asked),
-        () = exporter.serve("namespace", || exporter::namespace(&running, &net)) => Ok(End::Asked),
+    let outcome: Result<End> = tokio::select! {
+        outcome = work => outcome,
+        () = stop.received() => Ok(End::Signal),
+        () = exporter.serve("namespace", || exporter::namespace(&running, &net)) => Ok(End::Signal),
     };
     running.stop().await;
-    match lived? {
-        End::Asked => Ok(ExitCode::SUCCESS),
+    match outcome? {
+        End::Signal => Ok(ExitCode::SUCCESS),
         End::Removed => {
             identity.removed = true;
             dirs::write(&dir.join(IDENTITY), KIND, &identity)?;
-            Ok(say_removed(&identity, dir))
+            Ok(report_removed(&identity, dir))
         }
     }
 }

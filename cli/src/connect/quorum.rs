@@ -16,19 +16,19 @@ const FAR_BEHIND: u64 = 10_000;
 
 /// The answers of the servers that could be reached.
 #[derive(Debug, Default)]
-pub struct Census {
+pub struct QuorumStatus {
     answers: Vec<(Endpoint, Vec<MemberInfo>)>,
 }
 
-impl Census {
+impl QuorumStatus {
     /// Records a server's answer.
-    pub fn add(&mut self, by: Endpoint, told: Vec<MemberInfo>) {
-        self.answers.push((by, told));
+    pub fn add(&mut self, by: Endpoint, reported: Vec<MemberInfo>) {
+        self.answers.push((by, reported));
     }
 
     /// The server addresses from all answers.
     pub fn endpoints(&self) -> impl Iterator<Item = Endpoint> {
-        self.answers.iter().flat_map(|(_, told)| told).map(|member| member.endpoint)
+        self.answers.iter().flat_map(|(_, reported)| reported).map(|member| member.endpoint)
     }
 
     /// The servers according to the leader.
@@ -43,21 +43,21 @@ impl Census {
 
     /// The answer with the longest log, among the servers whose own entry matches `wanted`.
     fn newest(&self, wanted: impl Fn(&MemberInfo) -> bool) -> Option<&[MemberInfo]> {
-        let own = |(by, told): &(Endpoint, Vec<MemberInfo>)| {
-            told.iter().find(|member| member.endpoint == *by).filter(|own| wanted(own)).map(|own| own.has)
+        let own = |(by, reported): &(Endpoint, Vec<MemberInfo>)| {
+            reported.iter().find(|member| member.endpoint == *by).filter(|own| wanted(own)).map(|own| own.has)
         };
         let all = self.answers.iter().filter_map(|answer| Some((own(answer)?, &answer.1)));
-        all.max_by_key(|(has, _)| *has).map(|(_, told)| told.as_slice())
+        all.max_by_key(|(has, _)| *has).map(|(_, reported)| reported.as_slice())
     }
 
     /// A server's own entry, if it answered.
     pub fn own_answer(&self, member: &MemberInfo) -> Option<&MemberInfo> {
-        let told = &self.answers.iter().find(|(by, _)| *by == member.endpoint)?.1;
-        told.iter().find(|own| own.id == member.id)
+        let reported = &self.answers.iter().find(|(by, _)| *by == member.endpoint)?.1;
+        reported.iter().find(|own| own.id == member.id)
     }
 
     /// The message for a namespace without a leader. `None` if there is a leader, or no server has answered.
-    pub fn leaderless(&self) -> Option<String> {
+    pub fn no_leader_message(&self) -> Option<String> {
         let members: Vec<&MemberInfo> = self.members().iter().filter(|member| member.votes).collect();
         if self.by_leader().is_some() || members.is_empty() {
             return None;
@@ -101,7 +101,7 @@ impl Census {
         for member in self.members() {
             let own = self.own_answer(member);
             let state = match (is_led, member.away) {
-                (true, Some(away)) => format!("down for {}", silence(away)),
+                (true, Some(away)) => format!("down for {}", downtime(away)),
                 (true, None) if member.leads => "leads".to_owned(),
                 (true, None) if member.votes => "follows".to_owned(),
                 (true, None) => "joining".to_owned(),
@@ -113,8 +113,8 @@ impl Census {
             table.row([format!("{:016x}", member.id), member.endpoint.to_string(), state, has]);
         }
         let mut text = table.to_string();
-        if let Some(told) = self.leaderless() {
-            text.push_str(&format!("{told}\n"));
+        if let Some(reported) = self.no_leader_message() {
+            text.push_str(&format!("{reported}\n"));
         } else {
             for note in notes(self.members()) {
                 text.push_str(&note);
@@ -149,7 +149,7 @@ fn join<'a>(members: impl Iterator<Item = &'a MemberInfo>) -> String {
 }
 
 /// For how long a server has not answered.
-fn silence(away: Away) -> String {
+fn downtime(away: Away) -> String {
     let time = show::time(Duration::from_millis(away.ms));
     if away.at_least { format!("{time} or longer") } else { time }
 }
@@ -157,21 +157,21 @@ fn silence(away: Away) -> String {
 /// Names servers, each with the time since its last answer.
 pub fn silent(members: &[MemberInfo]) -> String {
     let one = |member: &MemberInfo| match member.away {
-        Some(away) => format!("{} (no answer for {})", named(member), silence(away)),
+        Some(away) => format!("{} (no answer for {})", named(member), downtime(away)),
         None => named(member),
     };
     members.iter().map(one).collect::<Vec<_>>().join(" and ")
 }
 
 /// The number of log entries by which a voter lags the leader, if it is far behind.
-pub fn lacks(members: &[MemberInfo], member: &MemberInfo) -> Option<u64> {
+pub fn lag(members: &[MemberInfo], member: &MemberInfo) -> Option<u64> {
     let has = members.iter().find(|member| member.leads)?.has?;
-    Some(has.saturating_sub(member.has.unwrap_or(0))).filter(|lacks| member.votes && *lacks >= FAR_BEHIND)
+    Some(has.saturating_sub(member.has.unwrap_or(0))).filter(|lag| member.votes && *lag >= FAR_BEHIND)
 }
 
 /// The number of servers that are down or far behind, according to the leader.
-pub fn troubled(members: &[MemberInfo]) -> usize {
-    members.iter().filter(|member| member.away.is_some() || lacks(members, member).is_some()).count()
+pub fn unhealthy(members: &[MemberInfo]) -> usize {
+    members.iter().filter(|member| member.away.is_some() || lag(members, member).is_some()).count()
 }
 
 /// The problems of the servers according to the leader, with advice.
@@ -183,15 +183,15 @@ pub fn notes(members: &[MemberInfo]) -> Vec<String> {
                 "{} is down for {}: start it again, with its directory, or check the network; if it is lost for good, \
                  run `brickyard namespace remove {:016x}`, then add another server",
                 named(member),
-                silence(away),
+                downtime(away),
                 member.id
             ));
-        } else if let Some(lacks) = lacks(members, member) {
+        } else if let Some(lag) = lag(members, member) {
             notes.push(format!(
                 "{} is {} behind the leader: check its disk, its load and its network; until it has caught up, it \
                  cannot lead or make up for another failure",
                 named(member),
-                counted(lacks, "change", "changes")
+                counted(lag, "change", "changes")
             ));
         }
     }
@@ -232,67 +232,73 @@ mod tests {
         MemberInfo { id, endpoint: Endpoint::Memory(id), votes: true, leads, has: Some(has), away: None }
     }
 
-    fn census(answers: &[(u64, &[MemberInfo])]) -> Census {
-        let mut census = Census::default();
-        for (by, told) in answers {
-            census.add(Endpoint::Memory(*by), told.to_vec());
+    fn quorum(answers: &[(u64, &[MemberInfo])]) -> QuorumStatus {
+        let mut quorum = QuorumStatus::default();
+        for (by, reported) in answers {
+            quorum.add(Endpoint::Memory(*by), reported.to_vec());
         }
-        census
+        quorum
     }
 
     /// If several servers claim to lead, the one with the longest log is right.
     #[test]
-    fn who_leads_says_so_itself() {
+    fn leader_is_known_only_by_its_own_answer() {
         let old = [member(1, true, 5), member(2, false, 4), member(3, false, 4)];
-        let of_two = census(&[(2, &old)]);
+        let of_two = quorum(&[(2, &old)]);
         assert!(of_two.by_leader().is_none());
         assert_eq!(of_two.members().len(), 3);
         let new = [member(2, true, 9), member(3, false, 9)];
-        let both = census(&[(1, &old), (2, &new)]);
+        let both = quorum(&[(1, &old), (2, &new)]);
         assert_eq!(both.by_leader().map(<[_]>::len), Some(2));
-        assert_eq!((both.leaderless(), Census::default().leaderless()), (None, None));
+        assert_eq!((both.no_leader_message(), QuorumStatus::default().no_leader_message()), (None, None));
     }
 
     #[test]
-    fn where_nobody_leads_it_is_told_who_is_missing() {
+    fn missing_servers_are_named_without_a_leader() {
         let all = [member(1, true, 5), member(2, false, 5), member(3, false, 5)];
-        let told = census(&[(2, &all)]).leaderless().unwrap_or_default();
+        let reported = quorum(&[(2, &all)]).no_leader_message().unwrap_or_default();
         for words in ["1 of 3 answers", "2 are needed", "start them again", "namespace recover --dir"] {
-            assert!(told.contains(words), "{words}: {told}");
+            assert!(reported.contains(words), "{words}: {reported}");
         }
-        assert!(told.contains(&format!("{} and {} do not answer", named(&all[0]), named(&all[2]))), "{told}");
-        let told = census(&[(2, &all), (3, &all)]).leaderless().unwrap_or_default();
-        assert!(told.contains("2 of 3 answer, which are enough") && told.contains("1 at"), "{told}");
+        assert!(
+            reported.contains(&format!("{} and {} do not answer", named(&all[0]), named(&all[2]))),
+            "{reported}"
+        );
+        let reported = quorum(&[(2, &all), (3, &all)]).no_leader_message().unwrap_or_default();
+        assert!(
+            reported.contains("2 of 3 answer, which are enough") && reported.contains("1 at"),
+            "{reported}"
+        );
         let none = [member(1, false, 5), member(2, false, 5)];
-        let told = census(&[(1, &none), (2, &none)]).leaderless().unwrap_or_default();
-        assert!(told.contains("though all 2 answer"), "{told}");
-        let text = census(&[(2, &all)]).as_text();
+        let reported = quorum(&[(1, &none), (2, &none)]).no_leader_message().unwrap_or_default();
+        assert!(reported.contains("though all 2 answer"), "{reported}");
+        let text = quorum(&[(2, &all)]).as_text();
         assert_eq!(text.matches("does not answer").count(), 2, "{text}");
         assert!(text.contains("has no quorum") && !text.contains("  leads"), "{text}");
     }
 
     #[test]
-    fn who_is_away_is_told_with_what_to_do() {
+    fn down_and_lagging_servers_get_advice() {
         let mut all = [member(1, true, 50_000), member(2, false, 49_000), member(3, false, 50_000)];
-        assert!(notes(&all).is_empty() && troubled(&all) == 0);
+        assert!(notes(&all).is_empty() && unhealthy(&all) == 0);
         all[2].away = Some(Away { ms: 12_000, at_least: false });
-        let told = notes(&all);
+        let reported = notes(&all);
         assert!(
-            told[0].contains("down for 12 s:") && told[0].contains("remove 0000000000000003"),
-            "{told:?}"
+            reported[0].contains("down for 12 s:") && reported[0].contains("remove 0000000000000003"),
+            "{reported:?}"
         );
-        assert!(told[1].contains("with 1 of 3 nothing"), "{told:?}");
+        assert!(reported[1].contains("with 1 of 3 nothing"), "{reported:?}");
         all[2].away = Some(Away { ms: 12_000, at_least: true });
         all[1].has = Some(30_000);
-        let told = notes(&all);
-        assert!(told[0].contains("is 20000 changes behind"), "{told:?}");
-        assert!(told[1].contains("down for 12 s or longer"), "{told:?}");
-        assert_eq!(troubled(&all), 2);
+        let reported = notes(&all);
+        assert!(reported[0].contains("is 20000 changes behind"), "{reported:?}");
+        assert!(reported[1].contains("down for 12 s or longer"), "{reported:?}");
+        assert_eq!(unhealthy(&all), 2);
         let five: Vec<_> = (1..=5).map(|id| member(id, id == 1, 5)).collect();
-        let mut five = census(&[(1, &five)]).members().to_vec();
+        let mut five = quorum(&[(1, &five)]).members().to_vec();
         five[4].away = all[2].away;
         assert_eq!(notes(&five).len(), 1, "the quorum survives another failure");
-        let text = census(&[(1, &all)]).as_text();
+        let text = quorum(&[(1, &all)]).as_text();
         assert!(text.contains("  down for 12 s or longer  "), "{text}");
     }
 }

@@ -11,24 +11,24 @@ use wire::id::BrickId;
 use wire::meta::{AdoptRefusal, ClusterReply, ClusterRequest, JournalChange, MemberInfo, MemberRefusal};
 
 use crate::admin::status::numbers;
-use crate::connect::census::{self, Census};
 use crate::connect::connection::{self, Admin, ClusterOptions};
+use crate::connect::quorum::{self, QuorumStatus};
 use crate::dirs::namespace_dir;
 use crate::term::show::counted;
 use crate::term::times;
 
 /// The subcommands that administer the namespace.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Order {
+pub enum Command {
     /// List the namespace servers and their states; works without a quorum
     List(ClusterOptions),
     /// Remove a server permanently; only an empty directory can join in its place
     ///
     /// The command fails if the remaining servers would have no quorum. Start or remove the servers that are down
     /// first.
-    Remove(MemberOptions),
+    Remove(ServerOptions),
     /// Transfer the leadership to a server, which must be running and up to date
-    Lead(MemberOptions),
+    Lead(ServerOptions),
     /// Show the extent of the change journal, or set how much it keeps for `brickyard watch --since`
     Journal(JournalOptions),
     /// Turn a stopped server into a single-server cluster, after the permanent loss of the quorum
@@ -83,10 +83,10 @@ pub struct JournalOptions {
 
 /// Options of `brickyard namespace remove` and `lead`.
 #[derive(Debug, Clone, Args)]
-pub struct MemberOptions {
+pub struct ServerOptions {
     /// The server's ID or address, as `list` shows them
     #[arg(value_name = "SERVER")]
-    pub member: String,
+    pub server: String,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -95,10 +95,10 @@ pub struct MemberOptions {
 ///
 /// # Errors
 /// The request is rejected, or the namespace does not answer.
-pub fn run(order: Order) -> Result<ExitCode> {
+pub fn run(command: Command) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
-        match order {
-            Order::Recover(options) => {
+        match command {
+            Command::Recover(options) => {
                 let applied = namespace_dir::recover(&options.dir).await?;
                 println!(
                     "{} is now a single-server cluster ({applied} log entries were applied); start it, then add \
@@ -106,9 +106,9 @@ pub fn run(order: Order) -> Result<ExitCode> {
                     options.dir.display()
                 );
             }
-            Order::Journal(options) => journal(&options).await?,
-            Order::Adopt(options) => adopt(&options).await?,
-            Order::FreeLost(options) => {
+            Command::Journal(options) => journal(&options).await?,
+            Command::Adopt(options) => adopt(&options).await?,
+            Command::FreeLost(options) => {
                 let admin = Admin::of(&options)?;
                 done(admin.cluster(ClusterRequest::FreeLost).await?)?;
                 println!(
@@ -116,13 +116,13 @@ pub fn run(order: Order) -> Result<ExitCode> {
                      reports them as leaked"
                 );
             }
-            Order::List(options) => list(&options).await?,
-            Order::Remove(options) => {
+            Command::List(options) => list(&options).await?,
+            Command::Remove(options) => {
                 let (admin, id) = find(&options).await?;
                 done(admin.cluster(ClusterRequest::RemoveMember { id }).await?)?;
                 println!("server {id:016x} is removed; its directory cannot rejoin");
             }
-            Order::Lead(options) => {
+            Command::Lead(options) => {
                 let (admin, id) = find(&options).await?;
                 match admin.cluster(ClusterRequest::Lead { id }).await? {
                     ClusterReply::MemberRefused(MemberRefusal::TimedOut) => bail!(
@@ -161,21 +161,21 @@ async fn adopt(options: &AdoptOptions) -> Result<()> {
 }
 
 /// The quorum status, from the leader if it answers.
-async fn members(admin: &Admin) -> Result<Census> {
-    let census = admin.census().await;
-    if !census.members().is_empty() {
-        return Ok(census);
+async fn members(admin: &Admin) -> Result<QuorumStatus> {
+    let quorum = admin.quorum().await;
+    if !quorum.members().is_empty() {
+        return Ok(quorum);
     }
     // No server answered. This request either returns the reason, or finds a server that answers now.
     match admin.cluster(ClusterRequest::Members).await? {
-        ClusterReply::Members(_) => Ok(admin.census().await),
+        ClusterReply::Members(_) => Ok(admin.quorum().await),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
-async fn find(options: &MemberOptions) -> Result<(Admin, u64)> {
+async fn find(options: &ServerOptions) -> Result<(Admin, u64)> {
     let admin = Admin::of(&options.cluster)?;
-    let wanted = options.member.as_str();
+    let wanted = options.server.as_str();
     for member in members(&admin).await?.members() {
         let address = member.endpoint.address().map(|address| address.to_string());
         if format!("{:016x}", member.id) == wanted || address.as_deref() == Some(wanted) {
@@ -188,14 +188,14 @@ async fn find(options: &MemberOptions) -> Result<(Admin, u64)> {
 fn done(reply: ClusterReply) -> Result<()> {
     match reply {
         ClusterReply::Done => Ok(()),
-        ClusterReply::MemberRefused(refusal) => bail!("{}", why(&refusal)),
+        ClusterReply::MemberRefused(rejection) => bail!("{}", rejection_message(&rejection)),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
 /// The message for a rejected change of the membership.
-pub fn why(refusal: &MemberRefusal) -> String {
-    match refusal {
+pub fn rejection_message(rejection: &MemberRefusal) -> String {
+    match rejection {
         MemberRefusal::Unknown => "no voting server has this ID".to_owned(),
         MemberRefusal::Leads => {
             "it leads: transfer the leadership first, with `brickyard namespace lead SERVER`".to_owned()
@@ -219,18 +219,18 @@ pub fn why(refusal: &MemberRefusal) -> String {
                  majority, so nothing could be read or changed; start {it} again first; if {is} lost for good, remove \
                  {it} instead: {}",
                 counted(*left, "server", "servers"),
-                census::silent(silent),
+                quorum::silent(silent),
                 silent.iter().map(remove).collect::<Vec<_>>().join(", ")
             )
         }
         MemberRefusal::Away(member) => format!(
             "nothing is changed: {} does not answer, so it cannot lead: start it again, or check the network",
-            census::silent(std::slice::from_ref(member))
+            quorum::silent(std::slice::from_ref(member))
         ),
         MemberRefusal::Lags { member, entries } => format!(
             "nothing is changed: {} is {} behind and cannot lead yet: try again when `brickyard namespace list` shows \
              that it has caught up; if it does not, check its disk, its load and its network",
-            census::named(member),
+            quorum::named(member),
             counted(*entries, "change", "changes")
         ),
     }
@@ -265,11 +265,11 @@ async fn journal(options: &JournalOptions) -> Result<()> {
 }
 
 async fn list(options: &ClusterOptions) -> Result<()> {
-    let census = members(&Admin::of(options)?).await?;
+    let quorum = members(&Admin::of(options)?).await?;
     if options.json {
-        println!("{}", json!({ "members": census.as_json() }));
+        println!("{}", json!({ "members": quorum.as_json() }));
     } else {
-        print!("{}", census.as_text());
+        print!("{}", quorum.as_text());
     }
     Ok(())
 }

@@ -9,9 +9,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use cli::connect::address::reachable;
 use cli::dirs::namespace_dir::{
-    IDENTITY, KIND, admin_credential, config, ensure_state, identity_in, unopened,
+    IDENTITY, KIND, admin_credential, config, ensure_database, identity_in, open_error,
 };
-use cli::process::life;
+use cli::process::lifecycle;
 use cli::roles::namespace::MoveOptions;
 use cli::{dirs, println};
 use namespace::config::MemberConfig;
@@ -28,15 +28,15 @@ pub fn run(options: &MoveOptions) -> Result<ExitCode> {
     let mut identity = identity_in(dir)?;
     let _lock = dirs::lock(&dir.join("lock"))?;
     ensure!(identity.counted && !identity.removed, "{} holds no active namespace server", dir.display());
-    ensure_state(dir)?;
-    let server = dirs::loaded(Credential::load(&dir.join("server.cred")), KIND.mend)?;
+    ensure_database(dir)?;
+    let server = dirs::with_advice(Credential::load(&dir.join("server.cred")), KIND.advice)?;
     // The server listens only in memory, so that no client reaches it meanwhile.
     let mut config = config(dir, &identity, Endpoint::Memory(0));
     config.member =
         Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
-    life::run(async {
+    lifecycle::run(async {
         let net = Net::new(&server, MemoryHub::new(), NetConfig::default())?;
-        let running = namespace::start(config, net).await.map_err(unopened)?;
+        let running = namespace::start(config, net).await.map_err(open_error)?;
         let moved = change_membership(&running, listen).await;
         running.stop().await;
         moved
