@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use nodes::daemon::{Daemon, Machine};
 use nodes::values::Label;
 
-use super::{group, inventory, own_host, running, site};
+use super::{group, inventory, own_host, running, shutdown, site};
 use crate::connect::control_directory::ControlOptions;
 use crate::process::notify;
 use crate::process::signals::stop_on_signal;
@@ -57,6 +57,10 @@ enum Command {
     Exec(running::ExecOptions),
     /// Switch nodes on or off
     Power(running::PowerOptions),
+    /// Power off all nodes in a safe order
+    ///
+    /// Running jobs end first. Then the compute nodes stop, then the disk servers, and then the masters.
+    Shutdown(shutdown::Options),
     /// Keep this node's accounts and /etc/hosts up to date, and carry out exec, update and power
     Daemon(DaemonOptions),
     #[command(hide = true)]
@@ -100,6 +104,7 @@ pub fn run(Options { command, control }: Options, log: &LogOptions) -> Result<Ex
         Command::Update(options) => running::update(&control, &options)?,
         Command::Exec(options) => running::exec(&control, options)?,
         Command::Power(options) => running::power(&control, &options)?,
+        Command::Shutdown(options) => return shutdown::run(&control, &options),
         Command::Daemon(options) => logging::start(log).and_then(|()| daemon(&control, options))?,
         Command::Installer => println!("{}", nodes::installer::run()?.display()),
     }

@@ -1,4 +1,4 @@
-//! `brickyard cluster shutdown`.
+//! `brickyard node shutdown`, and its hidden alias `brickyard cluster shutdown`.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,7 @@ use super::{own_host, site};
 use crate::connect::control_directory::ControlOptions;
 use crate::process::signals::stop_on_signal_or_hangup;
 
-/// Options of `brickyard cluster shutdown`.
+/// Options of `brickyard node shutdown`.
 #[derive(Debug, Args)]
 pub struct Options {
     /// Power the nodes off; without this, the command only shows the order

@@ -64,9 +64,8 @@ enum Command {
     },
     /// Delete a cluster with its VMs and their disks
     Delete { name: String },
-    /// Power off all real machines of `brickyard node list`, in the safe order
-    ///
-    /// Running jobs end first. Then the compute nodes stop, then the disk servers, and then the masters.
+    /// The same as `brickyard node shutdown`
+    #[command(hide = true)]
     Shutdown(crate::node_admin::shutdown::Options),
 }
 

@@ -239,13 +239,15 @@ fn a_shutdown_stops_the_clients_then_the_disks_then_the_namespace() -> Result<()
     add(&fleet, "head", fleet.storage.namespace.host().address(), "--group heads --role master")?;
     fleet.start_agents(&[1])?;
     let head = Daemon::start(&fleet, 0, "head")?;
-    let command = format!("brickyard cluster shutdown {}", fleet.credential());
+    let command = format!("brickyard node shutdown {}", fleet.credential());
     ensure!(
         fleet.nodes[0].refusal(&format!("{command} --yes"))?.contains("without a node's daemon on node1")
     );
     let mut compute = Daemon::start(&fleet, 1, "node1")?;
     let plan = fleet.nodes[0].script(&command).run()?.exited_with(&[1])?.text();
     ensure!(plan == "first: node1\nthen: disk0,disk1\nlast: head", "{plan}");
+    let alias = format!("brickyard cluster shutdown {}", fleet.credential());
+    ensure!(fleet.nodes[0].script(&alias).run()?.exited_with(&[1])?.text() == plan);
     fleet.nodes[0].sh("echo 'touch began; until [ -e end ]; do sleep 0.1; done' | brickyard qsub -cwd")?;
     fleet.nodes[0].until("ls", "began")?;
 
