@@ -23,8 +23,8 @@ use control::watch::{Interest, Watch};
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
-use crate::files::{self, UNFINISHED, Version};
 pub use crate::program::Outcome;
+use crate::records::{self, UNFINISHED, Version};
 
 const REQUEST: &str = "request";
 const ANSWER: &str = ".answer";
@@ -84,7 +84,7 @@ impl Exchange {
         let staging =
             tempfile::Builder::new().prefix(UNFINISHED).rand_bytes(16).tempdir_in(site.commands())?;
         std::fs::write(staging.path().join(REQUEST), serde_json::to_vec(request)?)?;
-        let lock = files::lock(&staging.path().join(REQUEST))?;
+        let lock = records::lock(&staging.path().join(REQUEST))?;
         let name = staging.path().file_name().unwrap_or_default().to_string_lossy().replace(UNFINISHED, "");
         let exchange = Exchange(site.commands().join(name));
         std::fs::rename(staging.keep(), &exchange.0)?;
@@ -92,7 +92,7 @@ impl Exchange {
     }
 
     pub fn has_sender(&self) -> Result<bool> {
-        files::is_locked(&self.0.join(REQUEST))
+        records::is_locked(&self.0.join(REQUEST))
     }
 
     fn claim(&self, host: &str) -> Result<bool> {
@@ -105,7 +105,7 @@ impl Exchange {
 
     /// The action, if this host is to do it now.
     pub fn take(&self, host: &str) -> Result<Option<Action>> {
-        let Some(bytes) = files::read(&self.0.join(REQUEST))? else { return Ok(None) };
+        let Some(bytes) = records::read(&self.0.join(REQUEST))? else { return Ok(None) };
         let request: Request = serde_json::from_slice(&bytes)?;
         let is_mine =
             request.hosts.iter().any(|name| name == host) && self.has_sender()? && self.claim(host)?;
@@ -120,9 +120,9 @@ impl Exchange {
     }
 
     fn collect(&self, outcomes: &mut BTreeMap<String, Outcome>) -> Result<()> {
-        for name in files::names(&self.0)? {
+        for name in records::names(&self.0)? {
             if let Some(host) = name.strip_suffix(ANSWER).filter(|host| !outcomes.contains_key(*host)) {
-                let bytes = files::read(&self.0.join(&name))?.unwrap_or_default();
+                let bytes = records::read(&self.0.join(&name))?.unwrap_or_default();
                 let outcome = serde_json::from_slice(&bytes)
                     .unwrap_or_else(|_| Outcome::failed("its answer is damaged"));
                 outcomes.insert(host.to_owned(), outcome);
@@ -144,7 +144,7 @@ impl Exchange {
 
 /// Removes the requests of senders that were interrupted.
 fn sweep(commands: &Path) -> Result<()> {
-    for exchange in files::names(commands)?.iter().map(|name| Exchange(commands.join(name))) {
+    for exchange in records::names(commands)?.iter().map(|name| Exchange(commands.join(name))) {
         if !exchange.has_sender()? {
             exchange.remove()?;
         }
@@ -225,6 +225,6 @@ mod tests {
         assert_eq!(exchange.take("b").unwrap(), None);
         let outcomes = send(&site, &["b"], Action::Reboot).unwrap();
         assert_eq!(outcomes["b"], Outcome::failed(NO_ANSWER));
-        assert_eq!(files::names(&site.commands()).unwrap(), [""; 0]);
+        assert_eq!(records::names(&site.commands()).unwrap(), [""; 0]);
     }
 }

@@ -8,8 +8,8 @@ use control::maintenance::{self, Instances};
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
-use crate::files::{self, Version};
 use crate::presence::Boot;
+use crate::records::{self, Version};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Hold {
@@ -21,34 +21,38 @@ struct Hold {
 }
 
 /// Disables all queues on some machines.
-pub fn place(site: &Site, hosts: &[&str]) -> Result<()> {
+pub(crate) fn place(site: &Site, hosts: &[&str]) -> Result<()> {
     let instances = maintenance::enabled(site.root(), hosts)?;
     for Instances { host, queues } in &instances {
-        let mut hold: Hold = files::load(&site.hold(host))?.unwrap_or_default();
-        hold.boot = files::load::<Boot>(&site.boot(host))?.unwrap_or_default().id;
+        let mut hold: Hold = records::load(&site.hold(host))?.unwrap_or_default();
+        hold.boot = records::load::<Boot>(&site.boot(host))?.unwrap_or_default().id;
         hold.queues.retain(|queue| !queues.contains(queue));
         hold.queues.extend_from_slice(queues);
-        files::store(&site.hold(host), &hold)?;
+        records::store(&site.hold(host), &hold)?;
     }
     Ok(maintenance::disable(site.root(), &instances)?)
 }
 
+/// Whether a node's queues are disabled until its next boot.
+///
+/// # Errors
+/// The file cannot be read.
 pub fn exists(site: &Site, host: &str) -> Result<bool> {
-    Ok(files::load::<Hold>(&site.hold(host))?.is_some())
+    Ok(records::load::<Hold>(&site.hold(host))?.is_some())
 }
 
 fn release_if(site: &Site, host: &str, is_over: impl Fn(&Hold) -> bool) -> Result<()> {
-    let Some(hold) = files::load(&site.hold(host))?.filter(is_over) else { return Ok(()) };
+    let Some(hold) = records::load(&site.hold(host))?.filter(is_over) else { return Ok(()) };
     maintenance::enable(site.root(), &[Instances { host: host.to_owned(), queues: hold.queues }])?;
-    files::remove(&site.hold(host))
+    records::remove(&site.hold(host))
 }
 
 /// Ends the hold of a machine that will not be rebooted after all.
-pub fn cancel(site: &Site, host: &str) -> Result<()> {
+pub(crate) fn cancel(site: &Site, host: &str) -> Result<()> {
     release_if(site, host, |_| true)
 }
 
 /// Ends a hold that was placed before this boot.
-pub fn release_after_boot(site: &Site, host: &str, boot: &str) -> Result<()> {
+pub(crate) fn release_after_boot(site: &Site, host: &str, boot: &str) -> Result<()> {
     release_if(site, host, |hold| hold.boot != boot)
 }

@@ -17,8 +17,7 @@
 pub mod boot;
 pub mod daemon;
 pub mod exec;
-mod files;
-mod hold;
+pub mod hold;
 mod hosts_file;
 pub mod image;
 pub mod installer;
@@ -27,6 +26,7 @@ mod network;
 pub mod power;
 pub mod presence;
 mod program;
+mod records;
 pub mod shutdown;
 mod site;
 mod storage;

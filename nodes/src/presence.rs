@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
-use crate::files::{self, Version};
+use crate::records::{self, Version};
 
 /// How far an installer has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub struct Boot {
 /// # Errors
 /// The lock cannot be tested.
 pub fn is_running(site: &Site, host: &str) -> Result<bool> {
-    files::is_locked(&site.daemon_lock(host))
+    records::is_locked(&site.daemon_lock(host))
 }
 
 /// What a machine has booted, if its daemon runs.
@@ -57,15 +57,7 @@ pub fn is_running(site: &Site, host: &str) -> Result<bool> {
 /// # Errors
 /// The files cannot be read.
 pub fn running(site: &Site, host: &str) -> Result<Option<Boot>> {
-    if is_running(site, host)? { files::load(&site.boot(host)) } else { Ok(None) }
-}
-
-/// Whether a node's queues are disabled until its next boot.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn is_held(site: &Site, node: &str) -> Result<bool> {
-    crate::hold::exists(site, node)
+    if is_running(site, host)? { records::load(&site.boot(host)) } else { Ok(None) }
 }
 
 /// The report of a node's installer. The daemon removes it when it starts.
@@ -73,5 +65,5 @@ pub fn is_held(site: &Site, node: &str) -> Result<bool> {
 /// # Errors
 /// The file cannot be read.
 pub fn report(site: &Site, node: &str) -> Result<Option<Report>> {
-    files::load(&site.report(node))
+    records::load(&site.report(node))
 }

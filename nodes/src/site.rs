@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use control::layout::Layout;
 
-use crate::files;
+use crate::records;
 
 /// One cluster's directory `.cluster/nodes`. Only the administrator can enter it.
 ///
@@ -126,12 +126,13 @@ impl Site {
 
     /// Waits until nobody else changes nodes, groups or accounts.
     pub(crate) fn lock_for_change(&self) -> Result<File> {
-        files::lock(&self.nodes().join("locks/change"))
+        records::lock(&self.nodes().join("locks/change"))
     }
 
     /// Keeps a second update or shutdown from running.
     pub(crate) fn lock_for_reboots(&self) -> Result<File> {
-        files::try_lock(&self.nodes().join("locks/reboots"))?.context("another update or shutdown is running")
+        records::try_lock(&self.nodes().join("locks/reboots"))?
+            .context("another update or shutdown is running")
     }
 }
 

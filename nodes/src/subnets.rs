@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
 
 use crate::inventory::Node;
-use crate::{Site, files};
+use crate::{Site, records};
 
 /// Whether a machine in the subnet can have this address.
 pub(crate) fn has_host(subnet: Ipv4Net, address: Ipv4Addr) -> bool {
@@ -16,7 +16,7 @@ pub(crate) fn has_host(subnet: Ipv4Net, address: Ipv4Addr) -> bool {
 /// Records that a boot server answers on a subnet.
 pub(crate) fn record(site: &Site, subnet: Ipv4Net) -> Result<()> {
     let path = site.subnets().join(subnet.network().to_string());
-    files::publish(&path, format!("{}\n", subnet.trunc()).as_bytes(), 0o644)
+    records::publish(&path, format!("{}\n", subnet.trunc()).as_bytes(), 0o644)
 }
 
 /// A warning for each node that is outside all recorded subnets. Before the first boot server has run, there are none.
@@ -26,9 +26,9 @@ pub(crate) fn record(site: &Site, subnet: Ipv4Net) -> Result<()> {
 pub fn warnings(site: &Site, nodes: &[Node]) -> Result<Vec<String>> {
     let load = |name: &String| {
         let path = site.subnets().join(name);
-        files::text(&path)?.trim().parse().with_context(|| format!("{} holds no subnet", path.display()))
+        records::text(&path)?.trim().parse().with_context(|| format!("{} holds no subnet", path.display()))
     };
-    let subnets = files::names(&site.subnets())?.iter().map(load).collect::<Result<Vec<Ipv4Net>>>()?;
+    let subnets = records::names(&site.subnets())?.iter().map(load).collect::<Result<Vec<Ipv4Net>>>()?;
     if subnets.is_empty() {
         return Ok(Vec::new());
     }

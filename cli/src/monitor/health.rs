@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueEnum};
 use control::monitor::overview::Overview;
-use dashboard::alerts::rules::Rules;
 use dashboard::checks::{self, Report};
 use dashboard::finding::{Area, Kind};
 use dashboard::nagios;
 use dashboard::observation::{Observation, read_mount};
+use dashboard::rules::Rules;
 use rustix::process::Signal;
 
 use super::StorageOptions;

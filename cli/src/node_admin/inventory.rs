@@ -184,7 +184,7 @@ impl Row {
             (Some(boot), _) => {
                 let script =
                     boot.post_boot_error.map(|error| format!("the post-boot script has failed: {error}"));
-                let held = presence::is_held(site, &node.name)?
+                let held = nodes::hold::exists(site, &node.name)?
                     .then(|| "takes no jobs until it has rebooted".to_owned());
                 (
                     "up",

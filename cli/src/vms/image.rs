@@ -174,7 +174,7 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
         Command::Delete { name } => {
             // Nodes boot only the administrator's images, which nobody else can delete.
             if root.join("nodes").read_dir().is_ok() {
-                nodes::image::check_unassigned(&crate::node_admin::site(&control)?, &name)?;
+                nodes::inventory::check_unassigned(&crate::node_admin::site(&control)?, &name)?;
             }
             image::delete(&root, &name)?;
             print_done(&control, "deleted", &[name])?;

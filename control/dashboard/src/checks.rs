@@ -5,10 +5,10 @@ use control::monitor::overview::{HostState, Overview};
 use control::services::status::Condition;
 use serde::{Deserialize, Serialize};
 
-use crate::alerts::rules::Rules;
 use crate::finding::{Area, Finding, Kind, Severity};
 use crate::format::{bytes, counted, quantity};
 use crate::observation::Observation;
+use crate::rules::Rules;
 use crate::storage::Data;
 
 /// The result of checking one area.

@@ -14,9 +14,9 @@ use hyper::{Method, StatusCode};
 
 use super::protocol::{self, Handover, Plan};
 use super::{Shared, settings};
-use crate::files;
 use crate::inventory::{self, Change, Group, Node};
 use crate::presence::{self, Report, Stage};
+use crate::records;
 
 pub enum Answer {
     Text(String),
@@ -104,7 +104,7 @@ fn plan(shared: &Shared, node: &Node, group: &Group, image: Image) -> Result<Pla
 fn record(shared: &Shared, node: &Node, report: &Report) -> Result<()> {
     if presence::report(&shared.site, &node.name)?.as_ref() != Some(report) {
         tracing::info!(node = &*node.name, stage = ?report.stage, report = ?report.message, "installer");
-        files::store(&shared.site.report(&node.name), report)?;
+        records::store(&shared.site.report(&node.name), report)?;
     }
     if node.wipe && report.stage == Stage::Booting {
         let mut change = Change::begin(&shared.site)?;

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::{Config, Subnet, protocol};
 use crate::inventory::{Node, Role};
-use crate::{files, hosts_file};
+use crate::{hosts_file, records};
 
 /// iPXE for BIOS firmware, and for UEFI on x86-64.
 const LOADERS: [&str; 2] = ["undionly.kpxe", "snponly.efi"];
@@ -77,8 +77,8 @@ fn open_to_all(dir: &Path) -> std::io::Result<()> {
 fn write_tables(dir: &Path, subnet: Subnet, nodes: &[Node]) -> Result<bool> {
     let mut has_changed = false;
     for (name, text) in tables(subnet, nodes) {
-        if files::read(&dir.join(name))?.as_deref() != Some(text.as_bytes()) {
-            files::publish(&dir.join(name), text.as_bytes(), 0o644)?;
+        if records::read(&dir.join(name))?.as_deref() != Some(text.as_bytes()) {
+            records::publish(&dir.join(name), text.as_bytes(), 0o644)?;
             has_changed = true;
         }
     }
@@ -106,12 +106,12 @@ impl Dnsmasq {
             .and_then(|()| open_to_all(dir.path()))?;
         for name in LOADERS {
             let path = config.ipxe.join(name);
-            let loader = files::read(&path)?
+            let loader = records::read(&path)?
                 .with_context(|| format!("{} is missing: install the package ipxe", path.display()))?;
-            files::publish(&tftp.join(name), &loader, 0o644)?;
+            records::publish(&tftp.join(name), &loader, 0o644)?;
         }
         write_tables(dir.path(), subnet, nodes)?;
-        files::publish(&file, configuration(&config.interface, subnet, dir.path()).as_bytes(), 0o644)?;
+        records::publish(&file, configuration(&config.interface, subnet, dir.path()).as_bytes(), 0o644)?;
         let mut command = Command::new("dnsmasq");
         command.arg("--keep-in-foreground").stdin(Stdio::null()).env_remove("NOTIFY_SOCKET");
         for path in std::iter::once(&file).chain(&config.dnsmasq_config) {

@@ -28,6 +28,11 @@ pub const DISK: &str = "/disk";
 pub const SETTINGS: &str = "/settings";
 pub const REPORT: &str = "/report";
 
+/// The labels of the filesystems, for `/etc/fstab`.
+pub const SYSTEM_LABEL: &str = "brickyard-system";
+pub const SWAP_LABEL: &str = "brickyard-swap";
+pub const DATA_LABEL: &str = "brickyard-data";
+
 /// Only root can connect from the ports below this one.
 pub const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 

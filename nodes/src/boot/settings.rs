@@ -5,10 +5,9 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::Shared;
-use super::protocol::{Content, Setting};
-use crate::installer::{DATA_LABEL, SWAP_LABEL, SYSTEM_LABEL};
+use super::protocol::{Content, DATA_LABEL, SWAP_LABEL, SYSTEM_LABEL, Setting};
 use crate::inventory::{Group, Node, Role};
-use crate::{Site, TokenRole, files, hosts_file, program};
+use crate::{Site, TokenRole, hosts_file, program, records};
 
 /// Where a node mounts its data partition.
 const DATA: &str = "/srv/brickyard";
@@ -95,14 +94,14 @@ fn host_key(site: &Site, node: &Node) -> Result<String> {
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-q", "-t", "ed25519", "-N", "", "-C", &node.name, "-f"]).arg(dir.path().join("key"));
         program::run(&mut keygen).context("the boot server needs the package openssh-client")?;
-        files::publish(&path, &std::fs::read(dir.path().join("key"))?, 0o600)?;
+        records::publish(&path, &std::fs::read(dir.path().join("key"))?, 0o600)?;
     }
-    files::text(&path)
+    records::text(&path)
 }
 
 fn ssh(all: &mut Settings, site: &Site, node: &Node) -> Result<()> {
     all.optional("etc/ssh/ssh_host_ed25519_key", Some(host_key(site, node)?), 0o600);
-    if let Some(keys) = files::read(&site.authorized_keys())? {
+    if let Some(keys) = records::read(&site.authorized_keys())? {
         all.optional("root/.ssh/authorized_keys", Some(String::from_utf8_lossy(&keys).into_owned()), 0o600);
     }
     Ok(())

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::users::{self, Account};
-use crate::{Site, files, program};
+use crate::{Site, program, records};
 
 /// The lines of `/etc/passwd` or `/etc/group`, split into fields.
 struct Table(Vec<Vec<String>>);
@@ -16,7 +16,7 @@ struct Table(Vec<Vec<String>>);
 impl Table {
     fn read(path: &Path) -> Result<Table> {
         Ok(Table(
-            files::text(path)?.lines().map(|line| line.split(':').map(str::to_owned).collect()).collect(),
+            records::text(path)?.lines().map(|line| line.split(':').map(str::to_owned).collect()).collect(),
         ))
     }
 
@@ -99,7 +99,7 @@ pub fn sync(site: &Site, sysroot: &Path) -> Result<()> {
         return Ok(());
     }
     let (mut local, mut outcome) = (Local::read(sysroot)?, Ok(()));
-    for name in files::toml_names(&site.users())? {
+    for name in records::toml_names(&site.users())? {
         let applied = Account::load(site, &name).and_then(|account| match account {
             Some(account) if !account.external => local.apply(&account, &site.homes().join(&name)),
             _ => Ok(()),

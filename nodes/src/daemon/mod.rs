@@ -16,9 +16,9 @@ use control::Stop;
 use control::watch::{Changes, Interest, Watch};
 
 use crate::exec::Exchange;
-use crate::files::{self, Version};
 use crate::inventory::{Group, Inventory, Node};
 use crate::presence::Boot;
+use crate::records::{self, Version};
 use crate::{Site, hold, hosts_file, program};
 
 /// Where the installer notes the name of the image.
@@ -75,9 +75,9 @@ impl Daemon {
         watch.add(&site.nodes(), Dir::Nodes, Interest::Everything);
         watch.add(&site.users(), Dir::Users, Interest::Everything);
         watch.add(&site.commands(), Dir::Commands, Interest::Arrivals);
-        let line = |path| anyhow::Ok(files::text(&machine.sysroot.join(path))?.trim().to_owned());
+        let line = |path| anyhow::Ok(records::text(&machine.sysroot.join(path))?.trim().to_owned());
         let (id, image) = (line(BOOT_ID)?, Some(line(IMAGE_FILE)?).filter(|name| !name.is_empty()));
-        let earlier = files::load::<Boot>(&site.boot(&machine.host))?.filter(|earlier| earlier.id == id);
+        let earlier = records::load::<Boot>(&site.boot(&machine.host))?.filter(|earlier| earlier.id == id);
         let boot = Boot { version: Version, id, image, ..Boot::default() };
         let mut daemon = Daemon { site, machine, stop, watch, boot, lock: None, synced: None };
         daemon.sync();
@@ -90,8 +90,8 @@ impl Daemon {
             None => hold::release_after_boot(site, host, &daemon.boot.id)?,
             Some(error) => tracing::error!(error, "the post-boot script has failed"),
         }
-        files::store(&site.boot(host), &daemon.boot)?;
-        files::remove(&site.report(host))?;
+        records::store(&site.boot(host), &daemon.boot)?;
+        records::remove(&site.report(host))?;
         daemon.renew_lock()?;
         Ok(daemon)
     }
@@ -104,21 +104,21 @@ impl Daemon {
         command.env("BRICKYARD_ROLE", node.role.to_string()).env("BRICKYARD_ROOT", self.site.root());
         let outcome = program::capture(command, POST_BOOT_LIMIT);
         let logged =
-            files::publish(&self.machine.sysroot.join(POST_BOOT_LOG), outcome.output.as_bytes(), 0o600);
+            records::publish(&self.machine.sysroot.join(POST_BOOT_LOG), outcome.output.as_bytes(), 0o600);
         outcome.check().and(logged)
     }
 
     /// Takes the lock if it is free. It is free when the mount has lost it, or the previous boot's has run out.
     fn renew_lock(&mut self) -> Result<()> {
-        self.lock = files::try_lock(&self.site.daemon_lock(&self.machine.host))?.or(self.lock.take());
+        self.lock = records::try_lock(&self.site.daemon_lock(&self.machine.host))?.or(self.lock.take());
         Ok(())
     }
 
     fn update_hosts(&self) -> Result<()> {
         let path = self.machine.sysroot.join("etc/hosts");
-        let old = files::text(&path)?;
+        let old = records::text(&path)?;
         let new = hosts_file::merge(&old, &Inventory::load(&self.site)?.nodes);
-        if new == old { Ok(()) } else { files::publish(&path, new.as_bytes(), 0o644) }
+        if new == old { Ok(()) } else { records::publish(&path, new.as_bytes(), 0o644) }
     }
 
     fn times(&self) -> Result<[SystemTime; 2]> {
@@ -142,7 +142,7 @@ impl Daemon {
             self.renew_lock()?;
         }
         if changes.touches(&Dir::Commands) {
-            for name in files::names(&self.site.commands())? {
+            for name in records::names(&self.site.commands())? {
                 actions::begin(Exchange(self.site.commands().join(name)), &self.machine)?;
             }
         }
@@ -151,7 +151,7 @@ impl Daemon {
             let before = self.boot.clone();
             self.sync();
             if self.boot != before {
-                files::store(&self.site.boot(&self.machine.host), &self.boot)?;
+                records::store(&self.site.boot(&self.machine.host), &self.boot)?;
             }
         }
         Ok(())

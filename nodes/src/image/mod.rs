@@ -15,8 +15,7 @@ use control::layout::Layout;
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
-use crate::files::{self, Version};
-use crate::inventory::{self, Inventory};
+use crate::records::{self, Version};
 use crate::values::ImageName;
 
 /// The kernel's command line in the description of a system image. It tells one from the image of a VM.
@@ -81,7 +80,7 @@ struct Versions {
 
 fn take_version(site: &Site, name: &ImageName) -> Result<ImageName> {
     let _lock = site.lock_for_change()?;
-    let mut versions: Versions = files::load(&site.image_versions())?.unwrap_or_default();
+    let mut versions: Versions = records::load(&site.image_versions())?.unwrap_or_default();
     let highest = versions.highest.entry(name.clone()).or_default();
     let full = loop {
         *highest = highest.checked_add(1).context("the versions of this name are used up")?;
@@ -90,24 +89,7 @@ fn take_version(site: &Site, name: &ImageName) -> Result<ImageName> {
             break full.parse()?;
         }
     };
-    files::store(&site.image_versions(), &versions).map(|()| full)
-}
-
-/// Refuses an image that a node is to boot.
-///
-/// # Errors
-/// It is assigned, or the inventory cannot be read.
-pub fn check_unassigned(site: &Site, name: &str) -> Result<()> {
-    for node in Inventory::load(site)?.nodes {
-        let is_assigned = inventory::image_of(site, &node)?.as_deref() == Some(name);
-        ensure!(
-            !is_assigned,
-            "the node {} of the group {} boots {name}; assign another image first",
-            node.name,
-            node.group
-        );
-    }
-    Ok(())
+    records::store(&site.image_versions(), &versions).map(|()| full)
 }
 
 fn check_machine(source: &Source) -> Result<()> {
@@ -189,29 +171,15 @@ impl Built {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
-    use crate::inventory::Group;
-    use crate::inventory::tests::{add, node};
-    use crate::site::tests::site;
 
-    fn build(site: &Site) -> String {
+    /// Publishes the next version of the image `system`, and returns its full name.
+    pub(crate) fn build(site: &Site) -> String {
         let built = Built { work: tempfile::tempdir().unwrap(), origin: "a test".into() };
         for part in [image::DISK, image::KERNEL, image::INITRD] {
             std::fs::write(built.work.path().join(part), vec![0; 1 << 20]).unwrap();
         }
         built.publish(site, &"system".parse().unwrap(), &mut |_, _| true).unwrap().name
-    }
-
-    #[test]
-    fn a_group_keeps_its_version_and_no_version_is_given_twice() {
-        let (_dir, site) = site();
-        assert_eq!(build(&site), "system-1");
-        add(&site, [node(1)]);
-        Group::change(&site, &node(1).group, |group| group.image = "system".parse().ok()).unwrap();
-        assert_eq!(build(&site), "system-2");
-        assert!(check_unassigned(&site, "system-1").is_err() && check_unassigned(&site, "system-2").is_ok());
-        image::delete(site.root(), "system-2").unwrap();
-        assert_eq!(build(&site), "system-3");
     }
 }

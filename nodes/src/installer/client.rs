@@ -15,8 +15,8 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use crate::boot::protocol;
-use crate::files::Version;
 use crate::presence::{Report, Stage};
+use crate::records::Version;
 
 /// The longest silence of the server. It covers a switch that takes half a minute to forward a new link.
 const SILENCE: Duration = Duration::from_secs(90);

@@ -13,8 +13,8 @@ use gpt::{GptConfig, GptDisk, partition_types};
 use serde::{Deserialize, Serialize};
 
 use crate::boot::protocol::Plan;
-use crate::files::Version;
 use crate::program;
+use crate::records::Version;
 
 const MIB: u64 = 1 << 20;
 /// The record lies in the gap in front of the first partition. It fills one sector, so it is written whole or not at all.

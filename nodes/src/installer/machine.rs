@@ -7,18 +7,18 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::boot::protocol::Handover;
-use crate::{files, program};
+use crate::{program, records};
 
 /// The list of disks must stay the same for this long, because controllers report their disks one by one.
 const SETTLE: Duration = Duration::from_secs(1);
 
 fn attribute(device: &Path, name: &str) -> Result<String> {
-    Ok(files::text(&device.join(name))?.trim().to_owned())
+    Ok(records::text(&device.join(name))?.trim().to_owned())
 }
 
 fn fixed_disks() -> Result<Vec<PathBuf>> {
     let (all, mut disks) = (Path::new("/sys/block"), Vec::new());
-    for name in files::names(all)? {
+    for name in records::names(all)? {
         let device = all.join(&name);
         let flags =
             [attribute(&device, "removable")?, attribute(&device, "ro")?, attribute(&device, "hidden")?];
@@ -60,7 +60,7 @@ impl Card {
         let all = Path::new("/sys/class/net");
         let is_it =
             |name: &String| attribute(&all.join(name), "address").is_ok_and(|mac| mac == *handover.mac);
-        let name = files::names(all)?.into_iter().find(is_it);
+        let name = records::names(all)?.into_iter().find(is_it);
         let name = name
             .with_context(|| format!("the image has no driver or firmware for the card {}", handover.mac))?;
         ip(&["address", "flush", "dev", &name])?;

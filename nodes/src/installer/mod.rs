@@ -28,11 +28,6 @@ use choice::Step;
 use client::Client;
 use disk::{Disk, Partition, Record};
 
-/// The labels of the filesystems, for `/etc/fstab`.
-pub(crate) const SYSTEM_LABEL: &str = "brickyard-system";
-pub(crate) const SWAP_LABEL: &str = "brickyard-swap";
-pub(crate) const DATA_LABEL: &str = "brickyard-data";
-
 /// Prepares this machine's disk if it has booted from the network, and returns the device of its system partition.
 ///
 /// # Errors

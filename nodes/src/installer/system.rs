@@ -10,11 +10,10 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::Advice;
 use rustix::mount::{MountFlags, UnmountFlags};
 
-use super::{DATA_LABEL, SWAP_LABEL};
-use crate::boot::protocol::{self, Content, Plan, Setting};
+use crate::boot::protocol::{self, Content, DATA_LABEL, Plan, SWAP_LABEL, Setting};
 use crate::boot::settings::STATE;
 use crate::daemon::IMAGE_FILE;
-use crate::{files, program};
+use crate::{program, records};
 
 /// Where the initramfs mounts the system.
 const MOUNT_POINT: &str = "/mnt";
@@ -71,9 +70,9 @@ fn apply(root: &Path, Setting { path, content }: &Setting) -> Result<()> {
         path.parent().map(std::fs::create_dir_all).transpose()?;
     }
     match content {
-        Content::File { text, mode } => files::publish(&path, text.as_bytes(), *mode),
-        Content::Link { target } => files::remove(&path).and_then(|()| Ok(symlink(target, &path)?)),
-        Content::Absent => files::remove(&path),
+        Content::File { text, mode } => records::publish(&path, text.as_bytes(), *mode),
+        Content::Link { target } => records::remove(&path).and_then(|()| Ok(symlink(target, &path)?)),
+        Content::Absent => records::remove(&path),
     }
 }
 

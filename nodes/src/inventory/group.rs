@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, Version};
+use crate::records::{self, Version};
 use crate::values::{ImageName, KernelOptions, Label};
 use crate::{Site, image};
 
@@ -46,7 +46,7 @@ impl Group {
     /// # Errors
     /// The file is wrong or cannot be read.
     pub fn load(site: &Site, name: &Label) -> Result<Group> {
-        Ok(files::load(&site.group(name))?.unwrap_or_default())
+        Ok(records::load(&site.group(name))?.unwrap_or_default())
     }
 
     /// Changes a group's settings. An image without a version becomes its newest version.
@@ -67,7 +67,7 @@ impl Group {
             );
             *name = image.name.parse()?;
         }
-        files::store(&site.group(name), &group)
+        records::store(&site.group(name), &group)
     }
 
     /// The group's post-boot script, if it has one.
@@ -81,9 +81,9 @@ impl Group {
     /// # Errors
     /// The script cannot be read, or is not one that the kernel can start.
     pub fn set_post_boot(site: &Site, name: &Label, script: Option<&Path>) -> Result<()> {
-        let Some(script) = script else { return files::remove(&site.post_boot(name)) };
+        let Some(script) = script else { return records::remove(&site.post_boot(name)) };
         let text = control::config::file::read(script)?.replace("\r\n", "\n");
         ensure!(text.starts_with("#!"), "{} must begin with a line such as #!/bin/sh", script.display());
-        files::publish(&site.post_boot(name), text.as_bytes(), 0o700)
+        records::publish(&site.post_boot(name), text.as_bytes(), 0o700)
     }
 }

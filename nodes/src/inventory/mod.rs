@@ -16,7 +16,7 @@ pub use group::Group;
 pub use node::{Node, Role};
 
 use crate::values::{ImageName, Label, check_address};
-use crate::{Site, files, image};
+use crate::{Site, image, records};
 
 /// The most nodes of one cluster.
 pub const NODES_MAX: usize = 2000;
@@ -35,7 +35,7 @@ impl Inventory {
     /// The directory cannot be read.
     pub fn load(site: &Site) -> Result<Inventory> {
         let mut inventory = Inventory::default();
-        for name in files::toml_names(&site.nodes())? {
+        for name in records::toml_names(&site.nodes())? {
             let added =
                 Node::load(site, &name).and_then(|node| node.map_or(Ok(()), |node| inventory.put(node)));
             match added {
@@ -164,7 +164,7 @@ impl<'a> Change<'a> {
         for Node { name, .. } in &removed {
             let traces =
                 [site.report(name), site.boot(name), site.hold(name), site.host_key(name), site.node(name)];
-            traces.iter().try_for_each(|path| files::remove(path))?;
+            traces.iter().try_for_each(|path| records::remove(path))?;
         }
         written.iter().try_for_each(|node| node.store(site))?;
         Ok(written.len() + removed.len())
@@ -186,10 +186,28 @@ pub fn image_of(site: &Site, node: &Node) -> Result<Option<ImageName>> {
     }
 }
 
+/// Refuses an image that a node is to boot.
+///
+/// # Errors
+/// It is assigned, or the inventory cannot be read.
+pub fn check_unassigned(site: &Site, name: &str) -> Result<()> {
+    for node in Inventory::load(site)?.nodes {
+        let is_assigned = image_of(site, &node)?.as_deref() == Some(name);
+        ensure!(
+            !is_assigned,
+            "the node {} of the group {} boots {name}; assign another image first",
+            node.name,
+            node.group
+        );
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
     use super::*;
+    use crate::image::tests::build;
     use crate::site::tests::site;
 
     /// The compute node `nN` of the group `batch`.
@@ -206,7 +224,7 @@ pub(crate) mod tests {
     }
 
     fn config(site: &Site, name: &str) -> toml::Table {
-        files::load(&site.root().join("config").join(name)).unwrap().unwrap()
+        records::load(&site.root().join("config").join(name)).unwrap().unwrap()
     }
 
     #[test]
@@ -236,10 +254,22 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_group_keeps_its_version_and_no_version_is_given_twice() {
+        let (_dir, site) = site();
+        assert_eq!(build(&site), "system-1");
+        add(&site, [node(1)]);
+        Group::change(&site, &node(1).group, |group| group.image = "system".parse().ok()).unwrap();
+        assert_eq!(build(&site), "system-2");
+        assert!(check_unassigned(&site, "system-1").is_err() && check_unassigned(&site, "system-2").is_ok());
+        control::image::delete(site.root(), "system-2").unwrap();
+        assert_eq!(build(&site), "system-3");
+    }
+
+    #[test]
     fn a_wrong_file_costs_only_its_own_node() {
         let (_dir, site) = site();
         add(&site, [node(1)]);
-        let text = files::text(&site.node("n1")).unwrap();
+        let text = records::text(&site.node("n1")).unwrap();
         std::fs::write(site.node("n2"), &text).unwrap();
         std::fs::write(site.node("n3"), text.replace("batch", "a\\nb")).unwrap();
         std::fs::write(site.node("n4,x"), &text).unwrap();

@@ -11,8 +11,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::Account;
-use crate::files::{self, UNFINISHED};
 use crate::program;
+use crate::records::{self, UNFINISHED};
 
 const SKELETON: &str = "/etc/skel";
 
@@ -39,7 +39,7 @@ pub fn read_keys(path: &Path) -> Result<Vec<String>> {
 }
 
 pub(super) fn check_owner(home: &Path, account: &Account) -> Result<()> {
-    let Some(found) = files::optional(home.symlink_metadata())? else { return Ok(()) };
+    let Some(found) = records::optional(home.symlink_metadata())? else { return Ok(()) };
     let owner = found.uid();
     ensure!(found.is_dir(), "{} exists and is not a directory", home.display());
     ensure!(

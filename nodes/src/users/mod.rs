@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use home::read_keys;
 
 use crate::Site;
-use crate::files::{self, Version};
+use crate::records::{self, Version};
 use crate::values::{AccountName, FullName, Shell};
 
 /// New numbers begin here, above those that a machine's installer gives to its first local users.
@@ -58,7 +58,7 @@ pub struct Account {
 
 impl Account {
     pub(crate) fn load(site: &Site, name: &str) -> Result<Option<Account>> {
-        let account: Option<Account> = files::load(&site.users().join(format!("{name}.toml")))?;
+        let account: Option<Account> = records::load(&site.users().join(format!("{name}.toml")))?;
         if let Some(account) = &account {
             ensure!(*account.name == *name, "the file of {name} has the name {}", account.name);
             ensure!(account.uid >= NUMBERS.start, "the file of {name} has the uid of a system account");
@@ -73,7 +73,7 @@ impl Account {
     }
 
     fn store(&self, site: &Site) -> Result<()> {
-        files::store(&site.users().join(format!("{}.toml", self.name)), self)
+        records::store(&site.users().join(format!("{}.toml", self.name)), self)
     }
 
     /// The home directory on this machine.
@@ -102,7 +102,7 @@ pub struct Request {
 
 /// The directory service that a machine gets its users from.
 pub(crate) fn directory_service(sysroot: &Path) -> Result<Option<&'static str>> {
-    let text = files::text(&sysroot.join("etc/nsswitch.conf"))?;
+    let text = records::text(&sysroot.join("etc/nsswitch.conf"))?;
     let line = text.lines().find_map(|line| line.trim_start().strip_prefix("passwd:")).unwrap_or_default();
     let sources: Vec<_> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
     Ok(DIRECTORIES.into_iter().find(|source| sources.contains(source)))
@@ -113,7 +113,7 @@ pub(crate) fn directory_service(sysroot: &Path) -> Result<Option<&'static str>> 
 /// # Errors
 /// A file is wrong or cannot be read.
 pub fn list(site: &Site) -> Result<Vec<Account>> {
-    files::toml_names(&site.users())?
+    records::toml_names(&site.users())?
         .iter()
         .filter_map(|name| Account::load(site, name).transpose())
         .collect()

@@ -9,7 +9,7 @@ use control::mail::{self, Letter, MailConfig};
 use serde_json::json;
 
 use super::engine::Notice;
-use super::rules::Rules;
+use crate::rules::Rules;
 use crate::{format, lock};
 
 /// The messages that may wait for one destination.

@@ -19,8 +19,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::engine::Engine;
-use super::rules::{Rules, STOCK};
 use super::silences::Silence;
+use crate::rules::{Rules, STOCK};
 
 const VERSION: u32 = 1;
 const SILENCES_MAX: usize = 1000;

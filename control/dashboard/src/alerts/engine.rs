@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::events::Events;
-use super::rules::Rules;
 use super::silences::Silence;
 use crate::checks;
 use crate::finding::{Area, Finding, Kind, Severity};
 use crate::observation::Observation;
+use crate::rules::Rules;
 
 /// A problem must be gone for so many seconds before its alert ends.
 const CLEAR_S: u64 = 5;

@@ -4,7 +4,6 @@ mod delivery;
 pub mod directory;
 pub mod engine;
 mod events;
-pub mod rules;
 pub mod silences;
 
 use std::path::Path;
@@ -15,10 +14,10 @@ use control::monitor::now_s;
 
 use crate::lock;
 use crate::observation::Observer;
+use crate::rules::Rules;
 use delivery::Outbox;
 use directory::{Directory, State};
 use engine::Engine;
-use rules::Rules;
 use silences::Silence;
 
 const PERIOD: Duration = Duration::from_secs(1);

@@ -21,9 +21,9 @@ const DEFAULT_BOUNDS: [(&str, f64); 2] = [("temperature", 85.0), ("disk_used", 9
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
-    pub(super) mail_to: Vec<String>,
-    pub(super) webhooks: Vec<String>,
-    pub(super) mail: MailConfig,
+    pub(crate) mail_to: Vec<String>,
+    pub(crate) webhooks: Vec<String>,
+    pub(crate) mail: MailConfig,
     pub(crate) space: SpaceRule,
     rule: BTreeMap<Kind, Rule>,
     metric: Vec<MetricRule>,
@@ -95,7 +95,7 @@ impl Rules {
         Rules::parse(&file::read(path)?, path)
     }
 
-    pub(super) fn parse(text: &str, path: &Path) -> control::Result<Rules> {
+    pub(crate) fn parse(text: &str, path: &Path) -> control::Result<Rules> {
         let rules: Rules = file::parse(text, path)?;
         rules.check().map_err(|reason| file::refuse(path, None, &reason)).map(|()| rules)
     }
@@ -144,7 +144,7 @@ impl Rules {
     }
 
     /// How long a problem lasts before it becomes an alert, in seconds.
-    pub(super) fn delay_s(&self, kind: Kind) -> u64 {
+    pub(crate) fn delay_s(&self, kind: Kind) -> u64 {
         let default = match kind {
             Kind::MasterFailover | Kind::ServiceFailover | Kind::CorruptBlock => 0,
             // A failover ends within this time.
