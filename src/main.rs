@@ -50,10 +50,10 @@ fn main() -> ExitCode {
     let mut args: Vec<OsString> = std::env::args_os().collect();
     let name = args.first().and_then(|path| Path::new(path).file_name()).unwrap_or_default().to_owned();
     name_process(&name);
-    if let Some(tool) = args.first().and_then(control::cli::called) {
+    if let Some(tool) = args.first().and_then(commands::called) {
         return tool(args.split_off(1));
     }
-    if let Some(tool) = args.get(1).and_then(control::cli::called) {
+    if let Some(tool) = args.get(1).and_then(commands::called) {
         return tool(args.split_off(2));
     }
     if mount::NAMES.iter().any(|known| name == *known) {
@@ -71,11 +71,11 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|a| a == "shepherd") {
         return control::shepherd::main(args.split_off(2));
     }
-    if args.get(1).is_some_and(|a| a == control::ha::stage::NAME) {
-        return control::ha::stage::main(args.split_off(2));
+    if args.get(1).is_some_and(|a| a == ha::stage::NAME) {
+        return ha::stage::main(args.split_off(2));
     }
-    if args.get(1).is_some_and(|a| a == control::vm::host::runner::NAME) {
-        return control::vm::host::runner::main(args.split_off(2));
+    if args.get(1).is_some_and(|a| a == vm::host::runner::NAME) {
+        return vm::host::runner::main(args.split_off(2));
     }
     match cli::run(args, launch) {
         Ok(code) => code,

@@ -163,9 +163,9 @@ enum Command {
     ///
     /// It starts no service, and touches neither data nor configuration.
     Install(install::Options),
-    #[command(name = control::vm::host::supervisor::NAME, hide = true)]
+    #[command(name = vm::host::supervisor::NAME, hide = true)]
     VmSupervisor(scheduler::VmSupervisorOptions),
-    #[command(name = control::services::supervisor::NAME, hide = true)]
+    #[command(name = ::services::supervisor::NAME, hide = true)]
     Supervisor(scheduler::SupervisorOptions),
 }
 
@@ -350,7 +350,7 @@ mod tests {
     fn every_tool_is_named() {
         let help = Cli::command().render_help().to_string();
         let page = include_str!("../../docs/user/jobs.md");
-        for (name, _) in control::cli::COMMANDS {
+        for (name, _) in commands::COMMANDS {
             assert!(help.contains(name), "{name} is not in the help");
             assert!(page.contains(&format!("`{name}`")), "{name} is not on the page");
             assert!(page.lines().any(|l| l.starts_with(&format!("{name} "))), "{name} has no example");

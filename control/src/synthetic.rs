@@ -4,59 +4,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::clock::now_ms;
-use crate::config::resources::Value;
-use crate::config::settings::InForce;
-use crate::error::{Error, Result};
-use crate::layout::Layout;
-use crate::monitor::Sample;
-use crate::monitor::catalog::HOST_METRICS;
-use crate::plan::planner::{self, Groups, Host, World};
-use crate::plan::request::Parallel;
-use crate::plan::{JobId, NewJob, Queue, Record, Request};
-use crate::store::disk::Disk;
-use crate::store::message::{HOST, HostStatus};
-use crate::store::{recover, sealed, snapshot};
+use files::clock::now_ms;
+use files::disk::Disk;
+use files::layout::Layout;
+use files::{Error, Result, sealed};
+use monitor::catalog::HOST_METRICS;
+use plan::config::resources::Value;
+use plan::config::settings::InForce;
+use plan::planner::testing::{host, job};
+use plan::planner::{self, Groups, World};
+use plan::request::Parallel;
+use plan::{NewJob, Queue, Record, Request};
+use queue::message::{HOST, HostStatus};
+use queue::sample::Sample;
+use queue::{recover, snapshot};
 
 const USERS: u64 = 20;
 const HOST_SLOTS: u32 = 16;
-
-pub(crate) fn job(id: u64, uid: u32, owner: &str) -> NewJob {
-    NewJob {
-        id: JobId(id),
-        name: format!("job{id}"),
-        owner: owner.into(),
-        uid,
-        group: "staff".into(),
-        submitted_ms: 0,
-        array: None,
-        task_limit: 0,
-        priority: 0,
-        rerun: None,
-        hold: false,
-        account: "sge".into(),
-        digest: "0".repeat(64),
-        system_hold: false,
-        request: Arc::default(),
-        waits: Default::default(),
-        notes: Default::default(),
-        overrides: None,
-    }
-}
-
-pub(crate) fn host(slots: u32) -> Host {
-    let memory_bytes = u64::from(slots) << 32;
-    let arch = crate::agent::host::ARCH.into();
-    Host {
-        slots,
-        up: true,
-        arch,
-        cores: slots,
-        memory_bytes,
-        available_bytes: memory_bytes,
-        ..Host::default()
-    }
-}
 
 /// Adds jobs of 20 users, with 10 time limits and 4 memory sizes. One job in seven has 8 slots, and one in 101 has 64.
 fn add_jobs(queue: &mut Queue, count: u64) -> Result<()> {
@@ -127,10 +91,8 @@ pub fn fill_and_start(root: &Path, jobs: u64) -> Result<()> {
     fill(root, jobs)?;
     let (layout, groups) = (Layout::new(root), Groups::new());
     let (settings, mut queue) = (InForce::load(&layout)?.settings, recover::view(&layout)?.queue);
-    let hosts = crate::store::disk::names(&layout.status())?
-        .into_iter()
-        .map(|name| (name, host(HOST_SLOTS)))
-        .collect();
+    let hosts =
+        files::disk::names(&layout.status())?.into_iter().map(|name| (name, host(HOST_SLOTS))).collect();
     loop {
         let records = planner::plan(World {
             queue: &queue,

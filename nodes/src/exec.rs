@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use control::Stop;
-use control::watch::{Interest, Watch};
+use files::Stop;
+use files::watch::{Interest, Watch};
 use serde::{Deserialize, Serialize};
 
 use crate::Site;

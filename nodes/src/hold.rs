@@ -4,10 +4,10 @@
 //! so no command has to outlive the reboot, and queues that an operator had disabled stay disabled.
 
 use anyhow::Result;
-use control::maintenance::{self, Instances};
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
+use crate::maintenance::{self, Instances};
 use crate::presence::Boot;
 use crate::records::{self, Version};
 

@@ -22,6 +22,7 @@ mod hosts_file;
 pub mod image;
 pub mod installer;
 pub mod inventory;
+mod maintenance;
 mod network;
 pub mod power;
 pub mod presence;

@@ -4,10 +4,10 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use control::maintenance::Busy;
 
 use crate::exec::{self, Action};
 use crate::inventory::{Group, Node, Role};
+use crate::maintenance::Busy;
 use crate::{Site, hold, network, presence, program};
 
 /// The time limit of a power command.

@@ -88,9 +88,9 @@ impl From<Version> for u32 {
 
 /// A TOML file, if it exists.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    match control::config::file::read(path) {
-        Err(control::Error::Io { why, .. }) if why.kind() == ErrorKind::NotFound => Ok(None),
-        text => Ok(Some(control::config::file::parse(&text?, path)?)),
+    match files::text_file::read(path) {
+        Err(files::Error::Io { why, .. }) if why.kind() == ErrorKind::NotFound => Ok(None),
+        text => Ok(Some(files::text_file::parse(&text?, path)?)),
     }
 }
 

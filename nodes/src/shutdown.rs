@@ -13,13 +13,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use control::Stop;
-use control::maintenance::Busy;
-use control::monitor::overview::{HostState, Overview};
+use files::Stop;
+use files::layout::Layout;
+use plan::config::settings::InForce;
+use queue::view::{HostState, View};
 use serde::Serialize;
 
 use crate::exec::{self, Action};
 use crate::inventory::{Inventory, Node, Role};
+use crate::maintenance::Busy;
 use crate::{Servers, Site, hold, power, presence};
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -48,6 +50,16 @@ fn names<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<&'a str> {
     nodes.into_iter().map(|node| &*node.name).collect()
 }
 
+/// The hosts whose agent sends heartbeats.
+fn hosts_up(site: &Site) -> Result<Vec<String>> {
+    let layout = Layout::new(site.root());
+    let settings = InForce::load(&layout)?.settings;
+    let view = View::with(layout, settings)?;
+    let mut statuses = view.statuses()?;
+    statuses.retain(|name, status| HostState::of(name, status, &view.queue) == HostState::Up);
+    Ok(statuses.into_keys().collect())
+}
+
 impl Plan {
     /// The plan for the nodes that run now.
     ///
@@ -73,11 +85,9 @@ impl Plan {
             }
         }
         plan.others.dedup();
-        let (hosts, managed) = (Overview::load(site.root())?.hosts, plan.all());
+        let (hosts, managed) = (hosts_up(site)?, plan.all());
         let is_managed = |host: &str| managed.iter().any(|name| name.eq_ignore_ascii_case(host));
-        let unmanaged =
-            hosts.into_iter().filter(|(name, host)| host.state == HostState::Up && !is_managed(name));
-        plan.unmanaged = unmanaged.map(|(name, _)| name).collect();
+        plan.unmanaged = hosts.into_iter().filter(|name| !is_managed(name)).collect();
         Ok(plan)
     }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use control::layout::Layout;
+use files::layout::Layout;
 
 use crate::records;
 
@@ -145,7 +145,7 @@ pub(crate) mod tests {
     pub(crate) fn site() -> (tempfile::TempDir, Site) {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join(".cluster");
-        control::layout::init(&root).unwrap();
+        files::layout::create(&root, &[queue::paths::create, vm::paths::create]).unwrap();
         (dir, Site::open(&root).unwrap())
     }
 }

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use control::Stop;
-use control::maintenance::Busy;
+use files::Stop;
 
 use crate::exec::{self, Action};
 use crate::inventory::{self, Node, Role};
+use crate::maintenance::Busy;
 use crate::values::ImageName;
 use crate::{Servers, Site, Storage, hold, presence};
 
@@ -126,7 +126,7 @@ impl Update<'_> {
         hold::place(self.site, &hosts)?;
         let busy = Busy::load(self.site.root())?;
         for host in hosts.into_iter().filter(|host| busy.with_vms.contains(*host)) {
-            control::vm::Client::new(self.site.root())?.evacuate(host, |vm, outcome| match outcome {
+            vm::Client::new(self.site.root())?.evacuate(host, |vm, outcome| match outcome {
                 Ok(to) => (self.tell)(&format!("{host}: the VM {vm} has moved to {to}")),
                 Err(error) => (self.tell)(&format!("{host}: waits until the VM {vm} stops: {error}")),
             })?;

@@ -7,8 +7,9 @@ use cli::process::notify;
 use cli::process::signals::stop_on_signal;
 use cli::roles::scheduler::{AgentOptions, SupervisorOptions, VmSupervisorOptions};
 use cli::term::logging::{LogFormat, LogOptions};
-use control::services::supervisor;
 use rustix::process::Signal;
+use services::config::Config;
+use services::supervisor;
 
 use super::exporter;
 
@@ -24,7 +25,7 @@ pub fn run(options: AgentOptions, log: &LogOptions) -> Result<ExitCode> {
     config.hostname = options.host.unwrap_or(config.hostname);
     let format = if log.log_format == LogFormat::Json { "json" } else { "text" };
     config.supervisor_options = ["--log", &log.log, "--log-format", format].map(Into::into).into();
-    control::layout::Layout::new(&config.root).cluster_id()?;
+    files::layout::Layout::new(&config.root).cluster_id()?;
     exporter::serve_in_background(&options.metrics, "agent")?;
     notify::ready(&format!("host {}", config.hostname));
     control::agent::run(&config, &stop)?;
@@ -38,21 +39,18 @@ pub fn run(options: AgentOptions, log: &LogOptions) -> Result<ExitCode> {
 pub fn supervise(SupervisorOptions { service, agent }: SupervisorOptions) -> Result<ExitCode> {
     let stop = stop_on_signal()?;
     agent.parent.tie(Signal::TERM)?;
-    let host = agent.host.unwrap_or_else(control::config::hostname);
-    supervisor::run(
-        &supervisor::Config { root: agent.root, spool: agent.spool, host, name: service },
-        &stop,
-    )?;
+    let host = agent.host.unwrap_or_else(files::names::hostname);
+    supervisor::run(&Config { root: agent.root, spool: agent.spool, host, name: service }, &stop)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Supervises a VM until its run ends. SIGTERM powers the guest off.
 ///
 /// # Errors
-/// See [`control::vm::host::supervisor::run`].
+/// See [`vm::host::supervisor::run`].
 pub fn supervise_vm(VmSupervisorOptions { run, agent }: VmSupervisorOptions) -> Result<ExitCode> {
-    use control::vm::host::supervisor;
-    let host = agent.host.unwrap_or_else(control::config::hostname);
+    use vm::host::supervisor;
+    let host = agent.host.unwrap_or_else(files::names::hostname);
     supervisor::run(
         &supervisor::Config { root: agent.root, spool: agent.spool, host, run },
         &stop_on_signal()?,

@@ -93,7 +93,7 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     let host = match (&options.bricks.host, &saved) {
         (Some(host), _) => host.clone(),
         (None, Some(server)) => server.host.clone(),
-        (None, None) => control::config::hostname(),
+        (None, None) => files::names::hostname(),
     };
     let known = first_good(brick_dirs.iter().map(BrickDir::credential))?;
     match (options.bricks.replace, new) {

@@ -17,8 +17,7 @@ use super::exporter;
 pub fn run(options: MasterOptions) -> Result<ExitCode> {
     options.parent.tie(Signal::KILL)?;
     let root = options.root.context("--root is missing")?;
-    control::layout::init(&root)
-        .with_context(|| format!("cannot make the control directory {}", root.display()))?;
+    control::init(&root).with_context(|| format!("cannot make the control directory {}", root.display()))?;
     let stop = stop_on_signal()?;
     let mut config = control::MasterConfig::new(&root);
     config.hostname = options.host.unwrap_or(config.hostname);

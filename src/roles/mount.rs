@@ -314,7 +314,7 @@ struct Mounted {
 async fn mount(options: &MountArgs) -> Result<Mounted> {
     // One deadline covers reaching the namespace, joining, and waiting for bricks.
     let until = Instant::now() + options.wait;
-    let host = options.host.clone().unwrap_or_else(control::config::hostname);
+    let host = options.host.clone().unwrap_or_else(files::names::hostname);
     let (credential, file) = credential(options, &host).await?;
     let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
     renewal::follow(net.clone(), vec![file.clone()])?;

@@ -224,7 +224,7 @@ fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
     ensure_local(listen, false)?;
     dirs::create(dir)?;
     let _lock = dirs::lock(&dir.join("lock"))?;
-    let host = control::config::hostname();
+    let host = files::names::hostname();
     lifecycle::run(async {
         let credential = if file.exists() {
             dirs::with_advice(Credential::load(&file), "remove it and join again with --token")?

@@ -136,7 +136,7 @@ impl Children {
             agent.extend(["--slots".into(), slots.to_string().into()]);
         }
         agent.extend(log_args);
-        let host = format!(".cluster/status/{}", control::config::hostname());
+        let host = format!(".cluster/status/{}", files::names::hostname());
         self.start_one("master", master, ".cluster/master/active", storage.client()).await?;
         self.start_one("agent", agent, &host, storage.client()).await
     }
@@ -240,8 +240,8 @@ fn spool(storage: &Storage) -> std::path::PathBuf {
 
 /// Powers off the VMs while the mount is still there. They start again with the cluster.
 pub async fn shut_down_vms(storage: &Storage) {
-    let (spool, host) = (spool(storage), control::config::hostname());
-    let ended = tokio::task::spawn_blocking(move || control::vm::host::shut_down(&spool, &host)).await;
+    let (spool, host) = (spool(storage), files::names::hostname());
+    let ended = tokio::task::spawn_blocking(move || vm::host::shut_down(&spool, &host)).await;
     if let Err(error) = ended.map_err(anyhow::Error::from).and_then(|ended| Ok(ended?)) {
         tracing::warn!(error = errors::one_line(&error), "the VMs end with the mount");
     }

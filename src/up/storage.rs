@@ -63,7 +63,7 @@ impl Storage {
             data_dir.identity.mount_client.parse().with_context(|| data_dir.damaged())?;
         let node = NodeId(random_id()?);
         let credentials = Credentials::open(&data_dir, cluster)?;
-        let host = control::config::hostname();
+        let host = files::names::hostname();
 
         let listen = match options.transport {
             TransportKind::Tls => Endpoint::Tls(options.listen),

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;
-use control::master::admin::{self, Leader, Status};
 use control::master::repair::{self, Recovery};
+use queue::masters::{self, Leader, Status};
 
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::{Table, counted};
@@ -39,12 +39,12 @@ pub enum Command {
 pub fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Status(control) => {
-            let status = admin::status(&control.root()?)?;
+            let status = masters::status(&control.root()?)?;
             control.print(&status, show_status)?;
             return Ok(if status.active.is_some() { ExitCode::SUCCESS } else { NONE_ACTIVE.into() });
         }
         Command::StepDown(control) => {
-            control.print(&admin::step_down(&control.root()?)?, |new: &Leader| {
+            control.print(&masters::step_down(&control.root()?)?, |new: &Leader| {
                 println!("The master on {} is active.", new.process.host);
             })?
         }

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use control::services::admin;
-use control::services::status::{self, Status};
+use services::admin;
+use services::status::{self, Status};
 
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::{Table, plain};

@@ -21,7 +21,7 @@ impl ControlOptions {
     /// # Errors
     /// None was given and none is found.
     pub fn root(&self) -> Result<PathBuf> {
-        Ok(self.root.clone().map_or_else(control::cli::control_directory, Ok)?)
+        Ok(self.root.clone().map_or_else(commands::control_directory, Ok)?)
     }
 
     pub fn is_json(&self) -> bool {
@@ -41,7 +41,7 @@ impl ControlOptions {
 
 /// Adds advice to a permission error.
 pub fn advise(error: anyhow::Error) -> anyhow::Error {
-    match error.downcast_ref::<control::Error>() {
+    match error.downcast_ref::<files::Error>() {
         Some(cause) if cause.is_denied() => anyhow::anyhow!("this command needs root ({cause})"),
         _ => error,
     }

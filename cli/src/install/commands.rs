@@ -7,7 +7,7 @@ pub const OWN_DIR: &str = "lib/brickyard/bin";
 
 /// The paths of all commands in a directory.
 pub fn in_dir(dir: &Path) -> Vec<PathBuf> {
-    control::cli::COMMANDS.iter().map(|(name, _)| dir.join(name)).collect()
+    commands::COMMANDS.iter().map(|(name, _)| dir.join(name)).collect()
 }
 
 fn is_ours(path: &Path) -> bool {

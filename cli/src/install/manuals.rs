@@ -23,7 +23,7 @@ pub fn all(definition: clap::Command) -> Result<Vec<File>> {
     definition.build();
     let mut files = vec![verbatim(mount::PROGRAM, "8", "mount a Brickyard filesystem", mount::USAGE)];
     add_pages(&definition, &mut files)?;
-    for (name, _) in control::cli::COMMANDS {
+    for (name, _) in commands::COMMANDS {
         // The name of the page leaves `qsub.1` to Grid Engine.
         files.push(verbatim(
             &format!("brickyard-{name}"),

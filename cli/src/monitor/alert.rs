@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use control::monitor::now_s;
 use dashboard::alerts::SAVE_EVERY_S;
 use dashboard::alerts::directory::Directory;
 use dashboard::alerts::engine::Alert;
 use dashboard::alerts::silences::Silence;
 use dashboard::format;
+use monitor::now_s;
 use serde_json::json;
 
 use crate::term::show::{Table, plain};

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueEnum};
-use control::monitor::overview::Overview;
 use dashboard::checks::{self, Report};
 use dashboard::finding::{Area, Kind};
 use dashboard::nagios;
 use dashboard::observation::{Observation, read_mount};
 use dashboard::rules::Rules;
+use monitor::overview::Overview;
 use rustix::process::Signal;
 
 use super::StorageOptions;
@@ -119,14 +119,14 @@ type MountAnswer = Result<Vec<Report>, String>;
 fn observe(root: &Path, areas: &[Area]) -> Observation {
     let mut seen = Observation {
         mount: read_mount(root).into(),
-        masters: control::master::admin::status(root).into(),
+        masters: queue::masters::status(root).into(),
         ..Observation::default()
     };
     if areas.iter().any(|area| *area != Area::Services) {
         seen.scheduler = Overview::load(root).into();
     }
     if areas.contains(&Area::Services) {
-        seen.services = control::services::status::list(root).into();
+        seen.services = services::status::list(root).into();
     }
     seen
 }
@@ -136,7 +136,7 @@ fn check_mount(options: &Options) -> Result<()> {
     options.parent.tie(Signal::KILL)?;
     let (areas, rules) = (options.areas(true), options.rules()?);
     let below = |given: PathBuf| Some(given.join(".cluster")).filter(|dir| dir.is_dir()).unwrap_or(given);
-    let root = options.root.clone().map(below).map_or_else(control::cli::control_directory, Ok);
+    let root = options.root.clone().map(below).map_or_else(commands::control_directory, Ok);
     let answer: MountAnswer =
         root.map(|root| reports(&areas, &observe(&root, &areas), &rules)).map_err(|error| error.to_string());
     println!("{}", serde_json::to_string(&answer)?);

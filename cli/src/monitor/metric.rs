@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use control::monitor::catalog::units_of;
-use control::monitor::{Reading, Sample, custom};
 use dashboard::format::quantity;
+use monitor::catalog::units_of;
+use monitor::custom;
+use queue::sample::{Reading, Sample};
 
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::Table;
@@ -57,7 +58,7 @@ fn number(text: &str) -> Result<f64, &'static str> {
 /// # Errors
 /// The control directory cannot be used, or the metric is rejected.
 pub fn run(Options { command, host, control }: Options) -> Result<ExitCode> {
-    let (root, host) = (control.root()?, host.unwrap_or_else(control::config::hostname));
+    let (root, host) = (control.root()?, host.unwrap_or_else(files::names::hostname));
     match command {
         Command::Set { name, value, units, expires } => {
             custom::set(&root, &host, &name, Reading { value, units }, expires)?

@@ -29,17 +29,17 @@ impl ParentOptions {
 }
 
 /// Returns a stop flag that SIGTERM and SIGINT set.
-pub fn stop_on_signal() -> Result<control::Stop> {
+pub fn stop_on_signal() -> Result<files::Stop> {
     stop_on(&[SignalKind::terminate(), SignalKind::interrupt()])
 }
 
 /// The same for a command that must also clean up when its terminal is lost.
-pub fn stop_on_signal_or_hangup() -> Result<control::Stop> {
+pub fn stop_on_signal_or_hangup() -> Result<files::Stop> {
     stop_on(&[SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()])
 }
 
-fn stop_on(kinds: &[SignalKind]) -> Result<control::Stop> {
-    let stop = control::Stop::new();
+fn stop_on(kinds: &[SignalKind]) -> Result<files::Stop> {
+    let stop = files::Stop::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Register before returning, so that an early signal does not kill the process.
     let mut signals = {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
-use control::ha::run;
+use ha::run;
 
 use crate::process::signals::stop_on_signal;
 use crate::term::times;

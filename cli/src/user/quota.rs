@@ -202,7 +202,7 @@ fn list(options: &ListOptions) -> Result<()> {
         }
     }
     for quota in &mut quotas {
-        quota.user = quota.uid.and_then(control::user_name);
+        quota.user = quota.uid.and_then(files::users::name_of);
     }
     if options.json {
         println!("{}", json!({ "quotas": quotas }));
@@ -264,7 +264,7 @@ fn table(quotas: &[Quota]) -> Table {
 
 /// The UID for a local user name or a number.
 fn number_of(name: &str) -> Result<u32> {
-    let number = name.parse().ok().or_else(|| control::user_number(name));
+    let number = name.parse().ok().or_else(|| files::users::number_of(name));
     number.with_context(|| format!("there is no user {name} on this machine"))
 }
 

@@ -399,7 +399,7 @@ fn list(options: &ListOptions) -> Result<ExitCode> {
     let mut any = false;
     for (_, day_dirs) in selection.days()? {
         for found in found(&selection, &day_dirs)? {
-            let owner = names.entry(found.uid).or_insert_with(|| control::user_name(found.uid));
+            let owner = names.entry(found.uid).or_insert_with(|| files::users::name_of(found.uid));
             if options.json {
                 lines.push(json!({
                     "removed_ms": found.when.0 * 1000 + found.when.1 / 1_000_000,

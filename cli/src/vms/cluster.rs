@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use control::vm::cluster::{self, Cluster};
+use vm::cluster::{self, Cluster};
 
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::term::times;

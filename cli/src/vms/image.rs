@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use control::image::{self, Image, Import};
 use nodes::image::{Built, Source};
 use nodes::values::ImageName;
+use vm::image::{self, Image, Import};
 
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::term::progress::Progress;
@@ -98,7 +98,7 @@ enum Command {
 fn with_progress<T, E: Into<anyhow::Error>>(
     work: impl FnOnce(&mut image::Progress<'_>) -> Result<T, E>,
 ) -> Result<T> {
-    let (interrupts, is_terminal) = (control::Interrupts::catch()?, std::io::stderr().is_terminal());
+    let (interrupts, is_terminal) = (files::Interrupts::catch()?, std::io::stderr().is_terminal());
     let every = Duration::from_millis(if is_terminal { 200 } else { 2000 });
     let (mut begun, mut shown, mut last) = (Instant::now(), Instant::now(), 0);
     let result = work(&mut |done, total| {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use control::vm::lab::{self, Seat};
+use vm::lab::{self, Seat};
 
 use super::options::VmOptions;
 use crate::connect::control_directory::{ControlOptions, print_done};

@@ -7,7 +7,7 @@ pub mod lab;
 mod options;
 pub mod vm;
 
-use control::vm::Client;
+use ::vm::Client;
 
 use crate::connect::control_directory::ControlOptions;
 

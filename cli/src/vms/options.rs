@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
-use control::vm::{Placement, Size, Template};
+use plan::config::machines::Placement;
+use plan::config::size::Size;
+use vm::Template;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Policy {

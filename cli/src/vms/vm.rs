@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use control::vm::Status;
+use vm::Status;
 
 use super::client;
 use super::options::VmOptions;
@@ -114,7 +114,7 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
         Command::Console { name } => client.console(&name)?,
         Command::Logs { name, follow } => {
             // A signal ends this process, so nothing sets the token.
-            client.logs(&name, crate::term::output::Raw, follow.then(control::Stop::new).as_ref())?;
+            client.logs(&name, crate::term::output::Raw, follow.then(files::Stop::new).as_ref())?;
         }
         Command::Exec { name, timeout, command } => {
             let code = client

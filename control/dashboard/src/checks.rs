@@ -1,9 +1,10 @@
 //! Judges an observation. `brickyard health` and the alerts share these checks.
 
-use control::monitor::catalog::units_of;
-use control::monitor::overview::{HostState, Overview};
-use control::services::status::Condition;
+use monitor::catalog::units_of;
+use monitor::overview::Overview;
+use queue::view::HostState;
 use serde::{Deserialize, Serialize};
+use services::status::Condition;
 
 use crate::finding::{Area, Finding, Kind, Severity};
 use crate::format::{bytes, counted, quantity};
@@ -209,7 +210,7 @@ fn hosts(overview: &Overview, rules: &Rules) -> Report {
     report.with(format!("{} up", counted(up, "host")), [("hosts_up", up as u64), ("hosts_down", down as u64)])
 }
 
-fn services(services: &[control::services::status::Status]) -> Report {
+fn services(services: &[services::status::Status]) -> Report {
     let mut report = Report::default();
     for service in services {
         let (name, up) = (&service.name, service.up());

@@ -3,11 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use control::image::Image;
-use control::master::admin::Status as Masters;
-use control::monitor::overview::Overview;
-use control::monitor::usage::{Follower, Usage};
-use control::{services, vm};
+use monitor::overview::Overview;
+use monitor::usage::{Follower, Usage};
+use queue::masters::Status as Masters;
+use vm::image::Image;
 
 use crate::probe::{Probe, Seen};
 use crate::storage::Storage;
@@ -37,7 +36,7 @@ pub struct PublicImage {
     /// Its owner.
     pub owner: String,
     /// What it holds.
-    pub description: control::image::Description,
+    pub description: vm::image::Description,
 }
 
 /// Each part can be missing or old by itself.
@@ -66,16 +65,16 @@ pub struct Observation {
 /// # Errors
 /// The filesystem is not mounted, or does not work.
 pub fn read_mount(root: &Path) -> Result<Space, String> {
-    control::layout::Layout::new(root).cluster_id().map_err(|error| error.to_string())?;
+    files::layout::Layout::new(root).cluster_id().map_err(|error| error.to_string())?;
     let space = rustix::fs::statvfs(root).map_err(|error| format!("{}: {error}", root.display()))?;
     Ok(Space { free: space.f_bavail * space.f_frsize, total: space.f_blocks * space.f_frsize })
 }
 
 /// An open [`Image`] would keep the mount busy.
-fn read_images(root: &Path) -> control::Result<Vec<PublicImage>> {
+fn read_images(root: &Path) -> files::Result<Vec<PublicImage>> {
     let public =
         |image: Image| PublicImage { name: image.name, owner: image.owner, description: image.description };
-    Ok(control::image::list(root)?.0.into_iter().filter(|image| image.public).map(public).collect())
+    Ok(vm::image::list(root)?.0.into_iter().filter(|image| image.public).map(public).collect())
 }
 
 /// While no leader answers, the pages show the bricks and chains as they were.
@@ -120,14 +119,12 @@ impl Observer {
             root: root.to_owned(),
             storage: storage.map(|read| Probe::start("storage", FAST, with_last_data(read))).transpose()?,
             mount: probe(("mount", FAST), root, read_mount)?,
-            masters: probe(("masters", FAST), root, control::master::admin::status)?,
+            masters: probe(("masters", FAST), root, queue::masters::status)?,
             scheduler: probe(("scheduler", MEDIUM), root, Overview::load)?,
             services: probe(("services", FAST), root, services::status::list)?,
             vms: probe(("vms", MEDIUM), root, |root| vm::Client::new(root)?.list())?,
             images: probe(("images", SLOW), root, read_images)?,
-            usage: probe(("usage", SLOW), root, move |root| {
-                accounting.read(root, control::monitor::now_s())
-            })?,
+            usage: probe(("usage", SLOW), root, move |root| accounting.read(root, monitor::now_s()))?,
         })
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use control::config::file;
-use control::mail::{MailConfig, is_mail_address};
+use files::text_file;
+use plan::config::mail::{MailConfig, is_mail_address};
 use serde::{Deserialize, Deserializer};
 
 use crate::finding::{Kind, Severity};
@@ -59,7 +59,7 @@ struct Rule {
 }
 
 fn some_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-    file::duration::<0, _>(from).map(Some)
+    text_file::duration::<0, _>(from).map(Some)
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -91,13 +91,13 @@ impl Patterns {
 impl Rules {
     /// # Errors
     /// The file cannot be read, or has a mistake. The message has the line where there is one.
-    pub fn load(path: &Path) -> control::Result<Rules> {
-        Rules::parse(&file::read(path)?, path)
+    pub fn load(path: &Path) -> files::Result<Rules> {
+        Rules::parse(&text_file::read(path)?, path)
     }
 
-    pub(crate) fn parse(text: &str, path: &Path) -> control::Result<Rules> {
-        let rules: Rules = file::parse(text, path)?;
-        rules.check().map_err(|reason| file::refuse(path, None, &reason)).map(|()| rules)
+    pub(crate) fn parse(text: &str, path: &Path) -> files::Result<Rules> {
+        let rules: Rules = text_file::parse(text, path)?;
+        rules.check().map_err(|reason| text_file::refuse(path, None, &reason)).map(|()| rules)
     }
 
     fn check(&self) -> Result<(), String> {
@@ -169,7 +169,7 @@ impl Rules {
                 && rule
                     .hosts
                     .as_ref()
-                    .is_none_or(|hosts| hosts.all().iter().any(|one| control::pattern_matches(one, host)))
+                    .is_none_or(|hosts| hosts.all().iter().any(|one| files::pattern::matches(one, host)))
         };
         let mut rules = self.metric.iter().filter(applies).peekable();
         if rules.peek().is_none() {

@@ -4,17 +4,9 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
-use crate::config::networks::DEVICE_PREFIX;
-use crate::store::message::HostStatus;
-
-/// The machine's architecture in Grid Engine's words.
-pub(crate) const ARCH: &str = if cfg!(target_arch = "x86_64") {
-    "lx-amd64"
-} else if cfg!(target_arch = "aarch64") {
-    "lx-arm64"
-} else {
-    "lx-other"
-};
+use plan::config::hosts::ARCH;
+use plan::config::networks::DEVICE_PREFIX;
+use queue::message::HostStatus;
 
 /// The numbers of sockets and of physical cores; 0 where the kernel does not say.
 static TOPOLOGY: LazyLock<(u32, u32)> = LazyLock::new(|| {

@@ -6,9 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use super::spool;
-use crate::error::Result;
-use crate::plan::RunKey;
+use files::Result;
+use plan::RunKey;
+
+use crate::spool;
 
 /// Who starts supervisors and knows whether one lives.
 pub(crate) trait Launch {

@@ -14,33 +14,38 @@
 pub(crate) mod host;
 mod launch;
 mod process;
-pub(crate) mod spool;
 mod workstation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use queue::paths::QueuePaths;
+
+use crate::spool;
+
 pub(crate) use launch::Launch;
 #[cfg(test)]
 pub(crate) use process::make_directories;
 pub use process::run;
 
-use crate::clock::now_ms;
-use crate::config::{AgentConfig, SUBMISSION_MAX};
-use crate::error::{At, Error, Result, shown};
-use crate::layout::{Layout, exists};
-use crate::plan::record::failed;
-use crate::plan::{Exit, Order, RunKey};
-use crate::shepherd::{cgroup, family, scratch};
-use crate::store::disk::{self, Disk};
-use crate::store::message::{
+use files::clock::now_ms;
+use files::disk::{self, Disk};
+use files::layout::{Layout, exists};
+use files::users::{self, Person};
+use files::watch::{Changes, POLL};
+use files::{At, Error, Result, sealed, shown};
+use plan::record::failed;
+use plan::{Exit, Order, RunKey};
+use queue::limits::SUBMISSION_MAX;
+use queue::message::{
     ASSIGNMENT, Assignment, HOST, HostStatus, LOCK_SUFFIX, PING, REPORT, Report, ReportName, parse_assigned,
 };
-use crate::store::{sealed, submission};
-use crate::users::{self, Person};
-use crate::watch::{Changes, POLL};
-use spool::{Kill, Orders, Spool, Work};
+use queue::submission;
+
+use crate::config::AgentConfig;
+use crate::shepherd::{cgroup, family, scratch};
+use crate::spool::{Kill, Orders, Spool, Work};
 
 /// How often a supervisor that ended before it began is started again.
 const LAUNCHES_MAX: u32 = 3;
@@ -94,7 +99,7 @@ pub(crate) struct Agent {
     /// Someone uses this workstation.
     in_use: bool,
     /// The host's latest sample.
-    metrics: crate::monitor::Sample,
+    metrics: queue::sample::Sample,
 }
 
 impl Agent {
@@ -361,7 +366,7 @@ impl Agent {
             accepting,
             in_use: self.in_use,
             metrics: self.metrics.clone(),
-            has_qemu: crate::vm::qemu::is_installed(),
+            has_qemu: vm::qemu::is_installed(),
             address: self.config.address.or_else(host::address),
             ..facts
         };

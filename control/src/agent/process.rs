@@ -2,25 +2,28 @@
 
 use std::time::{Duration, Instant};
 
+use files::clock::SteadyClock;
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::names::check_host_name;
+use files::watch::{Changes, Interest, Watch};
+use files::{At, Complaint, Error, Result, Stop, shown};
+use ha::attributes::Reach;
+use ha::background::Background;
+use ha::contender::Contender;
+use ha::failover::FailoverFile;
+use ha::held::{self, Held, Loss, Terms};
+use monitor::sampler::Sampler;
+use monitor::{custom, export};
+use queue::paths::QueuePaths;
+use services::paths::ServicePaths;
+use vm::paths::VmPaths;
+
 use super::launch::Processes;
-use super::spool::Spool;
 use super::workstation::Workstation;
 use super::{Agent, Dir};
-use crate::background::Background;
-use crate::clock::SteadyClock;
-use crate::config::failover::FailoverFile;
-use crate::config::{AgentConfig, check_host_name};
-use crate::error::{At, Complaint, Error, Result, shown};
-use crate::ha::attributes::Reach;
-use crate::ha::contender::Contender;
-use crate::ha::held::{Held, Loss, Terms};
-use crate::layout::Layout;
-use crate::monitor::sampler::Sampler;
-use crate::monitor::{custom, export};
-use crate::stop::Stop;
-use crate::store::disk::{self, Disk};
-use crate::watch::{Changes, Interest, Watch};
-use crate::{services, vm};
+use crate::config::AgentConfig;
+use crate::spool::Spool;
 
 /// Pause before another try after a failure that may pass, such as a mount that is away.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -75,7 +78,7 @@ pub(crate) fn make_directories(disk: &Disk, layout: &Layout, host: &str) -> Resu
     disk.remove(&layout.host(host).join("status"))?;
     disk::sweep_unfinished_if(disk, &layout.status(), |name| name == host)?;
     disk::sweep_unfinished_if(disk, &layout.reports(), |name| {
-        crate::store::message::ReportName::parse(name).is_some_and(|report| report.host == host)
+        queue::message::ReportName::parse(name).is_some_and(|report| report.host == host)
     })
 }
 
@@ -95,7 +98,7 @@ impl Process<'_> {
         let (disk, host) = (Disk::default(), &self.config.hostname);
         let layout = Layout::pinned(&self.config.root)?;
         self.spool.bind(&disk, &layout)?;
-        layout.lift_guards()?;
+        held::lift_guards(&layout)?;
         disk.make_dir(&layout.host(host), 0o755)?;
         let path = layout.host(host).join("lock");
         // A new contender has seen no silence yet, so it breaks no lock. The guard does not cover the jobs.
@@ -106,7 +109,8 @@ impl Process<'_> {
         let held = held.ok_or_else(|| Error::Held { path: shown(&path), holder })?;
         make_directories(&disk, &layout, host)?;
         if self.managers.is_none() {
-            self.managers = Some([services::manage(self.config)?, vm::host::manage(self.config)?]);
+            let config = self.config.for_managers();
+            self.managers = Some([services::manage(&config)?, vm::host::manage(&config)?]);
         }
         self.work(&layout, &held)?;
         match held.tenure().loss() {
@@ -126,7 +130,8 @@ impl Process<'_> {
             Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::new());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
-        let (mut workstation, sampler) = (Workstation::default(), Sampler::start(self.config)?);
+        let (mut workstation, sampler) =
+            (Workstation::default(), Sampler::start(&self.config.root, &self.config.hostname)?);
         let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
         while !self.stop.is_set() {
             if held.tenure().loss().is_some() {

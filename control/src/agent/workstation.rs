@@ -3,12 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::config::hosts::HostConfig;
-use crate::config::settings::InForce;
-use crate::error::{Error, Result};
-use crate::ha::hook;
-use crate::layout::Layout;
-use crate::stop::Stop;
+use files::layout::Layout;
+use files::{Error, Result, Stop};
+use ha::hook;
+use plan::config::hosts::HostConfig;
+use plan::config::settings::InForce;
 
 /// The time limit of `in_use_command`. The agent's heartbeat waits for it.
 const COMMAND_LIMIT: Duration = Duration::from_secs(1);

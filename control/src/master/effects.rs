@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::Master;
-use crate::config::MESSAGE_MAX;
-use crate::config::queues::QueueConfig;
-use crate::error::Result;
-use crate::ha::contender;
-use crate::layout::exists;
-use crate::plan::{Effect, JobId, Order, RunKey};
-use crate::store::grant::Grant;
-use crate::store::message::{
+use files::layout::exists;
+use files::sealed::{self, MESSAGE_MAX};
+use files::{Result, disk};
+use ha::contender;
+use plan::config::queues::QueueConfig;
+use plan::{Effect, JobId, Order, RunKey};
+use queue::grant::Grant;
+use queue::message::{
     ASSIGNMENT, Assignment, JOB_PREFIX, LOCK_SUFFIX, QueueView, order_name, parse_assigned,
 };
-use crate::store::{disk, sealed};
+use queue::paths::QueuePaths;
+
+use super::Master;
 
 impl Master {
     pub(super) fn carry_out(&mut self, effects: Vec<Effect>) -> Result<()> {

@@ -14,15 +14,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use files::layout::Layout;
+use files::sealed::{self, Kind};
+use files::{At, Result};
+use plan::config::elastic::Elastic;
+use plan::elastic::shortage;
+use queue::paths::QueuePaths;
 use serde::{Deserialize, Serialize};
 
 use super::Master;
 use super::provider::{self, Task};
-use crate::config::elastic::Elastic;
-use crate::error::{At, Result};
-use crate::layout::Layout;
-use crate::plan::elastic::shortage;
-use crate::store::sealed::{self, Kind};
 
 const FILE: &str = "elastic";
 const KIND: Kind = Kind { name: "elastic", version: 1 };

@@ -12,17 +12,18 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use files::clock::now_ms;
+use files::names::plain_name;
+use files::watch::{Changes, POLL};
+use files::{Error, Result, disk, sealed};
+use ha::hook::Event;
+use ha::silence::Silence;
+use plan::planner::Host;
+use plan::{Exit, Phase, Record, Run};
+use queue::message::{HOST, HostStatus, PING};
+use queue::paths::QueuePaths;
+
 use super::{Dir, Master};
-use crate::clock::now_ms;
-use crate::config::plain_name;
-use crate::error::{Error, Result};
-use crate::ha::hook::Event;
-use crate::ha::silence::Silence;
-use crate::plan::planner::Host;
-use crate::plan::{Exit, Phase, Record, Run};
-use crate::store::message::{HOST, HostStatus, PING};
-use crate::store::{disk, sealed};
-use crate::watch::{Changes, POLL};
 
 /// Hosts asked for a heartbeat in one round, so that the first ones get runs while the last ones are asked.
 const PINGS_MAX: usize = 16;
@@ -47,7 +48,7 @@ struct Known {
 
 impl Hosts {
     /// The sample in a host's last heartbeat.
-    pub fn metrics(&self, host: &str) -> Option<&crate::monitor::Sample> {
+    pub fn metrics(&self, host: &str) -> Option<&queue::sample::Sample> {
         Some(&self.known.get(host)?.status.as_ref()?.metrics)
     }
 
@@ -226,12 +227,13 @@ impl Master {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use files::disk::Disk;
+    use plan::planner::testing::new_job;
+    use plan::{JobId, NewJob, Verdict};
+    use queue::recover;
+
     use super::*;
-    use crate::layout::tests::cluster;
-    use crate::plan::testing::new_job;
-    use crate::plan::{JobId, NewJob, Verdict};
-    use crate::store::disk::Disk;
-    use crate::store::recover;
+    use crate::testing::cluster;
 
     fn beat(master: &mut Master, beat: u64) {
         let status =

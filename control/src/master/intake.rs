@@ -2,16 +2,19 @@
 
 use std::path::Path;
 
+use files::clock::now_ms;
+use files::layout::exists;
+use files::watch::Changes;
+use files::{Error, Result, disk, shown};
+use plan::ids::plain_number;
+use plan::{Actor, JobId, NewJob, Refusal};
+use queue::limits::{ID_WINDOW, SUBMISSION_MAX};
+use queue::message::{COMMAND_PREFIX, JOB_PREFIX};
+use queue::paths::QueuePaths;
+use queue::{claims, inbox, submission};
+
 use super::{Dir, Master};
-use crate::clock::now_ms;
-use crate::config::{ID_WINDOW, INTAKE_MAX, SUBMISSION_MAX};
-use crate::error::{Error, Result, shown};
-use crate::layout::exists;
-use crate::plan::ids::plain_number;
-use crate::plan::{Actor, JobId, NewJob, Refusal};
-use crate::store::message::{COMMAND_PREFIX, JOB_PREFIX};
-use crate::store::{claims, disk, inbox, submission};
-use crate::watch::Changes;
+use crate::config::INTAKE_MAX;
 
 impl Master {
     /// Takes submissions and commands; true when there are more than one round takes.
@@ -169,10 +172,11 @@ impl Master {
 mod tests {
     use std::fs;
 
+    use files::disk::Disk;
+    use files::layout::Layout;
+
     use super::*;
-    use crate::layout::Layout;
-    use crate::layout::tests::cluster;
-    use crate::store::disk::Disk;
+    use crate::testing::cluster;
 
     fn swap_for_a_directory(path: &Path) {
         fs::remove_file(path).unwrap();
@@ -180,7 +184,7 @@ mod tests {
     }
 
     fn delete(layout: &Layout, job: JobId) {
-        inbox::hand_in(layout, &[crate::plan::Command::Delete { job, tasks: None, force: false }]).unwrap();
+        inbox::hand_in(layout, &[plan::Command::Delete { job, tasks: None, force: false }]).unwrap();
     }
 
     /// The user acts between the master's reading of a file and its next use of the name.
@@ -189,8 +193,7 @@ mod tests {
         let (_dir, layout) = cluster();
         let id = claims::claim(&layout).unwrap();
         let submitted = layout.incoming().join(format!("{JOB_PREFIX}{id}"));
-        fs::write(&submitted, submission::encode(&submission::tests::spec(id.0), b"true\n").unwrap())
-            .unwrap();
+        fs::write(&submitted, submission::encode(&crate::testing::spec(id.0), b"true\n").unwrap()).unwrap();
         let mut master = Master::for_test(&layout, Disk::default()).unwrap();
         master.take_in(&Changes::everything()).unwrap();
         swap_for_a_directory(&submitted);

@@ -5,12 +5,13 @@
 
 use std::sync::mpsc::{self, SyncSender};
 
-use crate::cli::local_time;
-use crate::config::settings::Settings;
-use crate::error::Complaint;
-use crate::mail::{Letter, MailConfig, deliver, is_mail_address};
-use crate::plan::record::failed;
-use crate::plan::{Exit, NewJob, Phase, Queue, Record, Run, RunKey, Verdict};
+use files::Complaint;
+use monitor::mail::{Letter, deliver};
+use plan::config::mail::{MailConfig, is_mail_address};
+use plan::config::settings::Settings;
+use plan::record::failed;
+use plan::{Exit, NewJob, Phase, Queue, Record, Run, RunKey, Verdict};
+use queue::local_time;
 
 /// Messages that may wait for the mailer. More are dropped.
 const BACKLOG_MAX: usize = 10_000;

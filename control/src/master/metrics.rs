@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
+use files::Result;
+use monitor::recorder::{Recorder, until_next_sample};
+use monitor::{export, summary};
+
 use super::Master;
-use crate::error::Result;
-use crate::monitor::recorder::{Recorder, until_next_sample};
-use crate::monitor::{export, summary};
 
 /// The recording of one term.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ impl Drop for Metrics {
 impl Metrics {
     pub fn start(master: &Master) -> Result<Metrics> {
         // The hosts have answered the new master by then.
-        let next_sample = Instant::now() + 2 * crate::watch::POLL;
+        let next_sample = Instant::now() + 2 * files::watch::POLL;
         Ok(Metrics { recorder: Recorder::start(&master.config.root)?, next_sample })
     }
 

@@ -11,7 +11,6 @@
 //! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master starts again.
 //!    `an_accepted_submission_that_cannot_be_read_stays`, `a_report_that_cannot_be_read_stays`
 
-pub mod admin;
 mod effects;
 mod elastic;
 mod hosts;
@@ -35,27 +34,30 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use queue::masters::{self, ACTIVE};
+use queue::paths::QueuePaths;
+
 pub use process::run;
 
-use crate::clock::{SteadyClock, now_ms};
-use crate::config::failover::FailoverFile;
-use crate::config::settings::{InForce, Settings};
-use crate::config::{DISPATCH_MAX, MasterConfig, SNAPSHOT_EVERY};
-use crate::error::{Complaint, Error, Result};
-use crate::ha::hook::{self, Event};
-use crate::layout::Layout;
-use crate::plan::planner::{self, World};
-use crate::plan::{Effect, Order, Queue, Record, RunKey};
-use crate::store::disk::Disk;
-use crate::store::journal::{self, Journal, Part};
-use crate::store::ledger::LedgerFile;
-use crate::store::message::{Active, MASTER};
-use crate::store::recover::Follower;
-use crate::store::{sealed, snapshot};
-use crate::watch::{Changes, POLL};
+use files::clock::{SteadyClock, now_ms};
+use files::disk::Disk;
+use files::layout::Layout;
+use files::watch::{Changes, POLL};
+use files::{Complaint, Error, Result, sealed};
+use ha::failover::FailoverFile;
+use ha::hook::{self, Event};
+use plan::config::DISPATCH_MAX;
+use plan::config::settings::{InForce, Settings};
+use plan::planner::{self, World};
+use plan::{Effect, Order, Queue, Record, RunKey};
+use queue::journal::{self, Journal, Part};
+use queue::ledger::LedgerFile;
+use queue::message::{Active, MASTER};
+use queue::recover::Follower;
+use queue::snapshot;
 
-/// The name of the file in `master/` that says who is active.
-const ACTIVE: &str = "active";
+use crate::config::{MasterConfig, SNAPSHOT_EVERY};
+
 /// How often that file is replaced.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(5);
 
@@ -314,7 +316,7 @@ impl Master {
     }
 
     fn announce_takeover(&mut self) -> Result<()> {
-        let before = admin::active(&self.layout)?;
+        let before = masters::active(&self.layout)?;
         self.announce()?;
         let host = &self.config.hostname;
         tracing::info!(

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use files::Result;
+use files::users::{self, Person};
+use plan::planner::Groups;
+use plan::{Queue, Record};
+
 use super::Master;
-use crate::error::Result;
-use crate::plan::planner::Groups;
-use crate::plan::{Queue, Record};
-use crate::users::{self, Person};
 
 /// How long an answer of the user database is used. A lookup can take seconds while that is down.
 const ANSWER_KEPT: Duration = Duration::from_secs(5);

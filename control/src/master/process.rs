@@ -8,22 +8,25 @@
 
 use std::time::{Duration, Instant};
 
-use super::admin::is_asked_to_step_down;
+use files::disk::Disk;
+use files::layout::Layout;
+use files::names::check_host_name;
+use files::watch::{Changes, Interest, POLL, Watch};
+use files::{At, Complaint, Error, Result, Stop, shown};
+use ha::attributes::Reach;
+use ha::contender::Contender;
+use ha::failover::FailoverFile;
+use ha::held::{self, Held, Loss, Terms};
+use ha::presence::{self, Presence};
+use monitor::export;
+use queue::masters::{ACTIVE, is_asked_to_step_down};
+use queue::paths::QueuePaths;
+use queue::recover::Follower;
+use vm::paths::VmPaths;
+
 use super::metrics::Metrics;
-use super::{ACTIVE, Dir, Master};
-use crate::config::failover::FailoverFile;
-use crate::config::{MasterConfig, check_host_name};
-use crate::error::{At, Complaint, Error, Result, shown};
-use crate::ha::attributes::Reach;
-use crate::ha::contender::Contender;
-use crate::ha::held::{Held, Loss, Terms};
-use crate::ha::presence::{self, Presence};
-use crate::layout::Layout;
-use crate::monitor::export;
-use crate::stop::Stop;
-use crate::store::disk::Disk;
-use crate::store::recover::Follower;
-use crate::watch::{Changes, Interest, POLL, Watch};
+use super::{Dir, Master};
+use crate::config::MasterConfig;
 
 /// Pause before another try after a failure that may pass, such as a full disk.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -74,7 +77,7 @@ pub(super) fn contender(layout: &Layout) -> Result<Contender> {
 
 /// Is standby and active in turns on one mount, until `stop` is set.
 fn serve(config: &MasterConfig, layout: &Layout, stop: &Stop) -> Result<()> {
-    layout.lift_guards()?;
+    held::lift_guards(layout)?;
     let mut contender = contender(layout)?;
     let processes = layout.master_processes();
     presence::sweep(&processes)?;

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::config::elastic::Elastic;
-use crate::ha::hook;
-use crate::stop::Stop;
-use crate::vm::{Blueprint, Client, Template, quote};
+use files::Stop;
+use ha::hook;
+use plan::config::elastic::Elastic;
+use vm::{Blueprint, Client, Template, quote};
 
 /// Where a local node mounts the filesystem if the master's own mount point is unknown.
 const MOUNT_POINT: &str = "/mnt/brickyard";
@@ -70,7 +70,7 @@ fn local(
     node: &str,
     task: Task,
     variables: &[(&str, String)],
-) -> crate::Result<()> {
+) -> files::Result<()> {
     let client = Client::new(root)?;
     let names = [node.to_owned()];
     if task == Task::Stop {

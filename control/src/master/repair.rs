@@ -8,22 +8,23 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use files::clock::now_ms;
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::{At, Error, Result, shown};
+use ha::attributes::Reach;
+use ha::held::{Held, Terms};
+use plan::ids::plain_number;
+use plan::{JobId, Ledger, NewJob, Record};
+use queue::journal::{self, Journal, Part};
+use queue::ledger::LedgerFile;
+use queue::limits::SUBMISSION_MAX;
+use queue::paths::QueuePaths;
+use queue::snapshot::{self, Snapshot};
+use queue::{claims, recover, submission};
 use serde::Serialize;
 
 use super::process::{LOCK_POLL, contender};
-use crate::clock::now_ms;
-use crate::config::SUBMISSION_MAX;
-use crate::error::{At, Error, Result, shown};
-use crate::ha::attributes::Reach;
-use crate::ha::held::{Held, Terms};
-use crate::layout::Layout;
-use crate::plan::ids::plain_number;
-use crate::plan::{JobId, Ledger, NewJob, Record};
-use crate::store::disk::{self, Disk};
-use crate::store::journal::{self, Journal, Part};
-use crate::store::ledger::LedgerFile;
-use crate::store::snapshot::{self, Snapshot};
-use crate::store::{claims, recover, submission};
 
 /// How long the lock is waited for. A master that fails at its start holds it for a moment.
 const LOCK_WITHIN: Duration = Duration::from_secs(10);
@@ -213,11 +214,12 @@ impl Merge {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use plan::planner::testing::new_job;
+    use plan::{Exit, RunKey, TaskId, Verdict};
+
     use super::*;
-    use crate::layout::tests::cluster;
     use crate::master::Master;
-    use crate::plan::testing::new_job;
-    use crate::plan::{Exit, RunKey, TaskId, Verdict};
+    use crate::testing::cluster;
 
     fn key(job: u64) -> RunKey {
         RunKey { job: JobId(job), task: TaskId(1), run: 1 }
@@ -273,7 +275,7 @@ mod tests {
     fn a_job_whose_record_is_damaged_is_queued_with_a_hold() {
         let (_dir, layout) = cluster();
         write(&layout, 1, 1, &[Record::Submitted(new_job(1, None)), Record::Submitted(new_job(2, None))]);
-        let bytes = submission::encode(&submission::tests::spec(1), b"true\n").unwrap();
+        let bytes = submission::encode(&crate::testing::spec(1), b"true\n").unwrap();
         std::fs::write(layout.spool().join("1"), bytes).unwrap();
         let part = layout.journal().join("0000000001.000001");
         std::fs::write(&part, std::fs::read_to_string(&part).unwrap().replace("\"seq\":1,", "\"seq\":7,"))

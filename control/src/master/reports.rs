@@ -1,13 +1,14 @@
 //! Taking what agents report.
 
+use files::watch::Changes;
+use files::{Error, Result, sealed};
+use plan::record::failed;
+use plan::{Effect, Exit, Record, RunKey, Switch, accounting};
+use queue::message::{REPORT, Report, ReportName};
+use queue::paths::QueuePaths;
+
 use super::{Dir, Master};
 use crate::config::INTAKE_MAX;
-use crate::error::{Error, Result};
-use crate::plan::record::failed;
-use crate::plan::{Effect, Exit, Record, RunKey, Switch, accounting};
-use crate::store::message::{REPORT, Report, ReportName};
-use crate::store::sealed;
-use crate::watch::Changes;
 
 impl Master {
     /// Takes the reports of all hosts; true when there are more than one round takes.

@@ -10,17 +10,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use crate::agent::spool::{self, Spool};
+use files::clock::now_ms;
+use files::disk::{Disk, Faults};
+use files::layout::Layout;
+use files::{Error, Result};
+use plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
+use queue::message::JOB_PREFIX;
+use queue::paths::QueuePaths;
+use queue::{claims, inbox, recover, submission};
+
 use crate::agent::{Agent, Launch};
-use crate::clock::now_ms;
 use crate::config::AgentConfig;
-use crate::error::{Error, Result};
-use crate::layout::{self, Layout};
 use crate::master::Master;
-use crate::plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
-use crate::store::disk::{Disk, Faults};
-use crate::store::message::JOB_PREFIX;
-use crate::store::{claims, inbox, recover, submission};
+use crate::spool::{self, Spool};
 
 const SLOTS: u32 = 3;
 const HOST: &str = "node1";
@@ -61,7 +63,7 @@ impl Crasher {
 
     /// An agent may look at any moment: what is assigned must be there to be run.
     fn judge_assignments(&self) {
-        let Ok(names) = crate::store::disk::names(&self.layout.assign(HOST)) else { return };
+        let Ok(names) = files::disk::names(&self.layout.assign(HOST)) else { return };
         for key in names.iter().filter_map(|n| n.parse::<RunKey>().ok()) {
             let spooled = self.layout.spool().join(key.job.to_string());
             assert!(spooled.exists(), "{key} is assigned and job {} isn't in the spool", key.job);
@@ -215,7 +217,7 @@ impl World {
         let shm = Path::new("/dev/shm");
         let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() }.unwrap();
         let root = dir.path().join("root");
-        layout::init(&root).unwrap();
+        crate::init(&root).unwrap();
         let layout = Layout::new(&root);
         World {
             dice: Dice(seed),
@@ -287,7 +289,7 @@ impl World {
             self.crashes += 1;
             return;
         };
-        if crashed(agent.step(&mut self.shepherds, &crate::watch::Changes::everything())).is_none() {
+        if crashed(agent.step(&mut self.shepherds, &files::watch::Changes::everything())).is_none() {
             self.agent = None;
             self.crashes += 1;
         }
@@ -297,7 +299,7 @@ impl World {
     fn submit(&mut self) {
         let id = claims::claim(&self.layout).unwrap();
         assert!(!self.accepted.contains_key(&id), "number {id} given out twice");
-        let mut spec = submission::tests::spec(id.0);
+        let mut spec = crate::testing::spec(id.0);
         spec.array = if self.dice.one_in(3) { TaskRange::new(1, 1 + self.dice.below(5), 2) } else { None };
         spec.rerun = Some(self.dice.one_in(2));
         spec.hold = self.dice.one_in(8);

@@ -9,15 +9,18 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use files::disk::{self, Disk, UNFINISHED};
+use files::layout::{Layout, exists};
+use files::{At, Error, Result};
+use plan::JobId;
+use plan::ids::plain_number;
+use queue::claims;
+use queue::limits::ID_WINDOW;
+use queue::message::JOB_PREFIX;
+use queue::paths::QueuePaths;
+
 use super::Master;
-use crate::config::{CLAIM_AGE_MAX_S, ID_WINDOW, REJECTED_MAX, UNFINISHED_AGE_MAX_S};
-use crate::error::{At, Error, Result};
-use crate::layout::{Layout, exists};
-use crate::plan::JobId;
-use crate::plan::ids::plain_number;
-use crate::store::claims;
-use crate::store::disk::{self, Disk, UNFINISHED};
-use crate::store::message::JOB_PREFIX;
+use crate::config::{CLAIM_AGE_MAX_S, REJECTED_MAX, UNFINISHED_AGE_MAX_S};
 
 /// How often the streams are listed. One whose job is over is removed at its second listing.
 const STREAMS_EVERY: Duration = Duration::from_secs(60);
@@ -125,7 +128,7 @@ impl Master {
         self.tidy.streams_due = now + STREAMS_EVERY;
         let dir = self.layout.streams();
         for (name, age) in disk::optional(self.tidy.streams.list(&dir, now))?.unwrap_or_default() {
-            let job = name.to_str().and_then(crate::stream::job_of);
+            let job = name.to_str().and_then(queue::streams::job_of);
             if age >= STREAMS_EVERY && !job.is_some_and(|job| self.queue.jobs.contains_key(&job)) {
                 self.tidy.to_sweep.push(dir.join(name));
             }
@@ -164,7 +167,7 @@ impl Master {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::layout::tests::cluster;
+    use crate::testing::cluster;
 
     #[test]
     fn a_claim_is_given_up_an_hour_after_the_master_first_saw_it() {

@@ -5,15 +5,16 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use files::disk::Disk;
+use files::layout::Layout;
+use files::{Error, Result};
+use queue::message::JOB_PREFIX;
+use queue::paths::QueuePaths;
+use queue::{claims, submission};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::Master;
-use crate::error::{Error, Result};
-use crate::layout::Layout;
-use crate::layout::tests::cluster;
-use crate::store::disk::Disk;
-use crate::store::message::JOB_PREFIX;
-use crate::store::{claims, submission};
+use crate::testing::cluster;
 
 fn one_round(layout: &Layout) -> Result<bool> {
     Master::for_test(layout, Disk::default())?.scan()
@@ -39,7 +40,7 @@ fn an_accepted_submission_that_cannot_be_read_stays() {
     let id = claims::claim(&layout).unwrap();
     let incoming = layout.incoming().join(format!("{JOB_PREFIX}{id}"));
     let spooled = layout.spool().join(id.to_string());
-    fs::write(&incoming, submission::encode(&submission::tests::spec(id.0), b"true\n").unwrap()).unwrap();
+    fs::write(&incoming, submission::encode(&crate::testing::spec(id.0), b"true\n").unwrap()).unwrap();
     one_round(&layout).unwrap();
     // As a crash leaves it that comes between the journal and the move.
     fs::rename(&spooled, &incoming).unwrap();

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::event::EventfdFlags;
 use rustix::process::{Pid, Signal};
 
-use crate::agent::spool::Work;
+use crate::spool::Work;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// Holds the jobs' cgroups in version 2. The agent's own cgroup has processes, so it cannot have limited children.

@@ -1,8 +1,9 @@
 //! The variables that scripts for Slurm and PBS expect.
 
+use queue::submission::{Dialect, Pbs, Slurm};
+
 use super::scratch;
-use crate::agent::spool::Work;
-use crate::store::submission::{Dialect, Pbs, Slurm};
+use crate::spool::Work;
 
 type Variables = Vec<(&'static str, String)>;
 

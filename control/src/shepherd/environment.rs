@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use files::layout::Layout;
+use plan::config::hosts::ARCH;
+use queue::paths::QueuePaths;
+use queue::variables::{PLACEHOLDERS, RUN};
+
 use super::{dialects, scratch};
-use crate::agent::host::ARCH;
-use crate::agent::spool::Work;
-use crate::layout::Layout;
+use crate::spool::Work;
 
 /// Where programs are found when the job doesn't say otherwise.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 
 /// Names the run's directory in the agent's spool; by it the processes of a run are known.
 pub(crate) const SPOOL_DIR: &str = "SGE_JOB_SPOOL_DIR";
-
-/// Names the run, for `qrsh -inherit`.
-pub(crate) const RUN: &str = "BRICKYARD_RUN";
 
 /// Paths that are known only when the job is about to begin.
 #[derive(Debug, Clone, Default)]
@@ -148,8 +148,6 @@ pub(crate) fn for_hook(work: &Work, places: &Places) -> BTreeMap<String, String>
     env
 }
 
-pub(crate) const PLACEHOLDERS: [&str; 6] = ["HOME", "USER", "JOB_ID", "JOB_NAME", "HOSTNAME", "TASK_ID"];
-
 /// Replaces the [`PLACEHOLDERS`] and a leading `~` in a path.
 pub(crate) fn expand(path: &str, work: &Work) -> String {
     let task = if work.spec.array.is_some() { work.key.task.0 } else { 0 };
@@ -190,11 +188,12 @@ pub(crate) fn expand(path: &str, work: &Work) -> String {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
+    use plan::config::queues::ShellStartMode;
+    use plan::{JobId, RunKey, TaskId, TaskRange};
+    use queue::message::QueueView;
+
     use super::*;
-    use crate::agent::spool::User;
-    use crate::config::queues::ShellStartMode;
-    use crate::plan::{JobId, RunKey, TaskId, TaskRange};
-    use crate::store::message::QueueView;
+    use crate::spool::User;
 
     pub(crate) fn work() -> Work {
         Work {
@@ -217,7 +216,7 @@ pub(crate) mod tests {
             host: "node1".into(),
             root: "/mnt/.cluster".into(),
             cluster: "0123456789abcdef0123456789abcdef".into(),
-            spec: crate::store::submission::tests::spec(7),
+            spec: crate::testing::spec(7),
         }
     }
 

@@ -6,13 +6,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::agent::spool::Work;
-use crate::error::{Error, Result};
-use crate::ha::attributes::Reach;
-use crate::ha::contender::Contender;
-use crate::ha::held::{Held, Loss, Terms};
-use crate::layout::{Layout, exists};
-use crate::store::disk::Disk;
+use files::disk::Disk;
+use files::layout::{Layout, exists};
+use files::{Error, Result};
+use ha::attributes::Reach;
+use ha::contender::Contender;
+use ha::held::{Held, Loss, Terms};
+use queue::paths::QueuePaths;
+
+use crate::spool::Work;
 
 /// A run's lock. Dropping it releases the lock and removes its file.
 #[derive(Debug)]

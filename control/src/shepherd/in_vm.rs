@@ -4,12 +4,13 @@ use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::path::Path;
 
+use queue::grant::Machine;
+use vm::job::{Booting, Job, SCRIPT};
+
 use super::environment::{self, Places};
 use super::script;
 use super::starter::{Refusal, before};
-use crate::agent::spool::Work;
-use crate::store::grant::Machine;
-use crate::vm::job::{Booting, Job, SCRIPT};
+use crate::spool::Work;
 
 /// The exit status of a job whose VM has failed.
 const VM_FAILED: i32 = 255;

@@ -9,10 +9,9 @@ use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use files::watch::POLL;
+use ha::descendants;
 use rustix::process::Pid;
-
-use super::family;
-use crate::watch::POLL;
 
 /// First word of the line in which the second stage tells what it had before it became the job.
 const STAGE: &str = "stage ";
@@ -117,7 +116,7 @@ impl Looks {
         if !self.wait().is_zero() {
             return;
         }
-        for pid in family::descendants_seen() {
+        for pid in descendants::descendants_seen() {
             self.see(pid);
         }
         self.next = Instant::now() + self.gap;

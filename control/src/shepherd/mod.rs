@@ -21,7 +21,6 @@ pub(crate) mod environment;
 pub(crate) mod family;
 mod guard;
 mod in_vm;
-pub(crate) mod inherited;
 mod memory;
 mod mount;
 mod remote;
@@ -41,18 +40,18 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use files::clock::{SteadyClock, now_ms};
+use files::disk::Disk;
+use files::watch::{Interest, POLL, Watch};
+use files::{At, Result, Stop};
+use ha::inherited;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use plan::Exit;
+use plan::record::failed;
 use rustix::process::Pid;
 
-use crate::agent::spool::{self, Orders, User};
-use crate::clock::{SteadyClock, now_ms};
-use crate::error::{At, Result};
-use crate::plan::Exit;
-use crate::plan::record::failed;
-use crate::stop::Stop;
-use crate::store::disk::Disk;
-use crate::watch::{Interest, POLL, Watch};
+use crate::spool::{self, Orders, User};
 use guard::RunLock;
 use run::Run;
 

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::layout::Layout;
+use files::layout::Layout;
 
 /// The control directory's `id` as it was at one moment.
 #[derive(Debug)]
@@ -62,8 +62,8 @@ mod tests {
     fn a_control_directory_that_goes_or_is_replaced_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
         let (root, other) = (dir.path().join("root"), dir.path().join("other"));
-        crate::layout::init(&root).unwrap();
-        crate::layout::init(&other).unwrap();
+        crate::init(&root).unwrap();
+        crate::init(&other).unwrap();
         let seen = Seen::now(&root);
         assert!(!seen.went_away());
         std::fs::rename(&root, dir.path().join("away")).unwrap();

@@ -8,13 +8,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use files::layout::Layout;
+use files::watch::{Changes, Interest, POLL, Watch};
+use files::{Result, Stop};
+use ha::stream::{Sender, Start, Stream, relay};
+use queue::paths::QueuePaths;
+use queue::streams;
+
 use super::environment::{self, Places};
-use crate::agent::spool::Work;
-use crate::error::Result;
-use crate::layout::Layout;
-use crate::stop::Stop;
-use crate::stream::{self, Sender, Start, Stream, relay};
-use crate::watch::{Changes, Interest, POLL, Watch};
+use crate::spool::Work;
 
 /// How long a job waits for its stream. `qrsh` makes that once it knows the job's number.
 const STREAM_WITHIN: Duration = Duration::from_secs(30);
@@ -22,7 +24,7 @@ const STREAM_WITHIN: Duration = Duration::from_secs(30);
 /// Finds the stream of an interactive job.
 pub(super) fn accept(work: &Work, token: &str) -> Result<(Stream, Sender)> {
     let (layout, name, begun) =
-        (Layout::new(Path::new(&work.root)), stream::name_for_job(work.key.job, token), Instant::now());
+        (Layout::new(Path::new(&work.root)), streams::name_for_job(work.key.job, token), Instant::now());
     loop {
         match Stream::accept(&layout.streams(), &name) {
             Err(error) if error.is_not_found() && begun.elapsed() < STREAM_WITHIN => {
@@ -71,7 +73,7 @@ fn command(work: &Work, places: &Places, start: &Start) -> Command {
 /// Serves `qrsh -inherit` until the shepherd kills this process.
 pub(super) fn serve_tasks(work: &Work, places: &Places) -> ! {
     let (layout, prefix) =
-        (Layout::new(Path::new(&work.root)), stream::prefix_for_tasks(work.key, &work.host));
+        (Layout::new(Path::new(&work.root)), streams::prefix_for_tasks(work.key, &work.host));
     let mut watch = Watch::new(Stop::new());
     watch.add(&layout.streams(), (), Interest::Arrivals);
     let (mut changes, mut seen) = (Changes::everything(), BTreeSet::new());

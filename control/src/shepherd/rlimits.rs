@@ -1,8 +1,7 @@
 //! The limits that the kernel applies to each process of a job.
 
+use queue::grant::Grant;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::store::grant::Grant;
 
 /// Sets the job's limits on this process. Memory and CPU time are among them only if no cgroup covers them.
 pub(super) fn set(grant: &Grant, has_cgroup: bool) -> std::io::Result<()> {

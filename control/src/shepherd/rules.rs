@@ -13,12 +13,12 @@
 use std::time::Duration;
 
 use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU};
+use plan::record::failed;
+use queue::grant::Grant;
+use queue::submission::{Dialect, Slurm};
 
 use super::cgroup::Counters;
-use crate::agent::spool::{Kill, Orders, Work};
-use crate::plan::record::failed;
-use crate::store::grant::Grant;
-use crate::store::submission::{Dialect, Slurm};
+use crate::spool::{Kill, Orders, Work};
 
 /// What the shepherd sees.
 #[derive(Debug, Clone, Copy, Default)]
@@ -207,9 +207,10 @@ impl<'a> Rules<'a> {
 
 #[cfg(test)]
 mod tests {
+    use queue::grant::Saving;
+
     use super::*;
     use crate::shepherd::environment;
-    use crate::store::grant::Saving;
 
     const USR1: Act = Act::Signal(SIGUSR1 as i32);
     const USR2: Act = Act::Signal(SIGUSR2 as i32);

@@ -6,8 +6,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use files::clock::SteadyClock;
+use files::disk::Disk;
+use files::watch::{POLL, Watch};
+use files::{At, Result};
+use ha::descendants;
+use ha::held::Held;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signalfd::SignalFd;
+use plan::record::failed;
+use plan::{Exit, Usage};
 use rustix::process::{Pid, Signal, WaitOptions};
 
 use super::cgroup::{Cgroup, Counters};
@@ -17,14 +25,7 @@ use super::rules::{Act, Cause, Rules, Seen};
 use super::stage::Role;
 use super::starter::Refusal;
 use super::{family, own, scratch, script_path, unbegun};
-use crate::agent::spool::{self, Kill, Orders, Work};
-use crate::clock::SteadyClock;
-use crate::error::{At, Result};
-use crate::ha::held::Held;
-use crate::plan::record::failed;
-use crate::plan::{Exit, Usage};
-use crate::store::disk::Disk;
-use crate::watch::{POLL, Watch};
+use crate::spool::{self, Kill, Orders, Work};
 
 /// Longest time leftovers of a job may take to die before the end is reported anyway.
 const LEFTOVERS_MAX: Duration = Duration::from_secs(10);
@@ -177,7 +178,7 @@ impl Run<'_> {
 
     /// Stays with the job until its first process is over, and does what the rules say.
     fn attend(&mut self, job: Pid, words: &mut Words, looks: &mut Looks, cgroup: Option<&Cgroup>) -> Exit {
-        let (mut rules, begun, mut has_alarmed) = (Rules::new(self.work), crate::clock::uptime(), false);
+        let (mut rules, begun, mut has_alarmed) = (Rules::new(self.work), files::clock::uptime(), false);
         let mut checkpointer = None;
         loop {
             // Before, the processes are ours and not the job's.
@@ -191,7 +192,7 @@ impl Run<'_> {
             let counters =
                 Counters { is_out_of_memory: counters.is_out_of_memory || has_alarmed, ..counters };
             let mut seen =
-                Seen { elapsed: crate::clock::uptime() - begun, orders: Orders::default(), counters };
+                Seen { elapsed: files::clock::uptime() - begun, orders: Orders::default(), counters };
             if let Some((status, code)) = end {
                 words.ended();
                 // The kernel may have killed it just now. Orders and time limits come too late.
@@ -225,7 +226,8 @@ impl Run<'_> {
             (Act::Kill, _) => family::signal_all(Signal::KILL),
             (Act::Checkpoint, Some(saving)) => {
                 saving.signal.into_iter().for_each(signal);
-                let is_saving = checkpointer.is_some_and(|pid| family::descendants_seen().contains(&pid));
+                let is_saving =
+                    checkpointer.is_some_and(|pid| descendants::descendants_seen().contains(&pid));
                 if saving.command.is_some() && !is_saving {
                     let started = self.start_beside(Role::Checkpoint { job_pid: job.as_raw_pid() });
                     *checkpointer =
@@ -252,7 +254,7 @@ impl Run<'_> {
 /// Signals some processes of a process group.
 fn signal_members(group: Pid, number: i32, is_meant: impl Fn(Pid) -> bool) {
     let is_member = |pid: &Pid| is_meant(*pid) && rustix::process::getpgid(Some(*pid)) == Ok(group);
-    for pid in family::descendants().into_iter().filter(is_member) {
+    for pid in descendants::descendants().into_iter().filter(is_member) {
         // It fails only if the process has just ended.
         let _ = Signal::from_named_raw(number).map(|signal| rustix::process::kill_process(pid, signal));
     }

@@ -7,11 +7,12 @@
 
 use std::path::{Path, PathBuf};
 
+use files::disk::Disk;
+use files::{At, Error, Result};
+use queue::submission::Dialect;
+
 use super::own;
-use crate::agent::spool::Work;
-use crate::error::{At, Error, Result};
-use crate::store::disk::Disk;
-use crate::store::submission::Dialect;
+use crate::spool::Work;
 
 /// Digits of the cluster's id in the name of a scratch directory.
 const CLUSTER_DIGITS: usize = 8;
@@ -87,8 +88,8 @@ pub(crate) fn remove(work: &Work) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::environment;
     use super::*;
+    use crate::shepherd::environment;
 
     /// The same job number of two clusters on one host: each has its own scratch directory.
     #[test]

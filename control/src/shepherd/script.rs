@@ -6,14 +6,14 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use plan::config::queues::ShellStartMode;
+use plan::record::failed;
+use queue::submission::Dialect;
 use rustix::io::FdFlags;
 
 use super::environment::{Places, expand};
 use super::starter::Refusal;
-use crate::agent::spool::Work;
-use crate::config::queues::ShellStartMode;
-use crate::plan::record::failed;
-use crate::store::submission::Dialect;
+use crate::spool::Work;
 
 fn cant_open(path: &Path, error: &std::io::Error) -> Refusal {
     Refusal::new(failed::OUTPUT, format!("can't open {}: {error}", path.display()))

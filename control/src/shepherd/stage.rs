@@ -4,13 +4,13 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use files::{Error, Result};
+use ha::held::Held;
 use serde::{Deserialize, Serialize};
 
 use super::STAGE;
 use super::guard::RunLock;
-use crate::agent::spool::Work;
-use crate::error::{Error, Result};
-use crate::ha::held::Held;
+use crate::spool::Work;
 
 const ROLE_VARIABLE: &str = "BRICKYARD_STAGE";
 /// Names the run's lock file, if it has a guarded one.
@@ -21,7 +21,7 @@ pub(super) enum Role {
     Job,
     /// The server of `qrsh -inherit`.
     Tasks,
-    /// A command of [`Grant::before`](crate::store::grant::Grant::before), by its place there.
+    /// A command of [`Grant::before`](queue::grant::Grant::before), by its place there.
     Before(usize),
     After {
         index: usize,

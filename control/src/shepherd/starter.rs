@@ -10,17 +10,18 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
+use files::users;
+use ha::attributes::{self, Reach};
+use plan::Exit;
+use plan::record::failed;
+use queue::submission::Dialect;
+
 use super::environment::{self, Places};
 use super::mount::Seen;
 use super::script::{self, Files};
 use super::stage::{LOCK_VARIABLE, Role};
 use super::{cgroup, in_vm, remote, rlimits, scratch};
-use crate::agent::spool::{self, Work};
-use crate::ha::attributes::{self, Reach};
-use crate::plan::Exit;
-use crate::plan::record::failed;
-use crate::store::submission::Dialect;
-use crate::users;
+use crate::spool::{self, Work};
 
 /// Begins an administrator's command that runs with the agent's rights.
 const AS_ROOT: &str = "root@";
@@ -95,7 +96,7 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
         |path: &Path| File::open(path).map_err(|e| before(format!("can't open {}: {e}", path.display())));
     let script_file = script.as_deref().map(open).transpose()?;
     rustix::process::setsid().map_err(|e| before(format!("no session of its own: {e}")))?;
-    super::inherited::reset_signals().map_err(|e| before(format!("can't reset signals: {e}")))?;
+    ha::inherited::reset_signals().map_err(|e| before(format!("can't reset signals: {e}")))?;
     if let Some(lock) = std::env::var_os(LOCK_VARIABLE) {
         // The job's session stays fenced even if its shepherd is killed.
         attributes::join_guard(Path::new(&lock), Reach::Descendants)
@@ -120,7 +121,7 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
             .map_err(|e| before(format!("can't set nice: {e}")))?;
     }
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
-    let group = machine.and_then(|_| crate::vm::qemu::kvm_group());
+    let group = machine.and_then(|_| vm::qemu::kvm_group());
     users::become_user(&work.person.name, work.person.uid, work.person.gid, group).map_err(before)?;
     // Should the supervisor be killed, nobody would count this job's slot any more: it ends too. (Becoming a user clears this, so
     // it comes after.)

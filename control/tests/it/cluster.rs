@@ -87,7 +87,7 @@ impl Cluster {
     /// With a master, an agent, and the queue of a new cluster. [`Cluster::new`] has the queue of release 0.1.0.
     pub fn stock(slots: u32) -> Cluster {
         let cluster = Cluster::running(slots);
-        let stock = include_str!("../../src/config/stock/queues.toml");
+        let stock = include_str!("../../plan/src/config/stock/queues.toml");
         cluster.configure("queues.toml", &stock.replace("\"/tmp\"", &format!("{:?}", cluster.tmp())));
         cluster
     }
@@ -203,8 +203,7 @@ impl Cluster {
 
     /// A bash script that has the `q` commands, and ends at the first failure.
     pub fn sh(&self, script: &str) -> Said {
-        let functions = brickyard_control::cli::COMMANDS
-            .map(|(name, _)| format!("{name}() {{ \"$0\" {name} \"$@\"; }}\n"));
+        let functions = commands::COMMANDS.map(|(name, _)| format!("{name}() {{ \"$0\" {name} \"$@\"; }}\n"));
         let mut bash = Command::new("bash");
         bash.args(["-ec", &(functions.concat() + script)]).arg(exe()).current_dir(self.work());
         bash.env("BRICKYARD_ROOT", self.dir.path())

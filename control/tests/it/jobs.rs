@@ -783,7 +783,7 @@ fn the_users_page_is_true() {
 
 fn every_command_has_help() {
     let c = Cluster::new(1);
-    for (name, _) in brickyard_control::cli::COMMANDS {
+    for (name, _) in commands::COMMANDS {
         for flag in ["--help", "-help"] {
             let said = c.say(&[name, flag]);
             assert_eq!((said.code, said.err.as_str()), (0, ""), "{name} {flag}");

@@ -23,7 +23,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use brickyard_control::{AgentConfig, MasterConfig, Stop, agent, cli, layout, master, shepherd};
+use brickyard_control::{AgentConfig, MasterConfig, agent, master, shepherd};
+use files::Stop;
 
 fn tests() -> Vec<(&'static str, fn())> {
     let features =
@@ -35,12 +36,12 @@ fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
     let first = args.next().unwrap_or_default();
     let rest: Vec<OsString> = args.collect();
-    if let Some(command) = cli::called(&first) {
+    if let Some(command) = ::commands::called(&first) {
         return command(rest);
     }
     match first.to_str().unwrap_or_default() {
         "shepherd" => shepherd::main(rest),
-        "init" => daemon(layout::init(&PathBuf::from(&rest[0]))),
+        "init" => daemon(brickyard_control::init(&PathBuf::from(&rest[0]))),
         "master" => logged(|| master::run(&MasterConfig::new(&PathBuf::from(&rest[0])), &Stop::new())),
         "agent" => {
             let mut config = AgentConfig::new(&PathBuf::from(&rest[0]), &PathBuf::from(&rest[1]));
@@ -53,7 +54,7 @@ fn main() -> ExitCode {
 }
 
 /// As [`daemon`], with a log on stderr, which the tests read.
-fn logged(run: impl FnOnce() -> brickyard_control::Result<()>) -> ExitCode {
+fn logged(run: impl FnOnce() -> files::Result<()>) -> ExitCode {
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_ansi(false)
@@ -62,7 +63,7 @@ fn logged(run: impl FnOnce() -> brickyard_control::Result<()>) -> ExitCode {
     daemon(run())
 }
 
-fn daemon(result: brickyard_control::Result<()>) -> ExitCode {
+fn daemon(result: files::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -9,8 +9,8 @@ use std::fs::File;
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
-use control::image::{self, Image};
 use hyper::{Method, StatusCode};
+use vm::image::{self, Image};
 
 use super::protocol::{self, Handover, Plan};
 use super::{Shared, settings};

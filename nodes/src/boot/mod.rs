@@ -14,8 +14,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use control::Stop;
-use control::watch::{Interest, Watch};
+use files::Stop;
+use files::watch::{Interest, Watch};
 use ipnet::Ipv4Net;
 
 use crate::inventory::{Inventory, Node};

@@ -14,9 +14,9 @@
 use std::net::SocketAddrV4;
 
 use anyhow::{Context, Result};
-use control::image::Part;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use vm::image::Part;
 
 use crate::values::{DiskName, ImageName, Label, Mac};
 

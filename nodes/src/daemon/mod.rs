@@ -12,8 +12,8 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
-use control::Stop;
-use control::watch::{Changes, Interest, Watch};
+use files::Stop;
+use files::watch::{Changes, Interest, Watch};
 
 use crate::exec::Exchange;
 use crate::inventory::{Group, Inventory, Node};

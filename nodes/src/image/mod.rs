@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use control::image::{self, Image, Import, Progress};
-use control::layout::Layout;
+use files::layout::Layout;
 use serde::{Deserialize, Serialize};
+use vm::image::{self, Image, Import, Progress};
 
 use crate::Site;
 use crate::records::{self, Version};

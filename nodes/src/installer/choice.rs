@@ -49,7 +49,7 @@ pub fn choose<'a>(disks: &'a [Disk], plan: &Plan) -> Result<(&'a Disk, Step)> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(super) mod tests {
-    use control::image::Part;
+    use vm::image::Part;
 
     use super::*;
     use crate::installer::disk::{Partition, Record};

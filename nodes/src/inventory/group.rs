@@ -82,7 +82,7 @@ impl Group {
     /// The script cannot be read, or is not one that the kernel can start.
     pub fn set_post_boot(site: &Site, name: &Label, script: Option<&Path>) -> Result<()> {
         let Some(script) = script else { return records::remove(&site.post_boot(name)) };
-        let text = control::config::file::read(script)?.replace("\r\n", "\n");
+        let text = files::text_file::read(script)?.replace("\r\n", "\n");
         ensure!(text.starts_with("#!"), "{} must begin with a line such as #!/bin/sh", script.display());
         records::publish(&site.post_boot(name), text.as_bytes(), 0o700)
     }

@@ -11,9 +11,9 @@ mod node;
 use std::fs::File;
 
 use anyhow::{Context, Result, bail, ensure};
-use control::cli::membership::{self, Move, Place};
 pub use group::Group;
 pub use node::{Node, Role};
+use queue::editor::membership::{self, Move, Place};
 
 use crate::values::{ImageName, Label, check_address};
 use crate::{Site, image, records};
@@ -41,7 +41,7 @@ impl Inventory {
             match added {
                 Ok(()) => {}
                 // A failure of the mount must not look like a node that is gone.
-                Err(error) if matches!(error.downcast_ref(), Some(control::Error::Io { .. })) => {
+                Err(error) if matches!(error.downcast_ref(), Some(files::Error::Io { .. })) => {
                     return Err(error);
                 }
                 Err(error) => inventory.mistakes.push(format!("the node {name} is ignored: {error:#}")),
@@ -261,7 +261,7 @@ pub(crate) mod tests {
         Group::change(&site, &node(1).group, |group| group.image = "system".parse().ok()).unwrap();
         assert_eq!(build(&site), "system-2");
         assert!(check_unassigned(&site, "system-1").is_err() && check_unassigned(&site, "system-2").is_ok());
-        control::image::delete(site.root(), "system-2").unwrap();
+        vm::image::delete(site.root(), "system-2").unwrap();
         assert_eq!(build(&site), "system-3");
     }
 

@@ -21,7 +21,7 @@ const SKELETON: &str = "/etc/skel";
 /// # Errors
 /// The file has none, or a line is something else.
 pub fn read_keys(path: &Path) -> Result<Vec<String>> {
-    let (text, mut keys) = (control::config::file::read(path)?, Vec::new());
+    let (text, mut keys) = (files::text_file::read(path)?, Vec::new());
     for (number, line) in
         (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
     {

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use control::cli::membership;
 use nix::unistd::{Gid, Group, Uid, User};
+use queue::editor::membership;
 use serde::{Deserialize, Serialize};
 
 pub use home::read_keys;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use control::{layout, synthetic};
+use control::synthetic;
 use rustix::process::{Pid, Signal};
 
 const SAMPLES: usize = 11;
@@ -108,7 +108,7 @@ impl Options {
 }
 
 fn control_directory(root: PathBuf, jobs: u64) -> Result<PathBuf> {
-    layout::init(&root)?;
+    control::init(&root)?;
     std::fs::write(root.join("config/scheduler.toml"), "functional_tickets = 10000\n")?;
     synthetic::fill(&root, jobs)?;
     Ok(root)

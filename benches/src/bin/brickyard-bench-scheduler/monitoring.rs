@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use control::{layout, synthetic};
+use control::synthetic;
 
 use super::{Options, Role, SAMPLES, control_directory, report};
 
@@ -48,13 +48,13 @@ fn cpu_percent(time: impl Fn() -> Result<Duration>) -> Result<f64> {
 
 pub fn agent(options: &Options, mount: &Path) -> Result<()> {
     let root = mount.join("one-host");
-    layout::init(&root)?;
+    control::init(&root)?;
     let mut agent = options.command(&["agent", "--host", "node", "--root"]);
     let agent =
         Role(agent.arg(&root).arg("--spool").arg(options.dir.join("spool")).stdout(Stdio::null()).spawn()?);
     std::thread::sleep(Duration::from_secs(3));
     for number in 0..8 {
-        control::monitor::custom::set(&root, "node", &format!("custom{number}"), 1.0.into(), None)?;
+        monitor::custom::set(&root, "node", &format!("custom{number}"), 1.0.into(), None)?;
     }
     let percent = cpu_percent(|| cpu_time(&agent, "metrics"))?;
     ensure!(root.join("metrics/hosts/node").exists(), "the agent has recorded nothing");

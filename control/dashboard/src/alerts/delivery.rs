@@ -5,7 +5,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use control::mail::{self, Letter, MailConfig};
+use monitor::mail::{self, Letter};
+use plan::config::mail::MailConfig;
 use serde_json::json;
 
 use super::engine::Notice;
@@ -42,7 +43,7 @@ impl Destination {
     fn send(&self, message: &Message, config: &MailConfig) -> Result<(), String> {
         match self {
             Destination::Mail(address) => {
-                let domain = config.domain.clone().or_else(|| Some(control::config::hostname()));
+                let domain = config.domain.clone().or_else(|| Some(files::names::hostname()));
                 let letter = Letter {
                     to: vec![address.clone()],
                     subject: message.subject.clone(),
@@ -103,7 +104,7 @@ impl Message {
                 format::time(notice.alert.since_s)
             )
         };
-        let sender = control::config::hostname();
+        let sender = files::names::hostname();
         let body = notices.iter().map(paragraph).collect::<String>()
             + &format!("Sent by the dashboard on {sender}.\n");
         let entry = |Notice { alert, ended_s }: &Notice| {

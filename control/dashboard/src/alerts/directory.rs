@@ -12,9 +12,9 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use control::config::file::refuse;
-use control::monitor::now_s;
-use control::{Error, Result};
+use files::text_file::refuse;
+use files::{Error, Result};
+use monitor::now_s;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -173,8 +173,9 @@ impl Engine {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use control::master::admin::{Leader, Process, Status};
-    use control::monitor::overview::{Host, HostState, Overview};
+    use monitor::overview::{Host, Overview};
+    use queue::masters::{Leader, Process, Status};
+    use queue::view::HostState;
 
     use super::*;
     use crate::probe::Seen;
@@ -227,7 +228,7 @@ mod tests {
 
     fn with_masters(active: Option<&str>, standbys: &[&str]) -> Observation {
         let dir = tempfile::tempdir().unwrap();
-        control::layout::init(dir.path()).unwrap();
+        files::layout::create(dir.path(), &[queue::paths::create]).unwrap();
         let process = |host: &&str| Process { host: (*host).into(), pid: 1 };
         let active =
             active.map(|host| Leader { process: process(&host), term: 1, since_ms: 0, heartbeat_age_s: 0 });
@@ -290,7 +291,7 @@ mod tests {
     fn an_alert_outlasts_the_silence_of_its_subject() {
         let with_host = |state, metrics: &[(&str, f64)], is_down| {
             let dir = tempfile::tempdir().unwrap();
-            control::layout::init(dir.path()).unwrap();
+            files::layout::create(dir.path(), &[queue::paths::create]).unwrap();
             let mut overview = Overview::load(dir.path()).unwrap();
             let metrics = metrics.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
             overview

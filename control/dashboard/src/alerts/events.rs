@@ -62,7 +62,7 @@ impl Events {
             // A service that was stopped on purpose may start anywhere.
             let is_wanted = |name: &str| {
                 services.iter().any(|service| {
-                    service.name == name && service.state != control::services::status::Condition::Stopped
+                    service.name == name && service.state != services::status::Condition::Stopped
                 })
             };
             self.hosts.retain(|role, _| role.split_once('/').is_none_or(|(name, _)| is_wanted(name)));

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use control::monitor::now_s;
+use monitor::now_s;
 
 use crate::lock;
 use crate::observation::Observer;
@@ -46,7 +46,7 @@ impl Alerts {
     ///
     /// # Errors
     /// The directory cannot be used, or its rules have a mistake.
-    pub fn start(observer: Arc<Observer>, directory: Option<&Path>) -> control::Result<Alerts> {
+    pub fn start(observer: Arc<Observer>, directory: Option<&Path>) -> files::Result<Alerts> {
         let (directory, locked) = directory.map(Directory::take).transpose()?.unzip();
         let mut watcher = Watcher { directory, ..Watcher::default() };
         if let Some(directory) = &watcher.directory {
@@ -67,7 +67,7 @@ impl Alerts {
         let started = std::thread::Builder::new().name("alerts".into()).spawn(run);
         started
             .map(|_| Alerts(board))
-            .map_err(|error| control::Error::Refused(format!("cannot start a thread: {error}")))
+            .map_err(|error| files::Error::Refused(format!("cannot start a thread: {error}")))
     }
 
     /// The state after the last step.

@@ -22,7 +22,7 @@ impl Silence {
     pub fn covers(&self, id: &str, now_s: u64) -> bool {
         let names = [id, id.split(':').next().unwrap_or_default()];
         now_s < self.until_s
-            && (self.pattern == id || names.iter().any(|name| control::pattern_matches(&self.pattern, name)))
+            && (self.pattern == id || names.iter().any(|name| files::pattern::matches(&self.pattern, name)))
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -30,7 +30,7 @@ impl Silence {
             return Err("a pattern and a comment have at most 256 bytes each".into());
         }
         let kind = self.pattern.split(':').next().unwrap_or_default();
-        if !Kind::VARIANTS.iter().any(|known| control::pattern_matches(kind, known)) {
+        if !Kind::VARIANTS.iter().any(|known| files::pattern::matches(kind, known)) {
             return Err(format!(
                 "{kind:?} is no kind of alert: use '*' or one of {}",
                 Kind::VARIANTS.join(", ")

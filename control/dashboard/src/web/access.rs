@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
-use control::config::file;
+use files::text_file;
 use tokio::sync::Semaphore;
 
 use super::Shared;
@@ -31,8 +31,8 @@ pub struct Passwords {
 impl Passwords {
     /// # Errors
     /// The file cannot be read, has no user, or has a line of another format.
-    pub fn load(path: &Path) -> control::Result<Passwords> {
-        let (text, mut hashes) = (file::read(path)?, BTreeMap::new());
+    pub fn load(path: &Path) -> files::Result<Passwords> {
+        let (text, mut hashes) = (text_file::read(path)?, BTreeMap::new());
         for (line, number) in text
             .lines()
             .map(str::trim)
@@ -41,7 +41,7 @@ impl Passwords {
         {
             let entry = line.split_once(':').filter(|(_, hash)| hash.parse::<bcrypt::HashParts>().is_ok());
             let (user, hash) = entry.ok_or_else(|| {
-                file::refuse(
+                text_file::refuse(
                     path,
                     Some(number),
                     "it is not USER:HASH with a bcrypt hash; make it with `htpasswd -B`",
@@ -50,7 +50,7 @@ impl Passwords {
             hashes.insert(user.to_owned(), hash.to_owned());
         }
         if hashes.is_empty() {
-            return Err(file::refuse(path, None, "it has no user; add one with `htpasswd -B`"));
+            return Err(text_file::refuse(path, None, "it has no user; add one with `htpasswd -B`"));
         }
         Ok(Passwords { hashes, accepted: Mutex::default(), verifier: Arc::new(Semaphore::new(1)) })
     }

@@ -9,9 +9,9 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use control::monitor::catalog::HOST_METRICS;
-use control::monitor::history::{self, History, Series, Source};
-use control::monitor::now_s;
+use monitor::catalog::HOST_METRICS;
+use monitor::history::{self, History, Series, Source};
+use monitor::now_s;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
@@ -69,7 +69,7 @@ impl Histories {
 }
 
 /// The history of one source, or the built-in metrics of several together.
-fn read(root: &Path, sources: &[Source], range_s: u64) -> control::Result<History> {
+fn read(root: &Path, sources: &[Source], range_s: u64) -> files::Result<History> {
     let now_s = now_s();
     let mut all = sources
         .iter()

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::Result;
-use crate::ha::contender;
-use crate::layout::Layout;
+use files::layout::Layout;
+use files::{Result, disk, sealed};
+use ha::contender;
+use queue::paths::QueuePaths;
+use vm::messages::{ASSIGNMENT, Assignment, RunFiles};
+use vm::network;
+use vm::paths::VmPaths;
+
 use crate::master::Master;
-use crate::store::{disk, sealed};
-use crate::vm::files::{ASSIGNMENT, Assignment, RunFiles};
-use crate::vm::network;
 
 /// The assignments that earlier masters have written.
 pub(super) fn find(layout: &Layout) -> Result<BTreeMap<(String, u64), Option<Assignment>>> {

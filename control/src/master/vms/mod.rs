@@ -16,20 +16,21 @@ mod runs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use files::clock::now_ms;
+use files::disk::{self, UNFINISHED};
+use files::layout::Layout;
+use files::user_dir::UserDir;
+use files::watch::{Changes, POLL};
+use files::{Error, Result, staging};
+use ha::contender::Contender;
+use plan::planner::{Applicant, Tenant, place_vm};
+use plan::{Allocation, NewJob};
+use vm::messages::{Assignment, End};
+use vm::network;
+use vm::paths::VmPaths;
+use vm::state::{Goal, Machines, Overlays, Vm};
+
 use super::{Dir, Master};
-use crate::clock::now_ms;
-use crate::error::{Error, Result};
-use crate::ha::contender::Contender;
-use crate::layout::Layout;
-use crate::plan::planner::{Applicant, Tenant, place_vm};
-use crate::plan::{Allocation, NewJob};
-use crate::store::disk::{self, UNFINISHED};
-use crate::store::staging;
-use crate::store::user_dir::UserDir;
-use crate::vm::files::{Assignment, End};
-use crate::vm::network::{self, Overlays};
-use crate::vm::state::{Goal, Machines, Vm};
-use crate::watch::{Changes, POLL};
 
 /// How often leftovers are looked for. An unfinished directory is removed if it is unlocked twice in a row.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
@@ -140,7 +141,7 @@ impl Master {
         }
     }
 
-    fn new_run(&mut self, allocation: Allocation) -> crate::vm::state::Run {
+    fn new_run(&mut self, allocation: Allocation) -> vm::state::Run {
         self.vms.tenants.push(Tenant { allocation: allocation.clone(), since_ms: now_ms() });
         self.vms.state.new_run(allocation, now_ms())
     }
@@ -148,7 +149,7 @@ impl Master {
     fn find_host(&mut self, vm: &Vm, host: Option<&str>) -> Result<Allocation, String> {
         self.owners.refresh_groups([vm.uid]);
         let request = vm.spec.request(&self.settings, host).map_err(|error| error.to_string())?.into();
-        let job = NewJob { request, ..crate::synthetic::job(0, vm.uid, &vm.owner) };
+        let job = NewJob { request, ..plan::planner::testing::job(0, vm.uid, &vm.owner) };
         let policy = vm.spec.placement.unwrap_or(self.settings.machines.placement);
         let leaving = vm.run.as_ref().map(|run| run.host.as_str());
         place_vm(self.world(), Applicant { job: &job, policy, avoid: vm.avoid.as_deref(), leaving })

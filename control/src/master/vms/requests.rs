@@ -2,21 +2,23 @@
 
 use std::path::PathBuf;
 
-use crate::clock::now_ms;
-use crate::config::check_label;
-use crate::config::machines::Limits;
-use crate::config::settings::Member;
-use crate::config::{INTAKE_MAX, MESSAGE_MAX};
-use crate::error::{Error, Result, refuse};
+use files::clock::now_ms;
+use files::names::check_label;
+use files::sealed::{self, MESSAGE_MAX};
+use files::user_dir::UserDir;
+use files::watch::Changes;
+use files::{Error, Result, disk, refuse};
+use plan::Actor;
+use plan::config::machines::Limits;
+use plan::config::settings::Member;
+use vm::messages::{Action, REQUESTS, REQUESTS_MAX, Request};
+use vm::paths::VmPaths;
+use vm::rules::Definition;
+use vm::spec::Spec;
+use vm::state::{Goal, Phase};
+
+use crate::config::INTAKE_MAX;
 use crate::master::{Dir, Master};
-use crate::plan::Actor;
-use crate::store::user_dir::UserDir;
-use crate::store::{disk, sealed};
-use crate::vm::files::{Action, REQUESTS, REQUESTS_MAX, Request};
-use crate::vm::rules::Definition;
-use crate::vm::spec::Spec;
-use crate::vm::state::{Goal, Phase};
-use crate::watch::Changes;
 
 /// The reasons that are kept for one request.
 const REASONS_MAX: usize = 5;
@@ -103,7 +105,7 @@ impl Master {
         }
         let allocation = self.find_host(&vm, to)?;
         let machine = vm.run.as_ref().and_then(|run| run.machine.clone());
-        vm.incoming = Some(crate::vm::state::Run { machine, ..self.new_run(allocation) });
+        vm.incoming = Some(vm::state::Run { machine, ..self.new_run(allocation) });
         vm.note.clear();
         self.vms.state.vms.insert(name.to_owned(), vm);
         Ok(())

@@ -10,15 +10,17 @@
 
 use std::collections::btree_map::Entry;
 
+use files::clock::now_ms;
+use files::watch::{Changes, POLL};
+use files::{Error, Result};
+use ha::contender::Contender;
+use ha::hook::{self, Event};
+use vm::messages::{End, Handover, RunFiles};
+use vm::paths::VmPaths;
+use vm::state::{Goal, Phase, Run, Vm};
+
 use super::has_directory;
-use crate::clock::now_ms;
-use crate::error::{Error, Result};
-use crate::ha::contender::Contender;
-use crate::ha::hook::{self, Event};
 use crate::master::{Dir, Master};
-use crate::vm::files::{End, Handover, RunFiles};
-use crate::vm::state::{Goal, Phase, Run, Vm};
-use crate::watch::{Changes, POLL};
 
 /// A run whose host has not taken it up after this long is placed again.
 const ANSWER_WITHIN_MS: i64 = 20_000;

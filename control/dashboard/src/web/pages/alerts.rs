@@ -1,6 +1,6 @@
 //! The alerts and silences.
 
-use control::monitor::now_s;
+use monitor::now_s;
 
 use super::Context;
 use crate::alerts::engine::{Alert, Notice};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use control::monitor::overview::HostState;
+use queue::view::HostState;
 
 use super::{Context, Topic, brick_hosts, charts, disk_servers, master_hosts, masters};
 use crate::format::{bytes, counted};

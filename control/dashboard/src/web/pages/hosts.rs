@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use control::monitor::catalog::{HOST_METRICS, builtin, units_of};
-use control::monitor::overview::{Host, HostState, Overview};
-use control::monitor::summary::Counts;
+use monitor::catalog::{HOST_METRICS, builtin, units_of};
+use monitor::overview::{Host, Overview};
+use monitor::summary::Counts;
+use queue::view::HostState;
 
 use super::{Context, Topic, UNKNOWN, charts, jobs, machines, queue_link, storage};
 use crate::format::quantity;

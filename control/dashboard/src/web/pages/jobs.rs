@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use control::monitor::now_s;
-use control::monitor::overview::{Job, Overview};
-use control::monitor::usage::{DAYS, Used};
+use monitor::now_s;
+use monitor::overview::{Job, Overview};
+use monitor::usage::{DAYS, Used};
 
 use super::{Context, Params, UNKNOWN};
 use crate::format::{duration, quantity};

@@ -1,7 +1,6 @@
 //! Services, virtual machines and images. The pages leave out what only an owner may read.
 
-use control::services::status::{Condition, Status as Service};
-use control::vm;
+use services::status::{Condition, Status as Service};
 
 use super::{Context, UNKNOWN};
 use crate::format::bytes;

@@ -1,0 +1,229 @@
+//! The options of `qsub`, `qrsh`, `qalter` and `qresub`, and where they come from.
+//!
+//! Later wins: the cluster's file `config/sge_request`, `~/.sge_request`, `./.sge_request`, the script's
+//! [`directives`], the command line. `-clear` drops what was set so far.
+//!
+//! An option is honoured, or refused by name. One that cannot change the job's result gives a warning.
+
+pub(crate) mod directives;
+mod grid_engine;
+mod pbs;
+mod slurm;
+pub(crate) mod text;
+pub(crate) mod values;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use files::layout::Layout;
+use plan::TaskRange;
+use plan::admission::Rejection;
+use plan::ids::plain_number;
+use plan::request::Parallel;
+use queue::submission::Dialect;
+
+use grid_engine::Parser;
+
+/// Whose options are read. Each command has some of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tool {
+    Submit,
+    /// `qrsh` and `qlogin`.
+    Remote,
+    /// `qalter` and `qresub`.
+    Alter,
+}
+
+/// One entry of `-l`, as it was written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Asked {
+    pub name: String,
+    pub value: String,
+    /// It counts once on each host, whatever the resource says.
+    pub per_host: bool,
+    /// It comes from a request file.
+    pub is_default: bool,
+}
+
+impl Asked {
+    fn new(name: &str, value: impl ToString) -> Asked {
+        Asked { name: name.to_owned(), value: value.to_string(), per_host: false, is_default: false }
+    }
+
+    fn per_host(name: &str, value: impl ToString) -> Asked {
+        Asked { per_host: true, ..Asked::new(name, value) }
+    }
+}
+
+/// `-w`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Validation {
+    None,
+    Warn,
+    Error,
+    Verify,
+    Poke,
+}
+
+/// `-ac`, `-dc` and `-sc`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ContextEdit {
+    Set(String, String),
+    Delete(String),
+    Clear,
+}
+
+/// What the options say. A field that is `None` or empty wasn't given.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub name: Option<String>,
+    /// `-wd`, or `.` for `-cwd`.
+    pub directory: Option<String>,
+    pub stdout: Option<String>,
+    pub stderr: Option<String>,
+    pub stdin: Option<String>,
+    pub join: Option<bool>,
+    pub binary: Option<bool>,
+    pub shell: Option<bool>,
+    pub interpreter: Option<String>,
+    /// `-C`.
+    pub prefix: Option<String>,
+    pub array: Option<TaskRange>,
+    pub task_limit: Option<u32>,
+    /// `-v`: names with the values given; `None`: the value of the submitter's environment.
+    pub variables: BTreeMap<String, Option<String>>,
+    pub all_variables: bool,
+    pub hard: Vec<Asked>,
+    pub soft: Vec<Asked>,
+    pub queues: Option<Vec<String>>,
+    pub soft_queues: Option<Vec<String>>,
+    pub master_queues: Option<Vec<String>>,
+    pub parallel: Option<Parallel>,
+    pub project: Option<String>,
+    pub account: Option<String>,
+    pub priority: Option<i32>,
+    pub reserve: Option<bool>,
+    pub hold: bool,
+    /// The letters of `qalter -h`.
+    pub hold_changes: String,
+    /// `-hold_jid` and `-hold_jid_ad`: numbers, names and patterns.
+    pub after: Vec<String>,
+    pub after_arrays: Vec<String>,
+    /// Slurm's `--dependency=singleton`: wait for the user's jobs of the same name.
+    pub singleton: bool,
+    pub start_ms: Option<i64>,
+    pub now: Option<bool>,
+    pub rerun: Option<bool>,
+    pub notify: Option<bool>,
+    pub checkpoint: Option<String>,
+    /// `-c`: whether the job is moved, and the interval if it is not the environment's.
+    pub occasions: Option<(bool, Option<u64>)>,
+    pub mail_at: Option<String>,
+    pub mail_to: Option<Vec<String>>,
+    pub context: Vec<ContextEdit>,
+    pub dialect: Option<Dialect>,
+    pub sync: Option<bool>,
+    pub terse: bool,
+    pub verify: bool,
+    pub validation: Option<Validation>,
+    pub terminal: Option<bool>,
+    pub inherit: bool,
+    pub no_stdin: bool,
+    pub verbose: bool,
+    /// `qalter -u`.
+    pub users: Vec<String>,
+    pub help: bool,
+    /// `-clear` was among them.
+    pub clear: bool,
+    pub warnings: Vec<String>,
+    /// The place and the words of each line that options were read from.
+    lines: Vec<(String, String)>,
+}
+
+impl Options {
+    /// Adds `later`, which wins.
+    pub fn merge(&mut self, later: Options) {
+        if later.clear {
+            *self = Options { warnings: std::mem::take(&mut self.warnings), ..Options::default() };
+        }
+        macro_rules! each {
+            ($how:ident: $($field:ident)*) => { $( $how(&mut self.$field, later.$field); )* };
+        }
+        fn replace<T>(own: &mut Option<T>, later: Option<T>) {
+            *own = later.or(own.take());
+        }
+        fn add<T: IntoIterator + Extend<T::Item>>(own: &mut T, later: T) {
+            own.extend(later);
+        }
+        let or = |own: &mut bool, later: bool| *own |= later;
+        each!(replace: name directory stdout stderr stdin join binary shell interpreter prefix array task_limit queues
+            soft_queues master_queues parallel project account priority reserve start_ms now rerun notify checkpoint
+            occasions mail_at mail_to dialect sync validation terminal);
+        each!(add: variables hard soft after after_arrays context users warnings lines);
+        each!(or: all_variables hold singleton terse verify inherit no_stdin verbose help clear);
+        self.hold_changes += &later.hold_changes;
+    }
+
+    /// Whether the dependencies can be resolved only with the queue at hand.
+    pub fn needs_queue(&self) -> bool {
+        self.singleton
+            || !self.after_arrays.is_empty()
+            || self.after.iter().any(|job| plain_number(job).is_none())
+    }
+
+    /// Remembers a line for [`Options::locate`]. `hard_before` is the number of requests before it.
+    fn note_line(&mut self, place: String, words: &[String], hard_before: usize) {
+        let asked = self.hard.iter().skip(hard_before).flat_map(|asked| [&asked.name, &asked.value]);
+        self.lines.push((place, words.iter().chain(asked).map(String::as_str).collect::<Vec<_>>().join(" ")));
+    }
+
+    /// The text of a rejection, with the line that has caused it.
+    pub fn locate(&self, rejection: &Rejection) -> String {
+        let names =
+            |(_, line): &&(String, String)| line.split([' ', ',', '=']).any(|word| word == rejection.subject);
+        let place =
+            self.lines.iter().rev().find(names).map(|(place, _)| place).filter(|place| !place.is_empty());
+        let text = files::typography::explain(rejection.text.clone(), &rejection.text);
+        place.map_or(text.clone(), |place| format!("{text} ({place})"))
+    }
+}
+
+/// Turns the directives of another scheduler into options.
+trait Translator: Default {
+    /// Takes one option, and its value from `words` if it has one there.
+    fn option(
+        &mut self,
+        word: &str,
+        words: &mut dyn Iterator<Item = String>,
+        options: &mut Options,
+    ) -> Result<(), String>;
+    /// Adds what depends on several directives, and the scheduler's defaults. `outside` has the options of the command
+    /// line and the request files.
+    fn finish(self, options: &mut Options, outside: &Options, here: &str) -> Result<(), String>;
+}
+
+/// Reads a command line. Also returns the words that are no options: for `qalter` all of them, and otherwise the
+/// first one with all that follow it.
+pub(crate) fn parse(tool: Tool, words: Vec<String>) -> Result<(Options, Vec<String>), String> {
+    let mut parser = Parser::new(tool);
+    let rest = parser.command_line(words)?;
+    Ok((parser.options, rest))
+}
+
+/// The options of the three `sge_request` files.
+pub(crate) fn defaults(layout: &Layout, home: &str, here: &str) -> Result<Options, String> {
+    let mut paths = vec![layout.config().join("sge_request")];
+    paths.extend([home, here].map(|dir| Path::new(dir).join(".sge_request")));
+    paths.dedup();
+    let mut all = Options::default();
+    for path in paths.iter().filter(|path| path.exists()) {
+        let mut parser = Parser::new(Tool::Submit);
+        parser.file(path)?;
+        all.merge(parser.options);
+    }
+    all.hard.iter_mut().for_each(|asked| asked.is_default = true);
+    Ok(all)
+}

@@ -1,0 +1,257 @@
+//! `#PBS` lines, in the forms of Torque and of PBS Professional.
+
+use std::path::Path;
+
+use files::clock::now_ms;
+use plan::config::queues::ParallelEnvironment;
+use plan::config::resources::{Resource, scaled, whole};
+use plan::request::Parallel;
+use queue::lists::list;
+use queue::local_time;
+use queue::submission::{Dialect, Pbs};
+
+use super::values::{self, count, yes_no};
+use super::{Asked, Options, Translator};
+
+#[derive(Debug, Default)]
+pub(super) struct PbsScript {
+    pbs: Pbs,
+    /// Nodes or chunks, and the processors of each.
+    chunks: Option<u32>,
+    cpus: Option<u32>,
+    /// Each chunk needs a host of its own.
+    scatter: bool,
+    /// All chunks go to one host.
+    pack: bool,
+    chunk_bytes: Option<u64>,
+    job_bytes: Option<u64>,
+    /// `-j eo`.
+    join_into_errors: bool,
+    /// `-t`: each task's number is added to the names of its output files.
+    is_torque_array: bool,
+}
+
+impl Translator for PbsScript {
+    fn option(
+        &mut self,
+        word: &str,
+        words: &mut dyn Iterator<Item = String>,
+        o: &mut Options,
+    ) -> Result<(), String> {
+        let split = word.split_at_checked(2).filter(|_| word.starts_with('-'));
+        let (option, attached) = split.ok_or_else(|| format!("{word:?} isn't an option"))?;
+        let mut value = || {
+            values::filled(
+                option,
+                if attached.is_empty() { words.next().unwrap_or_default() } else { attached.into() },
+            )
+        };
+        match option {
+            "-V" if attached.is_empty() => o.all_variables = true,
+            "-h" if attached.is_empty() => o.hold = true,
+            "-n" if attached.is_empty() => o.hard.push(Asked::new("excl", true)),
+            "-N" => o.name = Some(value()?),
+            "-o" => o.stdout = Some(value()?),
+            "-e" => o.stderr = Some(value()?),
+            "-j" => match value()?.to_ascii_lowercase().as_str() {
+                how @ ("oe" | "eo" | "n") => {
+                    (o.join, self.join_into_errors) = (Some(how != "n"), how == "eo")
+                }
+                other => return Err(format!("option -j takes oe, eo or n, not {other:?}")),
+            },
+            "-d" | "-w" => o.directory = Some(value()?),
+            "-S" => o.interpreter = Some(values::interpreter(&value()?)?),
+            "-v" => o.variables.extend(values::variables(&value()?)?),
+            "-q" => {
+                o.queues = Some(
+                    value()?.split('@').take(1).filter(|queue| !queue.is_empty()).map(Into::into).collect(),
+                )
+            }
+            "-A" => o.account = Some(value()?),
+            "-P" => o.project = Some(value()?),
+            "-p" => o.priority = Some(values::priority(&value()?)?),
+            "-r" => o.rerun = Some(yes_no(option, &value()?)?),
+            "-a" => o.start_ms = Some(start_time(&value()?, now_ms())?),
+            "-m" => o.mail_at = Some(values::mail_occasions(o.mail_at.as_deref(), &value()?)?),
+            "-M" => o.mail_to = Some(values::mail_addresses(&value()?)?),
+            "-t" | "-J" => {
+                let (tasks, limit) = values::foreign_tasks(&value()?)?;
+                (o.array, o.task_limit, self.is_torque_array) = (Some(tasks), limit, option == "-t");
+            }
+            "-l" => list(&value()?).iter().try_for_each(|entry| self.resource(entry, o))?,
+            "-W" => list(&value()?).iter().try_for_each(|entry| attribute(entry, o))?,
+            "-k" => {
+                o.warnings.push(format!("-k {} has no effect: output goes straight to its files", value()?))
+            }
+            _ => return Err(format!("the PBS option {word} is unknown or not supported")),
+        }
+        Ok(())
+    }
+
+    fn finish(self, o: &mut Options, outside: &Options, here: &str) -> Result<(), String> {
+        let (chunks, cpus) = (self.chunks.unwrap_or(1), self.cpus.unwrap_or(1));
+        let slots = chunks.saturating_mul(cpus);
+        o.parallel = (slots > 1).then(|| match chunks == 1 || self.pack {
+            true => Parallel::new(ParallelEnvironment::ONE_HOST, slots, slots),
+            false => Parallel {
+                per_host: self.scatter.then_some(cpus),
+                multiple: cpus,
+                ..Parallel::new(ParallelEnvironment::SEVERAL_HOSTS, slots, slots)
+            },
+        });
+        let total = self.chunk_bytes.map(|bytes| bytes.saturating_mul(chunks.into())).or(self.job_bytes);
+        o.hard.extend(total.map(|bytes| match chunks {
+            1 => Asked::per_host("h_vmem", bytes),
+            _ => Asked::new("h_vmem", bytes.div_ceil(slots.into())),
+        }));
+
+        let task = if o.array.or(outside.array).is_some() { ".${TASK_ID}" } else { "" };
+        if self.join_into_errors {
+            o.stdout = o.stderr.take().or_else(|| Some(format!("${{JOB_NAME}}.e${{JOB_ID}}{task}")));
+        }
+        for path in [&mut o.stdout, &mut o.stderr] {
+            *path = Some(self.output(path.as_deref().unwrap_or_default(), here));
+        }
+        o.dialect = Some(Dialect::Pbs(Pbs { cpus: self.cpus, ..self.pbs }));
+        Ok(())
+    }
+}
+
+impl PbsScript {
+    /// An output file lies where the job was submitted, although the job runs in the home directory.
+    fn output(&self, written: &str, here: &str) -> String {
+        // `HOST:` names where PBS would copy the file to.
+        let mut path = written
+            .split_once(':')
+            .filter(|(host, _)| !host.contains('/'))
+            .map_or(written, |(_, path)| path)
+            .to_owned();
+        let placeholders = [
+            ("PBS_JOBID", "${JOB_ID}"),
+            ("PBS_JOBNAME", "${JOB_NAME}"),
+            ("PBS_ARRAYID", "${TASK_ID}"),
+            ("PBS_O_WORKDIR", here),
+        ];
+        for (name, ours) in placeholders {
+            path = path.replace(&format!("${{{name}}}"), ours).replace(&format!("${name}"), ours);
+        }
+        path = path.replace("^array_index^", "${TASK_ID}");
+        if !["/", "~", "$HOME", "${HOME}"].iter().any(|start| path.starts_with(start)) {
+            path = format!("{}/{path}", here.trim_end_matches('/'));
+        }
+        if self.is_torque_array
+            && !path.ends_with('/')
+            && !path.contains("${TASK_ID}")
+            && !Path::new(&path).is_dir()
+        {
+            path += "-${TASK_ID}";
+        }
+        path
+    }
+
+    fn resource(&mut self, entry: &str, o: &mut Options) -> Result<(), String> {
+        let (name, value) = entry.split_once('=').unwrap_or((entry, "true"));
+        let wrong = || format!("-l {entry} cannot be honoured");
+        match name.to_ascii_lowercase().as_str() {
+            "walltime" => o.hard.push(Asked::new("h_rt", seconds(value).ok_or_else(wrong)?)),
+            "cput" | "pcput" => o.hard.push(Asked {
+                per_host: name == "cput",
+                ..Asked::new("h_cpu", seconds(value).ok_or_else(wrong)?)
+            }),
+            "mem" | "vmem" => self.job_bytes = self.job_bytes.max(Some(bytes(value).ok_or_else(wrong)?)),
+            "pmem" | "pvmem" => o.hard.push(Asked::new("h_vmem", bytes(value).ok_or_else(wrong)?)),
+            "file" => o.hard.push(Asked::new("h_fsize", bytes(value).ok_or_else(wrong)?)),
+            "procs" => self.chunks = Some(count(name, value)?),
+            "nodes" | "select" if value.contains('+') => {
+                return Err(format!("{}: all nodes of a job are alike", wrong()));
+            }
+            "nodes" | "select" => {
+                self.scatter |= name == "nodes";
+                for (place, part) in value.split(':').enumerate() {
+                    match (place, part.contains('=')) {
+                        (0, false) if whole(part).is_some() => self.chunks = Some(count(name, part)?),
+                        (0, false) => o.hard.push(Asked::new("hostname", part)),
+                        _ => self.of_chunk(part, o)?,
+                    }
+                }
+            }
+            "place" | "naccesspolicy" => {
+                value.split(':').try_for_each(|how| self.place(how, o).ok_or_else(wrong))?
+            }
+            _ => self.of_chunk(entry, o)?,
+        }
+        Ok(())
+    }
+
+    fn of_chunk(&mut self, entry: &str, o: &mut Options) -> Result<(), String> {
+        let (name, value) = entry.split_once('=').unwrap_or((entry, "true"));
+        match name.to_ascii_lowercase().as_str() {
+            "ppn" | "ncpus" => self.cpus = Some(count(name, value)?),
+            "ompthreads" => self.pbs.threads = Some(count(name, value)?),
+            "mem" | "vmem" => {
+                self.chunk_bytes = Some(bytes(value).ok_or_else(|| format!("{entry} is not a size"))?)
+            }
+            "host" => o.hard.push(Asked::new("hostname", value)),
+            // These two are counted for each host, so chunks cannot share one.
+            "mpiprocs" => (self.pbs.ranks_per_host, self.scatter) = (Some(count(name, value)?), true),
+            "ngpus" | "gpus" => {
+                o.hard.push(Asked::per_host(Resource::GPU, value));
+                self.scatter = true;
+            }
+            _ => o.hard.push(Asked::new(name, value)),
+        }
+        Ok(())
+    }
+
+    fn place(&mut self, how: &str, o: &mut Options) -> Option<()> {
+        match how {
+            "excl" | "exclhost" | "singlejob" => o.hard.push(Asked::new("excl", true)),
+            "scatter" | "vscatter" => self.scatter = true,
+            "pack" => self.pack = true,
+            "free" | "shared" => {}
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+/// One entry of `-W`.
+fn attribute(entry: &str, o: &mut Options) -> Result<(), String> {
+    let number = |id: &str| id.split(['.', '[']).next().filter(|id| whole(id).is_some()).map(str::to_owned);
+    let jobs = entry
+        .strip_prefix("depend=afterany:")
+        .and_then(|ids| ids.split(':').map(number).collect::<Option<Vec<_>>>());
+    match (entry, jobs) {
+        (_, Some(jobs)) => o.after.extend(jobs),
+        ("block=true" | "block=false", _) => o.sync = Some(entry == "block=true"),
+        _ => return Err(format!("-W {entry} cannot be honoured: only depend=afterany and block can")),
+    }
+    Ok(())
+}
+
+/// `hhmm[.SS]` within the next 24 hours, or Grid Engine's forms.
+fn start_time(value: &str, now_ms: i64) -> Result<i64, String> {
+    let on_day = |day_ms: i64| {
+        let day = local_time::iso(day_ms).get(..10)?.replace('-', "");
+        local_time::parse_compact(&format!("{day}{value}"), now_ms).ok().filter(|at| *at >= now_ms)
+    };
+    on_day(now_ms)
+        .or_else(|| on_day(now_ms + 86_400_000))
+        .map_or_else(|| local_time::parse_compact(value, now_ms), Ok)
+}
+
+/// `[[[D:]H:]M:]S`.
+fn seconds(value: &str) -> Option<u64> {
+    let mut units = [1, 60, 3600, 86_400].into_iter();
+    value.rsplit(':').try_fold(0, |sum: u64, part| sum.checked_add(scaled(part, units.next()?)?))
+}
+
+/// A size whose unit is a power of 1024. The default is bytes.
+fn bytes(value: &str) -> Option<u64> {
+    let lower = value.to_ascii_lowercase();
+    let number = lower.trim_end_matches(char::is_alphabetic);
+    let unit = &lower[number.len()..];
+    let power =
+        ["", "k", "m", "g", "t"].iter().position(|known| *known == unit.strip_suffix('b').unwrap_or(unit))?;
+    scaled(number, 1 << (10 * power))
+}

@@ -1,0 +1,232 @@
+//! `qhost`: shows the hosts.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use plan::admission::{is_listed, selects_host};
+use plan::planner::{self, Groups, InstanceView};
+use queue::lists::list;
+use queue::local_time;
+use queue::message::HostStatus;
+use queue::rows::{Row, running_rows};
+
+use crate::qstat::{queue_type, resources_left};
+use crate::xml::Xml;
+use crate::{Failure, Output, find, run, unknown_option, value_of, view};
+
+const HELP: &str = "\
+usage: qhost [options]
+
+Shows the hosts with their processors, load and memory. A host without a running agent shows - for its load.
+
+  -h HOST,...     only these hosts: names, patterns or @GROUP
+  -q              with their queues
+  -j              with their jobs
+  -u USER,...     with the jobs of these users
+  -F [NAME,...]   with what is left of their consumables
+  -xml            as XML
+  --help          this text
+";
+
+/// The title, XML name and width of each column after the name.
+const COLUMNS: [(&str, &str, usize); 10] = [
+    ("ARCH", "arch_string", 12),
+    ("NCPU", "num_proc", 4),
+    ("NSOC", "m_socket", 4),
+    ("NCOR", "m_core", 4),
+    ("NTHR", "m_thread", 4),
+    ("LOAD", "load_avg", 5),
+    ("MEMTOT", "mem_total", 7),
+    ("MEMUSE", "mem_used", 7),
+    ("SWAPTO", "swap_total", 7),
+    ("SWAPUS", "swap_used", 7),
+];
+
+/// Runs `qhost` with the arguments behind its name.
+pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
+    run("qhost", args, HELP, qhost)
+}
+
+#[derive(Debug, Default)]
+struct Asked {
+    hosts: Vec<String>,
+    queues: bool,
+    /// Whose jobs are shown.
+    users: Vec<String>,
+    resources: Option<Vec<String>>,
+    xml: bool,
+}
+
+fn parse(args: Vec<String>) -> Result<Asked, Failure> {
+    let (mut asked, mut args) = (Asked::default(), args.into_iter().peekable());
+    while let Some(arg) = args.next() {
+        match arg.as_str() {
+            "-h" => asked.hosts.extend(list(&value_of(&arg, &mut args)?)),
+            "-q" => asked.queues = true,
+            "-j" => asked.users.extend(asked.users.is_empty().then(|| "*".to_owned())),
+            "-u" => asked.users = list(&value_of(&arg, &mut args)?),
+            "-F" => asked.resources = Some(list(&args.next_if(|a| !a.starts_with('-')).unwrap_or_default())),
+            "-xml" => asked.xml = true,
+            other => return Err(unknown_option("qhost", other)),
+        }
+    }
+    Ok(asked)
+}
+
+/// All that is shown of one host.
+#[derive(Debug, Default)]
+struct Entry<'a> {
+    name: &'a str,
+    values: [String; 10],
+    resources: Vec<(String, String, String)>,
+    queues: Vec<&'a InstanceView>,
+    jobs: Vec<&'a Row<'a>>,
+}
+
+fn size(bytes: u64) -> String {
+    let unit = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')].into_iter().find(|(shift, _)| bytes >> shift > 0);
+    unit.map_or(format!("{bytes}.0"), |(shift, unit)| {
+        format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64)
+    })
+}
+
+/// What does not change is shown for a host that is down, too.
+fn values(status: &HostStatus, is_up: bool) -> [String; 10] {
+    let count = |count: u32| if count == 0 { "-".to_owned() } else { count.to_string() };
+    let fixed = |text: String| if status.arch.is_empty() { "-".to_owned() } else { text };
+    let live = |text: String| if is_up { text } else { "-".to_owned() };
+    [
+        fixed(status.arch.clone()),
+        count(status.cores),
+        count(status.sockets),
+        count(status.physical_cores),
+        count(status.cores),
+        live(format!("{:.2}", status.load_avg)),
+        fixed(size(status.mem_total_bytes)),
+        live(size(status.mem_total_bytes.saturating_sub(status.mem_available_bytes))),
+        fixed(size(status.swap_total_bytes)),
+        live(size(status.swap_used_bytes)),
+    ]
+}
+
+fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
+    let (asked, view) = (parse(args)?, view::load(find::layout()?)?);
+    let statuses = view.statuses()?;
+    let (hosts, rows) = (view.hosts_from(&statuses), running_rows(&view));
+    let instances = planner::instances(view.world(&hosts, &Groups::new()));
+    let is_meant = |wanted: &String, host: &String| selects_host(&view.settings, wanted, host);
+    if let Some(unknown) = asked.hosts.iter().find(|wanted| !hosts.keys().any(|host| is_meant(wanted, host)))
+    {
+        return Err(Failure::new(format!("there is no host \"{unknown}\"")));
+    }
+    let mut entries =
+        vec![Entry { name: "global", values: values(&HostStatus::default(), false), ..Entry::default() }];
+    for (name, status) in statuses
+        .iter()
+        .filter(|(name, _)| asked.hosts.is_empty() || asked.hosts.iter().any(|wanted| is_meant(wanted, name)))
+    {
+        let own: Vec<&InstanceView> = instances.iter().filter(|instance| instance.host == *name).collect();
+        let mut resources = own
+            .first()
+            .zip(asked.resources.as_ref())
+            .map(|(first, wanted)| resources_left(&view, first, wanted))
+            .unwrap_or_default();
+        resources.retain(|(prefix, ..)| !prefix.starts_with('q'));
+        let is_here = |row: &&Row<'_>| row.place.split_once('@').is_some_and(|(_, host)| host == name);
+        entries.push(Entry {
+            name,
+            values: values(status, hosts.get(name).is_some_and(|host| host.up)),
+            resources,
+            queues: if asked.queues { own } else { Vec::new() },
+            jobs: rows.iter().filter(is_here).filter(|row| is_listed(&asked.users, &row.new.owner)).collect(),
+        });
+    }
+    if asked.xml {
+        return Ok(Xml::document(out, "qhost", |xml| {
+            entries.iter().try_for_each(|entry| entry.as_xml(xml))
+        })?);
+    }
+    let head =
+        Entry { name: "HOSTNAME", values: COLUMNS.map(|(title, ..)| title.to_owned()), ..Entry::default() };
+    head.as_text(out).and_then(|()| writeln!(out, "{}", "-".repeat(94)))?;
+    Ok(entries.iter().try_for_each(|entry| entry.as_text(out))?)
+}
+
+impl Entry<'_> {
+    fn as_text(&self, out: &mut impl Write) -> io::Result<()> {
+        write!(out, "{:<23} {:<12}", self.name, self.values[0])?;
+        COLUMNS
+            .iter()
+            .zip(&self.values)
+            .skip(1)
+            .try_for_each(|((_, _, width), value)| write!(out, " {value:>width$}"))?;
+        writeln!(out)?;
+        self.resources
+            .iter()
+            .try_for_each(|(prefix, name, left)| writeln!(out, "   {prefix}:{name}={left}"))?;
+        for queue in &self.queues {
+            let used = format!("0/{}/{}", queue.used, queue.slots);
+            writeln!(
+                out,
+                "   {:<20} {:<5} {used:<14} {}",
+                queue.queue,
+                queue_type(queue),
+                queue.state.letters()
+            )?;
+        }
+        if !self.jobs.is_empty() {
+            writeln!(
+                out,
+                "   job-ID  prior   name       user         state submit/start at     queue      slots ja-task-ID"
+            )?;
+            writeln!(out, "   {}", "-".repeat(93))?;
+        }
+        for Row { new, rank, state, at_ms, place, slots, tasks, .. } in &self.jobs {
+            write!(
+                out,
+                "   {:>7} {:7.5} {:<10.10} {:<12.12} {state:<5} ",
+                new.id.0, rank.priority, new.name, new.owner
+            )?;
+            writeln!(out, "{} {place:<10.10} {slots:>5} {tasks}", local_time::short(*at_ms))?;
+        }
+        Ok(())
+    }
+
+    fn as_xml<W: Write>(&self, xml: &mut Xml<W>) -> io::Result<()> {
+        let named = |xml: &mut Xml<W>, element: &str, values: &[(&str, String)]| {
+            values.iter().try_for_each(|(name, value)| xml.text_with(element, &[("name", name)], value))
+        };
+        xml.element("host", &[("name", self.name)], |xml| {
+            named(
+                xml,
+                "hostvalue",
+                &COLUMNS.iter().map(|(_, name, _)| *name).zip(self.values.clone()).collect::<Vec<_>>(),
+            )?;
+            for (prefix, name, left) in &self.resources {
+                xml.text_with("resourcevalue", &[("name", name), ("dominance", prefix)], left)?;
+            }
+            for queue in &self.queues {
+                let values = [
+                    ("qtype_string", queue_type(queue).to_owned()),
+                    ("slots_used", queue.used.to_string()),
+                    ("slots", queue.slots.to_string()),
+                    ("state_string", queue.state.letters()),
+                ];
+                xml.element("queue", &[("name", &queue.queue)], |xml| named(xml, "queuevalue", &values))?;
+            }
+            self.jobs.iter().try_for_each(|row| {
+                let values = [
+                    ("job_name", row.new.name.clone()),
+                    ("job_owner", row.new.owner.clone()),
+                    ("job_state", row.state.clone()),
+                    ("queue_name", row.place.clone()),
+                    ("taskid", row.tasks.clone()),
+                ];
+                xml.element("job", &[("name", &row.new.id.to_string())], |xml| {
+                    named(xml, "jobvalue", &values)
+                })
+            })
+        })
+    }
+}

@@ -1,0 +1,62 @@
+//! Selects the rows that the options of `qstat` ask for.
+
+use files::pattern;
+use plan::admission::{any_selects, is_listed, is_named};
+use plan::planner::Rank;
+use plan::{NewJob, Share, Verdict};
+use queue::rows::{Kind, Row, of_jobs};
+use queue::view::View;
+
+use crate::qstat::Asked;
+
+/// The rows that the options ask for.
+pub(super) fn select<'a>(view: &'a View, asked: &Asked) -> Vec<Row<'a>> {
+    let states = asked.states.as_deref().unwrap_or("a");
+    let is_meant = |new: &NewJob| {
+        let requests =
+            |name: &String| new.request.parallel.as_ref().is_some_and(|pe| pattern::matches(name, &pe.name));
+        is_listed(&asked.users, &new.owner)
+            && (asked.environments.is_empty() || asked.environments.iter().any(requests))
+    };
+    let mut rows = of_jobs(view, view.queue.jobs.values().filter(|job| is_meant(&job.new)));
+    for finished in
+        view.queue.finished.iter().filter(|finished| states.contains('z') && is_meant(&finished.new))
+    {
+        let tasks = finished.new.array.map(|array| array.to_string()).unwrap_or_default();
+        let is_lost = finished.bad_ends.values().any(|end| end.verdict == Verdict::Lost);
+        let row = Row::new(Kind::Finished, &finished.new, if is_lost { "lost" } else { "z" }, tasks);
+        let rank = Rank { priority: f64::from(finished.new.priority + 1024) / 2048.0, ..Rank::default() };
+        rows.push(Row { at_ms: finished.ended_ms, rank, ..row });
+    }
+    rows.retain(|row| has_state(row, states) && is_in(view, row, &asked.queues));
+    if asked.each_task {
+        rows = rows.into_iter().flat_map(Row::each_task).collect();
+    }
+    if asked.each_host || asked.full {
+        rows = rows.into_iter().flat_map(|row| row.each_host(view)).collect();
+    }
+    rows
+}
+
+fn has_state(row: &Row<'_>, states: &str) -> bool {
+    match row.kind {
+        Kind::Finished => states.contains('z'),
+        Kind::Running => {
+            states.contains(['r', 'a']) || (states.contains('s') && row.state.contains(['s', 'S', 'T']))
+        }
+        Kind::Pending => states.contains(['p', 'a']) || (states.contains('h') && row.state.contains('h')),
+    }
+}
+
+/// Whether a job runs in one of the queues, or has not ruled all of them out.
+fn is_in(view: &View, row: &Row<'_>, entries: &[String]) -> bool {
+    let settings = &view.settings;
+    let runs_in =
+        |share: &Share| any_selects(settings, entries, settings.queue_name(&share.queue), Some(&share.host));
+    let mut queues = settings.queues.iter().filter(|queue| any_selects(settings, entries, &queue.name, None));
+    entries.is_empty()
+        || match row.run {
+            Some(run) => run.allocation.shares.iter().any(runs_in),
+            None => queues.any(|queue| is_named(settings, &row.new.request, queue)),
+        }
+}

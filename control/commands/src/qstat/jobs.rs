@@ -1,0 +1,190 @@
+//! The list of jobs, as text and as XML.
+
+use std::io::{self, Write};
+
+use plan::JobId;
+use plan::config::resources;
+use queue::local_time;
+use queue::rows::{Kind, Row};
+use queue::view::View;
+
+use super::Asked;
+use crate::Failure;
+use crate::xml::Xml;
+
+const HEAD: &str = "job-ID  prior   name       user         state submit/start at     ";
+const EXTENDED_HEAD: &str = "job-ID  prior   ntckts  name       user         project          department state cpu        mem     io      \
+                             tckts ovrts otckt ftckt stckt share ";
+
+pub(super) fn list(
+    out: &mut impl Write,
+    view: &View,
+    asked: &Asked,
+    rows: &[Row<'_>],
+) -> Result<(), Failure> {
+    if asked.xml {
+        return Ok(Xml::document(out, "job_info", |xml| {
+            xml.element("queue_info", &[], |xml| {
+                as_xml(xml, view, asked, rows.iter().filter(|row| row.kind == Kind::Running))
+            })?;
+            xml.element("job_info", &[], |xml| {
+                as_xml(xml, view, asked, rows.iter().filter(|row| row.kind != Kind::Running))
+            })
+        })?);
+    }
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let start = if asked.extended { EXTENDED_HEAD } else { HEAD };
+    let head =
+        format!("{start}{:<30} {} ja-task-ID ", "queue", if asked.each_host { "master" } else { "slots" });
+    writeln!(out, "{head}\n{}", "-".repeat(head.len() - 1))?;
+    Ok(rows.iter().try_for_each(|row| line(out, view, asked, row))?)
+}
+
+/// Writes one row. Under its queue it has no column for that.
+pub(super) fn line(out: &mut impl Write, view: &View, asked: &Asked, row: &Row<'_>) -> io::Result<()> {
+    let (new, rank) = (row.new, row.rank);
+    write!(out, "{:>7} {:7.5} ", new.id.0, rank.priority)?;
+    if asked.extended {
+        let (project, tickets) =
+            (new.request.project.as_deref().unwrap_or("NA"), rank.functional + rank.fair_share);
+        write!(
+            out,
+            "{:7.5} {:<10.10} {:<12.12} {project:<16.16} defaultdep {:<5} ",
+            rank.normalized, new.name, new.owner, row.state
+        )?;
+        write!(out, "{:<10} {:<7} {:<7} {tickets:5.0} {:5} {:5} ", "NA", "NA", "NA", 0, 0)?;
+        write!(out, "{:5.0} {:5.0} {:<5.2} ", rank.functional, rank.fair_share, share(view, row))?;
+    } else {
+        write!(
+            out,
+            "{:<10.10} {:<12.12} {:<5.5} {} ",
+            new.name,
+            new.owner,
+            row.state,
+            local_time::short(row.at_ms)
+        )?;
+    }
+    if !asked.full {
+        write!(out, "{:<30} ", row.place)?;
+    }
+    match (asked.each_host, row.run) {
+        (true, Some(_)) => write!(out, "{:<6}", role(row))?,
+        _ => write!(out, "{:>5}", row.slots)?,
+    }
+    writeln!(out, " {:<7}", row.tasks)?;
+    if asked.requests {
+        requests(view, row)
+            .iter()
+            .try_for_each(|(title, _, text)| writeln!(out, "       {:<17} {text}", format!("{title}:")))?;
+    }
+    Ok(())
+}
+
+fn role(row: &Row<'_>) -> &'static str {
+    if row.is_master { "MASTER" } else { "SLAVE" }
+}
+
+/// The job's part of all tickets.
+fn share(view: &View, row: &Row<'_>) -> f64 {
+    let policy = &view.settings.policy;
+    (row.rank.functional + row.rank.fair_share)
+        / (f64::from(policy.functional_tickets) + f64::from(policy.fair_share_tickets)).max(1.0)
+}
+
+/// The lines of `-r`, each with its title and, unless it has attributes there, its XML element.
+fn requests(view: &View, row: &Row<'_>) -> Vec<(&'static str, Option<&'static str>, String)> {
+    let (new, request) = (row.new, &row.new.request);
+    let ids = |ids: &[JobId]| ids.iter().map(JobId::to_string).collect::<Vec<_>>().join(",");
+    let granted = row
+        .run
+        .and_then(|run| Some(format!("{} {}", run.allocation.parallel.as_ref()?, run.allocation.slots())));
+    let resources = |requests| view.settings.show_requests(requests).replace(',', &format!("\n{:25}", ""));
+    let lines = [
+        ("Full jobname", Some("full_job_name"), new.name.clone()),
+        ("Master Queue", Some("master_queue"), row.run.map(|_| row.place.clone()).unwrap_or_default()),
+        (
+            "Requested PE",
+            None,
+            request.parallel.as_ref().map(|pe| format!("{} {}", pe.name, pe.range())).unwrap_or_default(),
+        ),
+        ("Granted PE", None, granted.unwrap_or_default()),
+        ("Hard Resources", None, resources(&request.hard)),
+        ("Soft Resources", None, resources(&request.soft)),
+        ("Hard requested queues", Some("hard_req_queue"), request.queues.join(",")),
+        ("Soft requested queues", Some("soft_req_queue"), request.soft_queues.join(",")),
+        ("Predecessor Jobs", Some("predecessor_jobs"), ids(&new.waits.jobs)),
+        ("Predecessor Array Jobs", Some("ad_predecessor_jobs"), ids(&new.waits.arrays)),
+    ];
+    lines.into_iter().filter(|(title, _, text)| !text.is_empty() || title.ends_with("Resources")).collect()
+}
+
+pub(super) fn as_xml<'a, W: Write>(
+    xml: &mut Xml<W>,
+    view: &View,
+    asked: &Asked,
+    mut rows: impl Iterator<Item = &'a Row<'a>>,
+) -> io::Result<()> {
+    rows.try_for_each(|row| {
+        let state = match row.kind {
+            Kind::Running => "running",
+            Kind::Pending => "pending",
+            Kind::Finished => "zombie",
+        };
+        xml.element("job_list", &[("state", state)], |xml| row_as_xml(xml, view, asked, row))
+    })
+}
+
+fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Asked, row: &Row<'_>) -> io::Result<()> {
+    let (new, rank) = (row.new, row.rank);
+    xml.text("JB_job_number", new.id)?;
+    xml.text("JAT_prio", format_args!("{:.5}", rank.priority))?;
+    xml.text("JB_name", &new.name)?;
+    xml.text("JB_owner", &new.owner)?;
+    xml.text("state", &row.state)?;
+    xml.text(
+        if row.run.is_some() { "JAT_start_time" } else { "JB_submission_time" },
+        local_time::iso(row.at_ms),
+    )?;
+    if asked.extended {
+        xml.text("JAT_ntix", format_args!("{:.5}", rank.normalized))?;
+        xml.text("JB_project", new.request.project.as_deref().unwrap_or_default())?;
+        let tickets = [
+            ("tickets", rank.functional + rank.fair_share),
+            ("ftickets", rank.functional),
+            ("stickets", rank.fair_share),
+        ];
+        tickets.iter().try_for_each(|(name, count)| xml.text(name, format_args!("{count:.0}")))?;
+    }
+    xml.text("queue_name", &row.place)?;
+    if asked.each_host && row.run.is_some() {
+        xml.text("master", role(row))?;
+    }
+    xml.text("slots", row.slots)?;
+    if !row.tasks.is_empty() {
+        xml.text("tasks", &row.tasks)?;
+    }
+    if asked.requests { requests_as_xml(xml, view, row) } else { Ok(()) }
+}
+
+fn requests_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, row: &Row<'_>) -> io::Result<()> {
+    let request = &row.new.request;
+    requests(view, row)
+        .iter()
+        .try_for_each(|(_, element, text)| element.map_or(Ok(()), |element| xml.text(element, text)))?;
+    request
+        .parallel
+        .iter()
+        .try_for_each(|pe| xml.text_with("requested_pe", &[("name", &pe.name)], pe.range()))?;
+    if let Some((run, name)) = row.run.and_then(|run| Some((run, run.allocation.parallel.as_ref()?))) {
+        xml.text_with("granted_pe", &[("name", name)], run.allocation.slots())?;
+    }
+    for (element, list) in [("hard_request", &request.hard), ("soft_request", &request.soft)] {
+        for (name, value) in list {
+            let kind = view.settings.resource(name).map_or(resources::Kind::String, |(_, kind)| kind);
+            xml.text_with(element, &[("name", name)], kind.show(value))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! `qstat`: shows jobs and queues as the files say they are. It works without a master.
+
+mod details;
+mod filter;
+mod jobs;
+mod queues;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+pub(crate) use details::describe_submission;
+pub(crate) use queues::{queue_type, resources_left};
+
+use files::users;
+use plan::admission::selects;
+use queue::lists::list;
+
+use crate::select::{self, Target};
+use crate::{Failure, Output, find, run, unknown_option, value_of, view};
+
+const HELP: &str = "\
+usage: qstat [options]
+
+Shows jobs: yours, or those of the users given.
+
+  -u USER,...     jobs of these users; '*' for all
+  -s p|r|s|h|z|a  only pending, running, suspended, held, finished jobs; a: all that aren't finished
+  -q QUEUE,...    only these queues, and the pending jobs that may use them
+  -pe NAME,...    only jobs that request these parallel environments
+  -f              by queue and host
+  -F [NAME,...]   the same, with what is left of the consumables
+  -ne             with -f: leave out queues without jobs
+  -explain a|E    with -f: say why a queue takes no jobs
+  -g c            cluster queues with their slots
+  -g d            one line for each task of an array
+  -g t            one line for each host of a parallel job
+  -r              with full names and requests
+  -ext            with projects and tickets
+  -j [JOB,...]    all about jobs, and why they wait
+  -xml            as XML
+  --help          this text
+
+Jobs: qw waits, hqw is held or waits for another job, Eqw error (qstat -j says why), t on its way, r runs, Rr runs again,
+s S T suspended by its user, its queue or its host's load, dr is being deleted, u its host is down, z finished,
+lost: its host vanished while it ran.
+Queues: d disabled, s suspended, S yields to another queue, a A overloaded, C workstation in use, u no agent, E error.
+";
+
+/// The exit code of `qstat -j` when the cluster cannot be read. Workflow tools take 1 for the end of the job.
+const UNREADABLE: u8 = 2;
+
+/// Runs `qstat` with the arguments behind its name.
+pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
+    run("qstat", args, HELP, qstat)
+}
+
+#[derive(Debug, Default)]
+struct Asked {
+    users: Vec<String>,
+    states: Option<String>,
+    queues: Vec<String>,
+    environments: Vec<String>,
+    full: bool,
+    /// `-F`. Empty means all.
+    resources: Option<Vec<String>>,
+    hide_empty: bool,
+    explain: bool,
+    clusters: bool,
+    each_task: bool,
+    each_host: bool,
+    requests: bool,
+    extended: bool,
+    xml: bool,
+    jobs: Option<Vec<Target>>,
+}
+
+fn parse(args: Vec<String>) -> Result<Asked, Failure> {
+    let mut asked = Asked::default();
+    let mut args = args.into_iter().peekable();
+    while let Some(arg) = args.next() {
+        match arg.as_str() {
+            "-u" => asked.users.extend(list(&value_of(&arg, &mut args)?)),
+            "-q" => asked.queues.extend(list(&value_of(&arg, &mut args)?)),
+            "-pe" => asked.environments.extend(list(&value_of(&arg, &mut args)?)),
+            "-s" => {
+                let given = value_of(&arg, &mut args)?;
+                // All kinds of holds are shown alike.
+                let states = ["hu", "ho", "hs", "hj", "hd"]
+                    .iter()
+                    .fold(given.clone(), |states, kind| states.replace(kind, "h"));
+                if states.is_empty() || states.chars().any(|c| !"prshza".contains(c)) {
+                    return Err(Failure::new(format!("option -s takes letters of prshza, not {given:?}")));
+                }
+                asked.states = Some(states);
+            }
+            "-f" => asked.full = true,
+            "-F" => {
+                (asked.full, asked.resources) =
+                    (true, Some(list(&args.next_if(|a| !a.starts_with('-')).unwrap_or_default())))
+            }
+            "-ne" => asked.hide_empty = true,
+            "-explain" => (asked.full, asked.explain) = (true, value_of(&arg, &mut args).map(|_| true)?),
+            "-g" => match value_of(&arg, &mut args)?.as_str() {
+                "c" => asked.clusters = true,
+                kinds @ ("d" | "t" | "dt" | "td") => {
+                    asked.each_task |= kinds.contains('d');
+                    asked.each_host |= kinds.contains('t');
+                }
+                other => return Err(Failure::new(format!("option -g takes t, c or d, not {other:?}"))),
+            },
+            "-t" => asked.each_host = true,
+            "-r" => asked.requests = true,
+            "-ext" => asked.extended = true,
+            "-xml" => asked.xml = true,
+            "-j" => asked.jobs = Some(select::parse_list(args.next_if(|a| !a.starts_with('-')).as_slice())?),
+            other => return Err(unknown_option("qstat", other)),
+        }
+    }
+    Ok(asked)
+}
+
+fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
+    let mut asked = parse(args)?;
+    let view = find::layout().and_then(view::load);
+    if let Some(targets) = &asked.jobs {
+        // Kaldi waits and asks again if the text has this word.
+        let unreadable = |failure: Failure| Failure {
+            text: format!("can't read the qmaster's state: {}", failure.text),
+            code: UNREADABLE,
+        };
+        let view = view.map_err(unreadable)?;
+        let (jobs, missing) = details::gather(&view, targets).map_err(unreadable)?;
+        return details::write(out, &jobs, &missing, asked.xml);
+    }
+    let view = view?;
+    let is_known = |entry: &&String| {
+        view.settings.queues.iter().any(|queue| selects(&view.settings, entry, &queue.name, None))
+    };
+    if let Some(unknown) = asked.queues.iter().find(|entry| !is_known(entry)) {
+        return Err(Failure::new(format!("there is no queue \"{unknown}\"")));
+    }
+    if asked.clusters {
+        return queues::summary(out, &view, &asked);
+    }
+    // `qstat -f` shows everybody's jobs unless told otherwise, `qstat` the caller's.
+    if asked.users.is_empty() {
+        asked.users.push(if asked.full { "*".into() } else { users::me()?.name });
+    }
+    let rows = filter::select(&view, &asked);
+    let shown = if asked.full {
+        queues::with_jobs(out, &view, &asked, &rows)
+    } else {
+        jobs::list(out, &view, &asked, &rows)
+    };
+    // Freeing ten thousand jobs one by one takes a tenth of the command's time.
+    drop(rows);
+    std::mem::forget(view);
+    shown
+}

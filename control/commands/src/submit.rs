@@ -1,0 +1,274 @@
+//! From options to a submission in `jobs/incoming`, for `qsub`, `qrsh` and `qresub`.
+//!
+//! When [`Submitter::submit`] returns, the submission and the claim of its number are on stable storage. No master
+//! needs to be running.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+use files::clock::now_ms;
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::users::{self, Person};
+use files::{At, Error, names};
+use plan::admission::Rejection;
+use plan::config::settings::Settings;
+use plan::ids::plain_number;
+use plan::planner::{self, Assume};
+use plan::{Actor, JobId, NewJob};
+use queue::limits::SUBMISSION_MAX;
+use queue::message::JOB_PREFIX;
+use queue::paths::QueuePaths;
+use queue::submission::{self, Origin, Spec};
+use queue::view::View;
+use queue::{claims, recover};
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::options::{Options, Validation};
+use crate::{Failure, UNABLE, find, request, view, warn};
+
+/// A claimed number older than this is not used any more: the master gives it up after an hour.
+const CLAIM_USE_MAX_S: i64 = 600;
+/// Job numbers tried when the machine stalls between claiming and handing in, or somebody sits on the name.
+const CLAIMS_MAX: u32 = 100;
+/// Grid Engine's exit code for a user who has too many jobs.
+const TOO_MANY_JOBS: u8 = 25;
+/// Marks a claim that will never become a job.
+const VOID_CLAIM_MODE: u32 = 0o444;
+
+/// The cluster doesn't take the job as it is asked for; what can't even be asked is a plain [`Failure`].
+pub(crate) fn unable(reason: impl std::fmt::Display) -> Failure {
+    Failure::new(format!("{UNABLE}{reason}"))
+}
+
+/// Who submits, from where, and to which cluster.
+#[derive(Debug)]
+pub(crate) struct Submitter {
+    pub layout: Layout,
+    pub settings: Settings,
+    pub me: Person,
+    pub here: String,
+}
+
+impl Submitter {
+    pub fn find() -> Result<Submitter, Failure> {
+        let layout = find::layout()?;
+        Ok(Submitter {
+            settings: view::settings(&layout)?,
+            layout,
+            me: users::me()?,
+            here: find::working_directory()?,
+        })
+    }
+
+    /// A job with nothing but the defaults.
+    pub fn blank(&self, name: String, script_file: String) -> Spec {
+        let (me, var) = (&self.me, |name: &str| std::env::var(name).unwrap_or_default());
+        let origin = Origin {
+            home: me.home.clone(),
+            host: names::hostname(),
+            log_name: me.name.clone(),
+            mail: var("MAIL"),
+            path: var("PATH"),
+            shell: me.shell.clone(),
+            tz: var("TZ"),
+            term: var("TERM"),
+            workdir: self.here.clone(),
+        };
+        let mut spec = Spec { name, script_file, origin, account: "sge".into(), ..Spec::default() };
+        spec.request.project =
+            self.settings.users.get(&me.name).and_then(|user| user.default_project.clone());
+        spec
+    }
+
+    fn job(&self, spec: &Spec) -> NewJob {
+        spec.job(self.me.uid, (self.me.name.clone(), self.me.group.clone()), String::new())
+    }
+
+    /// Puts the options into a job, and checks it.
+    pub fn complete(&self, spec: &mut Spec, options: &Options) -> Result<(), Failure> {
+        request::warn_of_pitfalls(options, &self.settings);
+        spec.submitted_ms = now_ms();
+        spec.array = options.array.or(spec.array);
+        spec.hold |= options.hold;
+        spec.dialect = options.dialect.clone().or(spec.dialect.take());
+        spec.no_shell |= options.shell == Some(false);
+        if options.all_variables {
+            spec.environment.extend(exported());
+        }
+        spec.apply(&request::overrides(options, &self.here));
+        let mut new = self.job(spec);
+        let reject = |rejection: Rejection| unable(options.locate(&rejection));
+        let view = options
+            .needs_queue()
+            .then(|| View::with(self.layout.clone(), self.settings.clone()))
+            .transpose()?;
+        request::apply(options, &mut new, &self.settings, view.as_ref().map(|view| &view.queue))
+            .map_err(reject)?;
+        view::admit(&self.layout, &self.settings, &new, &self.me)?.map_err(reject)?;
+        if new.priority > 0
+            && !Actor::new(new.uid, new.owner.clone(), &self.settings, self.layout.administrator()?)
+                .is_operator
+        {
+            return Err(unable("only an operator may raise a priority above 0"));
+        }
+        spec.take_over(&new);
+        spec.fault().map_or(Ok(()), |fault| Err(unable(fault)))
+    }
+
+    /// Does what `-w` asks for. False if the job is not to be submitted.
+    pub fn validate(&self, spec: &Spec, options: &Options) -> Result<bool, Failure> {
+        let Some(validation) = options.validation.filter(|validation| *validation != Validation::None) else {
+            return Ok(true);
+        };
+        validate(&View::with(self.layout.clone(), self.settings.clone())?, &self.job(spec), validation)
+    }
+
+    /// Gives the job its number, and stores it.
+    pub fn submit(&self, spec: &mut Spec, script: &[u8]) -> Result<(), Failure> {
+        // Refusing before the claim uses up no number. Asking again after it counts concurrent submissions.
+        self.check_limit(JobId(u64::MAX))?;
+        let within_limit = |id: JobId| {
+            self.check_limit(id).or_else(|refusal| {
+                let claim = self.layout.ids().join(id.to_string());
+                std::fs::set_permissions(&claim, PermissionsExt::from_mode(VOID_CLAIM_MODE))
+                    .at("give up", &claim)?;
+                Err(refusal)
+            })
+        };
+        store(&self.layout, spec, script, within_limit).map_err(|failure| match failure.code {
+            TOO_MANY_JOBS => failure,
+            _ => unable(failure.text),
+        })
+    }
+
+    /// Counts the user's jobs in the queue, and the user's claims below `before` that are not there yet.
+    fn check_limit(&self, before: JobId) -> Result<(), Failure> {
+        let Some(most) = self.settings.max_jobs(&self.me.name) else { return Ok(()) };
+        // The claims first: one is removed only after its job is in the queue.
+        let claims: BTreeSet<u64> =
+            disk::names(&self.layout.ids())?.iter().filter_map(|name| plain_number(name)).collect();
+        let queue = recover::view(&self.layout)?.queue;
+        let is_own = |id: &&u64| {
+            let claim = self.layout.ids().join(id.to_string()).symlink_metadata();
+            claim.is_ok_and(|claim| claim.uid() == self.me.uid && claim.mode() & 0o777 != VOID_CLAIM_MODE)
+        };
+        let on_the_way =
+            claims.range(..before.0).filter(|id| !queue.accepted.contains(**id)).filter(is_own).count();
+        let jobs = on_the_way + queue.counts().get(&self.me.uid).map_or(0, |count| *count as usize);
+        if jobs < most as usize {
+            return Ok(());
+        }
+        let text = format!("job rejected: only {most} jobs are allowed per user (current job count: {jobs})");
+        Err(Failure { code: TOO_MANY_JOBS, ..unable(text) })
+    }
+}
+
+/// Does what `-w` asks for. False if it asks for nothing else.
+pub(crate) fn validate(view: &View, new: &NewJob, validation: Validation) -> Result<bool, Failure> {
+    let assume = if validation == Validation::Poke { Assume::Present } else { Assume::Idle };
+    let (hosts, groups) = (view.hosts()?, view.groups_of([new.uid]));
+    let reasons = planner::verify(view.world(&hosts, &groups), new, assume);
+    let mut out = std::io::stdout().lock();
+    match (validation, reasons.is_empty()) {
+        (Validation::Verify | Validation::Poke, true) => {
+            writeln!(out, "verification: found suitable queue(s)")?
+        }
+        (Validation::Verify | Validation::Poke, false) => {
+            writeln!(out, "{}\nverification: no suitable queues", reasons.join("\n"))?;
+            return Err(Failure::silent(1));
+        }
+        (Validation::Error, false) => {
+            return Err(unable(format!("error: no suitable queues: {}", reasons.join("; "))));
+        }
+        (Validation::Warn, false) => warn(&format!("no suitable queues: {}", reasons.join("; "))),
+        _ => {}
+    }
+    Ok(!matches!(validation, Validation::Verify | Validation::Poke))
+}
+
+/// This process's environment. Variables that aren't text are left out: the formats have no place for them.
+pub(crate) fn exported() -> BTreeMap<String, String> {
+    let text = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    text.filter(|(name, _)| !name.is_empty() && !name.contains('=')).collect()
+}
+
+/// Seconds that pass even while the machine sleeps.
+fn boot_seconds() -> i64 {
+    clock_gettime(ClockId::Boottime).tv_sec
+}
+
+/// Is the name taken by another user's file, or by a directory?
+fn sat_upon(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, PermissionDenied};
+    matches!(error.kind(), PermissionDenied | IsADirectory | NotADirectory | DirectoryNotEmpty)
+}
+
+/// `within_limit` is asked once the job has its number.
+fn store(
+    layout: &Layout,
+    spec: &mut Spec,
+    script: &[u8],
+    within_limit: impl Fn(JobId) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let disk = Disk::default();
+    let incoming = layout.incoming();
+    for _ in 0..CLAIMS_MAX {
+        let begin = boot_seconds();
+        spec.id = claims::claim(layout)?;
+        within_limit(spec.id)?;
+        let bytes = submission::encode(spec, script)?;
+        if bytes.len() as u64 > SUBMISSION_MAX {
+            return Err(Failure::new(format!(
+                "script, arguments and environment have more than {} MiB",
+                SUBMISSION_MAX >> 20
+            )));
+        }
+        let name = format!("{JOB_PREFIX}{}", spec.id);
+        if boot_seconds() - begin > CLAIM_USE_MAX_S {
+            continue;
+        }
+        // The claim must be durable before the submission can be seen; both are made so at the same time.
+        let sync = |file: &File| {
+            std::thread::scope(|scope| {
+                let claim = scope.spawn(|| File::open(layout.ids())?.sync_all());
+                file.sync_all()?;
+                claim.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+        };
+        match disk.publish_with(&incoming, &name, &bytes, 0o600, sync) {
+            // Somebody sits on the name: it isn't worth a number, there are others.
+            Err(Error::Io { act: "rename", why, .. }) if sat_upon(&why) => continue,
+            other => other?,
+        }
+        disk.sync_dir(&incoming)?;
+        if boot_seconds() - begin > CLAIM_USE_MAX_S {
+            return Err(Failure::new(format!(
+                "the machine stood still while job {} was handed in; look with qstat whether it was accepted",
+                spec.id
+            )));
+        }
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "no job number out of {CLAIMS_MAX} could be used: the machine stands still, or {} is full of others' files",
+        incoming.display()
+    )))
+}
+
+pub(crate) fn announce(spec: &Spec, terse: bool) -> Result<(), Failure> {
+    let mut out = std::io::stdout().lock();
+    match (&spec.array, terse) {
+        (None, true) => writeln!(out, "{}", spec.id)?,
+        (Some(array), true) => writeln!(out, "{}.{array}", spec.id)?,
+        (None, false) => writeln!(out, "Your job {} (\"{}\") has been submitted", spec.id, spec.name)?,
+        (Some(array), false) => {
+            writeln!(out, "Your job-array {}.{array} (\"{}\") has been submitted", spec.id, spec.name)?;
+        }
+    }
+    out.flush()?;
+    Ok(())
+}

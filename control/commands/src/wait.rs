@@ -1,0 +1,298 @@
+//! Waiting for a job to start (`-now y`, `qrsh`) or to end (`-sync y`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use files::Stop;
+use files::layout::{Layout, exists};
+use files::watch::{Interest, POLL, Watch};
+use nix::sys::signalfd::SignalFd;
+use plan::record::failed;
+use plan::{Command, Finished, Job, JobId, Ranges, TaskEnd, TaskId, Verdict};
+use queue::message::JOB_PREFIX;
+use queue::paths::QueuePaths;
+use queue::submission::Spec;
+use queue::{inbox, ledger, recover};
+
+use crate::{Failure, view};
+
+/// Longest wait for the accounting line of a job that is over.
+const LINE_WAIT: Duration = Duration::from_secs(5);
+/// With `-now y`: how long a job may wait once a master has accepted it, and how long it may wait for a master.
+const NOW_WITHIN: Duration = Duration::from_secs(2);
+const MASTER_WITHIN: Duration = Duration::from_secs(20);
+
+pub(crate) fn delete(layout: &Layout, job: JobId) -> Result<(), Failure> {
+    Ok(inbox::hand_in(layout, &[Command::Delete { job, tasks: None, force: false }])?)
+}
+
+/// Follows a job up to its start.
+#[derive(Debug)]
+pub(crate) struct Start<'a> {
+    layout: &'a Layout,
+    job: JobId,
+    /// With `-now y`: when the job is given up.
+    deadline: Option<Instant>,
+    follower: recover::Follower,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Progress {
+    Waiting,
+    Dispatched,
+    Over,
+}
+
+impl<'a> Start<'a> {
+    pub fn new(layout: &'a Layout, job: JobId, now: bool) -> Start<'a> {
+        Start {
+            layout,
+            job,
+            deadline: now.then(|| Instant::now() + MASTER_WITHIN),
+            follower: Default::default(),
+        }
+    }
+
+    /// # Errors
+    /// The job cannot start, or not now. It is deleted.
+    pub fn progress(&mut self) -> Result<Progress, Failure> {
+        let queue = &self.follower.catch_up(self.layout)?.queue;
+        let (job, now) = (queue.jobs.get(&self.job), Instant::now());
+        let why = match job {
+            None if queue.accepted.contains(self.job.0) => return Ok(Progress::Over),
+            Some(job) if !job.runs.is_empty() || job.over > 0 => return Ok(Progress::Dispatched),
+            Some(Job { errors, .. }) if !errors.is_empty() => {
+                errors.values().next().cloned().unwrap_or_default()
+            }
+            _ if self.deadline.is_none_or(|deadline| now < deadline) => {
+                self.deadline =
+                    self.deadline.map(|at| if job.is_some() { at.min(now + NOW_WITHIN) } else { at });
+                return Ok(Progress::Waiting);
+            }
+            None => "no master has answered".into(),
+            Some(_) => {
+                let view = view::load(self.layout.clone())?;
+                let reasons = view.queue.jobs.get(&self.job).map(|job| view.why_waiting(job)).transpose()?;
+                format!("{} (with -now n a job waits)", reasons.unwrap_or_default().join("; "))
+            }
+        };
+        delete(self.layout, self.job)?;
+        Err(Failure::new(format!("job {} could not be scheduled: {why}", self.job)))
+    }
+}
+
+/// Turns the signals that would end this process into events.
+pub(crate) fn interrupts() -> Result<SignalFd, Failure> {
+    Ok(files::Interrupts::catch()?.into_signal_fd())
+}
+
+/// Tells of tasks that wait in error state for somebody to look into them, once each time one gets there.
+#[derive(Debug, Default)]
+struct ErrorNews {
+    /// Tasks in error state by the number of the run that failed.
+    told: BTreeSet<(TaskId, u32)>,
+}
+
+impl ErrorNews {
+    /// One line for each reason that is new.
+    fn lines(&mut self, job: &Job) -> Vec<String> {
+        let run_of = |task: TaskId| job.attempts.get(&task).copied().unwrap_or(0);
+        let now: BTreeSet<(TaskId, u32)> = job.errors.keys().map(|t| (*t, run_of(*t))).collect();
+        let mut new: BTreeMap<&str, Vec<TaskId>> = BTreeMap::new();
+        for (task, reason) in &job.errors {
+            if !self.told.contains(&(*task, run_of(*task))) {
+                new.entry(reason).or_default().push(*task);
+            }
+        }
+        let (id, range) = (job.new.id, job.new.tasks());
+        let lines = new.into_iter().map(|(reason, tasks)| {
+            let (what, target) = match (job.new.array, tasks.as_slice()) {
+                (None, _) => (format!("job {id} is"), id.to_string()),
+                (Some(_), [task]) => (format!("task {task} of job {id} is"), format!("{id}.{task}")),
+                (Some(_), _) => {
+                    let mut places = Ranges::default();
+                    for place in tasks.iter().filter_map(|t| range.index(*t)) {
+                        places.insert(place);
+                    }
+                    let list = queue::rows::task_list(&range, places.intervals());
+                    (format!("tasks {list} of job {id} are"), format!("{id}.TASK"))
+                }
+            };
+            format!(
+                "{what} in error state (Eqw): {}; \"qmod -cj {target}\" lets it run again, \"qdel {target}\" \
+                 deletes it; still waiting",
+                reason.replace('\n', " ")
+            )
+        });
+        let lines = lines.collect();
+        self.told = now;
+        lines
+    }
+}
+
+/// Waits for the job's end and makes its exit code ours.
+pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Result<(), Failure> {
+    let mut watch = Watch::new(Stop::new());
+    watch.add(&layout.journal(), (), Interest::Everything);
+    watch.add(layout.root(), (), Interest::Everything);
+    let mut follower = recover::Follower::default();
+    let mut vanished = 0;
+    let mut ended: Option<Instant> = None;
+    let mut news = ErrorNews::default();
+    loop {
+        if let Ok(Some(_)) = signals.read_signal() {
+            delete(layout, spec.id)?;
+            return Err(Failure::new(format!("interrupted: job {} is deleted", spec.id)));
+        }
+        // The mount may be away for a moment; the job isn't.
+        if let Ok(found) = follower.catch_up(layout) {
+            let finished = found.queue.finished.iter().find(|f| f.new.id == spec.id);
+            if let Some(finished) = finished {
+                // Whoever waited may ask `qacct` next. Its line comes a moment later, unless the master has died or somebody cuts the file.
+                let mut lines = found.ledgers.iter().filter(|(job, _)| *job == spec.id);
+                let is_late = ended.get_or_insert_with(Instant::now).elapsed() >= LINE_WAIT;
+                if is_late || lines.all(|(_, line)| ledger::is_written(layout, line).unwrap_or(false)) {
+                    return report_end(finished);
+                }
+            }
+            if let Some(job) = found.queue.jobs.get(&spec.id) {
+                for line in news.lines(job) {
+                    // Whoever closed it wants no news; the waiting is for the exit code.
+                    let _told = writeln!(std::io::stderr(), "qsub: {line}");
+                }
+            }
+            let pending = finished.is_some()
+                || found.queue.jobs.contains_key(&spec.id)
+                || exists(&layout.incoming().join(format!("{JOB_PREFIX}{}", spec.id)))?;
+            if !pending {
+                vanished += 1;
+            }
+            // Two looks: between reading the queue and looking into incoming the master may have taken it in.
+            if vanished > 2 {
+                return from_accounting(layout, spec);
+            }
+        }
+        watch.wait(POLL, &[signals.as_fd()]);
+    }
+}
+
+fn report_end(finished: &Finished) -> Result<(), Failure> {
+    let id = finished.new.id;
+    let mut err = std::io::stderr().lock();
+    let mut code = 0u8;
+    let mut tell = |what: String, end: Option<&TaskEnd>| -> std::io::Result<()> {
+        match end {
+            None => writeln!(err, "{what} exited with exit code 0.")?,
+            Some(end) => {
+                let this = match end.verdict {
+                    Verdict::Done if matches!(end.failed, 0 | failed::EPILOG) => {
+                        writeln!(err, "{what} exited with exit code {}.", end.exit_status)?;
+                        u8::try_from(end.exit_status).unwrap_or(1)
+                    }
+                    Verdict::Done if end.failed == failed::SIGNALLED => {
+                        writeln!(err, "{what} exited because of signal {}.", end.exit_status - 128)?;
+                        1
+                    }
+                    Verdict::Done if end.failed == failed::LIMIT => {
+                        writeln!(
+                            err,
+                            "{what} was killed: it exceeded its limit of time or memory (qacct -j {id} says which)."
+                        )?;
+                        1
+                    }
+                    Verdict::Deleted => {
+                        writeln!(err, "{what} was deleted.")?;
+                        1
+                    }
+                    _ => {
+                        writeln!(err, "{what} was lost: nobody knows how it ended.")?;
+                        1
+                    }
+                };
+                if code == 0 {
+                    code = this;
+                }
+            }
+        }
+        Ok(())
+    };
+    match finished.new.array {
+        None => tell(format!("Job {id}"), finished.bad_ends.values().next())?,
+        Some(array) => {
+            let bad: Vec<_> = finished.bad_ends.iter().collect();
+            for (task, end) in &bad {
+                tell(format!("Job {id}.{task}"), Some(*end))?;
+            }
+            if bad.is_empty() {
+                tell(format!("Job {id}.{array}"), None)?;
+            }
+        }
+    }
+    if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
+}
+
+/// The job is over for so long that the queue forgot it, or it was refused.
+fn from_accounting(layout: &Layout, spec: &Spec) -> Result<(), Failure> {
+    let statuses = crate::qacct::exit_statuses(layout, spec.id)?;
+    if statuses.is_empty() {
+        return Err(Failure::new(format!(
+            "job {} was refused by the master or deleted before it began",
+            spec.id
+        )));
+    }
+    match statuses.into_iter().find(|s| *s != 0) {
+        None => Ok(()),
+        Some(status) => {
+            let mut err = std::io::stderr().lock();
+            writeln!(err, "Job {} exited with exit code {status}.", spec.id)?;
+            Err(Failure::silent(u8::try_from(status).unwrap_or(1)))
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use plan::planner::testing::{Bench, new_job};
+    use plan::{RunKey, TaskRange};
+
+    use super::*;
+
+    /// Runs the next task and ends it with this status.
+    fn run_one(bench: &mut Bench, exit_status: i32) -> RunKey {
+        let key = bench.dispatch()[0];
+        bench.end(key, exit_status);
+        key
+    }
+
+    /// Each time a task gets into error state it is told once, with the commands that end that.
+    #[test]
+    fn an_error_state_is_told_once_each_time() {
+        let mut bench = Bench::with_hosts(&[], &[("n", 1)]);
+        let job = bench.submit(new_job(7, TaskRange::new(1, 5, 1)));
+        let mut news = ErrorNews::default();
+        assert!(news.lines(&bench.queue.jobs[&job]).is_empty());
+        run_one(&mut bench, 100);
+        let said = news.lines(&bench.queue.jobs[&job]);
+        assert_eq!(
+            said,
+            [
+                "task 1 of job 7 is in error state (Eqw): the job ended with exit status 100; \"qmod -cj 7.1\" lets it run \
+              again, \"qdel 7.1\" deletes it; still waiting"
+            ]
+        );
+        assert!(news.lines(&bench.queue.jobs[&job]).is_empty(), "told twice");
+        run_one(&mut bench, 100);
+        run_one(&mut bench, 100);
+        let said = news.lines(&bench.queue.jobs[&job]);
+        assert_eq!(said.len(), 1, "{said:?}");
+        assert!(said[0].starts_with("tasks 2-3:1 of job 7 are in error state"), "{said:?}");
+        // Cleared and failed again, though nobody looked in between.
+        bench.command(0, &Command::Clear { job, tasks: None }).unwrap();
+        assert_eq!(run_one(&mut bench, 100).run, 2);
+        let said = news.lines(&bench.queue.jobs[&job]);
+        assert!(said.len() == 1 && said[0].starts_with("task 1 of job 7 is"), "{said:?}");
+    }
+}

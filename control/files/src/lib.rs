@@ -1,0 +1,38 @@
+//! The files of the control directory, `.cluster` on the mount: how they are published, read and watched. It also has
+//! the small parts that all crates of `control` share.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`layout`] | the root of the control directory, and its creation |
+//! | [`disk`], [`staging`] | publishing a file or a directory by one rename |
+//! | [`sealed`] | the envelope with kind, version and checksum |
+//! | [`text_file`], [`typography`] | files that people edit, and their common typing mistakes |
+//! | [`user_dir`] | reading a directory that a user controls |
+//! | [`watch`] | waiting for a change in a directory |
+//! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
+//!
+//! This crate knows the filesystem only through POSIX calls and the watch file, so its tests run in a temporary directory.
+//!
+//! 1. A published file is complete before its name appears (`publishing_replaces_in_one_step_and_leaves_nothing_else`).
+//! 2. A reader of another user's file follows no symbolic link, blocks on no FIFO and reads a bounded number of bytes
+//!    (`hostile_files_are_refused`).
+//! 3. A reader rejects a sealed file that is damaged or has a newer version (`damaged_bytes_are_refused`,
+//!    `a_newer_version_is_refused_by_number`).
+
+pub mod clock;
+pub mod disk;
+mod error;
+pub mod layout;
+pub mod names;
+pub mod pattern;
+pub mod sealed;
+pub mod staging;
+mod stop;
+pub mod text_file;
+pub mod typography;
+pub mod user_dir;
+pub mod users;
+pub mod watch;
+
+pub use error::{At, Complaint, Error, Result, refuse, shown};
+pub use stop::{Interrupts, Stop};

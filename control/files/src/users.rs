@@ -1,0 +1,141 @@
+//! Who a uid is: the machine's user database through its name service, so that LDAP or NIS users count too.
+
+use std::ffi::CString;
+use std::os::unix::process::CommandExt;
+
+use nix::unistd::{Gid, Group, Uid, User};
+
+use crate::{Error, Result};
+
+/// A user as the database knows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Person {
+    /// The login name.
+    pub name: String,
+    /// The user ID.
+    pub uid: u32,
+    /// The ID of the primary group.
+    pub gid: u32,
+    /// The name of the primary group.
+    pub group: String,
+    /// The home directory.
+    pub home: String,
+    /// The login shell.
+    pub shell: String,
+}
+
+fn person(user: User) -> Result<Person> {
+    let group = Group::from_gid(user.gid)
+        .map_err(|e| Error::Config(format!("can't look up group {}: {e}", user.gid)))?
+        .map_or_else(|| user.gid.to_string(), |g| g.name);
+    let shell = user.shell.to_string_lossy().into_owned();
+    Ok(Person {
+        name: user.name,
+        uid: user.uid.as_raw(),
+        gid: user.gid.as_raw(),
+        group,
+        home: user.dir.to_string_lossy().into_owned(),
+        shell: if shell.is_empty() { "/bin/sh".into() } else { shell },
+    })
+}
+
+/// The user with this uid, if the database has one.
+pub fn by_uid(uid: u32) -> Result<Option<Person>> {
+    User::from_uid(Uid::from_raw(uid))
+        .map_err(|e| Error::Config(format!("can't look up user {uid}: {e}")))?
+        .map(person)
+        .transpose()
+}
+
+/// The user with this name, if the database has one.
+pub fn by_name(name: &str) -> Result<Option<Person>> {
+    User::from_name(name)
+        .map_err(|e| Error::Config(format!("can't look up user {name}: {e}")))?
+        .map(person)
+        .transpose()
+}
+
+/// The names of all Unix groups of a user.
+pub fn groups_of(person: &Person) -> Result<Vec<String>> {
+    let failed = |error: &dyn std::fmt::Display| {
+        Error::Config(format!("can't look up the groups of {}: {error}", person.name))
+    };
+    let name = CString::new(person.name.as_str()).map_err(|error| failed(&error))?;
+    let gids = nix::unistd::getgrouplist(&name, Gid::from_raw(person.gid)).map_err(|error| failed(&error))?;
+    let groups = gids.into_iter().filter_map(|gid| Group::from_gid(gid).transpose());
+    groups.map(|group| group.map(|group| group.name).map_err(|error| failed(&error))).collect()
+}
+
+/// Takes a user's identity for good, and maybe one more group. Only for a process with one thread.
+pub fn become_user(name: &str, uid: u32, gid: u32, extra: Option<u32>) -> Result<(), String> {
+    if !rustix::process::geteuid().is_root() {
+        let me = rustix::process::geteuid().as_raw();
+        return if me == uid { Ok(()) } else { Err(format!("uid {me} can't become {name}")) };
+    }
+    let c_name = CString::new(name).map_err(|_| "the user's name has a NUL in it".to_owned())?;
+    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    let groups =
+        nix::unistd::getgrouplist(&c_name, gid).map(|own| own.into_iter().chain(extra.map(Gid::from_raw)));
+    groups
+        .and_then(|groups| nix::unistd::setgroups(&groups.collect::<Vec<_>>()))
+        .map_err(|e| format!("can't take the groups of {name}: {e}"))?;
+    nix::unistd::setresgid(gid, gid, gid).map_err(|e| format!("can't become group {gid}: {e}"))?;
+    nix::unistd::setresuid(uid, uid, uid).map_err(|e| format!("can't become {name}: {e}"))?;
+    // The one mistake that must never pass unnoticed.
+    if !uid.is_root() && (nix::unistd::getuid().is_root() || nix::unistd::setuid(Uid::from_raw(0)).is_ok()) {
+        return Err(format!("becoming {name} left root's rights"));
+    }
+    Ok(())
+}
+
+/// The same for a uid. It does nothing if that is this process's own.
+pub fn become_uid(uid: u32) -> Result<()> {
+    if rustix::process::geteuid().as_raw() == uid {
+        return Ok(());
+    }
+    let person =
+        by_uid(uid)?.ok_or_else(|| Error::Config(format!("uid {uid} has no entry in the user database")))?;
+    become_user(&person.name, uid, person.gid, None).map_err(Error::Config)
+}
+
+/// Makes a command run as `user` if this process is root.
+pub fn drop_root(command: &mut std::process::Command, user: &str) -> Result<()> {
+    if rustix::process::geteuid().is_root() {
+        let person = by_name(user)?.ok_or_else(|| Error::Refused(format!("there is no user {user}")))?;
+        command.uid(person.uid).gid(person.gid);
+    }
+    Ok(())
+}
+
+/// A user's name, or else the number.
+pub fn label(uid: u32) -> String {
+    name_of(uid).unwrap_or_else(|| uid.to_string())
+}
+
+/// What the database calls the user with this uid; `None` if it does not say.
+pub fn name_of(uid: u32) -> Option<String> {
+    by_uid(uid).ok().flatten().map(|person| person.name)
+}
+
+/// The number of the user whom the database calls this; `None` if there is none.
+pub fn number_of(name: &str) -> Option<u32> {
+    User::from_name(name).ok().flatten().map(|user| user.uid.as_raw())
+}
+
+/// Who runs this process.
+pub fn me() -> Result<Person> {
+    let uid = rustix::process::getuid().as_raw();
+    by_uid(uid)?.ok_or_else(|| Error::Config(format!("uid {uid} has no entry in the user database")))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_is_found_and_nobody_by_a_nonsensical_number() {
+        assert_eq!(by_uid(0).unwrap().unwrap().uid, 0);
+        assert_eq!(by_uid(4_000_000_001).unwrap(), None);
+    }
+}

@@ -1,0 +1,105 @@
+//! A command that runs only while a lock is held.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use files::{At, Result, Stop};
+use rustix::process::{Pid, PidfdFlags, Signal};
+
+use crate::family::Family;
+use crate::held::{Held, Tenure};
+use crate::stage::{self, Launch};
+
+/// A running command. A watchdog thread kills it when the lock is in doubt, and so does dropping this.
+#[derive(Debug)]
+pub struct Supervised {
+    child: Child,
+    pidfd: OwnedFd,
+    family: Arc<Family>,
+    /// Ends the watchdog.
+    over: Stop,
+    watchdog: Option<JoinHandle<()>>,
+}
+
+fn this() -> &'static Path {
+    Path::new("the command")
+}
+
+/// Kills the family as soon as the tenure ends or is in doubt.
+fn watch(tenure: &Tenure, family: &Family, child: &OwnedFd, over: &Stop) {
+    while !over.is_set() {
+        if !tenure.lasts(Duration::from_millis(50)) && !over.is_set() {
+            // The stage may not have joined the family yet. An error means that it has ended.
+            let _ = rustix::process::pidfd_send_signal(child, Signal::KILL);
+            // More than once, for processes that were forked meanwhile. The owner collects them.
+            family.signal(Signal::KILL);
+            over.wait(Duration::from_millis(5));
+        }
+    }
+}
+
+impl Supervised {
+    /// Starts a command under the guard of `held`. `prepare` sets its standard streams and environment.
+    ///
+    /// The command is killed when the calling thread ends.
+    pub fn start(
+        held: &Held,
+        family: &Arc<Family>,
+        launch: &Launch,
+        prepare: impl FnOnce(&mut Command),
+    ) -> Result<Supervised> {
+        let mut command = stage::command(launch, held.path_for_children(), family.cgroup())?;
+        prepare(&mut command);
+        let child = command.spawn().at("start", this())?;
+        let pidfd =
+            rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).at("watch", this())?;
+        let mut started =
+            Supervised { child, pidfd, family: family.clone(), over: Stop::new(), watchdog: None };
+        let (tenure, family, over) = (held.tenure().clone(), family.clone(), started.over.clone());
+        let pidfd = started.pidfd.try_clone().at("watch", this())?;
+        let watchdog = move || watch(&tenure, &family, &pidfd, &over);
+        started.watchdog =
+            Some(std::thread::Builder::new().name("watchdog".into()).spawn(watchdog).at("watch", this())?);
+        Ok(started)
+    }
+
+    /// Becomes readable when the command's first process has ended.
+    pub fn exit_fd(&self) -> BorrowedFd<'_> {
+        self.pidfd.as_fd()
+    }
+
+    /// How the command's first process has ended, if it has.
+    pub fn exited(&mut self) -> Result<Option<ExitStatus>> {
+        self.family.reap(Some(Pid::from_child(&self.child)));
+        self.child.try_wait().at("wait for", this())
+    }
+
+    /// Sends SIGTERM to all its processes and waits for them for at most `grace`. Returns how the first one ended.
+    pub fn terminate(mut self, grace: Duration) -> Result<Option<ExitStatus>> {
+        let begun = Instant::now();
+        self.family.signal(Signal::TERM);
+        while (self.exited()?.is_none() || !self.family.is_empty()) && begun.elapsed() < grace {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        self.exited()
+    }
+}
+
+impl Drop for Supervised {
+    fn drop(&mut self) {
+        let killed = self.child.kill();
+        self.family.kill();
+        self.over.set();
+        if self.watchdog.take().is_some_and(|watchdog| watchdog.join().is_err()) {
+            tracing::error!("the watchdog has panicked");
+        }
+        // `Family::kill` may have collected it already.
+        if let Err(error) = killed.and_then(|()| self.child.try_wait()) {
+            tracing::debug!(%error, "could not collect the command");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! `config/failover.toml`: the timeouts of failover, and the notification command.
+
+use std::path::Path;
+use std::time::Duration;
+
+use files::disk::{self, Disk};
+use files::layout::{Layout, create_once};
+use files::text_file::{self, duration};
+use files::{Complaint, Error, Result};
+use serde::Deserialize;
+
+/// Its name in `config/`.
+pub(crate) const FILE: &str = "failover.toml";
+
+/// The name in `master/` of the last valid version.
+const ACCEPTED: &str = "failover.accepted";
+
+/// The file of a new cluster.
+pub(crate) const DEFAULT: &str = "\
+# Failover of masters, hosts and services. Changes apply without a restart.
+
+# A master or a service loses its lock after this long without a heartbeat.
+lock_timeout = \"5s\"
+# A host is down after this long without a heartbeat. Its rerunnable jobs are then queued again.
+host_timeout = \"30s\"
+# The other jobs of a host are accounted as lost after it has been silent for this long.
+lost_after = \"10min\"
+# A shell command that runs at each failover. BRICKYARD_EVENT and BRICKYARD_MESSAGE say what happened.
+#notify = 'echo \"$BRICKYARD_MESSAGE\" | mail -s \"$BRICKYARD_EVENT\" root'
+";
+
+/// The settings.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Failover {
+    /// A master or a service loses its lock after this long without a heartbeat.
+    #[serde(deserialize_with = "duration::<2000, _>")]
+    pub lock_timeout: Duration,
+    /// A host is down after this long without a heartbeat.
+    #[serde(deserialize_with = "duration::<3000, _>")]
+    pub host_timeout: Duration,
+    /// The jobs of a host that are not rerunnable count as lost after this long without a heartbeat.
+    #[serde(deserialize_with = "duration::<3000, _>")]
+    pub lost_after: Duration,
+    /// A shell command that runs at each failover.
+    pub notify: Option<String>,
+}
+
+impl Default for Failover {
+    fn default() -> Self {
+        Failover {
+            lock_timeout: Duration::from_secs(5),
+            host_timeout: Duration::from_secs(30),
+            lost_after: Duration::from_secs(600),
+            notify: None,
+        }
+    }
+}
+
+impl Failover {
+    /// The time between two heartbeats of an agent.
+    pub fn host_heartbeat(&self) -> Duration {
+        (self.host_timeout / 6).min(Duration::from_secs(5))
+    }
+
+    /// Reads the file. A missing one means the defaults.
+    pub fn load(layout: &Layout) -> Result<Failover> {
+        Ok(read(&layout.config().join(FILE))?.0)
+    }
+}
+
+/// The settings in a file, and its text.
+fn read(path: &Path) -> Result<(Failover, String)> {
+    let text = disk::optional(text_file::read(path))?.unwrap_or_default();
+    Ok((text_file::parse(&text, path)?, text))
+}
+
+/// The settings in force: those of the file, or the last valid ones while it has a mistake.
+#[derive(Debug, Default)]
+pub struct FailoverFile {
+    /// The settings as of the last [`reload`](Self::reload).
+    pub now: Failover,
+    text: String,
+    complaint: Complaint,
+}
+
+impl FailoverFile {
+    /// Reads the file again. A mistake is logged once.
+    pub fn reload(&mut self, layout: &Layout) -> Result<()> {
+        (self.now, self.text) = match read(&layout.config().join(FILE)) {
+            Err(error @ Error::Config(_)) => {
+                self.complaint.warn("the previous settings stay in force", &error);
+                read(&layout.master().join(ACCEPTED))?
+            }
+            other => other.inspect(|_| self.complaint.clear())?,
+        };
+        Ok(())
+    }
+
+    /// Keeps the settings in force for all processes, for the time when the file has a mistake. For the active master.
+    pub fn accept(&self, layout: &Layout) -> Result<()> {
+        if read(&layout.master().join(ACCEPTED)).is_ok_and(|(_, text)| text == self.text) {
+            return Ok(());
+        }
+        Disk::default().publish(&layout.master(), ACCEPTED, self.text.as_bytes(), 0o644)
+    }
+}
+
+/// Creates the file of a new cluster if it is missing.
+pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
+    create_once(disk, &layout.config(), FILE, DEFAULT, 0o644)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// A new control directory.
+    fn cluster() -> (tempfile::TempDir, Layout) {
+        let dir = tempfile::tempdir().unwrap();
+        files::layout::create(dir.path(), &[create]).unwrap();
+        let layout = Layout::new(dir.path());
+        (dir, layout)
+    }
+
+    #[test]
+    fn a_new_clusters_file_has_the_defaults() {
+        assert_eq!(Failover::load(&cluster().1).unwrap(), Failover::default());
+    }
+
+    #[test]
+    fn a_bad_file_is_refused_with_its_line_and_the_previous_one_stays() {
+        let (_dir, layout) = cluster();
+        let path = layout.config().join(FILE);
+        let mut settings = FailoverFile::default();
+        std::fs::write(&path, "\u{feff}# saved on Windows\r\nhost_timeout = '1 min'\r\n").unwrap();
+        settings.reload(&layout).and_then(|()| settings.accept(&layout)).unwrap();
+        for (text, cause) in [
+            (&b"\nhost_timeout = 30"[..], "line 2: 30 is not a duration between 3s and a year"),
+            (b"lock_timeout = '1s'", "line 1: \"1s\" is not a duration between 2s"),
+            (b"\n\nhost_timout = '5s'", "line 3: unknown field `host_timout`"),
+            (b"\n# caf\xe9", "line 2: it is not UTF-8 text"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let error = Failover::load(&layout).unwrap_err().to_string();
+            assert!(error.contains(&format!("failover.toml, {cause}")), "{error}");
+            // As a master that takes over.
+            let mut settings = FailoverFile::default();
+            settings.reload(&layout).unwrap();
+            assert_eq!(settings.now.host_timeout, Duration::from_secs(60));
+        }
+    }
+}

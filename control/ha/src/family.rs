@@ -1,0 +1,162 @@
+//! All processes of a supervised command, whatever they do to detach themselves.
+//!
+//! Nothing here reads `/proc/PID/stat` or starts a process. Both can wait for a mount that hangs.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use files::{At, Result, disk};
+use rustix::process::{Pid, Signal, WaitOptions};
+
+use crate::attributes::Reach;
+use crate::descendants::descendants_seen;
+
+/// Start of the name of a command's cgroup.
+const PREFIX: &str = "brickyard-ha.";
+/// Longest wait for killed processes to end.
+const KILL_WITHIN: Duration = Duration::from_secs(2);
+
+/// How the processes are found.
+#[derive(Debug)]
+pub enum Family {
+    /// They are in a cgroup v2 of their own. The lock on its directory shows that the supervisor lives.
+    Cgroup {
+        /// The cgroup's directory.
+        dir: PathBuf,
+        /// The open directory, which holds the lock.
+        _alive: File,
+    },
+    /// They are this process's descendants outside its own session. This process adopts their orphans.
+    Descendants,
+}
+
+/// The directory of this process's cgroup v2.
+fn own_cgroup() -> io::Result<PathBuf> {
+    let membership = std::fs::read_to_string("/proc/self/cgroup")?;
+    let own =
+        membership.lines().find_map(|line| line.strip_prefix("0::/")).ok_or(io::ErrorKind::Unsupported)?;
+    let mut roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].into_iter().map(Path::new);
+    let root =
+        roots.find(|root| root.join("cgroup.controllers").exists()).ok_or(io::ErrorKind::Unsupported)?;
+    Ok(root.join(own))
+}
+
+fn make_cgroup() -> io::Result<Family> {
+    let parent = own_cgroup()?;
+    // The parent's lock keeps others from taking a new cgroup for an abandoned one before it is locked.
+    let making = File::open(&parent)?;
+    making.lock()?;
+    for entry in std::fs::read_dir(&parent)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(PREFIX)
+            && let Ok(alive) = File::open(entry.path())
+            && alive.try_lock().is_ok()
+        {
+            // Its supervisor was killed. Dropping this kills what it left behind.
+            drop(Family::Cgroup { dir: entry.path(), _alive: alive });
+        }
+    }
+    let dir = parent.join(format!("{PREFIX}{}", disk::unique()));
+    std::fs::create_dir(&dir)?;
+    let alive = File::open(&dir)?;
+    alive.lock()?;
+    Ok(Family::Cgroup { dir, _alive: alive })
+}
+
+/// A cgroup and those below it, deepest first.
+fn subtree(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    below.flat_map(|entry| subtree(&entry.path())).chain([dir.to_owned()]).collect()
+}
+
+impl Family {
+    /// Uses a cgroup if this process may create one.
+    pub fn new() -> Result<Family> {
+        make_cgroup().or_else(|error| {
+            tracing::debug!(%error, "no cgroup for the command: following its descendants");
+            rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
+                .at("adopt the orphans of", Path::new("the command"))?;
+            Ok(Family::Descendants)
+        })
+    }
+
+    pub(crate) fn cgroup(&self) -> Option<&Path> {
+        match self {
+            Family::Cgroup { dir, .. } => Some(dir),
+            Family::Descendants => None,
+        }
+    }
+
+    /// The guard that the supervisor needs so that the whole family is fenced.
+    pub fn supervisor_reach(&self) -> Reach {
+        if self.cgroup().is_some() { Reach::Process } else { Reach::Descendants }
+    }
+
+    fn members(&self) -> Vec<Pid> {
+        let Some(dir) = self.cgroup() else {
+            let own = rustix::process::getsid(None);
+            return descendants_seen()
+                .into_iter()
+                .filter(|pid| rustix::process::getsid(Some(*pid)) != own)
+                .collect();
+        };
+        let lists =
+            subtree(dir).into_iter().filter_map(|dir| std::fs::read_to_string(dir.join("cgroup.procs")).ok());
+        let pids = |list: String| {
+            list.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect::<Vec<_>>()
+        };
+        lists.flat_map(pids).collect()
+    }
+
+    /// Signals every member, and returns how many there were.
+    pub(crate) fn signal(&self, signal: Signal) -> usize {
+        let members = self.members();
+        for pid in &members {
+            // It may have ended since it was listed.
+            let _ = rustix::process::kill_process(*pid, signal);
+        }
+        members.len()
+    }
+
+    /// Collects the adopted members that have ended. `except` is the command itself, which its `Child` collects.
+    pub fn reap(&self, except: Option<Pid>) {
+        if self.cgroup().is_none() {
+            for pid in self.members().into_iter().filter(|pid| Some(*pid) != except) {
+                // Most members are not this process's children.
+                let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
+            }
+        }
+    }
+
+    /// Kills all members and waits until they are gone.
+    pub fn kill(&self) {
+        let begun = Instant::now();
+        while self.signal(Signal::KILL) > 0 {
+            if begun.elapsed() > KILL_WITHIN {
+                tracing::warn!("killed processes have not ended yet: they may be waiting for a filesystem");
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(2));
+            self.reap(None);
+        }
+    }
+
+    /// Whether all its processes have ended.
+    pub fn is_empty(&self) -> bool {
+        self.members().is_empty()
+    }
+}
+
+impl Drop for Family {
+    fn drop(&mut self) {
+        self.kill();
+        for dir in self.cgroup().map(subtree).unwrap_or_default() {
+            if let Err(error) = std::fs::remove_dir(&dir) {
+                tracing::debug!(cgroup = %dir.display(), %error, "left for the next supervisor to remove");
+            }
+        }
+    }
+}

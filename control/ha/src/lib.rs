@@ -1,0 +1,37 @@
+//! Failover: a lock that fences its holder, the processes that run under it, and streams between processes.
+//!
+//! Masters, agents, rerunnable jobs, services and VMs all use these parts:
+//!
+//! | module | job |
+//! |---|---|
+//! | [`contender`] | waits for a lock, and breaks that of a holder whose heartbeat is stale |
+//! | [`held`] | guards a lock, renews its heartbeat and reports its loss |
+//! | [`attributes`] | the mount's extended attributes for locks and guards |
+//! | [`failover`] | `config/failover.toml`: the timeouts and the notification command |
+//! | [`command`], [`family`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
+//! | [`presence`] | shows to any user which processes are alive |
+//! | [`hook`] | runs an administrator's command with a time limit |
+//! | [`stream`] | byte streams between hosts, through files |
+//! | [`run`] | `brickyard ha run` |
+//!
+//! 1. After a holder has lost its lock, the mount rejects every change by the guarded processes.
+//! 2. A holder that cannot confirm its lock kills its command before another process can get the lock.
+//! 3. All timeouts use the observer's own monotonic clock.
+//!
+//! A filesystem without guards has plain `flock` semantics: a lock ends only with its holder.
+
+pub mod attributes;
+pub mod background;
+pub mod command;
+pub mod contender;
+pub mod descendants;
+pub mod failover;
+pub mod family;
+pub mod held;
+pub mod hook;
+pub mod inherited;
+pub mod presence;
+pub mod run;
+pub mod silence;
+pub mod stage;
+pub mod stream;

@@ -1,0 +1,115 @@
+//! The frames of a stream.
+//!
+//! ```text
+//! length of the rest (u32, little-endian) | CRC32C of the rest (u32) | kind (u8) | content
+//! ```
+//!
+//! The content is data for the kinds 1 to 3, and a [`Frame`] in JSON for the kind 0.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use files::{Error, Result, shown};
+use serde::{Deserialize, Serialize};
+
+use super::terminal::Size;
+
+/// The largest frame. The first one holds a command and an environment.
+pub(super) const FRAME_MAX: u64 = 4 << 20;
+
+/// What the server end is to run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Start {
+    /// Empty for a login shell.
+    pub words: Vec<String>,
+    /// The words are a program and its arguments, and not text for a shell.
+    pub no_shell: bool,
+    /// Variables for the command.
+    pub environment: BTreeMap<String, String>,
+    /// The working directory, if the client names one.
+    pub directory: Option<String>,
+    /// The command gets a terminal of this size.
+    pub terminal: Option<Size>,
+}
+
+/// One message of a stream.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Frame {
+    /// The client's first frame.
+    Start(Start),
+    /// Bytes for the command's standard input.
+    Input(Vec<u8>),
+    /// The end of the standard input.
+    InputEnd,
+    /// The new size of the client's terminal.
+    Resize(Size),
+    /// The server's first frame.
+    Started,
+    /// Bytes from the command's standard output.
+    Output(Vec<u8>),
+    /// Bytes from the command's standard error.
+    Errors(Vec<u8>),
+    /// The server's last frame: the exit status, or 128 + signal.
+    Exit(i32),
+}
+
+impl Frame {
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
+        let rest = match self {
+            Frame::Input(data) => [&[1], &data[..]].concat(),
+            Frame::Output(data) => [&[2], &data[..]].concat(),
+            Frame::Errors(data) => [&[3], &data[..]].concat(),
+            other => [vec![0], serde_json::to_vec(other).map_err(|error| Error::Config(error.to_string()))?]
+                .concat(),
+        };
+        if rest.len() as u64 + 8 > FRAME_MAX {
+            return Err(Error::Config(format!(
+                "the command and its environment have more than {} MiB",
+                FRAME_MAX >> 20
+            )));
+        }
+        Ok([&(rest.len() as u32).to_le_bytes(), &crc32c::crc32c(&rest).to_le_bytes(), &rest[..]].concat())
+    }
+
+    /// The first frame in `bytes`, with its length. `None` if it has not arrived whole.
+    pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Option<(Frame, usize)>> {
+        let whole = || {
+            let (length, rest) = bytes.split_first_chunk()?;
+            let (crc, rest) = rest.split_first_chunk()?;
+            let rest = rest.get(..u32::from_le_bytes(*length) as usize)?;
+            rest.split_first().filter(|_| crc32c::crc32c(rest) == u32::from_le_bytes(*crc))
+        };
+        let Some((kind, content)) = whole() else { return Ok(None) };
+        let frame = match kind {
+            1 => Frame::Input(content.to_vec()),
+            2 => Frame::Output(content.to_vec()),
+            3 => Frame::Errors(content.to_vec()),
+            _ => serde_json::from_slice(content).map_err(|error| Error::Format {
+                path: shown(path),
+                reason: format!("an unknown frame: {error}"),
+            })?,
+        };
+        Ok(Some((frame, 9 + content.len())))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_keeps_its_bytes_and_a_part_of_a_frame_is_none() {
+        let (bytes, path) = (Frame::Exit(7).encode().unwrap(), Path::new("f"));
+        assert_eq!((&bytes[..4], &bytes[8..]), (&[11, 0, 0, 0][..], &b"\0{\"exit\":7}"[..]));
+        assert_eq!(Frame::decode(&bytes, path).unwrap(), Some((Frame::Exit(7), bytes.len())));
+        for cut in 0..bytes.len() {
+            let unwritten = [&bytes[..cut], &[0; 32]].concat();
+            assert_eq!(
+                [&bytes[..cut], &unwritten].map(|part| Frame::decode(part, path).unwrap()),
+                [None, None]
+            );
+        }
+    }
+}

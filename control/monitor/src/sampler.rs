@@ -1,0 +1,248 @@
+//! The agent's thread that measures its host.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use files::layout::Layout;
+use files::{At, Result, Stop};
+use plan::config::networks::DEVICE_PREFIX;
+use procfs::{Current, CurrentSI};
+use queue::sample::Sample;
+
+use crate::history::Source;
+use crate::recorder::{Recorder, until_next_sample};
+use crate::{custom, export};
+
+/// Rates need two readings. The first two are so far apart.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+const SECTOR_BYTES: u64 = 512;
+
+/// The thread ends after this is dropped. Nobody waits for it, because it may wait for the mount.
+#[derive(Debug)]
+pub struct Sampler {
+    latest: Arc<Mutex<Sample>>,
+    done: Stop,
+}
+
+impl Drop for Sampler {
+    fn drop(&mut self) {
+        self.done.set();
+    }
+}
+
+impl Sampler {
+    /// Starts the thread that samples this host and records its history.
+    pub fn start(root: &Path, host: &str) -> Result<Sampler> {
+        let sampler = Sampler { latest: Arc::new(Mutex::new(levels())), done: Stop::new() };
+        let (latest, done, recorder) = (sampler.latest.clone(), sampler.done.clone(), Recorder::start(root)?);
+        let (layout, host) = (Layout::new(root), host.to_owned());
+        let measure = move || {
+            let (mut before, mut pause) = (Counters::read(), FIRST_INTERVAL);
+            while !done.wait(pause) {
+                let now = Counters::read();
+                let mut sample = levels();
+                sample.extend(now.rates_since(&before));
+                before = now;
+                export::host(&sample);
+                match custom::read(&layout, &host) {
+                    Ok(custom) => {
+                        export::custom(&custom);
+                        sample.extend(custom);
+                    }
+                    Err(error) => tracing::debug!(%error, "the custom metrics cannot be read"),
+                }
+                latest.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&sample);
+                recorder.record(vec![(Source::Host(host.clone()), sample)]);
+                pause = until_next_sample();
+            }
+        };
+        std::thread::Builder::new().name("metrics".into()).spawn(measure).at("start a thread for", root)?;
+        Ok(sampler)
+    }
+
+    /// The most recent sample.
+    pub fn latest(&self) -> Sample {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// A metric that the kernel does not report is left out.
+fn sample_of<const N: usize>(values: [(&str, Option<f64>); N]) -> Sample {
+    let rounded = |(name, value): (&str, Option<f64>)| {
+        Some((name.to_owned(), ((value.filter(|value| value.is_finite())? * 100.0).round() / 100.0).into()))
+    };
+    values.into_iter().filter_map(rounded).collect()
+}
+
+/// The metrics that are not rates.
+fn levels() -> Sample {
+    let memory = procfs::Meminfo::current().ok();
+    let of_memory = |bytes: fn(&procfs::Meminfo) -> u64| memory.as_ref().map(|memory| bytes(memory) as f64);
+    sample_of([
+        ("load", procfs::LoadAverage::current().ok().map(|load| load.one.into())),
+        ("cores", std::thread::available_parallelism().ok().map(|cores| cores.get() as f64)),
+        ("memory_used", of_memory(|m| m.mem_total.saturating_sub(m.mem_available.unwrap_or(m.mem_free)))),
+        ("memory_total", of_memory(|m| m.mem_total)),
+        ("swap_used", of_memory(|m| m.swap_total.saturating_sub(m.swap_free))),
+        ("disk_used", fullest_filesystem()),
+        ("temperature", hottest(Path::new("/sys/class"))),
+    ])
+}
+
+/// Only writable filesystems on block devices count. A network filesystem could hang.
+fn fullest_filesystem() -> Option<f64> {
+    let is_local = |mount: &procfs::MountEntry| {
+        let is_device = mount.fs_spec.starts_with("/dev/") && !mount.fs_vfstype.starts_with("fuse");
+        (is_device || mount.fs_vfstype == "zfs") && mount.fs_mntops.contains_key("rw")
+    };
+    // The crate's own reader fails on a path that is not UTF-8.
+    let table = std::fs::read("/proc/self/mounts").ok()?;
+    let mounts: Vec<procfs::MountEntry> =
+        procfs::FromBufRead::from_buf_read(String::from_utf8_lossy(&table).as_bytes()).ok()?;
+    // A path leads to the last filesystem that is mounted on it or above it.
+    let is_covered = |at: usize| {
+        mounts[at + 1..]
+            .iter()
+            .any(|later| Path::new(&mounts[at].fs_file).starts_with(&later.fs_file) && later.fs_file != "/")
+    };
+    let used = |(_, mount): (usize, &procfs::MountEntry)| {
+        let space = rustix::fs::statvfs(mount.fs_file.as_str()).ok()?;
+        let used = space.f_blocks.saturating_sub(space.f_bfree) as f64;
+        Some(100.0 * used / (used + space.f_bavail as f64))
+    };
+    mounts
+        .iter()
+        .enumerate()
+        .filter(|(at, mount)| is_local(mount) && !is_covered(*at))
+        .filter_map(used)
+        .reduce(f64::max)
+}
+
+/// The highest plausible value of the hardware monitors and thermal zones, in °C.
+fn hottest(class: &Path) -> Option<f64> {
+    let entries = |dir: std::path::PathBuf| {
+        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
+    let is_sensor = |path: &std::path::PathBuf| {
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        name == "temp" || (name.starts_with("temp") && name.ends_with("_input"))
+    };
+    let devices = entries(class.join("hwmon")).chain(entries(class.join("thermal")));
+    let degrees = |path| Some(std::fs::read_to_string(path).ok()?.trim().parse::<f64>().ok()? / 1000.0);
+    // An input without a sensor reads 127 or 128.
+    devices
+        .flat_map(entries)
+        .filter(is_sensor)
+        .filter_map(degrees)
+        .filter(|degrees| *degrees < 126.0)
+        .reduce(f64::max)
+}
+
+/// What the kernel has counted since the boot.
+#[derive(Debug)]
+struct Counters {
+    at: Instant,
+    /// Clock ticks in programs, in the kernel, waiting, and in all.
+    cpu: Option<[u64; 4]>,
+    /// Bytes received and sent.
+    network: Option<[u64; 2]>,
+    /// Bytes read and written.
+    disk: Option<[u64; 2]>,
+}
+
+impl Counters {
+    fn read() -> Counters {
+        let cpu = procfs::KernelStats::current().ok().map(|stats| {
+            let time = stats.total;
+            let (user, wait) = (time.user + time.nice, time.iowait.unwrap_or(0));
+            let system = time.system + time.irq.unwrap_or(0) + time.softirq.unwrap_or(0);
+            [user, system, wait, user + system + wait + time.idle + time.steal.unwrap_or(0)]
+        });
+        let cards = procfs::net::dev_status().ok().map(|cards| {
+            let cards =
+                cards.into_values().filter(|card| card.name != "lo" && !card.name.starts_with(DEVICE_PREFIX));
+            total("/sys/class/net", cards.map(|card| (card.name, [card.recv_bytes, card.sent_bytes])))
+        });
+        let disks = procfs::diskstats().ok().map(|disks| {
+            let bytes = |disk: procfs::DiskStat| {
+                (disk.name, [disk.sectors_read, disk.sectors_written].map(|n| n * SECTOR_BYTES))
+            };
+            total("/sys/block", disks.into_iter().map(bytes))
+        });
+        Counters { at: Instant::now(), cpu, network: cards, disk: disks }
+    }
+
+    fn rates_since(&self, before: &Counters) -> Sample {
+        // A counter falls when a device is removed.
+        fn rise<const N: usize>(now: Option<[u64; N]>, before: Option<[u64; N]>, at: usize) -> Option<f64> {
+            Some(now?[at].checked_sub(before?[at])? as f64)
+        }
+        let seconds = self.at.duration_since(before.at).as_secs_f64();
+        let share = |at| Some(100.0 * rise(self.cpu, before.cpu, at)? / rise(self.cpu, before.cpu, 3)?);
+        let rate = |now, before, at| Some((rise(now, before, at)? / seconds).round());
+        sample_of([
+            ("cpu_user", share(0)),
+            ("cpu_system", share(1)),
+            ("cpu_wait", share(2)),
+            ("network_in", rate(self.network, before.network, 0)),
+            ("network_out", rate(self.network, before.network, 1)),
+            ("disk_read", rate(self.disk, before.disk, 0)),
+            ("disk_write", rate(self.disk, before.disk, 1)),
+        ])
+    }
+}
+
+/// The sum over the physical devices, because bridges, bonds and RAID sets count the same bytes again. In a container
+/// without such devices it is the sum over all.
+fn total(class: &str, devices: impl Iterator<Item = (String, [u64; 2])>) -> [u64; 2] {
+    let (physical, others): (Vec<_>, Vec<_>) =
+        devices.partition(|(name, _)| Path::new(class).join(name).join("device").exists());
+    let counted = if physical.is_empty() { others } else { physical };
+    [0, 1].map(|at| counted.iter().map(|(_, bytes)| bytes[at]).sum())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::catalog::builtin;
+
+    #[test]
+    fn rates_come_from_two_readings() {
+        let at = Instant::now();
+        let before = Counters { at, cpu: Some([10, 10, 0, 100]), network: Some([500, 900]), disk: None };
+        let at = at + Duration::from_secs(10);
+        let now = Counters { at, cpu: Some([110, 30, 0, 300]), network: Some([2500, 0]), disk: Some([1, 1]) };
+        let expected = [("cpu_user", 50.0), ("cpu_system", 10.0), ("cpu_wait", 0.0), ("network_in", 200.0)];
+        assert_eq!(now.rates_since(&before), sample_of(expected.map(|(name, value)| (name, Some(value)))));
+    }
+
+    #[test]
+    fn this_machine_has_memory_and_only_known_metrics() {
+        let mut sample = levels();
+        sample.extend(Counters::read().rates_since(&Counters::read()));
+        assert!(
+            sample["memory_used"].value > 0.0 && sample["memory_used"].value < sample["memory_total"].value
+        );
+        assert!(sample.keys().all(|name| builtin(name).is_some()), "{sample:?}");
+    }
+
+    #[test]
+    fn the_hottest_real_sensor_counts() {
+        let class = tempfile::tempdir().unwrap();
+        assert_eq!(hottest(class.path()), None);
+        for (path, text) in [
+            ("hwmon/hwmon0/temp1_input", "61500\n"),
+            ("hwmon/hwmon0/temp1_crit", "100000\n"),
+            ("hwmon/hwmon1/temp3_input", "127000\n"),
+            ("thermal/thermal_zone0/temp", "48000\n"),
+        ] {
+            let path = class.path().join(path);
+            std::fs::create_dir_all(path.parent().unwrap())
+                .and_then(|()| std::fs::write(path, text))
+                .unwrap();
+        }
+        assert_eq!(hottest(class.path()), Some(61.5));
+    }
+}

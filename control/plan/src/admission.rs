@@ -1,0 +1,182 @@
+//! Which queues a job may use, and what `qsub` refuses.
+//!
+//! `qsub` runs as the user, so its check is a courtesy. The planner asks `closed_to` again at every pass.
+
+use files::pattern;
+
+use crate::config::queues::{ParallelEnvironment, QueueConfig};
+use crate::config::resources::Value;
+use crate::config::settings::{Member, Settings};
+use crate::record::NewJob;
+use crate::request::Request;
+
+/// Why a job is refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rejection {
+    /// The message for the user.
+    pub text: String,
+    /// The name that the job gave, so that `qsub` can say on which line.
+    pub subject: String,
+}
+
+fn reject<T>(subject: &str, text: String) -> Result<T, Rejection> {
+    Err(Rejection { text, subject: subject.to_owned() })
+}
+
+/// Whether a host meets `@group` or an expression. The name without its domain counts too.
+pub fn selects_host(settings: &Settings, wanted: &str, host: &str) -> bool {
+    if wanted.starts_with('@') {
+        let mut groups = settings.host_groups.iter();
+        return groups.any(|(name, group)| pattern::matches(wanted, name) && group.contains(host));
+    }
+    let short = host.split_once('.').filter(|_| !wanted.contains('.')).map_or(host, |(short, _)| short);
+    pattern::meets(wanted, short) || wanted.eq_ignore_ascii_case(short)
+}
+
+/// Whether an entry of `-q`, such as `all.q`, `all.q@node1` or `*@@group`, means a queue. Without a host, its part of
+/// the entry is ignored.
+pub fn selects(settings: &Settings, entry: &str, queue: &str, host: Option<&str>) -> bool {
+    let (queues, hosts) = entry.split_once('@').unwrap_or((entry, "*"));
+    (queues.is_empty() || pattern::meets(queues, queue))
+        && host.is_none_or(|host| selects_host(settings, hosts, host))
+}
+
+/// The same for a list of entries. An empty one means every queue.
+pub fn any_selects(settings: &Settings, entries: &[String], queue: &str, host: Option<&str>) -> bool {
+    entries.is_empty() || entries.iter().any(|entry| selects(settings, entry, queue, host))
+}
+
+/// Whether a name or pattern of the list matches.
+pub fn is_listed(list: &[String], name: &str) -> bool {
+    list.iter().any(|entry| pattern::matches(entry, name))
+}
+
+/// Why the user has no right to run the job in this queue.
+pub(crate) fn closed_to(
+    settings: &Settings,
+    queue: &QueueConfig,
+    request: &Request,
+    member: Member<'_>,
+) -> Option<&'static str> {
+    if !settings.admits(&queue.user_lists, &queue.xuser_lists, member) {
+        return Some("the user has no permission for it");
+    }
+    let Some(name) = &request.project else {
+        return (!queue.projects.is_empty()).then_some("it takes only the jobs of certain projects");
+    };
+    let project = settings.projects.get(name);
+    if !project.is_some_and(|project| settings.admits(&project.user_lists, &project.xuser_lists, member)) {
+        return Some("the user is not in the job's project");
+    }
+    let is_welcome =
+        (queue.projects.is_empty() || is_listed(&queue.projects, name)) && !is_listed(&queue.xprojects, name);
+    (!is_welcome).then_some("it does not take the job's project")
+}
+
+/// The parallel environments that a request names.
+pub(crate) fn environments<'a>(
+    settings: &'a Settings,
+    request: &'a Request,
+) -> impl Iterator<Item = &'a ParallelEnvironment> {
+    let is_named = |pe: &&ParallelEnvironment| {
+        request.parallel.as_ref().is_some_and(|own| pattern::meets(&own.name, &pe.name))
+    };
+    settings.parallel_environments.values().filter(is_named)
+}
+
+/// Whether [`admit`] needs the names of the hosts.
+pub fn names_hosts(request: &Request) -> bool {
+    let mut queues = request.queues.iter().chain(&request.soft_queues).chain(&request.master_queues);
+    request.hard.contains_key("hostname") || queues.any(|entry| entry.contains('@'))
+}
+
+/// Refuses a job that names something unknown, or whose owner lacks a right.
+///
+/// # Errors
+/// The reason, in Grid Engine's words where it has some.
+pub fn admit(
+    settings: &Settings,
+    new: &NewJob,
+    member: Member<'_>,
+    hosts: &[String],
+) -> Result<(), Rejection> {
+    let request = &*new.request;
+    if let Some(fault) = new.fault() {
+        return reject(&new.name, fault);
+    }
+    check_places(settings, request, hosts)?;
+    if let Some(ckpt) =
+        request.checkpoint.as_ref().filter(|ckpt| !settings.checkpoints.contains_key(&ckpt.name))
+    {
+        let name = &ckpt.name;
+        return reject(
+            name,
+            format!("job rejected: the requested checkpointing environment \"{name}\" does not exist"),
+        );
+    }
+    let user = member.name;
+    if let Some(name) = request.parallel.as_ref().map(|pe| &pe.name) {
+        if environments(settings, request).next().is_none() {
+            return reject(
+                name,
+                format!("job rejected: the requested parallel environment \"{name}\" does not exist"),
+            );
+        }
+        if !environments(settings, request).any(|pe| settings.admits(&pe.user_lists, &pe.xuser_lists, member))
+        {
+            return reject(
+                name,
+                format!("job rejected: {user} has no access to the parallel environment \"{name}\""),
+            );
+        }
+    }
+    if let Some(name) = &request.project {
+        let Some(project) = settings.projects.get(name) else {
+            return reject(name, format!("job rejected: the requested project \"{name}\" does not exist"));
+        };
+        if !settings.admits(&project.user_lists, &project.xuser_lists, member) {
+            return reject(name, format!("job rejected: {user} has no access to the project \"{name}\""));
+        }
+    }
+    let named = settings.queues.iter().filter(|queue| is_named(settings, request, queue));
+    let reasons: Option<Vec<String>> = named
+        .map(|queue| Some(format!("\"{}\" ({})", queue.name, closed_to(settings, queue, request, member)?)))
+        .collect();
+    match reasons {
+        Some(reasons) if !reasons.is_empty() => reject(
+            request.queues.first().map_or("", String::as_str),
+            format!("job rejected: {user} has no access to the queue {}", reasons.join(", nor to ")),
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Whether `-q` and `-l qname` allow a queue.
+pub fn is_named(settings: &Settings, request: &Request, queue: &QueueConfig) -> bool {
+    any_selects(settings, &request.queues, &queue.name, None)
+        && request.hard.get("qname").is_none_or(|wanted| pattern::meets(&wanted.to_string(), &queue.name))
+}
+
+/// Every queue and host that the request names must exist.
+fn check_places(settings: &Settings, request: &Request, hosts: &[String]) -> Result<(), Rejection> {
+    let qname = request.hard.get("qname").map(Value::to_string);
+    for entry in request.queues.iter().chain(&request.soft_queues).chain(&request.master_queues).chain(&qname)
+    {
+        let is_anywhere = entry.split_once('@').is_none_or(|(_, hosts)| hosts == "*");
+        let exists = settings.queues.iter().enumerate().any(|(index, queue)| {
+            let is_on = |host: &String| {
+                settings.is_queue_on(index, host) && selects(settings, entry, &queue.name, Some(host))
+            };
+            if is_anywhere { selects(settings, entry, &queue.name, None) } else { hosts.iter().any(is_on) }
+        });
+        if !exists {
+            return reject(entry, format!("Job was rejected because job requests unknown queue \"{entry}\""));
+        }
+    }
+    match request.hard.get("hostname").map(Value::to_string) {
+        Some(wanted) if wanted != "*" && !hosts.iter().any(|host| selects_host(settings, &wanted, host)) => {
+            reject("hostname", format!("job rejected: job requests unknown host \"{wanted}\""))
+        }
+        _ => Ok(()),
+    }
+}

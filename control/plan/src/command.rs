@@ -1,0 +1,257 @@
+//! What users and operators can do to jobs and queues, and who may do it.
+//!
+//! The commands ask the same function as the master, so they can answer before the master has seen the request.
+
+use std::collections::BTreeSet;
+
+use files::names::plain_name;
+use serde::{Deserialize, Serialize};
+
+use crate::allocation::Switch;
+use crate::config::settings::Settings;
+use crate::ids::{JobId, RunKey};
+use crate::queue::{Queue, is_meant};
+use crate::ranges::Ranges;
+use crate::record::{Job, NewJob, Record, Run};
+use crate::request::is_default;
+
+/// User to master. The owner of its file says who it comes from. `tasks: None` means all tasks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Command {
+    /// `qdel`.
+    Delete {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Option<Ranges>,
+        /// Drops running tasks without waiting for their hosts.
+        force: bool,
+    },
+    /// `qhold` or `qrls`.
+    Hold {
+        /// The job.
+        job: JobId,
+        /// Whether to set the hold or to release it.
+        hold: bool,
+        /// Whether it is the hold that only an operator can release.
+        #[serde(default, skip_serializing_if = "is_default")]
+        system: bool,
+        /// Its task numbers.
+        #[serde(default, skip_serializing_if = "is_default")]
+        tasks: Option<Ranges>,
+    },
+    /// Clears the error state of tasks.
+    Clear {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Option<Ranges>,
+    },
+    /// `qmod -sj` or `qmod -usj`.
+    Suspend {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Option<Ranges>,
+        /// Whether to suspend or to resume.
+        on: bool,
+    },
+    /// `force` also queues runs again that are not rerunnable.
+    Reschedule {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Option<Ranges>,
+        /// Includes runs that are not rerunnable.
+        force: bool,
+    },
+    /// The job as it should be. Only the fields that `qalter` can change are read.
+    Alter(Box<NewJob>),
+    /// Changes the state of a queue.
+    Switch {
+        /// The cluster queue.
+        queue: String,
+        /// One of its hosts; `None` means all.
+        host: Option<String>,
+        /// The change.
+        switch: Switch,
+    },
+}
+
+/// Who gives a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Actor {
+    /// The owner of the command's file.
+    pub uid: u32,
+    /// That user's name.
+    pub name: String,
+    /// May control all jobs and queues.
+    pub is_operator: bool,
+}
+
+impl Actor {
+    /// `administrator` is the uid that owns the control directory. It is not root in a cluster that a user runs.
+    pub fn new(uid: u32, name: String, settings: &Settings, administrator: u32) -> Actor {
+        let is_operator = uid == 0 || uid == administrator || settings.operators.contains(&name);
+        Actor { uid, name, is_operator }
+    }
+}
+
+/// Why a command isn't carried out.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Refusal {
+    /// There is no such job (any more).
+    NoSuchJob,
+    /// It belongs to somebody else, or only an operator may do this.
+    NotPermitted,
+    /// There is nothing left to do it to.
+    AlreadyDone,
+    /// The command is wrong, for this reason.
+    Invalid(String),
+}
+
+impl Queue {
+    /// What a command means.
+    ///
+    /// # Errors
+    /// Why it has no effect.
+    pub fn decide(
+        &self,
+        command: &Command,
+        actor: &Actor,
+        settings: &Settings,
+        now_ms: i64,
+    ) -> Result<Record, Refusal> {
+        match command {
+            Command::Delete { job, tasks, force } => {
+                // Forcing frees a slot that may still be in use.
+                let force = *force && actor.is_operator;
+                require(
+                    has_task_to_delete(self.job_of(actor, *job)?, tasks.as_ref(), force),
+                    Refusal::AlreadyDone,
+                )?;
+                Ok(Record::Deleted {
+                    job: *job,
+                    tasks: tasks.clone(),
+                    by: actor.name.clone(),
+                    force,
+                    at_ms: now_ms,
+                })
+            }
+            Command::Hold { job, hold, system: false, tasks } => {
+                let old = self.job_of(actor, *job)?;
+                let (whole, single) = old.holds_after(*hold, tasks.as_ref());
+                require(whole != old.new.hold || single != old.held, Refusal::AlreadyDone)?;
+                Ok(Record::Held { job: *job, hold: *hold, tasks: tasks.clone() })
+            }
+            Command::Hold { job, hold, system: true, tasks } => {
+                require(
+                    tasks.is_none(),
+                    Refusal::Invalid("denied: an operator's hold is for a whole job".into()),
+                )?;
+                let new = &self.job_of(actor, *job)?.new;
+                require(actor.is_operator, Refusal::NotPermitted)?;
+                require(new.system_hold != *hold, Refusal::AlreadyDone)?;
+                Ok(Record::Altered(NewJob { system_hold: *hold, ..new.clone() }))
+            }
+            Command::Clear { job, tasks } => {
+                let mut errors = self.job_of(actor, *job)?.errors.keys();
+                require(errors.any(|task| is_meant(*task, tasks.as_ref())), Refusal::AlreadyDone)?;
+                Ok(Record::Cleared { job: *job, tasks: tasks.clone() })
+            }
+            Command::Suspend { job, tasks, on } => {
+                let (job, by_operator) = (self.job_of(actor, *job)?, *on && actor.is_operator);
+                let is_own = job.runs_among(tasks.as_ref()).all(|(_, run)| !run.suspended_by_operator);
+                require(is_own || actor.is_operator, Refusal::NotPermitted)?;
+                let keys = runs(job, tasks.as_ref(), |run| {
+                    (run.suspension_asked, run.suspended_by_operator) != (*on, by_operator)
+                })?;
+                Ok(Record::SuspensionAsked { keys, on: *on, by_operator })
+            }
+            Command::Reschedule { job, tasks, force } => {
+                let job = self.job_of(actor, *job)?;
+                let may_rerun = *force || job.runs_among(tasks.as_ref()).all(|(_, run)| run.allocation.rerun);
+                let not_rerunnable = format!("job {} is not rerunnable", job.new.id);
+                require(may_rerun && !job.new.request.interactive, Refusal::Invalid(not_rerunnable))?;
+                Ok(Record::Evicted { keys: runs(job, tasks.as_ref(), |run| !run.evicting)? })
+            }
+            Command::Alter(wanted) => self.alter(actor, wanted).map(Record::Altered),
+            Command::Switch { queue, host, switch } => {
+                require(
+                    actor.is_operator && !matches!(switch, Switch::Error(Some(_))),
+                    Refusal::NotPermitted,
+                )?;
+                let exists = settings.queues.iter().any(|known| known.name == *queue)
+                    && host.as_deref().is_none_or(plain_name);
+                require(exists, Refusal::Invalid(format!("there is no queue {queue:?}")))?;
+                Ok(Record::Switched { queue: queue.clone(), host: host.clone(), switch: switch.clone() })
+            }
+        }
+    }
+
+    fn job_of(&self, actor: &Actor, id: JobId) -> Result<&Job, Refusal> {
+        let job = self.jobs.get(&id).ok_or(Refusal::NoSuchJob)?;
+        require(actor.is_operator || actor.uid == job.new.uid, Refusal::NotPermitted).map(|()| job)
+    }
+
+    fn alter(&self, actor: &Actor, wanted: &NewJob) -> Result<NewJob, Refusal> {
+        let old = &self.job_of(actor, wanted.id)?.new;
+        let NewJob { name, task_limit, priority, rerun, account, request, waits, notes, overrides, .. } =
+            wanted.clone();
+        let new = NewJob {
+            name,
+            task_limit,
+            priority,
+            rerun,
+            account,
+            request,
+            waits,
+            notes,
+            overrides,
+            ..old.clone()
+        };
+        require(actor.is_operator || new.priority <= old.priority, Refusal::NotPermitted)?;
+        // These decide what runs under the owner's uid, and which files it writes.
+        let starts_alike = new.overrides == old.overrides && new.name == old.name;
+        require(starts_alike || actor.uid == old.uid || actor.uid == 0, Refusal::NotPermitted)?;
+        require(new.request.interactive == old.request.interactive, Refusal::NotPermitted)?;
+        if let Some(fault) = new.fault() {
+            return Err(Refusal::Invalid(fault));
+        }
+        let cycle = Refusal::Invalid(format!("job {} would wait for itself", new.id));
+        require(new.waits == old.waits || !self.waits_for_itself(&new), cycle).map(|()| new)
+    }
+
+    fn waits_for_itself(&self, new: &NewJob) -> bool {
+        let (mut open, mut seen) = (vec![&new.waits], BTreeSet::new());
+        while let Some(waits) = open.pop() {
+            let unseen = waits.jobs.iter().chain(&waits.arrays).filter(|id| seen.insert(**id));
+            open.extend(unseen.filter_map(|id| self.jobs.get(id)).map(|job| &job.new.waits));
+        }
+        seen.contains(&new.id)
+    }
+}
+
+fn require(condition: bool, refusal: Refusal) -> Result<(), Refusal> {
+    if condition { Ok(()) } else { Err(refusal) }
+}
+
+fn has_task_to_delete(job: &Job, tasks: Option<&Ranges>, force: bool) -> bool {
+    let range = job.new.tasks();
+    job.waiting
+        .iter()
+        .map(|index| range.task(index))
+        .chain(job.errors.keys().copied())
+        .any(|task| is_meant(task, tasks))
+        || job.runs_among(tasks).any(|(_, run)| force || !run.deleting)
+}
+
+/// The runs that a command changes. There is at least one.
+fn runs(job: &Job, tasks: Option<&Ranges>, changes: impl Fn(&Run) -> bool) -> Result<Vec<RunKey>, Refusal> {
+    let not_running = Refusal::Invalid(format!("job {} is not running", job.new.id));
+    require(job.runs_among(tasks).next().is_some(), not_running)?;
+    let keys: Vec<RunKey> =
+        job.runs_among(tasks).filter(|(_, run)| changes(run)).map(|(key, _)| key).collect();
+    require(!keys.is_empty(), Refusal::AlreadyDone).map(|()| keys)
+}

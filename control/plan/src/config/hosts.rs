@@ -1,0 +1,116 @@
+//! `config/hosts.toml`: hosts, host groups and resources.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use files::pattern::{self, WILDCARDS};
+use files::text_file::duration;
+use serde::Deserialize;
+
+use super::resources::{Resource, Value};
+
+/// The machine's architecture in Grid Engine's words.
+pub const ARCH: &str = if cfg!(target_arch = "x86_64") {
+    "lx-amd64"
+} else if cfg!(target_arch = "aarch64") {
+    "lx-arm64"
+} else {
+    "lx-other"
+};
+
+/// The file's name in `config/`.
+pub const FILE: &str = "hosts.toml";
+/// The group of all hosts, unless the file defines it.
+pub const ALL_HOSTS: &str = "@allhosts";
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct HostsFile {
+    pub host: Vec<HostConfig>,
+    pub host_group: Vec<HostGroup>,
+    pub resource: Vec<Resource>,
+}
+
+/// What differs on one host from what its agent reports. A host needs no entry.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct HostConfig {
+    /// The host's name.
+    pub name: String,
+    /// The slots of all queues together.
+    pub slots: Option<u32>,
+    /// The memory that jobs can reserve, if less than the host has.
+    pub memory: Option<Value>,
+    /// The host's resources, by name.
+    pub resources: BTreeMap<String, Value>,
+    /// The host runs no jobs while someone uses it.
+    pub workstation: bool,
+    /// How long a workstation stays out after its last use.
+    #[serde(deserialize_with = "duration::<0, _>")]
+    pub idle_after: Duration,
+    /// Exits with 0 while someone uses the workstation. Without it, input on a terminal counts as use.
+    pub in_use_command: Option<String>,
+}
+
+impl Default for HostConfig {
+    fn default() -> Self {
+        HostConfig {
+            name: String::new(),
+            slots: None,
+            memory: None,
+            resources: BTreeMap::new(),
+            workstation: false,
+            idle_after: Duration::from_secs(900),
+            in_use_command: None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct HostGroup {
+    /// With or without the `@`.
+    pub name: String,
+    /// Host names, patterns and other `@groups`.
+    pub hosts: Vec<String>,
+}
+
+/// The hosts of a group, with the groups inside it resolved.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostSet {
+    /// The hosts that are listed by name, and not by a pattern.
+    pub names: BTreeSet<String>,
+    patterns: BTreeSet<String>,
+}
+
+impl HostSet {
+    /// Whether a name or a pattern covers the host.
+    pub fn contains(&self, host: &str) -> bool {
+        self.names.contains(host) || self.patterns.iter().any(|pattern| pattern::matches(pattern, host))
+    }
+
+    /// Resolves a list of hosts. `groups` has the entries of each group by its name with the `@`.
+    ///
+    /// # Errors
+    /// An entry is no host, pattern or known group.
+    pub(super) fn resolve(
+        entries: &[String],
+        groups: &BTreeMap<String, Vec<String>>,
+    ) -> Result<HostSet, String> {
+        let (mut set, mut seen) = (HostSet::default(), BTreeSet::new());
+        let mut open: Vec<&String> = entries.iter().collect();
+        while let Some(entry) = open.pop() {
+            if entry.starts_with('@') {
+                let inside = groups.get(entry).ok_or_else(|| format!("there is no host group {entry}"))?;
+                open.extend(inside.iter().filter(|_| !seen.contains(entry)));
+                seen.insert(entry);
+            } else if entry.contains(WILDCARDS) {
+                set.patterns.insert(entry.clone());
+            } else {
+                files::names::check_host_name(entry).map_err(|error| error.to_string())?;
+                set.names.insert(entry.clone());
+            }
+        }
+        Ok(set)
+    }
+}

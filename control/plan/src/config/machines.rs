@@ -1,0 +1,140 @@
+//! `config/machines.toml`: virtual machines, their networks, and elastic queues.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use files::text_file::duration;
+use serde::{Deserialize, Serialize};
+
+use super::elastic::Elastic;
+use super::networks::Network;
+use super::size::Size;
+
+pub(crate) const FILE: &str = "machines.toml";
+/// The memory of a VM that asks for none.
+pub const DEFAULT_MEMORY: Size = Size::mib(512);
+
+/// How the master chooses among the hosts that fit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Placement {
+    /// The host with the fewest VMs.
+    #[default]
+    Spread,
+    /// The host with the fewest free slots.
+    Pack,
+}
+
+/// How QEMU runs a guest's code.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Accelerator {
+    /// KVM if a probe runs under it, else TCG.
+    #[default]
+    Auto,
+    /// Hardware virtualisation.
+    Kvm,
+    /// Emulation.
+    Tcg,
+}
+
+/// What one user may have. A missing key means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    /// Stopped VMs count too.
+    pub vms: Option<usize>,
+    /// The processors of all running VMs together.
+    pub cpus: Option<u32>,
+    /// The memory of all running VMs together.
+    pub memory: Option<Size>,
+    /// The longest lifetime of a VM. It is also that of a VM which asks for none.
+    pub hours: Option<u32>,
+}
+
+/// The settings that a host needs to run QEMU.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hypervisor {
+    /// KVM or emulation.
+    pub accelerator: Accelerator,
+    /// QEMU's processor model.
+    pub cpu: String,
+    /// The account for the QEMU of root's VMs.
+    pub user: String,
+}
+
+/// The file. `docs/admin/machines.md` describes each key.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MachinesConfig {
+    /// The placement of VMs that ask for none.
+    pub placement: Placement,
+    /// The queues whose slots VMs may take, as `qsub -q` names them. Empty means all.
+    pub queues: Vec<String>,
+    accelerator: Accelerator,
+    cpu: String,
+    qemu_user: String,
+    /// How long a guest has to power off.
+    #[serde(deserialize_with = "duration::<1000, _>")]
+    pub stop_timeout: Duration,
+    /// The time limit of a migration.
+    #[serde(deserialize_with = "duration::<1000, _>")]
+    pub migration_timeout: Duration,
+    limits: Limits,
+    user_limits: BTreeMap<String, Limits>,
+    /// The networks of VMs.
+    #[serde(rename = "network")]
+    pub networks: Vec<Network>,
+    /// The elastic queues.
+    pub elastic: Vec<Elastic>,
+}
+
+/// The account that parses root's images unless the file names another.
+pub const UNPRIVILEGED: &str = "nobody";
+
+impl Default for MachinesConfig {
+    fn default() -> Self {
+        MachinesConfig {
+            placement: Placement::Spread,
+            queues: Vec::new(),
+            accelerator: Accelerator::Auto,
+            // x86-64-v2 with AES-GCM: current distributions boot, and a guest can migrate between Intel and AMD hosts.
+            cpu: "qemu64,+aes,+pclmulqdq,+pni,+popcnt,+sse4.1,+sse4.2,+ssse3".into(),
+            qemu_user: UNPRIVILEGED.into(),
+            stop_timeout: Duration::from_secs(60),
+            migration_timeout: Duration::from_secs(600),
+            limits: Limits::default(),
+            user_limits: BTreeMap::new(),
+            networks: Vec::new(),
+            elastic: Vec::new(),
+        }
+    }
+}
+
+impl MachinesConfig {
+    /// The settings that a host needs to run QEMU.
+    pub fn hypervisor(&self) -> Hypervisor {
+        Hypervisor { accelerator: self.accelerator, cpu: self.cpu.clone(), user: self.qemu_user.clone() }
+    }
+
+    /// A user's own limits, completed by the general ones.
+    pub fn limits_of(&self, user: &str) -> Limits {
+        let (own, all) = (self.user_limits.get(user).copied().unwrap_or_default(), self.limits);
+        Limits {
+            vms: own.vms.or(all.vms),
+            cpus: own.cpus.or(all.cpus),
+            memory: own.memory.or(all.memory),
+            hours: own.hours.or(all.hours),
+        }
+    }
+
+    /// The network of this name.
+    pub fn network(&self, name: &str) -> Option<&Network> {
+        self.networks.iter().find(|network| network.name == name)
+    }
+
+    /// The elastic queue that a host is a node of.
+    pub fn elastic_of(&self, host: &str) -> Option<&Elastic> {
+        self.elastic.iter().find(|elastic| elastic.has_node(host))
+    }
+}

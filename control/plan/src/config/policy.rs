@@ -1,0 +1,85 @@
+//! `config/scheduler.toml`: the order of jobs, limits per user, and mail.
+
+use std::time::Duration;
+
+use files::text_file::duration;
+use serde::Deserialize;
+
+use crate::config::mail::MailConfig;
+
+/// The file's name in `config/`.
+pub const FILE: &str = "scheduler.toml";
+
+/// `docs/admin/policies.md` describes each key. In the limits, 0 means none.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Policy {
+    /// The weight of `qsub -p` in a job's rank.
+    pub weight_priority: f64,
+    /// The weight of the tickets in a job's rank.
+    pub weight_ticket: f64,
+    /// Tickets that are divided by `fshare`.
+    pub functional_tickets: u32,
+    /// Tickets that are divided by `shares` and past usage.
+    pub fair_share_tickets: u32,
+    /// The half-life of past usage.
+    #[serde(deserialize_with = "duration::<1000, _>")]
+    pub half_life: Duration,
+    /// The `fshare` of a user who has none of their own.
+    pub user_fshare: u32,
+    /// The `shares` of a user who has none of their own.
+    pub user_shares: u32,
+    /// The most jobs that one user may have in the queue.
+    pub max_jobs_per_user: u32,
+    /// The most jobs and tasks that one user may have running at once.
+    pub max_running_per_user: u32,
+    /// The most slots that one user may use at once.
+    pub max_slots_per_user: u32,
+    /// Waiting jobs that one planning pass examines.
+    pub window: usize,
+    /// Jobs for which one planning pass reserves resources.
+    pub reservations: usize,
+    /// How the master sends mail.
+    pub mail: MailConfig,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Policy {
+            weight_priority: 1.0,
+            weight_ticket: 0.5,
+            functional_tickets: 0,
+            fair_share_tickets: 0,
+            half_life: Duration::from_secs(7 * 86_400),
+            user_fshare: 100,
+            user_shares: 100,
+            max_jobs_per_user: 0,
+            max_running_per_user: 0,
+            max_slots_per_user: 0,
+            window: 10_000,
+            reservations: 32,
+            mail: MailConfig::default(),
+        }
+    }
+}
+
+impl Policy {
+    /// Whether tickets take part in the order of jobs.
+    pub fn has_tickets(&self) -> bool {
+        self.functional_tickets > 0 || self.fair_share_tickets > 0
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        for (key, weight) in
+            [("weight_priority", self.weight_priority), ("weight_ticket", self.weight_ticket)]
+        {
+            if !(0.0..=1e6).contains(&weight) {
+                return Err(format!("{key} = {weight} is not between 0 and 1000000"));
+            }
+        }
+        if self.window == 0 {
+            return Err("window must be at least 1".into());
+        }
+        self.mail.check()
+    }
+}

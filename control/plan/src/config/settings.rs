@@ -1,0 +1,570 @@
+//! The scheduler's five configuration files as one checked whole.
+//!
+//! 1. Every name that one object gives for another exists. `mistakes_are_named_with_their_file`
+//! 2. While the files have a mistake, the last version that a master accepted stays in force, for masters and commands
+//!    alike. `the_accepted_version_stays_in_force_during_a_mistake`
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use files::disk::{self, Disk};
+use files::layout::{Layout, create_once};
+use files::names::plain_name;
+use files::pattern::{self, WILDCARDS};
+use files::sealed::{self, MESSAGE_MAX};
+use files::{Error, Result, text_file};
+
+use super::SLOTS_MAX;
+use super::hosts::{self, ALL_HOSTS, HostConfig, HostSet, HostsFile};
+use super::machines::{self, MachinesConfig};
+use super::policy::{self, Policy};
+use super::queues::{self, Checkpoint, ParallelEnvironment, QueueConfig, QueuesFile};
+use super::resources::{self, Kind, Resource, Value};
+use super::users::{self, Project, UserConfig, UsersFile};
+
+/// The files, each with its text in a new cluster.
+pub(crate) const STOCK: [(&str, &str); 5] = [
+    (queues::FILE, include_str!("stock/queues.toml")),
+    (hosts::FILE, include_str!("stock/hosts.toml")),
+    (users::FILE, include_str!("stock/users.toml")),
+    (policy::FILE, include_str!("stock/scheduler.toml")),
+    (machines::FILE, include_str!("stock/machines.toml")),
+];
+
+/// The name in `master/` of the last valid version.
+const ACCEPTED: &str = "settings.accepted";
+const ACCEPTED_KIND: sealed::Kind = sealed::Kind { name: "settings", version: 1 };
+
+/// The text of each file by its name. A missing file counts as empty.
+pub type Texts = BTreeMap<String, String>;
+
+/// A user as the access lists see one.
+#[derive(Debug, Clone, Copy)]
+pub struct Member<'a> {
+    /// The login name.
+    pub name: &'a str,
+    /// `None` while the user database does not know the user.
+    pub groups: Option<&'a [String]>,
+}
+
+/// The settings.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Settings {
+    /// In the order of the file. There is at least one.
+    pub queues: Vec<QueueConfig>,
+    /// By name.
+    pub parallel_environments: BTreeMap<String, ParallelEnvironment>,
+    /// The checkpointing environments, by name.
+    pub checkpoints: BTreeMap<String, Checkpoint>,
+    /// The hosts that have an entry, by name.
+    pub hosts: BTreeMap<String, HostConfig>,
+    /// By their names with the `@`.
+    pub host_groups: BTreeMap<String, HostSet>,
+    /// The administrator's resources, by name.
+    pub resources: BTreeMap<String, Resource>,
+    /// The users who may control all jobs and queues.
+    pub operators: Vec<String>,
+    /// The users who have an entry, by name.
+    pub users: BTreeMap<String, UserConfig>,
+    /// The entries of each list: users, and Unix groups with `@`.
+    pub access_lists: BTreeMap<String, Vec<String>>,
+    pub(crate) projects: BTreeMap<String, Project>,
+    /// `scheduler.toml`.
+    pub policy: Policy,
+    /// `machines.toml`.
+    pub machines: MachinesConfig,
+    /// For each queue: its hosts.
+    pub queue_hosts: Vec<HostSet>,
+    /// For each queue: the queues that yield to it, directly or through others.
+    pub below: Vec<BTreeSet<usize>>,
+}
+
+/// Indexes objects by name, and refuses bad and repeated names.
+fn by_name<T>(kind: &str, objects: Vec<T>, name: fn(&T) -> &str) -> Result<BTreeMap<String, T>, String> {
+    let mut map = BTreeMap::new();
+    for object in objects {
+        let name = name(&object).to_owned();
+        if name.is_empty() {
+            return Err(format!("a {kind} has no name"));
+        }
+        // Directory services put `@` and `\` into user names.
+        if !plain_name(&name) && kind != "user" {
+            return Err(format!(
+                "{kind} name {name:?} may only have up to 64 letters, digits, \".\", \"_\" and \"-\""
+            ));
+        }
+        if map.insert(name.clone(), object).is_some() {
+            return Err(format!("the {kind} {name} is defined twice"));
+        }
+    }
+    Ok(map)
+}
+
+fn check_known<T>(kind: &str, names: &[String], known: &BTreeMap<String, T>) -> Result<(), String> {
+    match names.iter().find(|name| !name.contains(WILDCARDS) && !known.contains_key(*name)) {
+        Some(name) => Err(format!("there is no {kind} {name:?}")),
+        None => Ok(()),
+    }
+}
+
+impl Settings {
+    /// Parses and checks the files. `dir` is for messages.
+    pub fn parse(texts: &Texts, dir: &Path) -> Result<Settings> {
+        let text = |name: &str| texts.get(name).map_or("", String::as_str);
+        let within =
+            |name: &'static str| move |reason: String| text_file::refuse(&dir.join(name), None, &reason);
+        let policy: Policy = text_file::parse(text(policy::FILE), &dir.join(policy::FILE))?;
+        policy.check().map_err(within(policy::FILE))?;
+        let mut settings = Settings { policy, ..Settings::default() };
+        let users = text_file::parse(text(users::FILE), &dir.join(users::FILE))?;
+        settings.add_users(users).map_err(within(users::FILE))?;
+        let hosts = text_file::parse(text(hosts::FILE), &dir.join(hosts::FILE))?;
+        let groups = settings.add_hosts(hosts).map_err(within(hosts::FILE))?;
+        let queues = text_file::parse(text(queues::FILE), &dir.join(queues::FILE))?;
+        settings.add_queues(queues, &groups).map_err(within(queues::FILE))?;
+        let machines = text_file::parse(text(machines::FILE), &dir.join(machines::FILE))?;
+        settings.add_machines(machines).map_err(within(machines::FILE))?;
+        Ok(settings)
+    }
+
+    fn add_machines(&mut self, mut file: MachinesConfig) -> Result<(), String> {
+        super::networks::complete(&mut file.networks)?;
+        for network in &file.networks {
+            self.check_lists(&network.user_lists, &[])
+                .map_err(|why| format!("network {}: {why}", network.name))?;
+        }
+        let is_queue = |entry: &&String| {
+            let queues = entry.split_once('@').map_or(entry.as_str(), |(queues, _)| queues);
+            queues.is_empty() || self.queues.iter().any(|queue| pattern::meets(queues, &queue.name))
+        };
+        if let Some(entry) = file.queues.iter().find(|entry| !is_queue(entry)) {
+            return Err(format!("there is no queue {entry:?}"));
+        }
+        file.elastic.iter_mut().try_for_each(|elastic| elastic.resolve(&self.host_groups))?;
+        for elastic in by_name("elastic queue", file.elastic.clone(), |elastic| &elastic.name)?.values() {
+            let check = || match &elastic.network {
+                _ if !self.queues.iter().any(|queue| queue.name == elastic.queue) => {
+                    Err(format!("there is no queue {:?}", elastic.queue))
+                }
+                Some(name) if file.network(name).is_none() => Err(format!("there is no network {name:?}")),
+                _ => elastic.check(),
+            };
+            check().map_err(|why| format!("elastic queue {}: {why}", elastic.name))?;
+        }
+        self.machines = file;
+        Ok(())
+    }
+
+    /// Whether a queue runs on a host. A node of an elastic queue belongs to that queue alone.
+    pub(crate) fn is_queue_on(&self, queue: usize, host: &str) -> bool {
+        match self.machines.elastic_of(host) {
+            Some(elastic) => elastic.queue == self.queues[queue].name,
+            None => self.queue_hosts[queue].contains(host),
+        }
+    }
+
+    fn add_users(&mut self, file: UsersFile) -> Result<(), String> {
+        self.operators = file.operators;
+        let lists = by_name("access list", file.access_list, |list| &list.name)?;
+        self.access_lists = lists.into_iter().map(|(name, list)| (name, list.entries)).collect();
+        self.projects = by_name("project", file.project, |project| &project.name)?;
+        self.users = by_name("user", file.user, |user| &user.name)?;
+        for (name, project) in &self.projects {
+            self.check_lists(&project.user_lists, &project.xuser_lists)
+                .map_err(|why| format!("project {name}: {why}"))?;
+        }
+        self.users.iter().try_for_each(|(name, user)| {
+            check_known("project", user.default_project.as_slice(), &self.projects)
+                .map_err(|why| format!("user {name}: {why}"))
+        })
+    }
+
+    fn check_lists(&self, allowed: &[String], denied: &[String]) -> Result<(), String> {
+        match allowed.iter().chain(denied).find(|list| !self.access_lists.contains_key(*list)) {
+            Some(list) => Err(format!("there is no access list {list:?}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the entries of each host group.
+    fn add_hosts(&mut self, file: HostsFile) -> Result<BTreeMap<String, Vec<String>>, String> {
+        self.resources = by_name("resource", file.resource, |resource| &resource.name)?;
+        if file.host.iter().any(|host| host.resources.contains_key(Resource::GPU)) {
+            self.resources.entry(Resource::GPU.into()).or_insert_with(Resource::gpu);
+        }
+        for (name, resource) in &mut self.resources {
+            check_resource(resource).map_err(|why| format!("resource {name}: {why}"))?;
+        }
+        let mut hosts = by_name("host", file.host, |host| &host.name)?;
+        for (name, host) in &mut hosts {
+            self.check_host(host).map_err(|why| format!("host {name}: {why}"))?;
+        }
+        self.hosts = hosts;
+        let groups = by_name("host group", file.host_group, |group| group.name.trim_start_matches('@'))?;
+        let mut groups: BTreeMap<_, _> =
+            groups.into_iter().map(|(name, group)| (format!("@{name}"), group.hosts)).collect();
+        groups.entry(ALL_HOSTS.into()).or_insert_with(|| vec!["*".into()]);
+        for (name, entries) in &groups {
+            let set =
+                HostSet::resolve(entries, &groups).map_err(|why| format!("host group {name}: {why}"))?;
+            self.host_groups.insert(name.clone(), set);
+        }
+        Ok(groups)
+    }
+
+    fn check_host(&self, host: &mut HostConfig) -> Result<(), String> {
+        if host.slots.is_some_and(|slots| slots > SLOTS_MAX) {
+            return Err(format!("it has more than {SLOTS_MAX} slots"));
+        }
+        normalize("memory", Kind::Memory, &mut host.memory)?;
+        if host.memory.as_ref().and_then(Value::amount).is_some_and(|bytes| bytes < 1 << 20) {
+            return Err("memory is less than 1M: write it with its unit, such as \"64G\"".into());
+        }
+        host.resources =
+            self.values(&host.resources, "only one that a [[resource]] defines can", |name| {
+                self.resources.contains_key(name)
+            })?;
+        Ok(())
+    }
+
+    /// Brings names and values into the form that requests have.
+    fn values(
+        &self,
+        given: &BTreeMap<String, Value>,
+        advice: &str,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<BTreeMap<String, Value>, String> {
+        let normal = |(name, value): (&String, &Value)| match self.resource(name) {
+            Some((known, _)) if is_allowed(known) => self.parse_request(name, &value.to_string()),
+            _ => Err(format!("the resource {name:?} cannot be set here: {advice}")),
+        };
+        given.iter().map(normal).collect()
+    }
+
+    fn add_queues(&mut self, file: QueuesFile, groups: &BTreeMap<String, Vec<String>>) -> Result<(), String> {
+        if file.queue.is_empty() {
+            return Err("there is no [[queue]]".into());
+        }
+        by_name("queue", file.queue.clone(), |queue| &queue.name)?;
+        self.checkpoints = by_name("checkpoint", file.checkpoint, |checkpoint| &checkpoint.name)?;
+        self.parallel_environments =
+            by_name("parallel environment", file.parallel_environment, |pe| &pe.name)?;
+        for pe in ParallelEnvironment::builtins() {
+            self.parallel_environments.entry(pe.name.clone()).or_insert(pe);
+        }
+        for (name, pe) in &self.parallel_environments {
+            self.check_lists(&pe.user_lists, &pe.xuser_lists)
+                .map_err(|why| format!("parallel environment {name}: {why}"))?;
+        }
+        for mut queue in file.queue {
+            let hosts =
+                self.check_queue(&mut queue, groups).map_err(|why| format!("queue {}: {why}", queue.name))?;
+            self.queue_hosts.push(hosts);
+            self.queues.push(queue);
+        }
+        self.below = (0..self.queues.len()).map(|queue| self.find_below(queue)).collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    fn check_queue(
+        &self,
+        queue: &mut QueueConfig,
+        groups: &BTreeMap<String, Vec<String>>,
+    ) -> Result<HostSet, String> {
+        queue.check()?;
+        self.check_lists(&queue.user_lists, &queue.xuser_lists)?;
+        check_known("project", &queue.projects, &self.projects)?;
+        check_known("project", &queue.xprojects, &self.projects)?;
+        check_known("parallel environment", &queue.pe_list, &self.parallel_environments)?;
+        check_known("checkpoint", &queue.ckpt_list, &self.checkpoints)?;
+        HostSet::resolve(&queue.host_slots.keys().cloned().collect::<Vec<_>>(), groups)?;
+        queue.limits = self.values(&queue.limits, "limits are h_rt, h_vmem and their like", |name| {
+            resources::builtin(name).is_some_and(|builtin| builtin.is_limit)
+        })?;
+        queue.resources = self.values(&queue.resources, "it needs a [[resource]] without `per`", |name| {
+            self.resources.get(name).is_some_and(|resource| resource.per.is_none())
+        })?;
+        HostSet::resolve(&queue.hosts, groups)
+    }
+
+    fn find_below(&self, top: usize) -> Result<BTreeSet<usize>, String> {
+        let (mut below, mut open) = (BTreeSet::new(), vec![top]);
+        while let Some(queue) = open.pop().map(|index| &self.queues[index]) {
+            for subordinate in &queue.subordinates {
+                let (name, other) = (&queue.name, &subordinate.queue);
+                match self.queue_index(other) {
+                    None => return Err(format!("queue {name}: there is no queue {other:?}")),
+                    Some(index) if index == top => {
+                        return Err(format!("queue {other} is its own subordinate"));
+                    }
+                    Some(index) => open.extend(below.insert(index).then_some(index)),
+                }
+            }
+        }
+        Ok(below)
+    }
+
+    /// The position of a queue in `queues`.
+    pub fn queue_index(&self, name: &str) -> Option<usize> {
+        let name = self.queue_name(name);
+        self.queues.iter().position(|queue| queue.name == name)
+    }
+
+    /// The queue of a run. Journals up to format 2 name none, and mean the only one.
+    pub fn queue_name<'a>(&'a self, stored: &'a str) -> &'a str {
+        self.queues.first().filter(|_| stored.is_empty()).map_or(stored, |queue| &queue.name)
+    }
+
+    /// The proper name and the type of a resource, which may be given by an alias and in any case.
+    pub fn resource(&self, name: &str) -> Option<(&str, Kind)> {
+        let own = self.resources.values().find(|resource| resource.name.eq_ignore_ascii_case(name));
+        own.map(|resource| (resource.name.as_str(), resource.kind))
+            .or_else(|| resources::builtin_called(name).map(|builtin| (builtin.name, builtin.kind)))
+    }
+
+    /// Reads one entry of `-l`.
+    ///
+    /// # Errors
+    /// The resource is unknown, or the value is not of its type.
+    pub fn parse_request(&self, name: &str, text: &str) -> Result<(String, Value), String> {
+        let (known, kind) = self.resource(name).ok_or_else(|| format!("unknown resource \"{name}\""))?;
+        let value = kind.parse(text).map_err(|form| format!("{name} takes {form}, not {text:?}"))?;
+        Ok((known.to_owned(), value))
+    }
+
+    /// Writes requests as `-l` takes them.
+    pub fn show_requests(&self, requests: &BTreeMap<String, Value>) -> String {
+        let show = |(name, value): (&String, &Value)| {
+            format!("{name}={}", self.resource(name).map_or(Kind::String, |(_, kind)| kind).show(value))
+        };
+        requests.iter().map(show).collect::<Vec<_>>().join(",")
+    }
+
+    /// Whether access lists let a user in. Any list keeps out a user whom the database does not know.
+    pub fn admits(&self, allowed: &[String], denied: &[String], member: Member<'_>) -> bool {
+        let Some(groups) = member.groups else { return allowed.is_empty() && denied.is_empty() };
+        let is_entry = |entry: &String| match entry.strip_prefix('@') {
+            Some(group) => groups.iter().any(|own| own == group),
+            None => entry == member.name,
+        };
+        let is_in = |lists: &[String]| {
+            lists.iter().filter_map(|list| self.access_lists.get(list)).flatten().any(is_entry)
+        };
+        (allowed.is_empty() || is_in(allowed)) && !is_in(denied)
+    }
+
+    /// A limit for one user: the user's own, or else the general one. `None`: there is none.
+    pub(crate) fn user_limit(
+        &self,
+        user: &str,
+        own: fn(&UserConfig) -> Option<u32>,
+        general: u32,
+    ) -> Option<u32> {
+        self.users.get(user).and_then(own).or(Some(general)).filter(|limit| *limit > 0)
+    }
+
+    /// Most jobs that a user may have in the cluster.
+    pub fn max_jobs(&self, user: &str) -> Option<u32> {
+        self.user_limit(user, |own| own.max_jobs, self.policy.max_jobs_per_user)
+    }
+}
+
+fn normalize(key: &str, kind: Kind, value: &mut Option<Value>) -> Result<(), String> {
+    if let Some(value) = value {
+        *value = kind.parse(&value.to_string()).map_err(|form| format!("{key} takes {form}, not {value}"))?;
+    }
+    Ok(())
+}
+
+fn check_resource(resource: &mut Resource) -> Result<(), String> {
+    if let Some(builtin) = resources::builtin_called(&resource.name) {
+        return Err(format!("every cluster has this resource already, as {}", builtin.name));
+    }
+    normalize("total", resource.kind, &mut resource.total)?;
+    normalize("default", resource.kind, &mut resource.default)?;
+    if resource.per.is_some() && matches!(resource.kind, Kind::Bool | Kind::String) {
+        return Err("only numbers and sizes can be consumed".into());
+    }
+    if resource.per.is_none()
+        && (resource.default.is_some() || resource.variable.is_some() || resource.total.is_some())
+    {
+        return Err(
+            "total, default and variable belong to a consumable: add per = \"slot\", \"host\" or \"job\""
+                .into(),
+        );
+    }
+    if resource.name == Resource::GPU && resource.per.is_some() {
+        resource.variable = resource.variable.take().or(Resource::gpu().variable);
+    }
+    match &resource.variable {
+        Some(name) if name.is_empty() || name.contains(['=', '\0']) => {
+            Err(format!("{name:?} is no variable name"))
+        }
+        Some(_) if resource.kind != Kind::Int => Err("only the type int can have a variable".into()),
+        _ => Ok(()),
+    }
+}
+
+/// Reads the files as they are.
+pub fn read_texts(layout: &Layout) -> Result<Texts> {
+    let read = |name: &str| {
+        Ok((
+            name.to_owned(),
+            disk::optional(text_file::read(&layout.config().join(name)))?.unwrap_or_default(),
+        ))
+    };
+    // Every command reads them, and each costs a round trip to the namespace.
+    std::thread::scope(|scope| {
+        let readers = STOCK.map(|(name, _)| scope.spawn(move || read(name)));
+        readers
+            .into_iter()
+            .map(|reader| reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+fn read_accepted(layout: &Layout) -> Result<Option<Texts>> {
+    let path = layout.master().join(ACCEPTED);
+    let found = disk::optional(disk::read_bounded(&path, 32 * MESSAGE_MAX))?;
+    found.map(|found| sealed::open_json(ACCEPTED_KIND, &found.bytes, &path)).transpose()
+}
+
+/// The settings in force.
+#[derive(Debug)]
+pub struct InForce {
+    /// Those of the files, or the last valid ones.
+    pub settings: Settings,
+    /// Why these are not the settings of the files.
+    pub mistake: Option<Error>,
+    texts: Texts,
+}
+
+impl InForce {
+    /// # Errors
+    /// The files have a mistake and no master has ever accepted a version, or they cannot be read.
+    pub fn load(layout: &Layout) -> Result<InForce> {
+        let parse = |texts: Texts| Ok((Settings::parse(&texts, &layout.config())?, texts));
+        match read_texts(layout).and_then(parse) {
+            Ok((settings, texts)) => Ok(InForce { settings, mistake: None, texts }),
+            Err(error) if matches!(error, Error::Config(_)) || error.is_denied() => {
+                let Some(texts) = read_accepted(layout)? else { return Err(error) };
+                parse(texts).map(|(settings, texts)| InForce { settings, mistake: Some(error), texts })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Keeps this version for the time when the files have a mistake. For the active master.
+    pub fn accept(&self, layout: &Layout) -> Result<()> {
+        if read_accepted(layout).is_ok_and(|texts| texts.as_ref() == Some(&self.texts)) {
+            return Ok(());
+        }
+        Disk::default().publish(
+            &layout.master(),
+            ACCEPTED,
+            &sealed::seal_json(ACCEPTED_KIND, &self.texts)?,
+            0o644,
+        )
+    }
+}
+
+/// Creates the stock files that are missing.
+pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
+    STOCK.into_iter().try_for_each(|(name, text)| create_once(disk, &layout.config(), name, text, 0o644))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::config::testing::parse;
+
+    /// A new control directory.
+    fn cluster() -> (tempfile::TempDir, Layout) {
+        let dir = tempfile::tempdir().unwrap();
+        files::layout::create(dir.path(), &[create]).unwrap();
+        let layout = Layout::new(dir.path());
+        (dir, layout)
+    }
+
+    #[test]
+    fn the_stock_files_state_the_defaults_but_honour_the_first_line_of_scripts() {
+        let mut stock = parse(&[]).unwrap();
+        assert_eq!(
+            std::mem::take(&mut stock.queues[0].shell_start_mode),
+            queues::ShellStartMode::UnixBehavior
+        );
+        let bare = [
+            (queues::FILE, "[[queue]]\nname = 'all.q'"),
+            (hosts::FILE, ""),
+            (users::FILE, ""),
+            (policy::FILE, ""),
+        ];
+        assert_eq!(stock, parse(&bare).unwrap());
+    }
+
+    #[test]
+    fn the_examples_in_the_stock_files_are_valid() {
+        let uncommented = STOCK.map(|(name, text)| {
+            let lines =
+                text.lines().filter(|line| !line.starts_with("# ")).map(|line| line.trim_start_matches('#'));
+            (name, lines.collect::<Vec<_>>().join("\n"))
+        });
+        let settings = parse(&uncommented.each_ref().map(|(name, text)| (*name, text.as_str()))).unwrap();
+        assert!(settings.resources.contains_key("gpu") && !settings.projects.is_empty());
+    }
+
+    #[test]
+    fn mistakes_are_named_with_their_file() {
+        for (name, text, cause) in [
+            (queues::FILE, "", "no [[queue]]"),
+            (queues::FILE, "[[queue]]", "a queue has no name"),
+            (queues::FILE, "[[queue]]\nname = 'a/b'", "queue name"),
+            (queues::FILE, "[[queue]]\nname = 'a'\nSlots = 3", "line 3: unknown field `Slots`"),
+            (queues::FILE, "[[queue]]\nname = “a”", "typographic quote"),
+            (queues::FILE, "[[queue]]\nname = 'a'\nshell = 'sh'", "absolute"),
+            (queues::FILE, "[[queue]]\nname = 'a'\n[[queue]]\nname = 'a'", "defined twice"),
+            (queues::FILE, "[[queue]]\nname = 'a'\nhosts = ['@x']", "queue a: there is no host group @x"),
+            (queues::FILE, "[[queue]]\nname = 'a'\nxuser_lists = ['x']", "no access list \"x\""),
+            (queues::FILE, "[[queue]]\nname = 'a'\nsubordinates = ['a']", "its own subordinate"),
+            (queues::FILE, "[[queue]]\nname = 'a'\nlimits = { h_rt = '1h' }", "h_rt takes seconds"),
+            (
+                hosts::FILE,
+                "[[host]]\nname = 'n'\nresources = { ssd = true }",
+                "only one that a [[resource]] defines",
+            ),
+            (hosts::FILE, "[[resource]]\nname = 'Exclusive'", "has this resource already, as excl"),
+            (hosts::FILE, "[[host]]\nname = 'n'\nmemory = 64", "with its unit"),
+            (hosts::FILE, "[[resource]]\nname = 'h_rt'", "every cluster has"),
+            (users::FILE, "[[user]]\nname = 'ann'\ndefault_project = 'x'", "no project \"x\""),
+            (policy::FILE, "weight_ticket = –1", "not a hyphen"),
+        ] {
+            let error = parse(&[(name, text)]).unwrap_err().to_string();
+            assert!(error.contains(name) && error.contains(cause) && !error.contains('\n'), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_accepted_version_stays_in_force_during_a_mistake() {
+        let (_dir, layout) = cluster();
+        let path = layout.config().join(queues::FILE);
+        std::fs::write(&path, "[[queue]").unwrap();
+        assert!(InForce::load(&layout).is_err());
+        std::fs::write(&path, "\u{feff}# saved on Windows\r\n[[queue]]\r\nname = 'new.q'\r\n").unwrap();
+        InForce::load(&layout).unwrap().accept(&layout).unwrap();
+        std::fs::write(&path, "").unwrap();
+        let in_force = InForce::load(&layout).unwrap();
+        assert!(in_force.mistake.is_some() && in_force.settings.queues[0].name == "new.q");
+    }
+
+    #[test]
+    fn a_denying_list_wins_and_an_unknown_user_passes_no_list() {
+        let lists = "[[access_list]]\nname = 'lab'\nentries = ['@staff']\n[[access_list]]\nname = 'out'\nentries = ['bob']";
+        let settings = parse(&[(users::FILE, lists)]).unwrap();
+        let (staff, lab, out) = (["staff".to_owned()], ["lab".to_owned()], ["out".to_owned()]);
+        assert!(settings.admits(&lab, &out, Member { name: "ann", groups: Some(&staff) }));
+        assert!(!settings.admits(&lab, &out, Member { name: "bob", groups: Some(&staff) }));
+        assert!(!settings.admits(&lab, &[], Member { name: "eve", groups: Some(&[]) }));
+        assert!(!settings.admits(&[], &out, Member { name: "1001", groups: None }));
+    }
+}

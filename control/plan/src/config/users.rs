@@ -1,0 +1,53 @@
+//! `config/users.toml`: operators, users, access lists and projects.
+
+use serde::Deserialize;
+
+/// The file's name in `config/`.
+pub const FILE: &str = "users.toml";
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct UsersFile {
+    pub operators: Vec<String>,
+    pub user: Vec<UserConfig>,
+    pub access_list: Vec<AccessList>,
+    pub project: Vec<Project>,
+}
+
+/// What differs for one user from `scheduler.toml`. A user needs no entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct UserConfig {
+    /// The login name.
+    pub name: String,
+    pub(crate) fshare: Option<u32>,
+    /// The user's weight in the fair-share policy.
+    pub shares: Option<u32>,
+    /// The project of jobs that name none.
+    pub default_project: Option<String>,
+    pub(crate) max_jobs: Option<u32>,
+    pub(crate) max_running: Option<u32>,
+    pub(crate) max_slots: Option<u32>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct AccessList {
+    pub name: String,
+    /// User names, and Unix groups as `@group`.
+    pub entries: Vec<String>,
+}
+
+/// A project, which `qsub -P` names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Project {
+    /// Its name.
+    pub name: String,
+    pub(crate) fshare: u32,
+    /// Its weight in the fair-share policy.
+    pub shares: u32,
+    /// The access lists that may use it. Empty means all users.
+    pub user_lists: Vec<String>,
+    pub(crate) xuser_lists: Vec<String>,
+}

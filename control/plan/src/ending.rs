@@ -1,0 +1,79 @@
+//! What follows from a host's report about a run.
+
+use crate::ids::RunKey;
+use crate::queue::Queue;
+use crate::record::{Exit, NewJob, Phase, Record, Run, UNBEGUN_RUNS_MAX, Verdict, failed};
+
+impl Queue {
+    /// A host says that a run began. `None`: known already, or over.
+    pub fn report_started(&self, key: RunKey, at_ms: i64) -> Option<Record> {
+        let (_, run) = self.live(key)?;
+        (run.phase == Phase::Transferring).then_some(Record::Started { key, at_ms })
+    }
+
+    /// A run is over on a host. `None`: known already. The caller adds the accounting line and the half-life.
+    pub fn report_ended(&self, key: RunKey, host: &str, exit: Exit) -> Option<Record> {
+        let (job, run) = self.live(key).filter(|(_, run)| run.is_on(host))?;
+        if run.hosts().nth(1).is_some() {
+            return Some(Record::EndedOn { key, host: host.to_owned(), exit });
+        }
+        let mut exit = merge(run, host, exit);
+        let verdict = judge(&job.new, run, &mut exit);
+        Some(Record::Ended { key, exit, verdict, ledger: None, half_life_s: 0 })
+    }
+}
+
+/// The end of a run on all its hosts: the times of the first host, the usage of all, and the outcome of the host that
+/// ended it.
+fn merge(run: &Run, last_host: &str, last: Exit) -> Exit {
+    let parts = || run.ended_on.iter().map(|(host, exit)| (host.as_str(), exit)).chain([(last_host, &last)]);
+    let mut exit = parts().find(|(host, _)| *host == run.host).map_or(&last, |(_, exit)| exit).clone();
+    parts().filter(|(host, _)| *host != run.host).for_each(|(_, part)| exit.usage.add(&part.usage));
+    let Some((host, cause)) = run.ended_on.first().filter(|(host, _)| *host != run.host && !run.deleting)
+    else {
+        return exit;
+    };
+    // A script that exited by itself has its own result, whatever became of the other hosts meanwhile.
+    if exit.started_ms.is_some() && exit.failed == 0 && exit.exit_status == 0 {
+        return exit;
+    }
+    Exit {
+        failed: if cause.failed == 0 { failed::SIGNALLED } else { cause.failed },
+        exit_status: cause.exit_status,
+        reason: format!("on {host}: {}", cause.reason),
+        lost: cause.lost || exit.lost,
+        unbegun: cause.unbegun && exit.started_ms.is_none(),
+        ..exit
+    }
+}
+
+/// Decides what becomes of the task, and completes the exit's `failed` code.
+fn judge(new: &NewJob, run: &Run, exit: &mut Exit) -> Verdict {
+    if run.deleting {
+        if exit.started_ms.is_some() && exit.failed == 0 && exit.exit_status > 128 {
+            exit.failed = failed::SIGNALLED;
+        }
+        return Verdict::Deleted;
+    }
+    if exit.lost {
+        exit.failed = failed::NO_STATUS;
+        return if run.allocation.rerun { Verdict::Requeued } else { Verdict::Lost };
+    }
+    if exit.unbegun && run.run < UNBEGUN_RUNS_MAX {
+        return Verdict::Requeued;
+    }
+    match (exit.failed, exit.exit_status) {
+        (failed::PROLOG | failed::MIGRATING | failed::RESCHEDULE, _) => Verdict::Requeued,
+        // The status of an interactive command belongs to the user's shell.
+        (0, 99) if !new.request.interactive => {
+            exit.failed = failed::RESCHEDULE;
+            Verdict::Requeued
+        }
+        (0, 100) if !new.request.interactive => {
+            exit.failed = failed::APPLICATION;
+            Verdict::Error("the job ended with exit status 100".into())
+        }
+        (0 | failed::SIGNALLED | failed::LIMIT | failed::EPILOG, _) => Verdict::Done,
+        _ => Verdict::Error(exit.reason.clone()),
+    }
+}

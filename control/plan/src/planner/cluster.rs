@@ -1,0 +1,287 @@
+//! The hosts and queue instances of one moment, numbered so that a pass can work on vectors.
+
+use std::collections::BTreeMap;
+
+use super::load::{Holding, Load};
+use super::{Host, World};
+use crate::admission::selects_host;
+use crate::allocation::MEMORY;
+use crate::config::hosts::HostConfig;
+use crate::config::queues::{InitialState, QueueConfig};
+use crate::config::resources::Value;
+
+/// What keeps a queue instance from taking jobs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct State {
+    /// The host is not up.
+    pub unreachable: bool,
+    /// The queue is disabled on this host.
+    pub disabled: bool,
+    /// `qmod` has suspended it.
+    pub suspended: bool,
+    /// The reason for its error state.
+    pub error: Option<String>,
+    /// Someone uses the workstation.
+    pub in_use: bool,
+    /// The load exceeds the queue's `load_threshold`.
+    pub load_alarm: bool,
+    /// The load exceeds the queue's `suspend_threshold`.
+    pub suspend_alarm: bool,
+    /// A superior queue has reached its threshold. Only [`instances`] sets this, because it changes within a pass.
+    pub subordinated: bool,
+}
+
+impl State {
+    fn flags(&self) -> [(bool, char, &'static str); 8] {
+        [
+            (self.load_alarm, 'a', "the host's load is above load_threshold"),
+            (self.suspend_alarm, 'A', "the host's load is above suspend_threshold"),
+            (self.in_use, 'C', "someone is using the workstation"),
+            (self.suspended, 's', "it is suspended"),
+            (self.subordinated, 'S', "it yields to a superior queue"),
+            (self.disabled, 'd', "it is disabled"),
+            (self.unreachable, 'u', "the host's agent does not answer"),
+            (self.error.is_some(), 'E', "it is in error state"),
+        ]
+    }
+
+    /// As `qstat -f` shows it.
+    pub fn letters(&self) -> String {
+        self.flags().into_iter().filter(|(is_set, ..)| *is_set).map(|(_, letter, _)| letter).collect()
+    }
+
+    /// Each cause with its letter.
+    pub fn causes(&self) -> impl DoubleEndedIterator<Item = (char, &'static str)> + use<> {
+        self.flags().into_iter().filter(|(is_set, ..)| *is_set).map(|(_, letter, cause)| (letter, cause))
+    }
+}
+
+/// Memory, or a resource with `per`.
+#[derive(Debug)]
+pub(super) struct Consumable<'a> {
+    pub name: &'a str,
+    pub total: Option<u64>,
+    pub is_numbered: bool,
+}
+
+/// A host with its settings.
+#[derive(Debug)]
+pub(super) struct Site<'a> {
+    pub name: &'a str,
+    pub host: &'a Host,
+    pub config: Option<&'a HostConfig>,
+    /// The slots of all its queues together.
+    pub slots: u32,
+    /// For each consumable.
+    pub capacities: Vec<Option<u64>>,
+    pub instances: Vec<usize>,
+}
+
+impl Site<'_> {
+    pub fn load_per_core(&self) -> f64 {
+        self.host.load_avg / f64::from(self.host.cores.max(1))
+    }
+}
+
+/// A queue on a host.
+#[derive(Debug)]
+pub(super) struct Instance {
+    pub queue: usize,
+    pub site: usize,
+    pub slots: u32,
+    pub state: State,
+    /// The gravest cause in `state`.
+    pub closed: Option<&'static str>,
+    /// The instances on its host that yield to it.
+    pub below: Vec<usize>,
+    /// The instances that it yields to, each with the busy slots that suspend all of this one.
+    pub above: Vec<(usize, u32)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Cluster<'a> {
+    pub world: World<'a>,
+    /// Memory comes first.
+    pub consumables: Vec<Consumable<'a>>,
+    /// Sorted by name.
+    pub sites: Vec<Site<'a>>,
+    pub instances: Vec<Instance>,
+    /// The instances of each queue.
+    pub by_queue: Vec<Vec<usize>>,
+}
+
+impl<'a> Cluster<'a> {
+    pub fn new(world: World<'a>) -> Cluster<'a> {
+        let resources = world.settings.resources.values().filter(|resource| resource.per.is_some());
+        let consumables = resources.map(|resource| Consumable {
+            name: &resource.name,
+            total: resource.total.as_ref().and_then(Value::amount),
+            is_numbered: resource.variable.is_some(),
+        });
+        let memory = Consumable { name: MEMORY, total: None, is_numbered: false };
+        let mut cluster = Cluster {
+            world,
+            consumables: [memory].into_iter().chain(consumables).collect(),
+            sites: Vec::with_capacity(world.hosts.len()),
+            instances: Vec::new(),
+            by_queue: vec![Vec::new(); world.settings.queues.len()],
+        };
+        for (name, host) in world.hosts {
+            cluster.add_site(name, host);
+        }
+        cluster
+    }
+
+    /// Assumes that every instance takes jobs.
+    pub fn opened(mut self) -> Cluster<'a> {
+        self.instances.iter_mut().for_each(|instance| instance.closed = None);
+        self
+    }
+
+    fn add_site(&mut self, name: &'a str, host: &'a Host) {
+        let settings = self.world.settings;
+        let config = settings.hosts.get(name);
+        let memory = config.and_then(|config| config.memory.as_ref()?.amount());
+        let memory = memory.map_or(host.memory_bytes, |memory| memory.min(host.memory_bytes));
+        let others =
+            self.consumables[1..].iter().map(|consumable| config?.resources.get(consumable.name)?.amount());
+        let capacities = [Some(memory)].into_iter().chain(others).collect();
+        let fixed_slots = config.and_then(|config| config.slots);
+        let slots = fixed_slots.unwrap_or(host.slots);
+        let mut site = Site { name, host, config, slots, capacities, instances: Vec::new() };
+        for queue in (0..settings.queues.len()).filter(|queue| settings.is_queue_on(*queue, name)) {
+            let state = self.state(&settings.queues[queue], &site);
+            let closed = state.causes().next_back().map(|(_, cause)| cause);
+            let slots = self.slots(&settings.queues[queue], name).unwrap_or(slots);
+            // A queue may give a host more slots than it has cores.
+            site.slots = fixed_slots.unwrap_or(site.slots.max(slots));
+            site.instances.push(self.instances.len());
+            self.by_queue[queue].push(self.instances.len());
+            let (below, above) = Default::default();
+            self.instances.push(Instance {
+                queue,
+                site: self.sites.len(),
+                slots,
+                state,
+                closed,
+                below,
+                above,
+            });
+        }
+        self.link_subordinates(&site.instances);
+        self.sites.push(site);
+    }
+
+    fn slots(&self, queue: &QueueConfig, host: &str) -> Option<u32> {
+        let is_meant = |(hosts, _): &(&String, &u32)| selects_host(self.world.settings, hosts, host);
+        let own = queue.host_slots.get(host).or_else(|| {
+            queue
+                .host_slots
+                .iter()
+                .filter(is_meant)
+                .min_by_key(|(hosts, _)| *hosts == "*")
+                .map(|(_, slots)| slots)
+        });
+        own.copied().or((queue.slots > 0).then_some(queue.slots))
+    }
+
+    fn state(&self, queue: &QueueConfig, site: &Site<'_>) -> State {
+        let switches =
+            self.world.queue.switches.get(&queue.name).map(|all| all.of(site.name)).unwrap_or_default();
+        let is_above = |threshold: Option<f64>| {
+            site.host.up && threshold.is_some_and(|most| site.load_per_core() > most)
+        };
+        State {
+            unreachable: !site.host.up,
+            disabled: switches.disabled.unwrap_or(queue.initial_state == InitialState::Disabled),
+            suspended: switches.suspended.unwrap_or(false),
+            error: switches.error,
+            in_use: site.host.in_use && site.config.is_some_and(|config| config.workstation),
+            load_alarm: is_above(queue.load_threshold),
+            suspend_alarm: is_above(queue.suspend_threshold),
+            subordinated: false,
+        }
+    }
+
+    fn link_subordinates(&mut self, instances: &[usize]) {
+        let settings = self.world.settings;
+        for (upper, lower) in
+            instances.iter().flat_map(|upper| instances.iter().map(move |lower| (*upper, *lower)))
+        {
+            let (superior, inferior) = (self.instances[upper].queue, self.instances[lower].queue);
+            if settings.below[superior].contains(&inferior) {
+                let mut entries = settings.queues[superior].subordinates.iter();
+                let entry = entries.find(|entry| entry.queue == settings.queues[inferior].name);
+                let threshold =
+                    entry.and_then(|entry| entry.threshold).unwrap_or(self.instances[upper].slots.max(1));
+                self.instances[upper].below.push(lower);
+                self.instances[lower].above.push((upper, threshold));
+            }
+        }
+    }
+
+    pub fn site_of(&self, instance: usize) -> &Site<'a> {
+        &self.sites[self.instances[instance].site]
+    }
+
+    pub fn queue_of(&self, instance: usize) -> &'a QueueConfig {
+        &self.world.settings.queues[self.instances[instance].queue]
+    }
+
+    /// The site and the instance of a share, as far as they still exist.
+    pub fn locate(&self, host: &str, queue: &str) -> (Option<usize>, Option<usize>) {
+        let site = self.sites.binary_search_by(|site| site.name.cmp(host)).ok();
+        let queue = self.world.settings.queue_name(queue);
+        let instances = site.into_iter().flat_map(|site| &self.sites[site].instances);
+        (site, instances.copied().find(|instance| self.queue_of(*instance).name == queue))
+    }
+}
+
+/// A queue instance as `qstat` and `qhost` show it.
+#[derive(Debug, Clone)]
+pub struct InstanceView {
+    /// The cluster queue.
+    pub queue: String,
+    /// The host.
+    pub host: String,
+    /// All its slots.
+    pub slots: u32,
+    /// The slots in use.
+    pub used: u32,
+    /// The slots that a job could get now.
+    pub free: u32,
+    /// What keeps it from taking jobs.
+    pub state: State,
+    /// Whether it takes `qrsh` and `qlogin`.
+    pub interactive: bool,
+    /// What is left of each consumable, with `g` for one of the cluster and `h` for one of the host.
+    pub left: BTreeMap<String, (char, u64)>,
+}
+
+/// All queue instances, by queue and then by host.
+pub fn instances(world: World<'_>) -> Vec<InstanceView> {
+    let cluster = Cluster::new(world);
+    let holdings: Vec<_> =
+        world.allocations().map(|(allocation, _)| Holding::new(&cluster, allocation, 0)).collect();
+    let load = Load::now(&cluster, &holdings);
+    let view = |index: &usize| {
+        let (instance, site) = (&cluster.instances[*index], cluster.site_of(*index));
+        let left = cluster.consumables.iter().enumerate().filter_map(|(number, consumable)| {
+            let on_host = load.left_on_host(&cluster, instance.site, number).map(|left| (left, 'h'));
+            let in_cluster = load.left_in_cluster(&cluster, number).map(|left| (left, 'g'));
+            let (left, scope) = on_host.into_iter().chain(in_cluster).min()?;
+            Some((consumable.name.to_owned(), (scope, left)))
+        });
+        InstanceView {
+            queue: cluster.queue_of(*index).name.clone(),
+            host: site.name.to_owned(),
+            slots: instance.slots,
+            used: load.used(*index),
+            free: load.free_slots(&cluster, *index).unwrap_or(0),
+            state: State { subordinated: load.is_subordinated(instance), ..instance.state.clone() },
+            interactive: cluster.queue_of(*index).interactive,
+            left: left.collect(),
+        }
+    };
+    cluster.by_queue.iter().flatten().map(view).collect()
+}

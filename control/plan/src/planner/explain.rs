@@ -1,0 +1,166 @@
+//! Why a job waits, in words. The commands work this out with the planner's own functions.
+
+use std::collections::BTreeMap;
+
+use super::cluster::Cluster;
+use super::load::{Load, NEVER};
+use super::need::{Need, Obstacle};
+use super::place::{self, Bounds, least_per_host, room};
+use super::quota::Quota;
+use super::{Pass, World};
+use crate::config::elastic::Elastic;
+use crate::config::queues::AllocationRule;
+use crate::{Job, NewJob};
+
+/// Names shown for one obstacle or dependency.
+const NAMES_MAX: usize = 5;
+
+/// What `qsub -w` assumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Assume {
+    /// Nothing runs, and every queue instance takes jobs.
+    Idle,
+    /// The cluster as it is.
+    Present,
+}
+
+pub(super) fn some_of(mut names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(NAMES_MAX);
+    names.truncate(NAMES_MAX);
+    if more > 0 { format!("{} and {more} more", names.join(", ")) } else { names.join(", ") }
+}
+
+/// The reasons why the waiting tasks of a job do not start. `show_time` formats milliseconds since 1970.
+pub fn explain(world: World<'_>, job: &Job, show_time: fn(i64) -> String) -> Vec<String> {
+    let own = own_reasons(world, job, show_time);
+    if !own.is_empty() {
+        return own;
+    }
+    let cluster = Cluster::new(world);
+    let mut pass = Pass::new(&cluster);
+    let has_turn = pass.run(Some(job.new.id));
+    if let Some(limit) = pass.quota.run_limit(&job.new).filter(|_| pass.quota.is_at_run_limit(&job.new)) {
+        return vec![format!("the user has reached the limit of {limit} running jobs")];
+    }
+    let bounds = pass.bounds(&job.new);
+    let mut reasons = obstacles(&cluster, &Bounds { reservations: &[], ..bounds });
+    let need = Need::new(&cluster, &job.new, &mut Default::default());
+    if reasons.is_empty() && place::place(&cluster, &need, &bounds).is_some() {
+        let reason =
+            if has_turn { "it can start, and waits for the master" } else { "other jobs come first" };
+        return vec![reason.into()];
+    }
+    if reasons.is_empty() {
+        let jobs = pass.reservations.iter().map(|reservation| reservation.job.to_string()).collect();
+        reasons.push(format!(
+            "the free resources are reserved for job {}; a shorter h_rt may fit in before",
+            some_of(jobs)
+        ));
+    }
+    pass.reserve(job, &need);
+    let is_for_job = |elastic: &Elastic| {
+        need.choices.iter().any(|choice| world.settings.queues[choice.queue].name == elastic.queue)
+    };
+    match pass.reservations.last().filter(|reservation| reservation.job == job.new.id).map(|own| own.start_ms)
+    {
+        Some(NEVER) => {
+            reasons.push("resources are reserved for it; it waits for jobs without a time limit".into())
+        }
+        Some(start_ms) => reasons.push(format!("resources are reserved for it from {}", show_time(start_ms))),
+        None if verify(world, &job.new, Assume::Idle).is_empty() => {}
+        None if world.settings.machines.elastic.iter().any(is_for_job) => {
+            reasons.push(
+                "it needs a new node of an elastic queue; the master's log shows the provider's errors"
+                    .into(),
+            );
+        }
+        None => reasons.push("it would not fit into the cluster even if nothing else ran".into()),
+    }
+    reasons
+}
+
+/// The reasons that do not depend on hosts and queues.
+fn own_reasons(world: World<'_>, job: &Job, show_time: fn(i64) -> String) -> Vec<String> {
+    let (new, queue) = (&job.new, world.queue);
+    let mut jobs: Vec<String> = queue.predecessors(job).map(|id| id.to_string()).collect();
+    if jobs.is_empty() && queue.unblocked(job).is_empty() {
+        jobs.extend(new.waits.arrays.iter().map(ToString::to_string));
+    }
+    let until_ms = new.waits.until_ms.filter(|until_ms| *until_ms > world.now_ms);
+    let is_throttled = new.task_limit > 0 && job.runs.len() >= new.task_limit as usize;
+    let is_each_held = !job.held.is_empty() && job.waiting.iter().all(|place| job.held.contains(place));
+    let reasons = [
+        (new.hold || is_each_held).then(|| "held by the user (qrls releases it)".to_owned()),
+        new.system_hold.then(|| {
+            "held by an operator or by the limit of jobs per user (qrls -h s releases it)".to_owned()
+        }),
+        (!jobs.is_empty()).then(|| format!("waits for job {}", some_of(jobs))),
+        until_ms.map(|until_ms| format!("may not start before {} (-a)", show_time(until_ms))),
+        is_throttled.then(|| format!("not more than {} tasks at once (-tc)", new.task_limit)),
+    ];
+    reasons.into_iter().flatten().collect()
+}
+
+/// Why a job could not start. Nothing, if it could.
+pub fn verify(world: World<'_>, new: &NewJob, assume: Assume) -> Vec<String> {
+    if assume == Assume::Present {
+        let cluster = Cluster::new(world);
+        return obstacles(&cluster, &Pass::new(&cluster).bounds(new));
+    }
+    let cluster = Cluster::new(world).opened();
+    obstacles(
+        &cluster,
+        &Bounds { load: &Load::idle(&cluster), reservations: &[], quota: &Quota::new(world.settings), new },
+    )
+}
+
+fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
+    let queues = &cluster.world.settings.queues;
+    let name = |queue: usize, instance: Option<usize>| match instance {
+        Some(instance) => format!("{}@{}", queues[queue].name, cluster.site_of(instance).name),
+        None => queues[queue].name.clone(),
+    };
+    let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut note = |place: String, why: String| found.entry(why).or_default().push(place);
+    let need =
+        Need::explained(cluster, bounds.new, &mut Default::default(), &mut |queue, instance, obstacle| {
+            if obstacle != Obstacle::NotRequested {
+                note(name(queue, instance), obstacle.to_string());
+            }
+        });
+    if place::place(cluster, &need, bounds).is_some() {
+        return Vec::new();
+    }
+    for choice in &need.choices {
+        let mut limits = bounds.quota.slot_limits(bounds.new, choice);
+        if let Some((limit, left)) = limits.find(|(_, left)| *left < need.min) {
+            note(name(choice.queue, None), format!("{limit} leaves only {left}"));
+            continue;
+        }
+        let (least, mut offered) = (least_per_host(&need, choice), 0);
+        for candidate in choice.candidates.iter() {
+            match room(cluster, &need, bounds.load, candidate.instance, least) {
+                Ok(slots) => offered += slots,
+                Err(obstacle) => note(name(choice.queue, Some(candidate.instance)), obstacle.to_string()),
+            }
+        }
+        if offered > 0 {
+            let rule = match choice.rule {
+                AllocationRule::PerHost(slots) => format!(" with {slots} on each host"),
+                _ if bounds.new.request.master_queues.is_empty() => String::new(),
+                _ => " with the first host that -masterq names".to_owned(),
+            };
+            note(
+                name(choice.queue, None),
+                format!("its {offered} usable slots do not give {}{rule}", need.min),
+            );
+        }
+    }
+    if found.is_empty() {
+        return vec!["no host that has an agent is in the queues that the job may use".into()];
+    }
+    found
+        .into_iter()
+        .map(|(why, places)| format!("cannot run in {} because {why}", some_of(places)))
+        .collect()
+}

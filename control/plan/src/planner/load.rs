@@ -1,0 +1,180 @@
+//! What is in use at one time: now, or when a reservation begins.
+
+use super::cluster::{Cluster, Instance};
+use crate::Allocation;
+
+/// The end of a run without a time limit.
+pub(super) const NEVER: i64 = i64::MAX;
+
+/// When something that starts at `start_ms` is over at the latest.
+pub(super) fn end_ms(start_ms: i64, duration_s: Option<u64>) -> i64 {
+    let duration_ms = duration_s.and_then(|seconds| i64::try_from(seconds).ok()?.checked_mul(1000));
+    duration_ms.map_or(NEVER, |duration_ms| start_ms.saturating_add(duration_ms))
+}
+
+/// An allocation in the numbers of a [`Cluster`].
+#[derive(Debug, Clone)]
+pub(super) struct Holding {
+    since_ms: i64,
+    pub end_ms: i64,
+    exclusive: bool,
+    claims: Vec<Claim>,
+}
+
+#[derive(Debug, Clone)]
+struct Claim {
+    site: Option<usize>,
+    instance: Option<usize>,
+    slots: u32,
+    amounts: Vec<(usize, u64)>,
+}
+
+impl Holding {
+    pub fn new(cluster: &Cluster<'_>, allocation: &Allocation, since_ms: i64) -> Holding {
+        let claims = allocation.shares.iter().map(|share| {
+            let (site, instance) = cluster.locate(&share.host, &share.queue);
+            let number =
+                |name: &str| cluster.consumables.iter().position(|consumable| consumable.name == name);
+            let amounts = share.consumed.iter().filter_map(|(name, amount)| Some((number(name)?, *amount)));
+            Claim { site, instance, slots: share.slots, amounts: amounts.collect() }
+        });
+        // A run that is over its limit is about to end.
+        let end_ms = end_ms(since_ms, allocation.duration_s).max(cluster.world.now_ms);
+        Holding { since_ms, end_ms, exclusive: allocation.exclusive, claims: claims.collect() }
+    }
+
+    pub fn sites(&self) -> impl Iterator<Item = usize> {
+        self.claims.iter().filter_map(|claim| claim.site)
+    }
+
+    /// Runs without a time limit are assumed to end last, the oldest first.
+    pub fn ending_order(&self) -> (i64, i64) {
+        (self.end_ms, self.since_ms)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Occupancy {
+    slots: i64,
+    exclusive_runs: i64,
+}
+
+/// The sums of some holdings. They may exceed a capacity that has been lowered.
+#[derive(Debug, Clone)]
+pub(super) struct Load {
+    instances: Vec<Occupancy>,
+    sites: Vec<Occupancy>,
+    /// For each site and consumable.
+    amounts: Vec<i64>,
+    totals: Vec<i64>,
+    /// For each site: the memory that its kernel has available, less the reservations that it has not seen yet.
+    available: Vec<i64>,
+}
+
+impl Load {
+    /// That of a cluster in which nothing runs.
+    pub fn idle(cluster: &Cluster<'_>) -> Load {
+        Load {
+            instances: vec![Occupancy::default(); cluster.instances.len()],
+            sites: vec![Occupancy::default(); cluster.sites.len()],
+            amounts: vec![0; cluster.sites.len() * cluster.consumables.len()],
+            totals: vec![0; cluster.consumables.len()],
+            available: cluster.sites.iter().map(|site| site.host.memory_bytes.cast_signed()).collect(),
+        }
+    }
+
+    pub fn now(cluster: &Cluster<'_>, runs: &[Holding]) -> Load {
+        let mut load = Load::idle(cluster);
+        runs.iter().for_each(|run| load.add(run));
+        load.available = cluster.sites.iter().map(|site| site.host.available_bytes.cast_signed()).collect();
+        load
+    }
+
+    pub fn add(&mut self, holding: &Holding) {
+        self.count(holding, 1);
+    }
+
+    pub fn remove(&mut self, holding: &Holding) {
+        self.count(holding, -1);
+    }
+
+    fn count(&mut self, holding: &Holding, sign: i64) {
+        for claim in &holding.claims {
+            let on_instance = claim.instance.map(|instance| &mut self.instances[instance]);
+            for occupancy in on_instance.into_iter().chain(claim.site.map(|site| &mut self.sites[site])) {
+                occupancy.slots += sign * i64::from(claim.slots);
+                occupancy.exclusive_runs += sign * i64::from(holding.exclusive);
+            }
+            for (consumable, amount) in &claim.amounts {
+                let amount = sign * amount.cast_signed();
+                self.totals[*consumable] = self.totals[*consumable].saturating_add(amount);
+                if let Some(site) = claim.site {
+                    self.amounts[site * self.totals.len() + consumable] += amount;
+                    self.available[site] -= if *consumable == 0 { amount } else { 0 };
+                }
+            }
+        }
+    }
+
+    pub fn used(&self, instance: usize) -> u32 {
+        u32::try_from(self.instances[instance].slots).unwrap_or(u32::MAX)
+    }
+
+    pub fn is_subordinated(&self, instance: &Instance) -> bool {
+        instance.above.iter().any(|(superior, threshold)| self.used(*superior) >= *threshold)
+    }
+
+    /// What runs on an instance's host, without the jobs that would be suspended for it.
+    fn beside(&self, instance: &Instance) -> Occupancy {
+        instance.below.iter().map(|lower| self.instances[*lower]).fold(
+            self.sites[instance.site],
+            |all, lower| Occupancy {
+                slots: all.slots - lower.slots,
+                exclusive_runs: all.exclusive_runs - lower.exclusive_runs,
+            },
+        )
+    }
+
+    /// Whether a job in this instance would be alone on its host.
+    pub fn is_host_empty(&self, instance: &Instance) -> bool {
+        self.beside(instance).slots == 0
+    }
+
+    /// The slots that a job can get in an instance, which are at least one.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn free_slots(&self, cluster: &Cluster<'_>, index: usize) -> Result<u32, &'static str> {
+        let instance = &cluster.instances[index];
+        if let Some(cause) = instance.closed {
+            return Err(cause);
+        }
+        if self.is_subordinated(instance) {
+            return Err("it yields to a superior queue");
+        }
+        let beside = self.beside(instance);
+        if beside.exclusive_runs > 0 {
+            return Err("an exclusive job has the host");
+        }
+        let in_queue = i64::from(instance.slots) - self.instances[index].slots;
+        let on_host = i64::from(cluster.sites[instance.site].slots) - beside.slots;
+        u32::try_from(in_queue.min(on_host)).ok().filter(|free| *free > 0).ok_or("all its slots are in use")
+    }
+
+    /// `None` if the host does not have the consumable.
+    pub fn left_on_host(&self, cluster: &Cluster<'_>, site: usize, consumable: usize) -> Option<u64> {
+        let used = self.amounts[site * self.totals.len() + consumable];
+        cluster.sites[site].capacities[consumable]
+            .map(|capacity| capacity.saturating_sub(used.cast_unsigned()))
+    }
+
+    /// `None` if the consumable has no total.
+    pub fn left_in_cluster(&self, cluster: &Cluster<'_>, consumable: usize) -> Option<u64> {
+        let total = cluster.consumables[consumable].total;
+        total.map(|total| total.saturating_sub(self.totals[consumable].cast_unsigned()))
+    }
+
+    pub fn available_memory(&self, site: usize) -> u64 {
+        u64::try_from(self.available[site]).unwrap_or(0)
+    }
+}

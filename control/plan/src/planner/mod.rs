@@ -1,0 +1,295 @@
+//! The planner: a pure function from the queue, the settings, the hosts and the time to allocations.
+//!
+//! One pass takes the waiting jobs in the order of their priority (`order`). It finds the queue instances that suit
+//! each job (`need`) and places the job on those with room (`place`). For a job that does not fit yet it reserves
+//! resources (`reserve`), and later jobs start only if they do not delay it.
+//!
+//! 1. No allocation exceeds a capacity or a limit, or lacks a permission. `no_capacity_or_limit_is_exceeded`
+//! 2. The same state gives the same plan. `the_same_state_gives_the_same_plan`
+//! 3. Narrow jobs do not starve a wide one. `a_wide_job_is_not_starved`
+
+mod cluster;
+pub mod explain;
+mod load;
+mod need;
+mod order;
+mod place;
+mod quota;
+mod reserve;
+mod suspend;
+pub mod testing;
+mod vms;
+
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod scenarios;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+pub use cluster::{InstanceView, instances};
+pub use explain::{Assume, explain, verify};
+pub use order::{Rank, ranks};
+pub use suspend::interventions;
+pub use vms::{Applicant, Tenant, place_vm};
+
+use crate::config::DISPATCH_MAX;
+use crate::config::settings::{Member, Settings};
+use crate::{Allocation, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey, Share};
+use cluster::Cluster;
+use load::{Holding, Load};
+use need::{KnownCandidates, Need};
+use order::Order;
+use place::{Bounds, Placement};
+use quota::Quota;
+use reserve::Reservation;
+
+/// A host as its agent describes it.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Host {
+    /// The slots that the agent offers.
+    pub slots: u32,
+    /// Whether it gets new runs.
+    pub up: bool,
+    /// Its architecture, such as `lx-amd64`.
+    pub arch: String,
+    /// Logical processors.
+    pub cores: u32,
+    /// The load average of the last minute.
+    pub load_avg: f64,
+    /// All its memory.
+    pub memory_bytes: u64,
+    /// The memory that the kernel reports as available.
+    pub available_bytes: u64,
+    /// Someone uses this workstation.
+    pub in_use: bool,
+    /// Whether it can run VMs.
+    pub has_qemu: bool,
+    /// Where other hosts reach it.
+    pub address: Option<std::net::Ipv4Addr>,
+}
+
+/// The Unix groups of each uid that the user database knows.
+pub type Groups = BTreeMap<u32, Vec<String>>;
+
+/// Everything that a plan depends on.
+#[derive(Debug, Clone, Copy)]
+pub struct World<'a> {
+    /// The jobs and their runs.
+    pub queue: &'a Queue,
+    /// The settings in force.
+    pub settings: &'a Settings,
+    /// The hosts, by name.
+    pub hosts: &'a BTreeMap<String, Host>,
+    /// What the VMs take from the hosts.
+    pub vms: &'a [Tenant],
+    /// The Unix groups of the jobs' owners.
+    pub groups: &'a Groups,
+    /// The present time, in milliseconds since 1970.
+    pub now_ms: i64,
+}
+
+impl<'a> World<'a> {
+    /// What the runs of jobs and the VMs hold, and since when.
+    fn allocations(&self) -> impl Iterator<Item = (&'a Allocation, i64)> + use<'a> {
+        let runs = self.queue.runs().map(|(_, run)| (&run.allocation, run.since_ms));
+        runs.chain(self.vms.iter().map(|vm| (&vm.allocation, vm.since_ms)))
+    }
+
+    fn member(&self, new: &'a NewJob) -> Member<'a> {
+        Member {
+            name: &new.owner,
+            groups: self.groups.get(&new.uid).filter(|_| !new.is_nameless()).map(Vec::as_slice),
+        }
+    }
+}
+
+/// The runs to start now, at most [`DISPATCH_MAX`], and the jobs that have got a reservation.
+pub fn plan(world: World<'_>) -> Vec<Record> {
+    if world.queue.pending().is_empty() && world.queue.reserved().next().is_none() {
+        return Vec::new();
+    }
+    let cluster = Cluster::new(world);
+    let mut pass = Pass::new(&cluster);
+    pass.run(None);
+    pass.records
+}
+
+/// The state of one planning pass.
+struct Pass<'a> {
+    cluster: &'a Cluster<'a>,
+    /// The runs and the starts of this pass.
+    holdings: Vec<Holding>,
+    load: Load,
+    quota: Quota<'a>,
+    /// The numbered units in use, as host, resource and number.
+    devices: BTreeSet<(&'a str, &'a str, u32)>,
+    reservations: Vec<Reservation>,
+    /// What each request needs. `None`: it did not fit, and nothing is freed within a pass.
+    needs: HashMap<(u32, &'a Request), Option<Need<'a>>>,
+    candidates: KnownCandidates<'a>,
+    /// The tasks of each job that may still start.
+    startable: BTreeMap<JobId, Startable>,
+    records: Vec<Record>,
+}
+
+struct Startable {
+    tasks: Ranges,
+    /// What `-tc` leaves.
+    allowance: usize,
+}
+
+impl Startable {
+    fn of(world: World<'_>, job: &Job) -> Startable {
+        let is_due = job.new.waits.until_ms.is_none_or(|until| until <= world.now_ms);
+        let limit = if job.new.task_limit == 0 { usize::MAX } else { job.new.task_limit as usize };
+        let allowance = if is_due { limit.saturating_sub(job.runs.len()) } else { 0 };
+        Startable { tasks: world.queue.unblocked(job), allowance }
+    }
+
+    fn next(&self) -> Option<u64> {
+        self.tasks.first().filter(|_| self.allowance > 0)
+    }
+}
+
+impl<'a> Pass<'a> {
+    fn new(cluster: &'a Cluster<'a>) -> Pass<'a> {
+        let world = cluster.world;
+        let (mut holdings, mut quota, mut devices) =
+            (Vec::new(), Quota::new(world.settings), BTreeSet::new());
+        for job in world.queue.running() {
+            job.runs.values().for_each(|run| quota.add(job.new.uid, &run.allocation));
+        }
+        for (allocation, since_ms) in world.allocations() {
+            holdings.push(Holding::new(cluster, allocation, since_ms));
+            for share in &allocation.shares {
+                for (name, numbers) in &share.devices {
+                    devices
+                        .extend(numbers.iter().map(|number| (share.host.as_str(), name.as_str(), *number)));
+                }
+            }
+        }
+        // Each reservation sorts them, which is quick when they are nearly in order.
+        holdings.sort_by_key(Holding::ending_order);
+        let (reservations, needs, candidates, startable, records) = Default::default();
+        let load = Load::now(cluster, &holdings);
+        Pass { cluster, holdings, load, quota, devices, reservations, needs, candidates, startable, records }
+    }
+
+    /// Plans until nothing more can start, or until it is the turn of the job `until`. True in that case.
+    fn run(&mut self, until: Option<JobId>) -> bool {
+        let world = self.cluster.world;
+        let mut order = Order::new(world);
+        let mut is_open = self.has_free_slot();
+        while let Some(job) = order.next().filter(|_| is_open && self.records.len() < DISPATCH_MAX) {
+            if until == Some(job.new.id) {
+                return true;
+            }
+            if self.quota.is_at_run_limit(&job.new) {
+                order.skip_holder();
+                continue;
+            }
+            let mut startable =
+                self.startable.remove(&job.new.id).unwrap_or_else(|| Startable::of(world, job));
+            let Some(index) = startable.next() else {
+                order.skip_job();
+                continue;
+            };
+            match self.start_or_reserve(job, index) {
+                Some(slots) => {
+                    startable.tasks.remove(index);
+                    startable.allowance -= 1;
+                    self.startable.insert(job.new.id, startable);
+                    order.charge(slots);
+                    is_open = self.has_free_slot();
+                }
+                None => order.skip_examined_job(),
+            }
+        }
+        false
+    }
+
+    fn has_free_slot(&self) -> bool {
+        (0..self.cluster.instances.len()).any(|instance| self.load.free_slots(self.cluster, instance).is_ok())
+    }
+
+    fn bounds<'b>(&'b self, new: &'b NewJob) -> Bounds<'b> {
+        Bounds { load: &self.load, reservations: &self.reservations, quota: &self.quota, new }
+    }
+
+    /// Returns the slots of the task if it starts.
+    fn start_or_reserve(&mut self, job: &'a Job, index: u64) -> Option<u32> {
+        let category = (job.new.uid, &*job.new.request);
+        let need = match self.needs.get_mut(&category) {
+            Some(known) => known.take()?,
+            None => Need::new(self.cluster, &job.new, &mut self.candidates),
+        };
+        let Some(placement) = place::place(self.cluster, &need, &self.bounds(&job.new)) else {
+            self.reserve(job, &need);
+            self.needs.insert(category, None);
+            return None;
+        };
+        let mut allocation = self.allocation(&job.new, &need, &placement);
+        self.number_devices(&mut allocation, &placement);
+        self.needs.insert(category, Some(need));
+        Some(self.start(job, index, allocation))
+    }
+
+    fn allocation(&self, new: &NewJob, need: &Need<'_>, placement: &Placement) -> Allocation {
+        let (cluster, choice) = (self.cluster, &need.choices[placement.choice]);
+        let queue = &cluster.world.settings.queues[choice.queue];
+        let share = |(place, (instance, slots)): (usize, &(usize, u32))| {
+            let site = cluster.site_of(*instance);
+            let amounts = need.demands_on(cluster, site).map(|demand| {
+                (cluster.consumables[demand.consumable].name.to_owned(), demand.amount(*slots, place == 0))
+            });
+            Share {
+                host: site.name.to_owned(),
+                queue: queue.name.clone(),
+                slots: *slots,
+                consumed: amounts.filter(|(_, amount)| *amount > 0).collect(),
+                devices: BTreeMap::new(),
+            }
+        };
+        let checkpoint = new.request.checkpoint.as_ref();
+        Allocation {
+            shares: placement.shares.iter().enumerate().map(share).collect(),
+            parallel: choice.environment.map(|pe| pe.name.clone()),
+            exclusive: need.exclusive,
+            duration_s: choice.duration_s,
+            rerun: !new.request.interactive && new.rerun.unwrap_or(queue.rerun || checkpoint.is_some()),
+            movable: checkpoint.is_some_and(|ckpt| ckpt.movable),
+        }
+    }
+
+    /// Gives each share the lowest free numbers of its numbered consumables.
+    fn number_devices(&mut self, allocation: &mut Allocation, placement: &Placement) {
+        for (share, (instance, _)) in allocation.shares.iter_mut().zip(&placement.shares) {
+            let site = self.cluster.site_of(*instance);
+            for (consumable, capacity) in self.cluster.consumables.iter().zip(&site.capacities) {
+                if consumable.is_numbered && capacity.is_some() {
+                    let count = share.consumed.get(consumable.name).copied().unwrap_or(0) as usize;
+                    let free =
+                        (0..).filter(|number| self.devices.insert((site.name, consumable.name, *number)));
+                    share.devices.insert(consumable.name.to_owned(), free.take(count).collect());
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, job: &Job, index: u64, allocation: Allocation) -> u32 {
+        let at_ms = self.cluster.world.now_ms;
+        let holding = Holding::new(self.cluster, &allocation, at_ms);
+        self.load.add(&holding);
+        for reservation in &mut self.reservations {
+            reservation.note_start(&holding);
+        }
+        self.holdings.push(holding);
+        self.quota.add(job.new.uid, &allocation);
+        let task = job.new.tasks().task(index);
+        let key = RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) };
+        let (host, slots) = (allocation.shares[0].host.clone(), allocation.slots());
+        self.records.push(Record::Dispatched { key, host, allocation, at_ms });
+        slots
+    }
+}

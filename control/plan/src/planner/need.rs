@@ -1,0 +1,342 @@
+//! What a job needs, and which queue instances could give it when they are idle.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::rc::Rc;
+
+use files::pattern;
+
+use super::cluster::{Cluster, Site};
+use crate::admission::{self, any_selects, is_listed, selects_host};
+use crate::allocation::MEMORY;
+use crate::config::machines::DEFAULT_MEMORY;
+use crate::config::queues::{AllocationRule, ParallelEnvironment, QueueConfig};
+use crate::config::resources::{IMAGE, LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value};
+use crate::config::settings::Settings;
+use crate::{NewJob, Request};
+
+/// Why a job cannot use a queue or a queue instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Obstacle<'a> {
+    /// The job has asked for other queues or hosts.
+    NotRequested,
+    Plain(&'static str),
+    Limit(&'a str),
+    Lacks(&'a str),
+    Less(&'a str),
+    Forced(&'a str),
+    Short(&'a str),
+}
+
+impl fmt::Display for Obstacle<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Obstacle::NotRequested => f.write_str("the job has not requested it"),
+            Obstacle::Plain(text) => f.write_str(text),
+            Obstacle::Limit(name) => write!(f, "its limit {name} is below the request"),
+            Obstacle::Lacks(IMAGE) => f.write_str("QEMU is not installed there"),
+            Obstacle::Lacks(name) => write!(f, "it does not offer the requested {name}"),
+            Obstacle::Less(name) => write!(f, "it has less {name} than the job requests"),
+            Obstacle::Forced(name) => write!(f, "it takes only jobs that request {name}"),
+            Obstacle::Short(MEMORY) => f.write_str("it has too little free memory"),
+            Obstacle::Short(name) => write!(f, "it has too little free {name}"),
+        }
+    }
+}
+
+/// How much of one consumable a job takes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Demand {
+    pub consumable: usize,
+    pub per_slot: u64,
+    pub per_host: u64,
+    pub per_job: u64,
+    /// It comes from the resource's `default`, so a host without the resource will do.
+    is_default: bool,
+}
+
+impl Demand {
+    /// On one host.
+    pub fn amount(&self, slots: u32, is_first_host: bool) -> u64 {
+        let once = if is_first_host { self.per_job } else { 0 };
+        self.per_slot.saturating_mul(slots.into()).max(self.per_host).max(once)
+    }
+
+    /// The most slots whose demand fits into `left`.
+    pub fn slots_within(&self, left: u64) -> u32 {
+        if self.per_host.max(self.per_job) > left {
+            return 0;
+        }
+        left.checked_div(self.per_slot).and_then(|slots| u32::try_from(slots).ok()).unwrap_or(u32::MAX)
+    }
+
+    fn include(&mut self, request: &Request, name: &str, scope: Scope, amount: u64) {
+        let field = match if request.per_host.contains(name) { Scope::Host } else { scope } {
+            Scope::Slot => &mut self.per_slot,
+            Scope::Host => &mut self.per_host,
+            Scope::Job => &mut self.per_job,
+        };
+        *field = amount.max(*field);
+    }
+
+    fn of_memory(request: &Request, names: &[&str]) -> Demand {
+        let mut demand = Demand::default();
+        for name in names {
+            demand.include(request, name, Scope::Slot, request.amount(name).unwrap_or(0));
+        }
+        demand
+    }
+}
+
+/// An instance that suits a job.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Candidate {
+    pub instance: usize,
+    /// The soft requests that it does not meet.
+    pub misses: u32,
+    /// Whether it can be the job's first host.
+    pub may_lead: bool,
+}
+
+/// One queue and one parallel environment. A job never spans two queues.
+#[derive(Debug)]
+pub(super) struct Choice<'a> {
+    pub queue: usize,
+    pub environment: Option<&'a ParallelEnvironment>,
+    pub rule: AllocationRule,
+    pub duration_s: Option<u64>,
+    pub candidates: Rc<[Candidate]>,
+}
+
+/// The candidates for a request in a queue, which are the same for all users.
+pub(super) type KnownCandidates<'a> = HashMap<(&'a Request, usize), Rc<[Candidate]>>;
+
+#[derive(Debug)]
+pub(super) struct Need<'a> {
+    pub min: u32,
+    pub max: u32,
+    pub multiple: u32,
+    pub exclusive: bool,
+    pub demands: Vec<Demand>,
+    /// What the host's kernel must report as available.
+    pub available_memory: Demand,
+    pub choices: Vec<Choice<'a>>,
+}
+
+impl<'a> Need<'a> {
+    pub fn new(cluster: &Cluster<'a>, new: &'a NewJob, known: &mut KnownCandidates<'a>) -> Need<'a> {
+        Need::explained(cluster, new, known, &mut |_, _, _| {})
+    }
+
+    /// Also calls `excluded` with each queue that does not suit the job, and each such instance that is not `known`.
+    pub fn explained(
+        cluster: &Cluster<'a>,
+        new: &'a NewJob,
+        known: &mut KnownCandidates<'a>,
+        excluded: &mut impl FnMut(usize, Option<usize>, Obstacle<'a>),
+    ) -> Need<'a> {
+        let (request, settings) = (&*new.request, cluster.world.settings);
+        let mut choices = Vec::new();
+        for (queue, config) in settings.queues.iter().enumerate() {
+            let environments = match environments(cluster, new, config) {
+                Ok(environments) => environments,
+                Err(obstacle) => {
+                    excluded(queue, None, obstacle);
+                    continue;
+                }
+            };
+            let judge = |instance: &usize| {
+                candidate(cluster, request, *instance)
+                    .map_err(|why| excluded(queue, Some(*instance), why))
+                    .ok()
+            };
+            let candidates = known
+                .entry((request, queue))
+                .or_insert_with(|| cluster.by_queue[queue].iter().filter_map(judge).collect());
+            choices.extend(environments.into_iter().map(|environment| Choice {
+                queue,
+                environment,
+                rule: rule(request, environment),
+                duration_s: duration_s(request, config),
+                candidates: candidates.clone(),
+            }));
+        }
+        let (min, max) = request.slots();
+        Need {
+            min,
+            max,
+            multiple: request.parallel.as_ref().map_or(1, |pe| pe.multiple),
+            exclusive: request.is_exclusive(),
+            demands: demands(cluster, request),
+            available_memory: Demand::of_memory(request, &["mem_free", "virtual_free"]),
+            choices,
+        }
+    }
+
+    /// The demands that count on a host.
+    pub fn demands_on(&self, cluster: &Cluster<'_>, site: &Site<'_>) -> impl Iterator<Item = &Demand> {
+        let has = |consumable: usize| {
+            site.capacities[consumable].or(cluster.consumables[consumable].total).is_some()
+        };
+        self.demands.iter().filter(move |demand| !demand.is_default || has(demand.consumable))
+    }
+}
+
+fn demands(cluster: &Cluster<'_>, request: &Request) -> Vec<Demand> {
+    let others = cluster.consumables.iter().enumerate().filter_map(|(consumable, known)| {
+        let resource = cluster.world.settings.resources.get(known.name)?;
+        let asked = request.amount(known.name);
+        let mut demand = Demand { consumable, is_default: asked.is_none(), ..Demand::default() };
+        demand.include(
+            request,
+            known.name,
+            resource.per?,
+            asked.or(resource.default.as_ref().and_then(Value::amount))?,
+        );
+        Some(demand)
+    });
+    let mut memory = Demand::of_memory(request, &RESERVE_MEMORY);
+    if request.image().is_some() && memory.amount(1, true) == 0 {
+        memory.per_host = DEFAULT_MEMORY.bytes();
+    }
+    let all = [memory].into_iter().chain(others);
+    all.filter(|demand| demand.amount(1, true) > 0).collect()
+}
+
+fn rule(request: &Request, environment: Option<&ParallelEnvironment>) -> AllocationRule {
+    match (environment.map(|pe| pe.allocation_rule), request.parallel.as_ref().and_then(|pe| pe.per_host)) {
+        _ if request.image().is_some() => AllocationRule::OneHost,
+        (None | Some(AllocationRule::OneHost), _) => AllocationRule::OneHost,
+        (Some(rule), per_host) => per_host.map_or(rule, AllocationRule::PerHost),
+    }
+}
+
+/// The longest time that the job can run in a queue.
+fn duration_s(request: &Request, queue: &QueueConfig) -> Option<u64> {
+    let limit = |name: &str| {
+        let both = request.amount(name).into_iter().chain(queue.limits.get(name).and_then(Value::amount));
+        both.filter(|seconds| *seconds > 0).min()
+    };
+    limit("h_rt").into_iter().chain(limit("s_rt").map(|soft| soft + queue.notify.as_secs())).min()
+}
+
+/// The parallel environments in which a job can use a queue; one `None` for a job without `-pe`.
+fn environments<'a>(
+    cluster: &Cluster<'a>,
+    new: &'a NewJob,
+    queue: &'a QueueConfig,
+) -> Result<Vec<Option<&'a ParallelEnvironment>>, Obstacle<'a>> {
+    let (request, settings, member) = (&*new.request, cluster.world.settings, cluster.world.member(new));
+    if !admission::is_named(settings, request, queue) {
+        return Err(Obstacle::NotRequested);
+    }
+    if let Some(cause) = admission::closed_to(settings, queue, request, member) {
+        return Err(Obstacle::Plain(cause));
+    }
+    if request.interactive && !queue.interactive {
+        return Err(Obstacle::Plain("it takes no interactive jobs"));
+    }
+    let is_offered =
+        |name: &str| is_listed(&queue.ckpt_list, name) && settings.checkpoints.contains_key(name);
+    if request.checkpoint.as_ref().is_some_and(|ckpt| !is_offered(&ckpt.name)) {
+        return Err(Obstacle::Lacks("checkpointing environment"));
+    }
+    let slots_per_host = request.parallel.as_ref().and_then(|pe| pe.per_host).unwrap_or(request.slots().0);
+    let is_exceeded = |(name, limit): &(&String, &Value)| {
+        let exceeds = |name: &&str| {
+            let slots = if request.per_host.contains(*name) { slots_per_host } else { 1 };
+            let limit =
+                limit.amount().filter(|limit| *limit > 0).map(|limit| limit.saturating_mul(slots.into()));
+            limit
+                .zip(request.hard.get(*name))
+                .is_some_and(|(limit, asked)| !covers(&Value::Amount(limit), asked))
+        };
+        if LIMIT_MEMORY.contains(&name.as_str()) {
+            RESERVE_MEMORY.iter().any(exceeds)
+        } else {
+            exceeds(&name.as_str())
+        }
+    };
+    if let Some((name, _)) = queue.limits.iter().find(is_exceeded) {
+        return Err(Obstacle::Limit(name));
+    }
+    if request.parallel.is_none() {
+        return Ok(vec![None]);
+    }
+    let usable: Vec<_> = admission::environments(settings, request)
+        .filter(|pe| {
+            is_listed(&queue.pe_list, &pe.name) && settings.admits(&pe.user_lists, &pe.xuser_lists, member)
+        })
+        .map(Some)
+        .collect();
+    if usable.is_empty() { Err(Obstacle::Lacks("parallel environment")) } else { Ok(usable) }
+}
+
+/// Whether the value that a host or queue has meets a request.
+fn covers(offered: &Value, asked: &Value) -> bool {
+    match (offered, asked) {
+        (Value::Amount(offered), Value::Amount(asked)) => asked <= offered,
+        (Value::Text(offered), Value::Text(asked)) => pattern::meets(asked, offered),
+        _ => offered == asked,
+    }
+}
+
+/// Whether an idle instance meets one request.
+fn offers(settings: &Settings, queue: &QueueConfig, site: &Site<'_>, name: &str, asked: &Value) -> bool {
+    let covers_amount = |offered: u64| covers(&Value::Amount(offered), asked);
+    match (name, asked) {
+        ("hostname", Value::Text(wanted)) => selects_host(settings, wanted, site.name),
+        ("qname", Value::Text(wanted)) => pattern::meets(wanted, &queue.name),
+        ("arch", Value::Text(wanted)) => pattern::meets(wanted, &site.host.arch),
+        (IMAGE, _) => site.host.has_qemu,
+        ("num_proc", _) => covers_amount(site.host.cores.into()),
+        ("mem_total", _) => covers_amount(site.host.memory_bytes),
+        _ if RESERVE_MEMORY.contains(&name) => {
+            asked.amount().is_none() || site.capacities[0].is_some_and(covers_amount)
+        }
+        _ => match settings.resources.get(name) {
+            Some(resource) => {
+                let on_host = site.config.and_then(|config| config.resources.get(name));
+                let offered = queue.resources.get(name).or(on_host).or(resource.total.as_ref());
+                offered.map_or(matches!(asked, Value::Flag(false) | Value::Amount(0)), |offered| {
+                    covers(offered, asked)
+                })
+            }
+            // A resource that was removed from the settings is offered nowhere.
+            None => crate::config::resources::builtin(name).is_some(),
+        },
+    }
+}
+
+fn candidate<'a>(
+    cluster: &Cluster<'a>,
+    request: &'a Request,
+    instance: usize,
+) -> Result<Candidate, Obstacle<'a>> {
+    let (settings, queue, site) =
+        (cluster.world.settings, cluster.queue_of(instance), cluster.site_of(instance));
+    let is_among = |entries: &[String]| any_selects(settings, entries, &queue.name, Some(site.name));
+    let is_unmet = |(name, asked): &(&String, &Value)| !offers(settings, queue, site, name, asked);
+    if !is_among(&request.queues) {
+        return Err(Obstacle::NotRequested);
+    }
+    if let Some((name, asked)) = request.hard.iter().find(is_unmet) {
+        return Err(match asked {
+            _ if name == "hostname" => Obstacle::NotRequested,
+            Value::Amount(_) => Obstacle::Less(name),
+            _ => Obstacle::Lacks(name),
+        });
+    }
+    if request.interactive && site.config.is_some_and(|config| config.workstation) {
+        return Err(Obstacle::Plain("workstations take no interactive jobs"));
+    }
+    let mut own =
+        queue.resources.keys().chain(site.config.into_iter().flat_map(|config| config.resources.keys()));
+    let is_forced = |name: &&String| settings.resources.get(*name).is_some_and(|resource| resource.forced);
+    if let Some(name) = own.find(|name| is_forced(name) && !request.hard.contains_key(*name)) {
+        return Err(Obstacle::Forced(name));
+    }
+    let misses =
+        request.soft.iter().filter(is_unmet).count() as u32 + u32::from(!is_among(&request.soft_queues));
+    Ok(Candidate { instance, misses, may_lead: is_among(&request.master_queues) })
+}

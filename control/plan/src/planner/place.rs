@@ -1,0 +1,169 @@
+//! Choosing the instances and slots of one job.
+
+use std::cmp::Reverse;
+
+use super::cluster::Cluster;
+use super::load::{Load, end_ms};
+use super::need::{Candidate, Choice, Need, Obstacle};
+use super::quota::Quota;
+use super::reserve::Reservation;
+use crate::NewJob;
+use crate::config::queues::AllocationRule;
+
+/// What a job has to fit into.
+#[derive(Clone, Copy)]
+pub(super) struct Bounds<'a> {
+    pub load: &'a Load,
+    pub reservations: &'a [Reservation],
+    pub quota: &'a Quota<'a>,
+    pub new: &'a NewJob,
+}
+
+/// Where a job goes.
+#[derive(Debug)]
+pub(super) struct Placement {
+    pub choice: usize,
+    /// Instances with their slots. There is at least one.
+    pub shares: Vec<(usize, u32)>,
+}
+
+/// The slots that an instance can give to the job.
+#[derive(Debug, Clone, Copy)]
+struct Offer {
+    candidate: Candidate,
+    slots: u32,
+    /// The slots of its host that nothing uses, not even a job that would be suspended.
+    idle: i64,
+}
+
+/// The most slots that a job can get in an instance under one load.
+///
+/// # Errors
+/// What leaves it with fewer than `least`.
+pub(super) fn room<'a>(
+    cluster: &Cluster<'a>,
+    need: &Need<'_>,
+    load: &Load,
+    instance: usize,
+    least: u32,
+) -> Result<u32, Obstacle<'a>> {
+    let enough = |slots: u32, obstacle: Obstacle<'a>| if slots >= least { Ok(slots) } else { Err(obstacle) };
+    let (site, free) =
+        (cluster.instances[instance].site, load.free_slots(cluster, instance).map_err(Obstacle::Plain)?);
+    let mut slots = enough(free, Obstacle::Plain("it has too few free slots"))?;
+    if need.exclusive && !load.is_host_empty(&cluster.instances[instance]) {
+        return Err(Obstacle::Plain("other jobs run on the host"));
+    }
+    for demand in need.demands_on(cluster, &cluster.sites[site]) {
+        let on_host = load.left_on_host(cluster, site, demand.consumable);
+        let left =
+            on_host.into_iter().chain(load.left_in_cluster(cluster, demand.consumable)).min().unwrap_or(0);
+        let name = cluster.consumables[demand.consumable].name;
+        slots = enough(slots.min(demand.slots_within(left)), Obstacle::Short(name))?;
+    }
+    let within = need.available_memory.slots_within(load.available_memory(site));
+    enough(slots.min(within), Obstacle::Plain("its mem_free is below the request"))
+}
+
+/// The fewest slots that are of use on one host.
+pub(super) fn least_per_host(need: &Need<'_>, choice: &Choice<'_>) -> u32 {
+    match choice.rule {
+        AllocationRule::OneHost => need.min,
+        AllocationRule::PerHost(slots) => slots,
+        AllocationRule::FillUp | AllocationRule::RoundRobin => need.multiple,
+    }
+}
+
+/// The best place for a job: most soft requests met, then the lowest `seq_no`, then a queue that yields to none, then
+/// most slots, then the emptiest host.
+pub(super) fn place(cluster: &Cluster<'_>, need: &Need<'_>, bounds: &Bounds<'_>) -> Option<Placement> {
+    let placed = need.choices.iter().enumerate().filter_map(|(index, choice)| {
+        let shares = place_in(cluster, need, choice, bounds)?;
+        let (first, total) = (shares.first()?, shares.iter().map(|offer| offer.slots).sum::<u32>());
+        let yields = !cluster.instances[first.candidate.instance].above.is_empty();
+        let seq_no = cluster.world.settings.queues[choice.queue].seq_no;
+        Some(((first.candidate.misses, seq_no, yields, Reverse(total), Reverse(first.idle)), index, shares))
+    });
+    let (_, choice, shares) = placed.min_by_key(|(rank, ..)| *rank)?;
+    Some(Placement {
+        choice,
+        shares: shares.iter().map(|offer| (offer.candidate.instance, offer.slots)).collect(),
+    })
+}
+
+fn place_in(
+    cluster: &Cluster<'_>,
+    need: &Need<'_>,
+    choice: &Choice<'_>,
+    bounds: &Bounds<'_>,
+) -> Option<Vec<Offer>> {
+    let end_ms = end_ms(cluster.world.now_ms, choice.duration_s);
+    let later = bounds
+        .reservations
+        .iter()
+        .filter_map(|reservation| Some((reservation, reservation.load_before(end_ms)?)));
+    let loads = [bounds.load].into_iter().chain(later.clone().map(|(_, load)| load));
+    let left = |consumable| loads.clone().filter_map(|load| load.left_in_cluster(cluster, consumable)).min();
+    let within_totals =
+        need.demands.iter().filter_map(|demand| Some(demand.slots_within(left(demand.consumable)?)));
+    let max = within_totals.fold(need.max.min(bounds.quota.slots_left(bounds.new, choice)), u32::min);
+    if max < need.min {
+        return None;
+    }
+    let least = least_per_host(need, choice);
+    // A reservation matters only on its own hosts.
+    let mut reserved: Vec<(usize, &Load)> = later
+        .clone()
+        .flat_map(|(reservation, load)| reservation.sites().map(move |site| (site, load)))
+        .collect();
+    reserved.sort_unstable_by_key(|(site, _)| *site);
+    let offers = choice.candidates.iter().filter_map(|candidate| {
+        let room = |slots: u32, load: &Load| {
+            Some(slots.min(room(cluster, need, load, candidate.instance, least).ok()?))
+        };
+        let (now, here) = (room(max, bounds.load)?, cluster.instances[candidate.instance].site);
+        let own = reserved[reserved.partition_point(|(site, _)| *site < here)..]
+            .iter()
+            .take_while(|(site, _)| *site == here);
+        let slots = own.map(|(_, load)| *load).try_fold(now, room)?;
+        let site = cluster.site_of(candidate.instance);
+        let busy: i64 = site.instances.iter().map(|instance| i64::from(bounds.load.used(*instance))).sum();
+        Some(Offer { candidate: *candidate, slots, idle: i64::from(site.slots) - busy })
+    });
+    let preference = |offer: &Offer| (offer.candidate.misses, Reverse(offer.slots), Reverse(offer.idle));
+    if choice.rule == AllocationRule::OneHost {
+        return offers
+            .filter(|offer| offer.candidate.may_lead)
+            .min_by_key(preference)
+            .map(|offer| vec![offer]);
+    }
+    let mut offers: Vec<Offer> = offers.collect();
+    offers.sort_by_key(preference);
+    let leader = offers.iter().position(|offer| offer.candidate.may_lead)?;
+    offers[..=leader].rotate_right(1);
+    // A consumable that is counted for each host limits the number of hosts.
+    let hosts =
+        need.demands.iter().filter_map(|demand| left(demand.consumable)?.checked_div(demand.per_host)).min();
+    offers.truncate(hosts.and_then(|hosts| usize::try_from(hosts).ok()).unwrap_or(usize::MAX));
+    let shares = spread(choice.rule, offers, least, max);
+    (shares.iter().map(|offer| offer.slots).sum::<u32>() >= need.min).then_some(shares)
+}
+
+/// Takes up to `max` slots from the offers, in portions of `unit`.
+fn spread(rule: AllocationRule, mut offers: Vec<Offer>, unit: u32, max: u32) -> Vec<Offer> {
+    let per_visit = if rule == AllocationRule::FillUp { u32::MAX } else { 1 };
+    let (mut wanted, mut taken) = (max / unit, vec![0; offers.len()]);
+    loop {
+        let before = wanted;
+        for (offer, taken) in offers.iter().zip(&mut taken) {
+            let portions = (offer.slots / unit - *taken).min(per_visit).min(wanted);
+            (*taken, wanted) = (*taken + portions, wanted - portions);
+        }
+        if rule != AllocationRule::RoundRobin || wanted == before {
+            break;
+        }
+    }
+    offers.iter_mut().zip(taken).for_each(|(offer, portions)| offer.slots = portions * unit);
+    offers.retain(|offer| offer.slots > 0);
+    offers
+}

@@ -1,0 +1,90 @@
+//! Reservation with backfill.
+//!
+//! For a job that does not fit, the pass lets the runs end in the order of their time limits until it does. Runs
+//! without a limit come last, the oldest first. The load at that time, with the job added, is the reservation. A later
+//! job starts only if it ends before that time or also fits into that load.
+
+use super::Pass;
+use super::load::{Holding, Load, NEVER};
+use super::need::Need;
+use super::place::{self, Bounds};
+use crate::{Job, JobId, Record};
+
+#[derive(Debug)]
+pub(super) struct Reservation {
+    pub job: JobId,
+    /// `NEVER` if the job waits for a run without a time limit.
+    pub start_ms: i64,
+    load: Load,
+    holding: Holding,
+}
+
+impl Reservation {
+    /// The reserved load, if something that ends at `end_ms` is still running then.
+    pub fn load_before(&self, end_ms: i64) -> Option<&Load> {
+        (end_ms > self.start_ms || end_ms == NEVER).then_some(&self.load)
+    }
+
+    pub fn sites(&self) -> impl Iterator<Item = usize> {
+        self.holding.sites()
+    }
+
+    pub fn note_start(&mut self, holding: &Holding) {
+        if self.load_before(holding.end_ms).is_some() {
+            self.load.add(holding);
+        }
+    }
+}
+
+impl Pass<'_> {
+    /// Reserves resources for a job that does not fit now, if a later job could take them away.
+    pub(super) fn reserve(&mut self, job: &Job, need: &Need<'_>) {
+        let policy = &self.cluster.world.settings.policy;
+        let mut candidates = need.choices.iter().flat_map(|choice| choice.candidates.iter());
+        if self.reservations.len() >= policy.reservations
+            || job.new.request.no_reservation
+            || job.new.request.interactive
+            || !candidates.any(|candidate| self.load.free_slots(self.cluster, candidate.instance).is_ok())
+        {
+            return;
+        }
+        let Some(reservation) = self.find_reservation(job, need) else { return };
+        self.reservations.push(reservation);
+        // Without tickets the order of jobs never changes.
+        if policy.has_tickets() && !job.reserved && (need.min > 1 || need.exclusive) {
+            self.records.push(Record::Reserved { job: job.new.id });
+        }
+    }
+
+    fn find_reservation(&self, job: &Job, need: &Need<'_>) -> Option<Reservation> {
+        let place = |load: &Load| {
+            place::place(self.cluster, need, &Bounds { load, reservations: &[], ..self.bounds(&job.new) })
+        };
+        place(&Load::idle(self.cluster))?;
+        let earlier = self.reservations.iter().map(|reservation| &reservation.holding);
+        let mut load = self.load.clone();
+        earlier.clone().for_each(|holding| load.add(holding));
+        let mut ending: Vec<&Holding> = self.holdings.iter().chain(earlier).collect();
+        ending.sort_by_key(|holding| holding.ending_order());
+
+        let mut ended = 0;
+        let mut let_end = |load: &mut Load, count: usize| {
+            ending[ended.min(count)..count].iter().for_each(|holding| load.remove(holding));
+            ending[count.min(ended)..ended].iter().for_each(|holding| load.add(holding));
+            ended = count;
+        };
+        let (mut low, mut high) = (0, ending.len());
+        while low < high {
+            // Usually few have to end, and each one that is taken out costs time.
+            let middle = low.midpoint(high).min(2 * low);
+            let_end(&mut load, middle);
+            if place(&load).is_some() { high = middle } else { low = middle + 1 }
+        }
+        let_end(&mut load, low);
+        let allocation = self.allocation(&job.new, need, &place(&load)?);
+        let start_ms = ending[..low].last().map_or(self.cluster.world.now_ms, |last| last.end_ms);
+        let holding = Holding::new(self.cluster, &allocation, start_ms);
+        load.add(&holding);
+        Some(Reservation { job: job.new.id, start_ms, load, holding })
+    }
+}

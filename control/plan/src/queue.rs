@@ -1,0 +1,444 @@
+//! The state of all jobs, and how each record changes it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::allocation::{Allocation, History, Order, QueueSwitches};
+use crate::config::FINISHED_MAX;
+use crate::ids::{JobId, RunKey, TaskId};
+use crate::ranges::Ranges;
+use crate::record::{BAD_ENDS_MAX, Exit, Finished, Job, NewJob, Phase, Record, Run, TaskEnd, Verdict};
+
+/// What must be done outside because of a record. All are idempotent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Effect {
+    /// The submission moves from `incoming` to the spool.
+    Accept(JobId),
+    /// The host is to have this assignment.
+    Assign(RunKey, String),
+    /// The host is to have this order if it is in force, and not to have it otherwise.
+    Order(RunKey, String, Order),
+    /// The run is over for the queue, but its processes may live: they are to change the filesystem no more.
+    Fence(RunKey, String),
+    /// The run is over on this host: its assignment and orders go.
+    Withdraw(RunKey, String),
+    /// The job is over: its submission goes from the spool.
+    Drop(JobId),
+}
+
+/// A user and a project. Their jobs get the same tickets.
+pub type Holder = (u32, Option<String>);
+/// A job's place among those of its holder.
+pub type Turn = (Reverse<i32>, JobId);
+
+/// All jobs that aren't over, and what must be remembered of the others.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Queue {
+    /// Jobs by number.
+    pub jobs: BTreeMap<JobId, Job>,
+    /// Job numbers that are used up: accepted once, or abandoned.
+    pub accepted: Ranges,
+    /// The last `FINISHED_MAX` jobs that are over, oldest first.
+    pub finished: VecDeque<Finished>,
+    /// Hosts that have been silent for `host_timeout`. Nobody knows the state of their runs.
+    pub down: BTreeSet<String>,
+    /// By the name of the cluster queue.
+    pub switches: BTreeMap<String, QueueSwitches>,
+    /// The past usage of users and projects.
+    pub history: History,
+    index: Index,
+}
+
+/// What is derived from the jobs, so that a planning pass need not visit all of them.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Index {
+    /// Jobs with a run.
+    running: BTreeSet<JobId>,
+    /// Jobs with a waiting task and without a hold, except those in `reserved`.
+    pending: BTreeMap<Holder, BTreeSet<Turn>>,
+    reserved: BTreeSet<JobId>,
+    /// The number of jobs of each uid.
+    counts: BTreeMap<u32, u32>,
+}
+
+impl Index {
+    fn add(&mut self, job: &Job) {
+        let new = &job.new;
+        *self.counts.entry(new.uid).or_default() += 1;
+        if !job.runs.is_empty() {
+            self.running.insert(new.id);
+        }
+        if new.is_held() || job.waiting.is_empty() {
+            return;
+        }
+        if job.reserved {
+            self.reserved.insert(new.id);
+        } else {
+            let turns = self.pending.entry((new.uid, new.request.project.clone())).or_default();
+            turns.insert((Reverse(new.priority), new.id));
+        }
+    }
+
+    fn remove(&mut self, new: &NewJob) {
+        self.running.remove(&new.id);
+        self.reserved.remove(&new.id);
+        match self.counts.get_mut(&new.uid) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.counts.remove(&new.uid),
+        }
+        let holder = (new.uid, new.request.project.clone());
+        if let Some(turns) = self.pending.get_mut(&holder) {
+            turns.remove(&(Reverse(new.priority), new.id));
+            if turns.is_empty() {
+                self.pending.remove(&holder);
+            }
+        }
+    }
+}
+
+/// A record that can't follow from the queue it is applied to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Contradiction(pub String);
+
+/// The effects of a record, or why it cannot follow from the queue.
+pub type Applied = Result<Vec<Effect>, Contradiction>;
+
+/// Whether a command about `tasks`, or about all of them, means this one.
+pub(crate) fn is_meant(task: TaskId, tasks: Option<&Ranges>) -> bool {
+    tasks.is_none_or(|tasks| tasks.contains(task.0))
+}
+
+fn orders(key: RunKey, run: &Run, order: Order) -> Vec<Effect> {
+    run.hosts().map(|host| Effect::Order(key, host.to_owned(), order)).collect()
+}
+
+/// The effects of a run's end on one host.
+fn release(key: RunKey, host: &str, fence: bool) -> impl Iterator<Item = Effect> + use<> {
+    fence
+        .then(|| Effect::Fence(key, host.to_owned()))
+        .into_iter()
+        .chain([Effect::Withdraw(key, host.to_owned())])
+}
+
+impl Job {
+    pub(crate) fn new(new: NewJob) -> Job {
+        let mut waiting = Ranges::default();
+        waiting.insert_range(0, new.tasks().count() - 1);
+        let (held, runs, errors, attempts, bad_ends) = Default::default();
+        Job { new, waiting, held, runs, errors, attempts, over: 0, bad_ends, reserved: false }
+    }
+
+    /// Its runs that a command means.
+    pub fn runs_among<'a>(&'a self, tasks: Option<&'a Ranges>) -> impl Iterator<Item = (RunKey, &'a Run)> {
+        let runs = self.runs.iter().filter(move |(task, _)| is_meant(**task, tasks));
+        runs.map(|(task, run)| (RunKey { job: self.new.id, task: *task, run: run.run }, run))
+    }
+
+    /// The user hold of the whole job and those of single tasks, after `qhold` or `qrls`.
+    pub(crate) fn holds_after(&self, hold: bool, tasks: Option<&Ranges>) -> (bool, Ranges) {
+        let Some(tasks) = tasks else { return (hold, Ranges::default()) };
+        let (range, mut held) = (self.new.tasks(), self.held.clone());
+        if self.new.hold {
+            held.insert_range(0, range.count() - 1);
+        }
+        for (first, last) in tasks.intervals().filter_map(|(first, last)| range.places(first, last)) {
+            if hold { held.insert_range(first, last) } else { held.remove_range(first, last) }
+        }
+        if held.len() == range.count() { (true, Ranges::default()) } else { (false, held) }
+    }
+
+    fn run_mut(&mut self, key: RunKey) -> Result<&mut Run, Contradiction> {
+        let run = self.runs.get_mut(&key.task).filter(|run| run.run == key.run);
+        run.ok_or_else(|| Contradiction(format!("run {key} isn't live")))
+    }
+
+    fn end_task(&mut self, task: TaskId, end: TaskEnd) {
+        self.over += 1;
+        self.attempts.remove(&task);
+        let good = end.exit_status == 0 && end.failed == 0 && end.verdict == Verdict::Done;
+        if !good && self.bad_ends.len() < BAD_ENDS_MAX {
+            self.bad_ends.insert(task, end);
+        }
+    }
+
+    fn wait_again(&mut self, task: TaskId) {
+        if let Some(index) = self.new.tasks().index(task) {
+            self.waiting.insert(index);
+        }
+    }
+
+    fn dispatch(&mut self, key: RunKey, host: &str, mut allocation: Allocation, at_ms: i64) -> Applied {
+        let index = self.new.tasks().index(key.task);
+        let index =
+            index.ok_or_else(|| Contradiction(format!("job {} has no task {}", key.job, key.task)))?;
+        let before = self.attempts.get(&key.task).copied().unwrap_or(0);
+        if key.run != before + 1 {
+            return Err(Contradiction(format!("run {key} doesn't follow run {before}")));
+        }
+        if !self.waiting.remove(index) {
+            return Err(Contradiction(format!("task {}.{} doesn't wait", key.job, key.task)));
+        }
+        allocation.complete(host, self.new.rerun);
+        let effects = allocation.shares.iter().map(|share| Effect::Assign(key, share.host.clone())).collect();
+        let run = Run {
+            run: key.run,
+            host: host.to_owned(),
+            phase: Phase::Transferring,
+            since_ms: at_ms,
+            deleting: false,
+            allocation,
+            evicting: false,
+            suspension_asked: false,
+            suspended_by_operator: false,
+            suspension: None,
+            ended_on: Vec::new(),
+        };
+        self.runs.insert(key.task, run);
+        self.reserved = false;
+        Ok(effects)
+    }
+
+    fn end_on(&mut self, key: RunKey, host: &str, exit: &Exit) -> Applied {
+        let run = self.run_mut(key)?;
+        if !run.is_on(host) {
+            return Err(Contradiction(format!("run {key} isn't live on {host}")));
+        }
+        let was_doomed = run.is_doomed();
+        run.ended_on.push((host.to_owned(), exit.clone()));
+        let kills = if was_doomed { Vec::new() } else { orders(key, run, Order::Kill) };
+        Ok(release(key, host, exit.lost).chain(kills).collect())
+    }
+
+    fn end(&mut self, key: RunKey, exit: &Exit, verdict: &Verdict) -> Applied {
+        let run = self.run_mut(key)?;
+        // The exit of a run on several hosts does not say whether the last of them has answered.
+        let fence = exit.lost || !run.ended_on.is_empty();
+        let effects = run.hosts().flat_map(|host| release(key, host, fence)).collect();
+        self.runs.remove(&key.task);
+        self.attempts.insert(key.task, key.run);
+        match verdict {
+            Verdict::Done | Verdict::Deleted | Verdict::Lost => {
+                let end =
+                    TaskEnd { exit_status: exit.exit_status, failed: exit.failed, verdict: verdict.clone() };
+                self.end_task(key.task, end);
+            }
+            Verdict::Requeued => self.wait_again(key.task),
+            Verdict::Error(reason) => _ = self.errors.insert(key.task, reason.clone()),
+        }
+        Ok(effects)
+    }
+
+    fn delete(&mut self, tasks: Option<&Ranges>, force: bool) -> Applied {
+        let range = self.new.tasks();
+        let waiting = self.waiting.iter().map(|index| range.task(index));
+        let mut over: Vec<TaskId> =
+            waiting.chain(self.errors.keys().copied()).filter(|task| is_meant(*task, tasks)).collect();
+        let mut effects = Vec::new();
+        for key in self.runs_among(tasks).map(|(key, _)| key).collect::<Vec<_>>() {
+            let run = self.run_mut(key)?;
+            run.deleting = true;
+            if force {
+                effects.extend(run.hosts().flat_map(|host| release(key, host, true)));
+                over.push(key.task);
+            } else {
+                effects.extend(orders(key, run, Order::Kill));
+            }
+        }
+        for task in over {
+            if let Some(index) = range.index(task) {
+                self.waiting.remove(index);
+            }
+            self.errors.remove(&task);
+            self.runs.remove(&task);
+            self.end_task(task, TaskEnd { exit_status: 0, failed: 0, verdict: Verdict::Deleted });
+        }
+        Ok(effects)
+    }
+
+    fn clear(&mut self, tasks: Option<&Ranges>) {
+        for task in self.errors.keys().copied().filter(|task| is_meant(*task, tasks)).collect::<Vec<_>>() {
+            self.errors.remove(&task);
+            self.wait_again(task);
+        }
+    }
+}
+
+impl Queue {
+    /// Adds a job as a snapshot has it.
+    pub fn restore(&mut self, mut job: Job) {
+        for run in job.runs.values_mut() {
+            run.allocation.complete(&run.host, job.new.rerun);
+        }
+        self.index.add(&job);
+        self.jobs.insert(job.new.id, job);
+    }
+
+    /// The live run of this name.
+    pub fn live(&self, key: RunKey) -> Option<(&Job, &Run)> {
+        let job = self.jobs.get(&key.job)?;
+        let run = job.runs.get(&key.task)?;
+        (run.run == key.run).then_some((job, run))
+    }
+
+    /// The jobs that have a run.
+    pub fn running(&self) -> impl Iterator<Item = &Job> {
+        self.index.running.iter().filter_map(|id| self.jobs.get(id))
+    }
+
+    /// All live runs.
+    pub fn runs(&self) -> impl Iterator<Item = (RunKey, &Run)> {
+        self.running().flat_map(|job| job.runs_among(None))
+    }
+
+    /// The jobs that have a waiting task, no hold and no reservation.
+    pub fn pending(&self) -> &BTreeMap<Holder, BTreeSet<Turn>> {
+        &self.index.pending
+    }
+
+    /// Those that have a reservation.
+    pub(crate) fn reserved(&self) -> impl Iterator<Item = &Job> {
+        self.index.reserved.iter().filter_map(|id| self.jobs.get(id))
+    }
+
+    /// The number of jobs of each uid that has some.
+    pub fn counts(&self) -> &BTreeMap<u32, u32> {
+        &self.index.counts
+    }
+
+    /// A submission was found. `None`: its number is used up already.
+    pub fn submit(&self, new: NewJob) -> Option<Record> {
+        (!self.accepted.contains(new.id.0)).then_some(Record::Submitted(new))
+    }
+
+    /// A claimed number got too old. `None`: it is used up already.
+    pub fn abandon(&self, job: JobId) -> Option<Record> {
+        (!self.accepted.contains(job.0)).then_some(Record::Abandoned { job })
+    }
+
+    /// Everything that must hold outside for the queue as it is: carried out after a crash.
+    pub fn outstanding(&self) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        for (key, run) in self.runs() {
+            for host in run.hosts() {
+                effects.push(Effect::Assign(key, host.to_owned()));
+                let in_force = Order::ALL.into_iter().filter(|order| run.has_order(*order, host));
+                effects.extend(in_force.map(|order| Effect::Order(key, host.to_owned(), order)));
+            }
+        }
+        effects
+    }
+
+    /// Applies a journaled record.
+    ///
+    /// # Errors
+    /// The record can't follow from this queue, and going on would make it worse.
+    pub fn apply(&mut self, record: &Record) -> Applied {
+        match record {
+            Record::Submitted(new) => {
+                self.use_up(new.id)?;
+                self.restore(Job::new(new.clone()));
+                Ok(vec![Effect::Accept(new.id)])
+            }
+            Record::Abandoned { job } => self.use_up(*job).map(|()| Vec::new()),
+            Record::Altered(new) => self.edit(new.id, |job| (job.new, job.reserved) = (new.clone(), false)),
+            Record::Held { job, hold, tasks } => {
+                self.edit(*job, |job| (job.new.hold, job.held) = job.holds_after(*hold, tasks.as_ref()))
+            }
+            Record::Cleared { job, tasks } => self.edit(*job, |job| job.clear(tasks.as_ref())),
+            Record::Reserved { job } => self.edit(*job, |job| job.reserved = true),
+            Record::OwnerNamed { job, owner, group } => {
+                self.edit(*job, |job| (job.new.owner, job.new.group) = (owner.clone(), group.clone()))
+            }
+            Record::Dispatched { key, host, allocation, at_ms } => {
+                self.change(key.job, *at_ms, |job| job.dispatch(*key, host, allocation.clone(), *at_ms))
+            }
+            Record::EndedOn { key, host, exit } => {
+                self.change(key.job, 0, |job| job.end_on(*key, host, exit))
+            }
+            Record::Ended { key, exit, verdict, half_life_s, .. } => {
+                self.charge(*key, exit, *half_life_s);
+                self.change(key.job, exit.ended_ms, |job| job.end(*key, exit, verdict))
+            }
+            Record::Deleted { job, tasks, force, at_ms, .. } => {
+                self.change(*job, *at_ms, |job| job.delete(tasks.as_ref(), *force))
+            }
+            Record::Started { key, at_ms } => {
+                self.edit_runs(&[*key], None, |run| (run.phase, run.since_ms) = (Phase::Running, *at_ms))
+            }
+            Record::SuspensionAsked { keys, on, by_operator } => self.edit_runs(keys, None, |run| {
+                (run.suspension_asked, run.suspended_by_operator) = (*on, *by_operator)
+            }),
+            Record::Suspended { key, cause } => {
+                self.edit_runs(&[*key], Some(Order::Suspend), |run| run.suspension = *cause)
+            }
+            Record::Evicted { keys } => self.edit_runs(keys, Some(Order::Evict), |run| run.evicting = true),
+            Record::Switched { queue, host, switch } => {
+                self.switches.entry(queue.clone()).or_default().set(host.as_deref(), switch);
+                Ok(Vec::new())
+            }
+            Record::HostState { host, down } => {
+                _ = if *down { self.down.insert(host.clone()) } else { self.down.remove(host) };
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    fn use_up(&mut self, id: JobId) -> Result<(), Contradiction> {
+        if self.accepted.insert(id.0) {
+            Ok(())
+        } else {
+            Err(Contradiction(format!("job number {id} is used up")))
+        }
+    }
+
+    /// Changes a job, keeps the index right, and retires the job at `at_ms` if that was its end.
+    fn change(&mut self, id: JobId, at_ms: i64, change: impl FnOnce(&mut Job) -> Applied) -> Applied {
+        let job = self.jobs.get_mut(&id).ok_or_else(|| Contradiction(format!("there is no job {id}")))?;
+        self.index.remove(&job.new);
+        let effects = change(job);
+        if job.over < job.new.tasks().count() {
+            self.index.add(job);
+            return effects;
+        }
+        if let Some(job) = self.jobs.remove(&id) {
+            self.finished.push_back(Finished { new: job.new, ended_ms: at_ms, bad_ends: job.bad_ends });
+            self.finished.drain(..self.finished.len().saturating_sub(FINISHED_MAX));
+        }
+        Ok(effects?.into_iter().chain([Effect::Drop(id)]).collect())
+    }
+
+    /// A change without effects.
+    fn edit(&mut self, id: JobId, edit: impl FnOnce(&mut Job)) -> Applied {
+        self.change(id, 0, |job| {
+            edit(job);
+            Ok(Vec::new())
+        })
+    }
+
+    /// A change to runs, which may put an order into force or end it.
+    fn edit_runs(&mut self, keys: &[RunKey], order: Option<Order>, edit: impl Fn(&mut Run)) -> Applied {
+        let mut effects = Vec::new();
+        for key in keys {
+            effects.extend(self.change(key.job, 0, |job| {
+                let run = job.run_mut(*key)?;
+                edit(run);
+                Ok(order.map(|order| orders(*key, run, order)).unwrap_or_default())
+            })?);
+        }
+        Ok(effects)
+    }
+
+    /// Adds a run that ends to the past usage of its user and its project.
+    fn charge(&mut self, key: RunKey, exit: &Exit, half_life_s: u64) {
+        let (Some((job, run)), Some(started_ms), 1..) = (self.live(key), exit.started_ms, half_life_s) else {
+            return;
+        };
+        let wall_ms = u64::try_from(exit.ended_ms.saturating_sub(started_ms)).unwrap_or(0);
+        let slot_ms = wall_ms.saturating_mul(run.allocation.slots().into());
+        let (uid, project) = (job.new.uid, job.new.request.project.clone());
+        self.history.users.entry(uid).or_default().add(slot_ms, exit.ended_ms, half_life_s);
+        if let Some(project) = project {
+            self.history.projects.entry(project).or_default().add(slot_ms, exit.ended_ms, half_life_s);
+        }
+    }
+}

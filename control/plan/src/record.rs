@@ -1,0 +1,519 @@
+//! What is written down about a job, and the records by which the queue changes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::allocation::{Allocation, Order, Suspension, Switch};
+use crate::config::ARRAY_TASKS_MAX;
+use crate::ids::{JobId, RunKey, TaskId, TaskRange};
+use crate::ranges::Ranges;
+use crate::request::{Notes, Overrides, Request, Waits, is_default, name_fault};
+
+/// What the queue knows of a job from its submission on. Script, arguments and environment stay in the submission
+/// file; this is what is read to list ten thousand of them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewJob {
+    /// Number.
+    pub id: JobId,
+    /// Name.
+    pub name: String,
+    /// The submission file's owner.
+    pub owner: String,
+    /// His uid; the authority on who may do what with the job.
+    pub uid: u32,
+    /// His primary group.
+    pub group: String,
+    /// When it was submitted, ms since 1970 by the submitter's clock.
+    pub submitted_ms: i64,
+    /// Tasks; `None` for a job that isn't an array.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub array: Option<TaskRange>,
+    /// Most tasks at once; 0 = no limit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub task_limit: u32,
+    /// -1023..=1024, the higher the sooner.
+    #[serde(default)]
+    pub priority: i32,
+    /// Whether it is run again when a run of it was lost; `None`: as its queue says.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rerun: Option<bool>,
+    /// Submitted in user hold.
+    #[serde(default)]
+    pub hold: bool,
+    /// Accounting string.
+    pub account: String,
+    /// BLAKE3 of the submission file, hex: what is run is what was accepted.
+    pub digest: String,
+    /// A hold that only an operator can release.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub system_hold: bool,
+    /// What it asks of the planner.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub request: Arc<Request>,
+    /// What it waits for before it may start.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: Waits,
+    /// Its mail options and context variables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notes: Notes,
+    /// The changes by `qalter` to how it is started.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub overrides: Option<Box<Overrides>>,
+}
+
+impl NewJob {
+    /// The tasks, also of a job that isn't an array.
+    #[must_use]
+    pub fn tasks(&self) -> TaskRange {
+        self.array.unwrap_or(TaskRange::SINGLE)
+    }
+
+    /// Whether it was accepted under a bare uid, and the user database has not named its owner since.
+    pub fn is_nameless(&self) -> bool {
+        self.owner.parse() == Ok(self.uid)
+    }
+
+    /// Whether it has a user hold or a system hold.
+    pub fn is_held(&self) -> bool {
+        self.hold || self.system_hold
+    }
+
+    /// What is wrong with it in any cluster.
+    pub fn fault(&self) -> Option<String> {
+        if let Some(array) = &self.array {
+            if TaskRange::new(array.first, array.last, array.step).as_ref() != Some(array) {
+                return Some(format!("{array} isn't a range of tasks"));
+            }
+            if array.last.max(array.step) > i32::MAX.cast_unsigned().into() || array.count() > ARRAY_TASKS_MAX
+            {
+                return Some(format!("an array job may have {ARRAY_TASKS_MAX} tasks"));
+            }
+        }
+        if !(-1023..=1024).contains(&self.priority) {
+            return Some("the priority must be from -1023 to 1024".into());
+        }
+        if !(1..=255).contains(&self.account.len())
+            || self.account.chars().any(|c| c == ':' || c.is_control())
+        {
+            return Some("the account must have 1 to 255 bytes and no colon".into());
+        }
+        name_fault(&self.name)
+            .or_else(|| self.request.fault())
+            .or_else(|| self.waits.fault())
+            .or_else(|| self.notes.fault())
+            .or_else(|| self.overrides.as_ref()?.fault())
+    }
+}
+
+/// What the kernel counted for a run. Names and units are those of the accounting file.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Usage {
+    /// User CPU time in seconds.
+    pub utime_s: f64,
+    /// System CPU time in seconds.
+    pub stime_s: f64,
+    /// Largest resident set of any one process, in KiB.
+    pub maxrss_kib: i64,
+    /// Page faults without I/O.
+    pub minflt: i64,
+    /// Page faults with I/O.
+    pub majflt: i64,
+    /// Blocks read.
+    pub inblock: i64,
+    /// Blocks written.
+    pub oublock: i64,
+    /// Voluntary context switches.
+    pub nvcsw: i64,
+    /// Involuntary context switches.
+    pub nivcsw: i64,
+    /// Peak memory of all processes together, in bytes. It is known only for a job with a limit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub peak_bytes: u64,
+}
+
+impl Usage {
+    /// Adds what the run used on another host.
+    pub fn add(&mut self, other: &Usage) {
+        self.utime_s += other.utime_s;
+        self.stime_s += other.stime_s;
+        self.maxrss_kib = self.maxrss_kib.max(other.maxrss_kib);
+        self.minflt += other.minflt;
+        self.majflt += other.majflt;
+        self.inblock += other.inblock;
+        self.oublock += other.oublock;
+        self.nvcsw += other.nvcsw;
+        self.nivcsw += other.nivcsw;
+        self.peak_bytes += other.peak_bytes;
+    }
+}
+
+/// How a run ended, as its supervisor saw it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Exit {
+    /// When the job's process was started, ms since 1970; `None`: it never was.
+    pub started_ms: Option<i64>,
+    /// When it was over, ms since 1970.
+    pub ended_ms: i64,
+    /// Grid Engine's code for what went wrong around the job, 0 for nothing (see `failed`).
+    pub failed: u32,
+    /// Exit status, or 128 + signal.
+    pub exit_status: i32,
+    /// Why, in words, when `failed` isn't 0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    /// The supervisor vanished without a word: nobody knows how the job ended.
+    #[serde(default)]
+    pub lost: bool,
+    /// Nothing of the job was executed, and not for a fault of its own: the mount was away when it was about to begin. It is to
+    /// run again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unbegun: bool,
+    /// What it used.
+    #[serde(default)]
+    pub usage: Usage,
+}
+
+impl Exit {
+    /// The end of a run whose outcome nobody knows.
+    #[must_use]
+    pub fn lost(started_ms: Option<i64>, ended_ms: i64, reason: String) -> Exit {
+        Exit {
+            started_ms,
+            ended_ms,
+            failed: failed::NO_STATUS,
+            exit_status: 255,
+            reason,
+            lost: true,
+            ..Exit::default()
+        }
+    }
+}
+
+/// From this run of a task on, one more that found the mount away puts it in error: then something else is wrong, and trying
+/// for ever would hide it.
+pub(crate) const UNBEGUN_RUNS_MAX: u32 = 100;
+
+/// Values of [`Exit::failed`] and of the accounting's `failed` field.
+pub mod failed {
+    /// The agent couldn't begin.
+    pub const BEFORE_JOB: u32 = 1;
+    /// The prolog or the parallel environment's start command failed.
+    pub const PROLOG: u32 = 8;
+    /// The epilog or the parallel environment's stop command failed.
+    pub const EPILOG: u32 = 15;
+    /// The supervisor ended without an exit status.
+    pub const NO_STATUS: u32 = 19;
+    /// It was ended so that it goes on from its checkpoint.
+    pub const MIGRATING: u32 = 24;
+    /// Exit status 99, or `qmod -rj`: run again.
+    pub const RESCHEDULE: u32 = 25;
+    /// An output or input file can't be opened.
+    pub const OUTPUT: u32 = 26;
+    /// The interpreter or program can't be executed.
+    pub const SHELL: u32 = 27;
+    /// The working directory can't be entered.
+    pub const CHDIR: u32 = 28;
+    /// Exit status 100: the job asks for its error state.
+    pub const APPLICATION: u32 = 30;
+    /// It was killed at its limit of time or memory.
+    pub const LIMIT: u32 = 37;
+    /// Killed by a signal after it had begun.
+    pub const SIGNALLED: u32 = 100;
+}
+
+/// What follows from the end of a run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// The task is done.
+    Done,
+    /// The task was deleted.
+    Deleted,
+    /// The task runs again.
+    Requeued,
+    /// The task waits in error state until somebody clears it.
+    Error(String),
+    /// Nobody knows how it ended, and it must not run twice: the task is over.
+    Lost,
+}
+
+/// The accounting line of a run and its place, so that writing it again changes nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    /// Inode of the accounting file.
+    pub ino: u64,
+    /// Offset of the line in it.
+    pub offset: u64,
+    /// The line with its newline.
+    pub line: String,
+}
+
+/// One change of the queue, as journaled. Applied in the same order to the same queue it gives the same queue, on
+/// every machine and in every release that reads it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Record {
+    /// A submission was accepted.
+    Submitted(NewJob),
+    /// `qalter` or an operator's hold has changed a job.
+    Altered(NewJob),
+    /// A job number is given up: its claimer never submitted.
+    Abandoned {
+        /// The number.
+        job: JobId,
+    },
+    /// Resources are reserved for a job. It keeps its turn until it starts, however the tickets change.
+    Reserved {
+        /// The job.
+        job: JobId,
+    },
+    /// A run was given to its hosts.
+    Dispatched {
+        /// The run.
+        key: RunKey,
+        /// The first host.
+        host: String,
+        /// What the planner has granted.
+        #[serde(default)]
+        allocation: Allocation,
+        /// When, ms since 1970.
+        at_ms: i64,
+    },
+    /// The host says that the run began.
+    Started {
+        /// The run.
+        key: RunKey,
+        /// When, ms since 1970 by the host's clock.
+        at_ms: i64,
+    },
+    /// The run is over on one host, and not yet on all.
+    EndedOn {
+        /// The run.
+        key: RunKey,
+        /// The host that has reported.
+        host: String,
+        /// How it ended there.
+        exit: Exit,
+    },
+    /// The run is over.
+    Ended {
+        /// The run.
+        key: RunKey,
+        /// How.
+        exit: Exit,
+        /// What follows.
+        verdict: Verdict,
+        /// Its accounting line; `None` for a run that never began.
+        ledger: Option<Ledger>,
+        /// The half-life of past usage at the time; 0 if the run is not charged.
+        #[serde(default)]
+        half_life_s: u64,
+    },
+    /// `qmod -sj` or `qmod -usj`.
+    SuspensionAsked {
+        /// The runs.
+        keys: Vec<RunKey>,
+        /// Whether to suspend or to resume.
+        on: bool,
+        /// Whether an operator has asked.
+        by_operator: bool,
+    },
+    /// The run's hosts are to stop it, or to let it go on.
+    Suspended {
+        /// The run.
+        key: RunKey,
+        /// Why it is stopped; `None` resumes it.
+        cause: Option<Suspension>,
+    },
+    /// The runs are to end and be queued again.
+    Evicted {
+        /// The runs.
+        keys: Vec<RunKey>,
+    },
+    /// The state of a queue has changed, on one host or on all.
+    Switched {
+        /// The cluster queue.
+        queue: String,
+        /// One of its hosts; `None` means all.
+        host: Option<String>,
+        /// The change.
+        switch: Switch,
+    },
+    /// Somebody who may deleted a job or some of its tasks.
+    Deleted {
+        /// The job.
+        job: JobId,
+        /// Task numbers; `None` for all.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tasks: Option<Ranges>,
+        /// Who.
+        by: String,
+        /// Drop running tasks at once without waiting for the host.
+        force: bool,
+        /// When, ms since 1970.
+        at_ms: i64,
+    },
+    /// The user hold was set or taken away.
+    Held {
+        /// The job.
+        job: JobId,
+        /// Set?
+        hold: bool,
+        /// `None`: all.
+        #[serde(default, skip_serializing_if = "is_default")]
+        tasks: Option<Ranges>,
+    },
+    /// The error state of tasks was cleared.
+    Cleared {
+        /// The job.
+        job: JobId,
+        /// Task numbers; `None` for all.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tasks: Option<Ranges>,
+    },
+    /// A host has been silent for `host_timeout`, or was heard again.
+    HostState {
+        /// The host.
+        host: String,
+        /// Whether it is down.
+        down: bool,
+    },
+    /// The user database has named the owner of a job that was accepted under a bare uid.
+    OwnerNamed {
+        /// The job.
+        job: JobId,
+        /// The user's name.
+        owner: String,
+        /// The user's primary group.
+        group: String,
+    },
+}
+
+/// Where a run is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// Given to the host, not begun as far as we know.
+    Transferring,
+    /// Begun.
+    Running,
+}
+
+/// A run that isn't over.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Run {
+    /// 1 for the first run of this task.
+    pub run: u32,
+    /// Its first host.
+    pub host: String,
+    /// How far.
+    pub phase: Phase,
+    /// When it got there, ms since 1970.
+    pub since_ms: i64,
+    /// Somebody wants it to end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deleting: bool,
+    /// What the planner has granted.
+    #[serde(default)]
+    pub allocation: Allocation,
+    /// It is to end and be queued again.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub evicting: bool,
+    /// `qmod -sj` is in force.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub suspension_asked: bool,
+    /// Then only an operator can resume it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub suspended_by_operator: bool,
+    /// Why its hosts are ordered to keep it stopped.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub suspension: Option<Suspension>,
+    /// The hosts on which it is over, in the order of their reports.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ended_on: Vec<(String, Exit)>,
+}
+
+impl Run {
+    /// The hosts on which it is not over.
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
+        let hosts = self.allocation.shares.iter().map(|share| share.host.as_str());
+        hosts.filter(|host| self.ended_on.iter().all(|(ended, _)| ended != host))
+    }
+
+    /// Whether it has slots on a host.
+    pub fn is_on(&self, host: &str) -> bool {
+        self.hosts().any(|own| own == host)
+    }
+
+    /// Whether it is being killed. Its end on one host ends it on all.
+    pub(crate) fn is_doomed(&self) -> bool {
+        self.deleting || !self.ended_on.is_empty()
+    }
+
+    /// Whether an order is in force on one of its hosts.
+    pub fn has_order(&self, order: Order, host: &str) -> bool {
+        match order {
+            Order::Kill => self.is_doomed(),
+            Order::Evict => self.evicting && host == self.host,
+            Order::Suspend => self.suspension.is_some(),
+        }
+    }
+}
+
+/// How a task ended, for those that didn't end well.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskEnd {
+    /// Exit status, or 128 + signal.
+    pub exit_status: i32,
+    /// Grid Engine's `failed` code.
+    pub failed: u32,
+    /// What followed.
+    pub verdict: Verdict,
+}
+
+/// A job that isn't over.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Job {
+    /// What was submitted; `hold` is the current one.
+    pub new: NewJob,
+    /// Tasks that wait, by their place in the array counted from 0.
+    pub waiting: Ranges,
+    /// The places of the tasks that have a user hold of their own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub held: Ranges,
+    /// Tasks that run.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub runs: BTreeMap<TaskId, Run>,
+    /// Tasks in error state and why.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub errors: BTreeMap<TaskId, String>,
+    /// For tasks that have run and may run again: number of their last run.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub attempts: BTreeMap<TaskId, u32>,
+    /// Tasks over, whatever the end.
+    #[serde(default)]
+    pub over: u64,
+    /// The first `BAD_ENDS_MAX` tasks that didn't end with status 0.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub bad_ends: BTreeMap<TaskId, TaskEnd>,
+    /// See [`Record::Reserved`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reserved: bool,
+}
+
+/// How many bad ends of one job are remembered.
+pub(crate) const BAD_ENDS_MAX: usize = 1_000;
+
+/// A job that is over, remembered for a while.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finished {
+    /// What was submitted.
+    pub new: NewJob,
+    /// When the last task was over, ms since 1970.
+    pub ended_ms: i64,
+    /// Tasks that didn't end with status 0 (the first `BAD_ENDS_MAX`).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub bad_ends: BTreeMap<TaskId, TaskEnd>,
+}

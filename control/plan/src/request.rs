@@ -1,0 +1,281 @@
+//! What a job asks of the scheduler.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::mail::is_mail_address;
+use crate::config::resources::{IMAGE, Value};
+use crate::config::{DEPENDENCIES_MAX, ENTRIES_MAX, ENTRY_MAX, SLOTS_MAX};
+use crate::ids::JobId;
+
+/// For `skip_serializing_if`.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Everything that decides where a job can run. The planner treats equal requests of one user alike.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Request {
+    /// `-l`, by the resources' proper names.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hard: BTreeMap<String, Value>,
+    /// `-soft -l`: resources that it prefers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub soft: BTreeMap<String, Value>,
+    /// The requests that count once on each host, as Slurm's `--mem` does.
+    #[serde(skip_serializing_if = "is_default")]
+    pub per_host: BTreeSet<String>,
+    /// `-q`: patterns of queue instances, of which one must match.
+    #[serde(skip_serializing_if = "is_default")]
+    pub queues: Vec<String>,
+    /// `-soft -q`: queue instances that it prefers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub soft_queues: Vec<String>,
+    /// `-masterq`: the same for the job's first host.
+    #[serde(skip_serializing_if = "is_default")]
+    pub master_queues: Vec<String>,
+    /// `-pe`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub parallel: Option<Parallel>,
+    /// `-P`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub project: Option<String>,
+    /// `-ckpt`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub checkpoint: Option<Checkpointing>,
+    /// `-R n`: nothing is reserved for the job while it waits.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_reservation: bool,
+    /// It comes from `qrsh` or `qlogin`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub interactive: bool,
+}
+
+/// `-pe`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Parallel {
+    /// A name or a pattern.
+    pub name: String,
+    /// The fewest slots.
+    pub min: u32,
+    /// The most slots.
+    pub max: u32,
+    /// The slots on each host, if the script prescribes them.
+    pub per_host: Option<u32>,
+    /// The slots on each host are a multiple of this: the threads of one process.
+    pub multiple: u32,
+}
+
+impl Parallel {
+    /// A range of slots without a rule for each host.
+    pub fn new(name: &str, min: u32, max: u32) -> Parallel {
+        Parallel { name: name.to_owned(), min, max, per_host: None, multiple: 1 }
+    }
+
+    /// The slots as `-pe` takes them.
+    pub fn range(&self) -> String {
+        match (self.min, self.max) {
+            (min, max) if min == max => min.to_string(),
+            (min, SLOTS_MAX) => format!("{min}-"),
+            (min, max) => format!("{min}-{max}"),
+        }
+    }
+}
+
+/// `-ckpt` and `-c`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Checkpointing {
+    /// The checkpointing environment.
+    pub name: String,
+    /// The job is moved instead of being suspended.
+    pub movable: bool,
+    /// Replaces the environment's interval.
+    pub interval_s: Option<u64>,
+}
+
+fn list_fault<'a>(what: &str, entries: impl IntoIterator<Item = &'a String>) -> Option<String> {
+    let is_bad = |(count, entry): (usize, &String)| {
+        count >= ENTRIES_MAX || entry.len() > ENTRY_MAX || entry.contains(char::is_control)
+    };
+    entries.into_iter().enumerate().any(is_bad).then(|| {
+        format!("a job may have {ENTRIES_MAX} {what} of {ENTRY_MAX} bytes each, without control characters")
+    })
+}
+
+impl Request {
+    /// The finite amount of a hard request.
+    pub fn amount(&self, name: &str) -> Option<u64> {
+        self.hard.get(name).and_then(Value::amount)
+    }
+
+    /// The image, if the job runs in a VM.
+    pub fn image(&self) -> Option<&str> {
+        match self.hard.get(IMAGE) {
+            Some(Value::Text(name)) => Some(name),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.hard.get("excl") == Some(&Value::Flag(true))
+    }
+
+    /// The least and the most slots.
+    pub fn slots(&self) -> (u32, u32) {
+        let plain = self.amount("slots").map_or(1, |slots| u32::try_from(slots).unwrap_or(u32::MAX));
+        self.parallel.as_ref().map_or((plain, plain), |pe| (pe.min, pe.max))
+    }
+
+    /// What is wrong with it in any cluster.
+    pub fn fault(&self) -> Option<String> {
+        let (min, max) = self.slots();
+        let layout = self.parallel.iter().flat_map(|pe| pe.per_host.into_iter().chain([pe.multiple]));
+        if min > max || layout.chain([min, max]).any(|slots| !(1..=SLOTS_MAX).contains(&slots)) {
+            return Some(format!("a job may have 1 to {SLOTS_MAX} slots"));
+        }
+        if self.parallel.is_some() && self.amount("slots").is_some_and(|slots| slots != u64::from(min)) {
+            return Some("-l slots and -pe ask for different numbers of slots".into());
+        }
+        if self.soft.contains_key(IMAGE)
+            || (self.image().is_some() && (self.interactive || self.checkpoint.is_some()))
+        {
+            return Some(
+                "-l image is a hard request of qsub: it does not go with qrsh, -soft or -ckpt".into(),
+            );
+        }
+        let texts = self.hard.values().chain(self.soft.values()).filter_map(|value| match value {
+            Value::Text(text) => Some(text),
+            _ => None,
+        });
+        let names =
+            self.parallel.iter().map(|pe| &pe.name).chain(self.checkpoint.iter().map(|ckpt| &ckpt.name));
+        list_fault("resource requests", self.hard.keys().chain(self.soft.keys()))
+            .or_else(|| list_fault("resource requests", texts))
+            .or_else(|| list_fault("resource requests", &self.per_host))
+            .or_else(|| {
+                list_fault("queues", self.queues.iter().chain(&self.soft_queues).chain(&self.master_queues))
+            })
+            .or_else(|| list_fault("names", names.chain(&self.project)))
+    }
+}
+
+/// What a job waits for before it competes for resources.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Waits {
+    /// `-hold_jid`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub jobs: Vec<JobId>,
+    /// `-hold_jid_ad`: arrays whose tasks hold the tasks of the same numbers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub arrays: Vec<JobId>,
+    /// `-a`, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "is_default")]
+    pub until_ms: Option<i64>,
+}
+
+impl Waits {
+    /// Describes a limit that it exceeds.
+    pub fn fault(&self) -> Option<String> {
+        (self.jobs.len() + self.arrays.len() > DEPENDENCIES_MAX)
+            .then(|| format!("a job may wait for at most {DEPENDENCIES_MAX} jobs"))
+    }
+}
+
+/// What people are told about a job. Nothing here affects its scheduling.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Notes {
+    /// `-m`: letters of `beas`, and `f` for Slurm's `FAIL`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mail_at: String,
+    /// `-M`. Empty means the owner.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mail_to: Vec<String>,
+    /// `-ac`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub context: BTreeMap<String, String>,
+}
+
+impl Notes {
+    /// Describes a bad mail address, or a limit that it exceeds.
+    pub fn fault(&self) -> Option<String> {
+        let bad = self.mail_to.iter().find(|address| !is_mail_address(address));
+        bad.map(|address| format!("{address:?} is not a mail address"))
+            .or_else(|| list_fault("mail addresses", &self.mail_to))
+            .or_else(|| list_fault("mail options", [&self.mail_at]))
+            .or_else(|| list_fault("context variables", self.context.keys()))
+            .or_else(|| list_fault("context variables", self.context.values()))
+    }
+}
+
+/// What `qalter` has changed about how a job is started. The submission file itself never changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Overrides {
+    /// `-cwd` or `-wd`.
+    pub cwd: Option<String>,
+    /// `-i`.
+    pub stdin: Option<String>,
+    /// `-o`.
+    pub stdout: Option<String>,
+    /// `-e`.
+    pub stderr: Option<String>,
+    /// `-j`.
+    pub join: Option<bool>,
+    /// `-S`.
+    pub interpreter: Option<String>,
+    /// `-notify`.
+    pub notify: Option<bool>,
+    /// Variables that are added or replaced.
+    pub environment: BTreeMap<String, String>,
+}
+
+impl Overrides {
+    /// Adds later changes, which win.
+    pub fn add(&mut self, later: &Overrides) {
+        let Overrides { cwd, stdin, stdout, stderr, join, interpreter, notify, mut environment } =
+            std::mem::take(self);
+        let later = later.clone();
+        environment.extend(later.environment);
+        *self = Overrides {
+            cwd: later.cwd.or(cwd),
+            stdin: later.stdin.or(stdin),
+            stdout: later.stdout.or(stdout),
+            stderr: later.stderr.or(stderr),
+            join: later.join.or(join),
+            interpreter: later.interpreter.or(interpreter),
+            notify: later.notify.or(notify),
+            environment,
+        };
+    }
+
+    /// Describes a limit that it exceeds.
+    pub fn fault(&self) -> Option<String> {
+        let paths = [&self.cwd, &self.stdin, &self.stdout, &self.stderr, &self.interpreter];
+        list_fault("changed paths", paths.into_iter().flatten())
+            .or_else(|| list_fault("changed variables", self.environment.keys()))
+            .or_else(|| list_fault("changed variables", self.environment.values()))
+    }
+}
+
+/// Why a job cannot have this name.
+pub fn name_fault(name: &str) -> Option<String> {
+    /// Nextflow's names have up to 256 characters.
+    const NAME_MAX: usize = 512;
+    if name.is_empty() || name.len() > NAME_MAX {
+        return Some(format!("a job name must have 1 to {NAME_MAX} bytes"));
+    }
+    if name.starts_with(|char: char| char.is_ascii_digit())
+        && name.bytes().all(|b| b"0123456789.-".contains(&b))
+    {
+        return Some(format!("\"{name}\" is not a valid object name (it would be read as a job number)"));
+    }
+    let bad = name.chars().find(|char| char.is_control() || "/:@\\*?'\"".contains(*char));
+    bad.map(|char| {
+        let char = if char.is_control() { char.escape_debug().to_string() } else { char.to_string() };
+        format!("denied: \"{char}\" is not allowed in the job name \"{}\"", name.escape_debug())
+    })
+}

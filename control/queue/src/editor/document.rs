@@ -1,0 +1,200 @@
+//! Reading and changing the objects in the configuration files. Comments and the order of keys stay as they are.
+
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+
+use files::disk::Disk;
+use files::layout::Layout;
+use files::{At, Error, Result, text_file};
+use plan::config::hosts::ALL_HOSTS;
+use plan::config::queues::ParallelEnvironment;
+use plan::config::settings::{self, InForce, Settings, Texts};
+use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table};
+
+use super::kinds::{self, Kind};
+use crate::view;
+
+/// One configuration file, beside the texts of all.
+pub struct Files {
+    layout: Layout,
+    texts: Texts,
+    name: &'static str,
+    /// The parsed file, which [`Files::commit`] writes.
+    pub document: DocumentMut,
+    /// Keeps two changes from overwriting each other.
+    _lock: Option<File>,
+}
+
+/// Whether two names mean the same object. A host group may be written without its `@`.
+fn is_named(table: &Table, name: &str) -> bool {
+    table
+        .get("name")
+        .and_then(Item::as_str)
+        .is_some_and(|own| own.trim_start_matches('@') == name.trim_start_matches('@'))
+}
+
+/// An object with nothing but its name.
+pub(super) fn blank(name: &str) -> Table {
+    Table::from_iter([("name", name)])
+}
+
+impl Files {
+    /// Reads the file `name` of `config/` without locking it.
+    pub fn read(layout: &Layout, name: &'static str) -> Result<Files> {
+        let texts = settings::read_texts(layout)?;
+        let (text, path) = (texts.get(name).map_or("", String::as_str), layout.config().join(name));
+        // This parser's message has the line.
+        text_file::parse::<toml::Table>(text, &path)?;
+        let document = text
+            .parse()
+            .map_err(|error: toml_edit::TomlError| text_file::refuse(&path, None, error.message()))?;
+        Ok(Files { layout: layout.clone(), texts, name, document, _lock: None })
+    }
+
+    /// Reads a file in order to change it.
+    pub fn lock(layout: &Layout, name: &'static str) -> Result<Files> {
+        let path = layout.master().join("qconf.lock");
+        let lock = File::options().write(true).create(true).truncate(false).mode(0o600).open(&path);
+        let lock =
+            lock.and_then(|lock| lock.lock().map(|()| lock)).at("lock", &path).map_err(
+                |error| match error.is_denied() {
+                    true => Error::Refused(format!(
+                        "denied: only the owner of {} may change the configuration",
+                        layout.config().display()
+                    )),
+                    false => error,
+                },
+            )?;
+        Ok(Files { _lock: Some(lock), ..Files::read(layout, name)? })
+    }
+
+    fn tables(&self, kind: &Kind) -> ArrayOfTables {
+        self.document
+            .get(kind.table)
+            .and_then(|item| item.clone().into_array_of_tables().ok())
+            .unwrap_or_default()
+    }
+
+    /// The objects that exist without an entry.
+    fn implicit(&self, kind: &Kind) -> Result<Vec<Table>> {
+        let with = |name: &str, key: &str, value: toml_edit::Value| {
+            Table::from_iter([("name", name.into()), (key, value)])
+        };
+        Ok(match kind.table {
+            table if table == kinds::HOST.table => {
+                view::host_names(&self.layout, &InForce::load(&self.layout)?.settings)?
+                    .iter()
+                    .map(|name| blank(name))
+                    .collect()
+            }
+            table if table == kinds::HOST_GROUP.table => {
+                vec![with(ALL_HOSTS, "hosts", Array::from_iter(["*"]).into())]
+            }
+            table if table == kinds::PARALLEL_ENVIRONMENT.table => vec![
+                blank(ParallelEnvironment::ONE_HOST),
+                with(ParallelEnvironment::SEVERAL_HOSTS, "allocation_rule", "$fill_up".into()),
+            ],
+            _ => Vec::new(),
+        })
+    }
+
+    /// The sorted names of all objects of a kind, including the built-in ones.
+    pub fn names(&self, kind: &Kind) -> Result<Vec<String>> {
+        let all = self.tables(kind).into_iter().chain(self.implicit(kind)?);
+        let mut names: Vec<String> =
+            all.filter_map(|table| Some(kind.spell(table.get("name")?.as_str()?))).collect();
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
+    }
+
+    /// An object that has an entry.
+    pub fn entry(&self, kind: &Kind, name: &str) -> Option<Table> {
+        self.tables(kind).into_iter().find(|table| is_named(table, name))
+    }
+
+    /// An object with or without an entry.
+    pub fn find(&self, kind: &Kind, name: &str) -> Result<Table> {
+        let found = match self.entry(kind, name) {
+            None => self.implicit(kind)?.into_iter().find(|table| is_named(table, name)),
+            entry => entry,
+        };
+        found.ok_or_else(|| Error::Refused(format!("the {} \"{name}\" does not exist", kind.noun)))
+    }
+
+    fn trailing(&self) -> &str {
+        self.document.trailing().as_str().unwrap_or_default()
+    }
+
+    /// Adds, replaces or removes an entry.
+    pub fn put(&mut self, kind: &Kind, name: &str, table: Option<Table>) {
+        let mut tables = self.tables(kind);
+        let place = tables.iter().position(|table| is_named(table, name));
+        match (place, table) {
+            (Some(place), Some(table)) => {
+                tables.get_mut(place).into_iter().for_each(|old| *old = table.clone())
+            }
+            (Some(place), None) => {
+                // The comments above an entry may be about the whole file.
+                let above = prefix(&tables.remove(place));
+                match tables.get_mut(place) {
+                    Some(next) => {
+                        let own = prefix(next);
+                        next.decor_mut().set_prefix(above + own.trim_start());
+                    }
+                    None => {
+                        let trailing = above + self.trailing().trim_start();
+                        self.document.set_trailing(trailing);
+                    }
+                }
+            }
+            (None, Some(mut table)) => {
+                // The comments at the end of the file stay above the new entry.
+                table.decor_mut().set_prefix(format!("{}\n\n", self.trailing().trim_end()));
+                self.document.set_trailing("");
+                tables.push(table);
+            }
+            (None, None) => {}
+        }
+        self.document[kind.table] = Item::ArrayOfTables(tables);
+    }
+
+    /// Writes the file if the configuration is valid with it.
+    pub fn commit(mut self) -> Result<()> {
+        let (text, dir, disk) = (self.document.to_string(), self.layout.config(), Disk::default());
+        self.texts.insert(self.name.to_owned(), text.clone());
+        Settings::parse(&self.texts, &dir).map_err(|error| {
+            Error::Refused(format!("nothing is changed, because this would be wrong: {error}"))
+        })?;
+        // Every user's `qsub` reads it, whatever this user's umask is.
+        let finish =
+            |file: &File| file.set_permissions(Permissions::from_mode(0o644)).and_then(|()| file.sync_all());
+        disk.publish_with(&dir, self.name, text.as_bytes(), 0o644, finish)?;
+        disk.sync_dir(&dir)
+    }
+}
+
+/// The comments and empty lines above a table.
+fn prefix(table: &Table) -> String {
+    table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned()
+}
+
+impl Kind {
+    /// A name as Grid Engine writes it.
+    pub fn spell(&self, name: &str) -> String {
+        if self.table == kinds::HOST_GROUP.table {
+            format!("@{}", name.trim_start_matches('@'))
+        } else {
+            name.to_owned()
+        }
+    }
+}
+
+/// A new queue honours `#!` lines, as the one of a new cluster does.
+pub fn new_object(kind: &Kind, name: &str) -> Table {
+    let mut table = blank(&kind.spell(name));
+    if kind.table == kinds::QUEUE.table {
+        table["shell_start_mode"] = toml_edit::value("unix_behavior");
+    }
+    table
+}

@@ -1,0 +1,124 @@
+//! Puts hosts into host groups and users into access lists, for `brickyard node` and `brickyard user`.
+//!
+//! Each function can be repeated, and keeps what an administrator has added to the files.
+
+use std::path::Path;
+
+use files::disk::Disk;
+use files::layout::Layout;
+use files::{Error, Result};
+use plan::config::{hosts, queues, users};
+use toml_edit::{Array, Item, value};
+
+use super::document::{Files, blank, new_object};
+use super::forms::{self, combine};
+use super::kinds::{self, Kind};
+
+/// Where a host belongs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place<'a> {
+    /// The host group, without its `@`.
+    pub group: &'a str,
+    /// A host that runs jobs is in the queue `GROUP.q`. Any other has no slots.
+    pub runs_jobs: bool,
+}
+
+/// A host that is added, moved or removed.
+#[derive(Debug, Clone, Copy)]
+pub struct Move<'a> {
+    /// Its name.
+    pub host: &'a str,
+    /// `None` for a new host.
+    pub from: Option<Place<'a>>,
+    /// `None` removes the host with its settings.
+    pub to: Option<Place<'a>>,
+}
+
+/// Keeps only the text, so that a caller takes no cause of a failed edit for one of its own.
+fn refused(error: Error) -> Error {
+    Error::Refused(error.to_string())
+}
+
+/// Adds entries to the list of an object, or removes them. The object is made only for an addition.
+pub fn change_list(
+    files: &mut Files,
+    kind: &Kind,
+    name: &str,
+    attribute: &str,
+    entries: &str,
+    add: bool,
+) -> Result<()> {
+    let Some(mut table) = files.entry(kind, name).or_else(|| add.then(|| new_object(kind, name))) else {
+        return Ok(());
+    };
+    let attribute = kind.attribute(attribute).map_err(Error::Refused)?;
+    let text = combine(if add { "-aattr" } else { "-dattr" }, &forms::show(&table, attribute), entries);
+    forms::set(&mut table, attribute, &text).map_err(Error::Refused)?;
+    files.put(kind, name, Some(table));
+    Ok(())
+}
+
+fn set_slots(files: &mut Files, host: &str, runs_jobs: bool) {
+    let mut table = files.entry(&kinds::HOST, host).unwrap_or_else(|| blank(host));
+    if !runs_jobs {
+        table["slots"] = value(0);
+    } else if table.get("slots").and_then(Item::as_integer) == Some(0) {
+        table.remove("slots");
+    }
+    let has_settings = table.len() > 1;
+    files.put(&kinds::HOST, host, has_settings.then_some(table));
+}
+
+fn change_hosts(layout: &Layout, moves: &[Move<'_>]) -> Result<()> {
+    let mut files = Files::lock(layout, hosts::FILE)?;
+    for Move { host, from, to } in moves {
+        for (place, add) in [(from, false), (to, true)] {
+            if let Some(place) = place {
+                change_list(&mut files, &kinds::HOST_GROUP, place.group, "hostlist", host, add)?;
+            }
+        }
+        match to {
+            None => files.put(&kinds::HOST, host, None),
+            // An administrator's own number of slots stays unless the role changes.
+            Some(to) if to.runs_jobs == from.is_none_or(|from| from.runs_jobs) => {}
+            Some(to) => set_slots(&mut files, host, to.runs_jobs),
+        }
+    }
+    files.commit()
+}
+
+fn add_queues(layout: &Layout, moves: &[Move<'_>]) -> Result<()> {
+    let mut files = Files::lock(layout, queues::FILE)?;
+    for Place { group, .. } in moves.iter().filter_map(|one| one.to).filter(|to| to.runs_jobs) {
+        let name = format!("{group}.q");
+        if files.entry(&kinds::QUEUE, &name).is_none() {
+            let mut table = new_object(&kinds::QUEUE, &name);
+            table["hosts"] = value(Array::from_iter([format!("@{group}")]));
+            table["slots"] = value(0);
+            files.put(&kinds::QUEUE, &name, Some(table));
+        }
+    }
+    files.commit()
+}
+
+/// Changes the host groups, and adds the queues that are missing.
+///
+/// # Errors
+/// The files cannot be changed, or would be wrong afterwards.
+pub fn move_hosts(root: &Path, moves: &[Move<'_>]) -> Result<()> {
+    let layout = Layout::new(root);
+    change_hosts(&layout, moves).and_then(|()| add_queues(&layout, moves)).map_err(refused)?;
+    let mut removed = moves.iter().filter(|one| one.to.is_none());
+    removed.try_for_each(|one| Disk::default().remove(&layout.status().join(one.host)))
+}
+
+/// Adds a user to an access list, or removes the user from it.
+///
+/// # Errors
+/// The file cannot be changed, or would be wrong afterwards.
+pub fn set_access(root: &Path, user: &str, list: &str, is_member: bool) -> Result<()> {
+    let mut files = Files::lock(&Layout::new(root), users::FILE).map_err(refused)?;
+    change_list(&mut files, &kinds::ACCESS_LIST, list, "entries", user, is_member)
+        .and_then(|()| files.commit())
+        .map_err(refused)
+}

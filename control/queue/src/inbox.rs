@@ -1,0 +1,47 @@
+//! Commands on their way to the master: `jobs/incoming/cmd.UNIQUE`, each a sealed list.
+
+use std::path::Path;
+
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::sealed::{self, MESSAGE_MAX};
+use files::{Error, Result, shown};
+use plan::Command;
+
+use crate::limits::COMMANDS_MAX;
+use crate::message::{COMMAND, COMMAND_PREFIX, Commands};
+use crate::paths::QueuePaths;
+
+/// Hands commands to the master, durably and in this order.
+pub fn hand_in(layout: &Layout, commands: &[Command]) -> Result<()> {
+    if commands.is_empty() {
+        return Ok(());
+    }
+    publish(&layout.incoming(), commands)?;
+    Disk::default().sync_dir(&layout.incoming())
+}
+
+fn publish(dir: &Path, commands: &[Command]) -> Result<()> {
+    let bytes = sealed::seal_json(COMMAND, &commands)?;
+    if commands.len() <= COMMANDS_MAX && bytes.len() as u64 <= MESSAGE_MAX {
+        return Disk::default().publish(dir, &format!("{COMMAND_PREFIX}{}", disk::unique()), &bytes, 0o600);
+    }
+    if commands.len() == 1 {
+        return Err(Error::Config("the command has more than 1 MiB".into()));
+    }
+    let (first, second) = commands.split_at(commands.len() / 2);
+    publish(dir, first).and_then(|()| publish(dir, second))
+}
+
+/// The owner of a command file, and its commands.
+pub fn read(path: &Path) -> Result<(u32, Vec<Command>)> {
+    let found = disk::read_bounded(path, MESSAGE_MAX)?;
+    let commands = sealed::open_json::<Commands>(COMMAND, &found.bytes, path)?.into_vec();
+    if commands.len() > COMMANDS_MAX {
+        return Err(Error::Format {
+            path: shown(path),
+            reason: format!("it has more than {COMMANDS_MAX} commands"),
+        });
+    }
+    Ok((found.uid, commands))
+}

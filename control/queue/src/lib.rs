@@ -1,0 +1,45 @@
+//! The scheduler's files: their [`paths`], their formats, and the view of the cluster that any user can read from them.
+//! The crate `plan` makes all decisions about jobs.
+//!
+//! | file | format | written by |
+//! |---|---|---|
+//! | `jobs/incoming/job.ID` | [`submission`] | `qsub` |
+//! | `jobs/incoming/cmd.UNIQUE` | [`inbox`] | `q` commands |
+//! | `jobs/ids/N`, `jobs/first-id` | [`claims`] | `qsub`; master |
+//! | `jobs/journal/TERM.PART` | [`journal`] | master |
+//! | `jobs/state` | [`snapshot`] | master |
+//! | `accounting` | [`ledger`] | master |
+//! | assignments, reports, host statuses | [`message`], [`grant`] | master, agent |
+//! | `master/active`, `master/step-down` | [`masters`] | master; administrator |
+//! | `config/*.toml` | [`editor`] | `qconf`, `brickyard node`, `brickyard user` |
+//!
+//! [`recover`] rebuilds the queue from snapshot and journal. [`view`] adds the hosts and the incoming files, and [`rows`]
+//! makes the lines of `qstat`.
+//!
+//! 1. A reader needs no master. The view includes the user's submissions and commands that no master has taken yet.
+//! 2. Each file that programs exchange is sealed ([`files::sealed`]), with two exceptions: the journal has a checksum on
+//!    each line, and the accounting is plain text.
+
+pub mod claims;
+pub mod editor;
+pub mod grant;
+pub mod inbox;
+pub mod journal;
+pub mod ledger;
+pub mod limits;
+pub mod lists;
+pub mod local_time;
+pub mod masters;
+pub mod message;
+pub mod paths;
+pub mod recover;
+pub mod rows;
+pub mod sample;
+pub mod snapshot;
+pub mod streams;
+pub mod submission;
+pub mod tenants;
+#[cfg(test)]
+mod testing;
+pub mod variables;
+pub mod view;

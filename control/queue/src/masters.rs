@@ -1,0 +1,128 @@
+//! `brickyard master status` and `brickyard master step-down`.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use files::clock::now_ms;
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::sealed::{self, MESSAGE_MAX};
+use files::{Error, Result};
+use ha::failover::Failover;
+use ha::presence;
+use serde::Serialize;
+
+use crate::message::{Active, MASTER};
+use crate::paths::QueuePaths;
+
+/// The name of the file in `master/` that says who is active.
+pub const ACTIVE: &str = "active";
+/// The file in `master/` with the number of a term that is asked to end.
+const STEP_DOWN: &str = "step-down";
+/// How long [`step_down`] waits for the next master.
+const TAKEOVER_WITHIN: Duration = Duration::from_secs(30);
+
+/// A master process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Process {
+    /// Its host.
+    pub host: String,
+    /// Its process number there.
+    pub pid: u32,
+}
+
+/// The active master.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Leader {
+    /// Who it is.
+    #[serde(flatten)]
+    pub process: Process,
+    /// Grows with each change of master.
+    pub term: u64,
+    /// When the term began, in milliseconds since 1970.
+    pub since_ms: i64,
+    /// Seconds since it last replaced `master/active`, which it does every five. It depends on two hosts' clocks.
+    pub heartbeat_age_s: u64,
+}
+
+/// The masters of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Status {
+    /// `None` if no master is active.
+    pub active: Option<Leader>,
+    /// The other master processes.
+    pub standbys: Vec<Process>,
+    /// What is wrong with `failover.toml`.
+    pub settings_error: Option<String>,
+}
+
+/// The last master that was active. A damaged file counts as none, because it is not synced.
+pub fn active(layout: &Layout) -> Result<Option<Active>> {
+    match sealed::read_json(MASTER, &layout.master().join(ACTIVE)) {
+        Err(Error::Format { .. }) => Ok(None),
+        other => other,
+    }
+}
+
+/// Whether the administrator has asked the master of this term to step down.
+pub fn is_asked_to_step_down(layout: &Layout, term: u64) -> Result<bool> {
+    let asked = disk::optional(disk::read_bounded(&layout.master().join(STEP_DOWN), MESSAGE_MAX))?;
+    Ok(asked.is_some_and(|asked| asked.bytes.trim_ascii() == term.to_string().as_bytes()))
+}
+
+/// Finds the masters. Any user may ask.
+///
+/// # Errors
+/// The control directory cannot be read.
+pub fn status(root: &Path) -> Result<Status> {
+    let layout = Layout::new(root);
+    layout.cluster_id()?;
+    let parse = |name: &String| {
+        let (host, pid) = name.rsplit_once('.')?;
+        Some(Process { host: host.to_owned(), pid: pid.parse().ok()? })
+    };
+    let mut standbys: Vec<_> =
+        presence::alive(&layout.master_processes())?.iter().filter_map(parse).collect();
+    let mut leader = None;
+    if let Some(Active { host, pid, term, since_ms }) = active(&layout)? {
+        let process = Process { host, pid };
+        if standbys.contains(&process) && !is_asked_to_step_down(&layout, term)? {
+            standbys.retain(|other| *other != process);
+            let written_s = disk::read_bounded(&layout.master().join(ACTIVE), MESSAGE_MAX)?.mtime_s;
+            let heartbeat_age_s = (now_ms() / 1000 - written_s).try_into().unwrap_or(0);
+            leader = Some(Leader { process, term, since_ms, heartbeat_age_s });
+        }
+    }
+    Ok(Status {
+        active: leader,
+        standbys,
+        settings_error: Failover::load(&layout).err().map(|e| e.to_string()),
+    })
+}
+
+/// Asks the active master to hand over to a standby, and returns the next one.
+///
+/// # Errors
+/// There is no active master or no standby, the caller may not write to `master/`, or no standby takes over.
+pub fn step_down(root: &Path) -> Result<Leader> {
+    let (layout, before) = (Layout::new(root), status(root)?);
+    let old = before.active.ok_or_else(|| Error::Config("no master is active".into()))?;
+    if before.standbys.is_empty() {
+        return Err(Error::Config(
+            "no standby could take over: start `brickyard master` on another host first".into(),
+        ));
+    }
+    Disk::default().publish(&layout.master(), STEP_DOWN, format!("{}\n", old.term).as_bytes(), 0o644)?;
+    let begun = Instant::now();
+    while begun.elapsed() < TAKEOVER_WITHIN {
+        match status(root)?.active {
+            Some(new) if new.process != old.process => return Ok(new),
+            Some(_) => break,
+            None => std::thread::sleep(Duration::from_millis(50)),
+        }
+    }
+    Err(Error::Config(format!(
+        "no standby has taken over from the master on {}: see their logs",
+        old.process.host
+    )))
+}

@@ -1,0 +1,271 @@
+//! The small files by which master, agents and `q` commands talk. Each is a sealed JSON value.
+
+use files::names::plain_name;
+use files::sealed::Kind;
+use plan::config::queues::{QueueConfig, ShellStartMode};
+use plan::planner::Host;
+use plan::request::is_default;
+use plan::{Command, Exit, Order, RunKey};
+use serde::{Deserialize, Serialize};
+
+use crate::grant::Grant;
+
+/// Start of a submission's name in `incoming`, before its number.
+pub const JOB_PREFIX: &str = "job.";
+/// Start of a command's name in `incoming`.
+pub const COMMAND_PREFIX: &str = "cmd.";
+/// End of the name of a rerunnable run's lock file, after the run.
+pub const LOCK_SUFFIX: &str = ".lock";
+/// A file among a host's assignments that asks its agent for a heartbeat.
+pub const PING: &str = "ping";
+
+/// Version 2 adds `rerun`, and version 3 `grant`.
+pub const ASSIGNMENT: Kind = Kind { name: "assignment", version: 3 };
+/// Version 2 adds `peak_bytes`.
+pub const REPORT: Kind = Kind { name: "report", version: 2 };
+/// Version 2 is a list, and has more kinds of commands.
+pub(crate) const COMMAND: Kind = Kind { name: "command", version: 2 };
+/// Version 2 adds the fields from `cores` on.
+pub const HOST: Kind = Kind { name: "host", version: 2 };
+/// The format of [`Active`].
+pub const MASTER: Kind = Kind { name: "master", version: 1 };
+
+/// What an agent must know of the queue to run a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueView {
+    /// The cluster queue.
+    pub name: String,
+    /// The default shell of its jobs.
+    pub shell: String,
+    /// Whether the first line of a script chooses its interpreter.
+    pub shell_start_mode: ShellStartMode,
+    /// The parent of each job's `TMPDIR`.
+    pub tmpdir: String,
+}
+
+impl From<&QueueConfig> for QueueView {
+    fn from(q: &QueueConfig) -> Self {
+        QueueView {
+            name: q.name.clone(),
+            shell: q.shell.clone(),
+            shell_start_mode: q.shell_start_mode,
+            tmpdir: q.tmpdir.clone(),
+        }
+    }
+}
+
+/// Master to agent: run this.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignment {
+    /// The run.
+    pub key: RunKey,
+    /// Who submitted it, by the submission file's owner.
+    pub uid: u32,
+    /// BLAKE3 of the submission file: nothing else may be run.
+    pub digest: String,
+    /// The settings of its queue.
+    pub queue: QueueView,
+    /// The job is queued again if its host goes down, so the run has to hold a guarded lock.
+    #[serde(default)]
+    pub rerun: bool,
+    /// Its resources on this host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub grant: Grant,
+}
+
+/// The name of an order beside the assignment of its run.
+pub fn order_name(key: RunKey, order: Order) -> String {
+    format!("{key}.{}", order.name())
+}
+
+/// Reads the name of an assignment, or of an order about one.
+pub fn parse_assigned(name: &str) -> Option<(RunKey, Option<Order>)> {
+    let (run, suffix) = name.rsplit_once('.')?;
+    let order = Order::ALL.into_iter().find(|order| order.name() == suffix);
+    Some((if order.is_some() { run } else { name }.parse().ok()?, order))
+}
+
+/// The name of a report in `jobs/reports`: `RUN@HOST.started` or `RUN@HOST.ended`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReportName {
+    /// First, so that starts sort before ends.
+    pub ended: bool,
+    /// The run.
+    pub key: RunKey,
+    /// The host that reports.
+    pub host: String,
+}
+
+impl ReportName {
+    /// `None` for a name that is not a report's.
+    pub fn parse(name: &str) -> Option<ReportName> {
+        let (rest, what) = name.rsplit_once('.').filter(|(_, what)| matches!(*what, "started" | "ended"))?;
+        let (key, host) = rest.split_once('@').filter(|(_, host)| plain_name(host))?;
+        Some(ReportName { ended: what == "ended", key: key.parse().ok()?, host: host.to_owned() })
+    }
+}
+
+impl std::fmt::Display for ReportName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}.{}", self.key, self.host, if self.ended { "ended" } else { "started" })
+    }
+}
+
+/// Agent to master.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Report {
+    /// The run has begun.
+    Started {
+        /// The run.
+        key: RunKey,
+        /// Milliseconds since 1970, by the host's clock.
+        at_ms: i64,
+    },
+    /// The run is over on this host.
+    Ended {
+        /// The run.
+        key: RunKey,
+        /// How it ended.
+        exit: Exit,
+    },
+}
+
+/// The content of a command file.
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum Commands {
+    Several(Vec<Command>),
+    /// Version 1.
+    One(Command),
+}
+
+impl Commands {
+    pub fn into_vec(self) -> Vec<Command> {
+        match self {
+            Commands::Several(commands) => commands,
+            Commands::One(command) => vec![command],
+        }
+    }
+}
+
+/// How a host is.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostStatus {
+    /// Its name.
+    pub host: String,
+    /// The slots that the agent offers.
+    pub slots: u32,
+    /// Its architecture. Empty if the host has never had an agent.
+    pub arch: String,
+    /// The load average of the last minute.
+    pub load_avg: f64,
+    /// All its memory.
+    pub mem_total_bytes: u64,
+    /// The memory that the kernel reports as available.
+    pub mem_available_bytes: u64,
+    /// Differs at every writing, so that a repeated reading tells a live agent from a dead one's last word.
+    pub beat: u64,
+    /// False when the agent is about to leave.
+    pub accepting: bool,
+    /// Logical processors.
+    pub cores: u32,
+    /// 0 if the kernel does not say.
+    pub physical_cores: u32,
+    /// 0 if the kernel does not say.
+    pub sockets: u32,
+    /// All its swap space.
+    pub swap_total_bytes: u64,
+    /// The swap space in use.
+    pub swap_used_bytes: u64,
+    /// Someone uses this workstation.
+    pub in_use: bool,
+    /// Whether it can run VMs.
+    pub has_qemu: bool,
+    /// Where other hosts reach it for VXLANs and migrations.
+    pub address: Option<std::net::Ipv4Addr>,
+    /// The agent's latest sample.
+    pub metrics: crate::sample::Sample,
+}
+
+impl HostStatus {
+    /// The host as the planner sees it.
+    pub fn for_planner(&self, is_alive: bool) -> Host {
+        Host {
+            slots: self.slots,
+            up: is_alive && self.accepting,
+            arch: self.arch.clone(),
+            cores: if self.cores == 0 { self.slots } else { self.cores },
+            load_avg: self.load_avg,
+            memory_bytes: self.mem_total_bytes,
+            available_bytes: self.mem_available_bytes,
+            in_use: self.in_use,
+            has_qemu: self.has_qemu,
+            address: self.address,
+        }
+    }
+}
+
+/// Who is the master.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Active {
+    /// Its host.
+    pub host: String,
+    /// Its process ID there.
+    pub pid: u32,
+    /// Grows with each change of master.
+    pub term: u64,
+    /// The start of the term, in milliseconds since 1970.
+    pub since_ms: i64,
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use files::sealed::{open_json, seal, seal_json};
+    use plan::{JobId, Ranges, TaskId};
+
+    use super::*;
+
+    /// What other releases may read: these bytes stay.
+    #[test]
+    fn the_formats_keep_their_bytes() {
+        let key = RunKey { job: JobId(7), task: TaskId(3), run: 2 };
+        let text = |kind, bytes: Vec<u8>| {
+            let text = String::from_utf8(bytes).unwrap();
+            let (head, body) = text.split_once('\n').unwrap();
+            assert!(head.starts_with(&format!("brickyard {kind} ")), "{head}");
+            body.to_owned()
+        };
+        let started = Report::Started { key, at_ms: 9 };
+        assert_eq!(
+            text("report 2", seal_json(REPORT, &started).unwrap()),
+            r#"{"started":{"key":{"job":7,"task":3,"run":2},"at_ms":9}}"#
+        );
+        let delete = Command::Delete { job: JobId(7), tasks: Some(Ranges::from(vec![(1, 3)])), force: false };
+        let first = r#"{"delete":{"job":7,"tasks":[[1,3]],"force":false}}"#;
+        assert_eq!(text("command 2", seal_json(COMMAND, &[&delete]).unwrap()), format!("[{first}]"));
+        let first = seal(Kind { version: 1, ..COMMAND }, first.as_bytes());
+        assert_eq!(
+            open_json::<Commands>(COMMAND, &first, std::path::Path::new("cmd")).unwrap().into_vec(),
+            [delete]
+        );
+        let queue = QueueView {
+            name: "all.q".into(),
+            shell: "/bin/sh".into(),
+            shell_start_mode: ShellStartMode::PosixCompliant,
+            tmpdir: "/tmp".into(),
+        };
+        let assignment =
+            Assignment { key, uid: 1000, digest: "ab".into(), queue, rerun: true, grant: Grant::default() };
+        assert_eq!(
+            text("assignment 3", seal_json(ASSIGNMENT, &assignment).unwrap()),
+            r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"},"rerun":true}"#
+        );
+        let first = r#"{"key":{"job":7,"task":3,"run":2},"uid":1000,"digest":"ab","queue":{"name":"all.q","shell":"/bin/sh","shell_start_mode":"posix_compliant","tmpdir":"/tmp"}}"#;
+        let first = seal(Kind { version: 1, ..ASSIGNMENT }, first.as_bytes());
+        let read: Assignment = open_json(ASSIGNMENT, &first, std::path::Path::new("7.3.2")).unwrap();
+        assert_eq!(read, Assignment { rerun: false, ..assignment });
+    }
+}

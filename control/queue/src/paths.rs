@@ -1,0 +1,132 @@
+//! The scheduler's paths below the control directory. The crate `control` shows the whole tree.
+
+use std::borrow::Borrow;
+use std::path::PathBuf;
+
+use files::Result;
+use files::disk::Disk;
+use files::layout::{DROP_BOX, Layout, OURS, create_once, make};
+use ha::failover;
+use plan::RunKey;
+use plan::config::settings;
+
+use crate::message::LOCK_SUFFIX;
+
+/// The paths of the scheduler.
+pub trait QueuePaths: Borrow<Layout> {
+    /// One locked file for each master process.
+    fn master_processes(&self) -> PathBuf {
+        self.borrow().master().join("processes")
+    }
+
+    /// One directory for each host that has had an agent.
+    fn hosts(&self) -> PathBuf {
+        self.borrow().root().join("hosts")
+    }
+
+    /// The directory of one host.
+    fn host(&self, host: &str) -> PathBuf {
+        self.hosts().join(host)
+    }
+
+    /// The master's assignments and orders for a host.
+    fn assign(&self, host: &str) -> PathBuf {
+        self.host(host).join("assign")
+    }
+
+    /// The guarded lock of a rerunnable run.
+    fn run_lock(&self, host: &str, key: RunKey) -> PathBuf {
+        self.assign(host).join(format!("{key}{LOCK_SUFFIX}"))
+    }
+
+    /// The streams of interactive jobs and of `qrsh -inherit`.
+    fn streams(&self) -> PathBuf {
+        self.borrow().root().join("streams")
+    }
+
+    /// The master's files about VMs and elastic nodes.
+    fn machines(&self) -> PathBuf {
+        self.borrow().root().join("machines")
+    }
+
+    /// The directory in which Open MPI finds `qrsh`.
+    fn bin(&self, arch: &str) -> PathBuf {
+        self.borrow().root().join("bin").join(arch)
+    }
+
+    /// The parent of the queue's files.
+    fn jobs(&self) -> PathBuf {
+        self.borrow().root().join("jobs")
+    }
+
+    /// The agents' reports to the master.
+    fn reports(&self) -> PathBuf {
+        self.jobs().join("reports")
+    }
+
+    /// One empty file for each claimed job number.
+    fn ids(&self) -> PathBuf {
+        self.jobs().join("ids")
+    }
+
+    /// The submissions and commands that the master has not taken yet.
+    fn incoming(&self) -> PathBuf {
+        self.jobs().join("incoming")
+    }
+
+    /// The incoming files that the master has rejected.
+    fn rejected(&self) -> PathBuf {
+        self.jobs().join("rejected")
+    }
+
+    /// The parts of the journal.
+    fn journal(&self) -> PathBuf {
+        self.jobs().join("journal")
+    }
+
+    /// The submissions of accepted jobs.
+    fn spool(&self) -> PathBuf {
+        self.jobs().join("spool")
+    }
+
+    /// The accounting file.
+    fn accounting(&self) -> PathBuf {
+        self.borrow().root().join("accounting")
+    }
+}
+
+impl QueuePaths for Layout {}
+
+/// The architectures that get a `bin/ARCH/qrsh`.
+const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
+/// Each host has the program in a place of its own, which a job finds in this variable.
+const QRSH: &str = "#!/bin/sh\nexec \"${BRICKYARD_PROGRAM:-brickyard}\" qrsh \"$@\"\n";
+
+/// Creates the scheduler's directories and the stock configuration files. It also resets the modes of the directories
+/// that users write to.
+pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
+    for dir in [
+        layout.master_processes(),
+        layout.hosts(),
+        layout.status(),
+        layout.jobs(),
+        layout.reports(),
+        layout.rejected(),
+        layout.journal(),
+        layout.spool(),
+        layout.machines(),
+        layout.root().join("bin"),
+    ] {
+        make(disk, &dir, OURS, false)?;
+    }
+    for dir in [layout.ids(), layout.incoming(), layout.streams()] {
+        make(disk, &dir, DROP_BOX, true)?;
+    }
+    for dir in ARCHITECTURES.map(|arch| layout.bin(arch)) {
+        make(disk, &dir, OURS, false)?;
+        create_once(disk, &dir, "qrsh", QRSH, 0o755)?;
+    }
+    settings::create(disk, layout)?;
+    failover::create(disk, layout)?;
+    disk.sync_dir(&layout.jobs())
+}

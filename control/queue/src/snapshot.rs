@@ -1,0 +1,173 @@
+//! The snapshot of the queue, `jobs/state`: sealed text, one JSON value a line.
+//!
+//! First line: up to which journal record it goes, and the used-up numbers. Then one line for each job that isn't over, then one
+//! for each that is and is still remembered.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::sealed::{self, Kind};
+use files::{Error, Result, shown};
+use plan::allocation::{History, QueueSwitches};
+use plan::{Job, Queue, Ranges, Request};
+use serde::{Deserialize, Serialize};
+
+use crate::limits::STATE_MAX;
+use crate::paths::QueuePaths;
+
+/// Version 2 adds `down`. Version 3 adds requests, allocations, `switches` and `history`.
+const KIND: Kind = Kind { name: "state", version: 3 };
+/// Its name in `jobs/`.
+pub const NAME: &str = "state";
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Head {
+    term: u64,
+    seq: u64,
+    accepted: Ranges,
+    jobs: usize,
+    finished: usize,
+    #[serde(default)]
+    down: BTreeSet<String>,
+    #[serde(default)]
+    switches: BTreeMap<String, QueueSwitches>,
+    #[serde(default)]
+    history: History,
+}
+
+/// A queue as it was after a journal record.
+#[derive(Debug, Default)]
+pub struct Snapshot {
+    /// Term of the master that wrote it.
+    pub term: u64,
+    /// The last journal record in it; 0 for none.
+    pub seq: u64,
+    /// The queue.
+    pub queue: Queue,
+}
+
+/// Publishes a snapshot, durably.
+pub fn publish(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &Queue) -> Result<()> {
+    let mut out = Vec::with_capacity(1024 + queue.jobs.len() * 384);
+    let head = Head {
+        term,
+        seq,
+        accepted: queue.accepted.clone(),
+        jobs: queue.jobs.len(),
+        finished: queue.finished.len(),
+        down: queue.down.clone(),
+        switches: queue.switches.clone(),
+        history: queue.history.clone(),
+    };
+    push(&mut out, &head)?;
+    for job in queue.jobs.values() {
+        push(&mut out, job)?;
+    }
+    for finished in &queue.finished {
+        push(&mut out, finished)?;
+    }
+    disk.publish(&layout.jobs(), NAME, &sealed::seal(KIND, &out), 0o644)?;
+    disk.sync_dir(&layout.jobs())
+}
+
+fn push<T: Serialize>(out: &mut Vec<u8>, value: &T) -> Result<()> {
+    serde_json::to_writer(&mut *out, value)
+        .map_err(|e| Error::Config(format!("the state can't be written as JSON: {e}")))?;
+    out.push(b'\n');
+    Ok(())
+}
+
+/// Reads the snapshot; an empty queue when there is none yet.
+pub fn load(layout: &Layout) -> Result<Snapshot> {
+    let path = layout.jobs().join(NAME);
+    let found = match disk::read_bounded(&path, STATE_MAX) {
+        Err(e) if e.is_not_found() => return Ok(Snapshot::default()),
+        other => other?,
+    };
+    let wrong = |reason: String| Error::Format { path: shown(&path), reason };
+    let content = sealed::open(KIND, &found.bytes, &path)?;
+    let mut lines = std::str::from_utf8(content).map_err(|error| wrong(error.to_string()))?.lines();
+    let mut next = || lines.next().ok_or_else(|| wrong("it ends too early".into()));
+    let bad = |e: serde_json::Error| wrong(e.to_string());
+    let head: Head = serde_json::from_str(next()?).map_err(bad)?;
+    let mut queue = Queue::default();
+    (queue.accepted, queue.down, queue.switches, queue.history) =
+        (head.accepted, head.down, head.switches, head.history);
+    // Most jobs have a request that another has too, and a request takes more memory than the rest of a job.
+    let mut requests = HashSet::<Arc<Request>>::new();
+    for _ in 0..head.jobs {
+        let mut job: Job = serde_json::from_str(next()?).map_err(bad)?;
+        match requests.get(&job.new.request) {
+            Some(same) => job.new.request = Arc::clone(same),
+            None => _ = requests.insert(Arc::clone(&job.new.request)),
+        }
+        queue.restore(job);
+    }
+    for _ in 0..head.finished {
+        queue.finished.push_back(serde_json::from_str(next()?).map_err(bad)?);
+    }
+    Ok(Snapshot { term: head.term, seq: head.seq, queue })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use plan::planner::testing::{Bench, new_job};
+    use plan::{Command, Exit, Record, Switch, TaskRange, Verdict};
+
+    use super::*;
+
+    #[test]
+    fn what_is_loaded_is_what_was_published() {
+        let dir = tempfile::tempdir().unwrap();
+        files::layout::create(dir.path(), &[crate::paths::create]).unwrap();
+        let layout = Layout::new(dir.path());
+        assert_eq!(load(&layout).unwrap().queue, Queue::default());
+        let mut bench = Bench::with_hosts(&[], &[("g", 2), ("h", 3)]);
+        bench.ask(0, "-pe=mpi:4 h_vmem=1G");
+        bench.submit(new_job(2, TaskRange::new(1, 9, 2)));
+        for status in [0, 100, 99] {
+            let key = bench.dispatch().pop().unwrap();
+            bench.end(key, status);
+        }
+        let switch = Switch::Disabled(true);
+        bench.command(0, &Command::Switch { queue: "all.q".into(), host: Some("h".into()), switch }).unwrap();
+        publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
+        let loaded = load(&layout).unwrap();
+        assert_eq!((loaded.term, loaded.seq, loaded.queue), (4, 17, bench.queue));
+    }
+
+    #[test]
+    fn a_run_in_format_1_has_one_slot_and_keeps_its_right_to_run_again() {
+        let (_dir, layout) = crate::testing::cluster();
+        let content = r#"{"term":1,"seq":2,"accepted":[[1,1]],"jobs":1,"finished":0}
+{"new":{"id":1,"name":"j","owner":"ann","uid":1000,"group":"g","submitted_ms":0,"priority":0,"rerun":true,"hold":false,"account":"sge","digest":""},"waiting":[],"runs":{"1":{"run":1,"host":"h","phase":"running","since_ms":5}},"over":0}
+"#;
+        std::fs::write(
+            layout.jobs().join(NAME),
+            sealed::seal(Kind { version: 1, ..KIND }, content.as_bytes()),
+        )
+        .unwrap();
+        let mut bench = Bench { queue: load(&layout).unwrap().queue, ..Bench::with_hosts(&[], &[("h", 2)]) };
+        bench.submit(new_job(2, TaskRange::new(1, 2, 1)));
+        assert_eq!(bench.dispatch().len(), 1);
+        let lost =
+            bench.queue.report_ended("1.1.1".parse().unwrap(), "h", Exit::lost(None, 9, String::new()));
+        assert!(matches!(lost, Some(Record::Ended { verdict: Verdict::Requeued, .. })));
+    }
+
+    #[test]
+    fn a_damaged_snapshot_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        files::layout::create(dir.path(), &[crate::paths::create]).unwrap();
+        let layout = Layout::new(dir.path());
+        publish(&Disk::default(), &layout, 1, 1, &Queue::default()).unwrap();
+        let path = layout.jobs().join(NAME);
+        let mut bytes = std::fs::read(&path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+        assert!(load(&layout).is_err());
+    }
+}

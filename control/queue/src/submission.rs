@@ -1,0 +1,317 @@
+//! What `qsub` hands in: one sealed file `job.ID` with everything the job needs, so that later edits of the script change nothing.
+//!
+//! Content: one line of JSON ([`Spec`]), then the bytes of the script (none for `-b y`). The file never says who submits: that is its
+//! owner.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use files::disk::Found;
+use files::sealed::{self, Kind};
+use files::{Error, Result, shown, users};
+use plan::request::{Notes, Overrides, Waits, is_default};
+use plan::{JobId, NewJob, Request, TaskRange};
+use serde::{Deserialize, Serialize};
+
+/// Version 2 adds the fields from `request` on.
+const KIND: Kind = Kind { name: "submission", version: 2 };
+
+/// Where the job was submitted; becomes the `SGE_O_*` variables.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// `SGE_O_HOME`.
+    pub home: String,
+    /// `SGE_O_HOST`.
+    pub host: String,
+    /// `SGE_O_LOGNAME`.
+    pub log_name: String,
+    /// `SGE_O_MAIL`.
+    pub mail: String,
+    /// `SGE_O_PATH`.
+    pub path: String,
+    /// `SGE_O_SHELL`.
+    pub shell: String,
+    /// `SGE_O_TZ`.
+    pub tz: String,
+    /// `SGE_O_TERM`.
+    pub term: String,
+    /// `SGE_O_WORKDIR`.
+    pub workdir: String,
+}
+
+/// Everything about a job but its script.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spec {
+    /// The number that the submitter has claimed.
+    pub id: JobId,
+    /// `-N`.
+    pub name: String,
+    /// Milliseconds since 1970, by the submitter's clock.
+    pub submitted_ms: i64,
+    /// `-t`.
+    pub array: Option<TaskRange>,
+    /// `-tc`; 0 means no limit.
+    pub task_limit: u32,
+    /// `-p`.
+    pub priority: i32,
+    /// `-r`; `None`: as the queue says.
+    pub rerun: Option<bool>,
+    /// `-h`.
+    pub hold: bool,
+    /// `-A`.
+    pub account: String,
+    /// `-b y`: this command instead of a script.
+    pub command: Option<String>,
+    /// `-shell n`: the command directly, without a shell.
+    pub no_shell: bool,
+    /// `-S`.
+    pub interpreter: Option<String>,
+    /// The script's file name, for `qstat -j`.
+    pub script_file: String,
+    /// The arguments of the script or command.
+    pub args: Vec<String>,
+    /// `-cwd`, `-wd`; `None`: home.
+    pub cwd: Option<String>,
+    /// `-i`.
+    pub stdin: Option<String>,
+    /// `-o`.
+    pub stdout: Option<String>,
+    /// `-e`.
+    pub stderr: Option<String>,
+    /// `-j y`.
+    pub join: bool,
+    /// The variables of `-v` and `-V`.
+    pub environment: BTreeMap<String, String>,
+    /// Where it was submitted.
+    pub origin: Origin,
+    /// What it asks of the planner.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub request: Request,
+    /// What it waits for before it may start.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: Waits,
+    /// Its mail options and context variables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notes: Notes,
+    /// `-notify`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notify: bool,
+    /// Set if the script has the directives of Slurm or PBS.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dialect: Option<Dialect>,
+    /// An interactive job gets its command from the stream `ID.TOKEN`. This is the token.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stream: Option<String>,
+}
+
+/// The other scheduler whose directives a script has, and what its variables need.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Dialect {
+    /// `#SBATCH`.
+    Slurm(Slurm),
+    /// `#PBS`.
+    Pbs(Pbs),
+}
+
+/// The options of a Slurm script that its variables and signals depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slurm {
+    /// `--ntasks`.
+    pub tasks: Option<u32>,
+    /// `--ntasks-per-node`.
+    pub tasks_per_node: Option<u32>,
+    /// `--cpus-per-task`.
+    pub cpus_per_task: Option<u32>,
+    /// `--open-mode=append`.
+    pub append: bool,
+    /// `--signal`: the signal, and the seconds before the time limit.
+    pub signal: Option<(i32, u64)>,
+    /// Its `B:`: the signal is for the script's shell, and not for the programs that it runs.
+    pub signals_shell: bool,
+}
+
+/// The options of a PBS script that its variables depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pbs {
+    /// `mpiprocs`: the lines of `PBS_NODEFILE` for each host, if not its slots.
+    pub ranks_per_host: Option<u32>,
+    /// `ompthreads`.
+    pub threads: Option<u32>,
+    /// The processors of one chunk.
+    pub cpus: Option<u32>,
+}
+
+impl Spec {
+    /// The tasks, also of a job that isn't an array.
+    pub fn tasks(&self) -> TaskRange {
+        self.array.unwrap_or(TaskRange::SINGLE)
+    }
+
+    /// The reverse of [`Spec::job`], for what `qalter` can change.
+    pub fn take_over(&mut self, new: &NewJob) {
+        let NewJob { name, task_limit, priority, rerun, account, request, waits, notes, overrides, .. } =
+            new.clone();
+        (self.name, self.task_limit, self.priority, self.rerun, self.account) =
+            (name, task_limit, priority, rerun, account);
+        (self.request, self.waits, self.notes) = (Request::clone(&request), waits, notes);
+        overrides.iter().for_each(|overrides| self.apply(overrides));
+    }
+
+    /// Takes over the changes to how the job is started.
+    pub fn apply(&mut self, overrides: &Overrides) {
+        let Overrides { cwd, stdin, stdout, stderr, join, interpreter, notify, environment } =
+            overrides.clone();
+        self.cwd = cwd.or(self.cwd.take());
+        self.stdin = stdin.or(self.stdin.take());
+        self.stdout = stdout.or(self.stdout.take());
+        self.stderr = stderr.or(self.stderr.take());
+        self.interpreter = interpreter.or(self.interpreter.take());
+        self.join = join.unwrap_or(self.join);
+        self.notify = notify.unwrap_or(self.notify);
+        self.environment.extend(environment);
+    }
+
+    /// What is wrong with it, whoever wrote it.
+    pub fn fault(&self) -> Option<String> {
+        if let Some(fault) = self.job(0, Default::default(), String::new()).fault() {
+            return Some(fault);
+        }
+        let is_token = |token: &String| files::names::plain_name(token) && self.array.is_none();
+        if self.stream.as_ref().is_some_and(is_token) != self.request.interactive
+            || self.stream.is_some() != self.request.interactive
+        {
+            return Some("an interactive job needs a stream, and cannot be an array".into());
+        }
+        if self.command.as_ref().is_some_and(String::is_empty) {
+            return Some("the command is empty".into());
+        }
+        let texts = [&self.command, &self.interpreter, &self.cwd, &self.stdin, &self.stdout, &self.stderr];
+        let nul = texts
+            .into_iter()
+            .flatten()
+            .chain(&self.args)
+            .chain(self.environment.values())
+            .any(|t| t.contains('\0'));
+        if nul || self.environment.keys().any(|k| k.is_empty() || k.contains(['\0', '='])) {
+            return Some("there is a NUL in it".into());
+        }
+        None
+    }
+}
+
+/// The file's bytes.
+pub fn encode(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
+    let mut content = serde_json::to_vec(spec)
+        .map_err(|e| Error::Config(format!("the job can't be written as JSON: {e}")))?;
+    content.push(b'\n');
+    content.extend_from_slice(script);
+    Ok(sealed::seal(KIND, &content))
+}
+
+/// Reads a file's bytes and checks all they say.
+pub fn decode(bytes: &[u8], path: &Path) -> Result<(Spec, Vec<u8>)> {
+    let refuse = |reason: String| Error::Format { path: shown(path), reason };
+    let content = sealed::open(KIND, bytes, path)?;
+    let end =
+        content.iter().position(|b| *b == b'\n').ok_or_else(|| refuse("it has no script part".into()))?;
+    let spec: Spec = serde_json::from_slice(&content[..end]).map_err(|e| refuse(e.to_string()))?;
+    match spec.fault() {
+        Some(fault) => Err(refuse(fault)),
+        None => Ok((spec, content[end + 1..].to_vec())),
+    }
+}
+
+/// What the queue remembers to know the file again.
+pub fn digest(bytes: &[u8]) -> String {
+    blake3::hash(bytes).to_hex().to_string()
+}
+
+impl Spec {
+    /// What the queue keeps of this submission.
+    pub fn job(&self, uid: u32, (owner, group): (String, String), digest: String) -> NewJob {
+        NewJob {
+            id: self.id,
+            name: self.name.clone(),
+            owner,
+            uid,
+            group,
+            submitted_ms: self.submitted_ms,
+            array: self.array,
+            task_limit: self.task_limit,
+            priority: self.priority,
+            rerun: self.rerun,
+            hold: self.hold,
+            account: self.account.clone(),
+            digest,
+            system_hold: false,
+            request: self.request.clone().into(),
+            waits: self.waits.clone(),
+            notes: self.notes.clone(),
+            overrides: None,
+        }
+    }
+}
+
+/// The job in a submission file, for a reader other than the master.
+pub fn describe(file: &Found, path: &Path) -> Result<NewJob> {
+    let person = users::by_uid(file.uid).ok().flatten();
+    let names =
+        person.map_or_else(|| (file.uid.to_string(), String::new()), |person| (person.name, person.group));
+    Ok(decode(&file.bytes, path)?.0.job(file.uid, names, digest(&file.bytes)))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn spec(id: u64) -> Spec {
+        Spec {
+            id: JobId(id),
+            name: "job.sh".into(),
+            submitted_ms: 5,
+            account: "sge".into(),
+            script_file: "job.sh".into(),
+            ..Spec::default()
+        }
+    }
+
+    #[test]
+    fn the_format_keeps_its_bytes() {
+        let bytes = encode(&spec(7), b"#!/bin/sh\n\xff\n").unwrap();
+        let golden: &[u8] = b"brickyard submission 1 cd20cfc3 410\n{\"id\":7,\"name\":\"job.sh\",\"submitted_ms\":5,\"array\":null,\"task_limit\":0,\
+            \"priority\":0,\"rerun\":null,\"hold\":false,\"account\":\"sge\",\"command\":null,\"no_shell\":false,\"interpreter\":null,\
+            \"script_file\":\"job.sh\",\"args\":[],\"cwd\":null,\"stdin\":null,\"stdout\":null,\"stderr\":null,\"join\":false,\
+            \"environment\":{},\"origin\":{\"home\":\"\",\"host\":\"\",\"log_name\":\"\",\"mail\":\"\",\"path\":\"\",\"shell\":\"\",\"tz\":\"\",\
+            \"term\":\"\",\"workdir\":\"\"}}\n#!/bin/sh\n\xff\n";
+        assert_eq!(
+            String::from_utf8_lossy(&bytes),
+            String::from_utf8_lossy(golden).replace("submission 1", "submission 2")
+        );
+        let (again, script) = decode(golden, Path::new("f")).unwrap();
+        assert_eq!((again, script.as_slice()), (spec(7), b"#!/bin/sh\n\xff\n".as_slice()));
+    }
+
+    #[test]
+    fn impossible_jobs_are_refused_whoever_wrote_them() {
+        let changes: [fn(&mut Spec); 11] = [
+            |s| s.stream = Some("../x".into()),
+            |s| s.notes.mail_to = vec!["-oQ/tmp".into()],
+            |s| s.request.parallel = Some(plan::request::Parallel::new("mpi", 0, 0)),
+            |s| s.name = "../x".into(),
+            |s| s.name = "7.1".into(),
+            |s| s.name = "a\nb".into(),
+            |s| s.array = Some(TaskRange { first: 1, last: 0, step: 1 }),
+            |s| s.array = Some(TaskRange { first: 1, last: 100_000, step: 1 }),
+            |s| s.priority = 5000,
+            |s| s.account = "a:b".into(),
+            |s| s.command = Some(String::new()),
+        ];
+        for change in changes {
+            let mut bad = spec(1);
+            change(&mut bad);
+            assert!(decode(&encode(&bad, b"").unwrap(), Path::new("f")).is_err(), "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The cluster as the commands see it.
+//!
+//! A view includes the user's own submissions and commands that the master has not taken yet. So the effect of a
+//! command shows in the next one, with or without a master.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use files::clock::now_ms;
+use files::layout::Layout;
+use files::names::plain_name;
+use files::{Error, Result, disk, sealed, users};
+use plan::config::settings::Settings;
+use plan::planner::{self, Groups, Host, World};
+use plan::{Actor, Command, Job, JobId, NewJob, Queue, Refusal};
+
+use crate::limits::SUBMISSION_MAX;
+use crate::message::{COMMAND_PREFIX, HOST, HostStatus, JOB_PREFIX};
+use crate::paths::QueuePaths;
+use crate::submission::{self, Spec};
+use crate::{inbox, local_time, recover, tenants};
+
+/// The hosts as the planner sees them, by name.
+pub type Hosts = BTreeMap<String, Host>;
+
+/// The hosts that have had an agent or that the settings name.
+pub fn host_names(layout: &Layout, settings: &Settings) -> Result<BTreeSet<String>> {
+    let mut names: BTreeSet<String> =
+        disk::optional(disk::names(&layout.status()))?.into_iter().flatten().collect();
+    let listed = settings.host_groups.values().chain(&settings.queue_hosts).flat_map(|set| &set.names);
+    names.extend(settings.hosts.keys().chain(listed).cloned());
+    names.retain(|name| plain_name(name));
+    Ok(names)
+}
+
+/// `None` for a file that is another user's, has just been taken, or is the master's to refuse.
+fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(Error::Format { .. } | Error::Newer { .. }) => Ok(None),
+        Err(error) if error.is_denied() => Ok(None),
+        other => disk::optional(other),
+    }
+}
+
+/// The queue and the settings at one moment.
+#[derive(Debug)]
+pub struct View {
+    /// The control directory.
+    pub layout: Layout,
+    /// The settings in force.
+    pub settings: Settings,
+    /// The journaled queue, with the readable incoming files applied.
+    pub queue: Queue,
+    /// The jobs that no master has accepted yet.
+    pub incoming: BTreeSet<JobId>,
+    /// What the VMs take. It is read with the hosts.
+    pub vms: OnceCell<Vec<planner::Tenant>>,
+}
+
+impl View {
+    /// Reads the queue and the incoming files.
+    pub fn with(layout: Layout, settings: Settings) -> Result<View> {
+        // Incoming first: what the master takes between the two looks is then seen in one of them.
+        let (mut jobs, mut commands) = (Vec::new(), Vec::new());
+        for name in disk::names(&layout.incoming())? {
+            let path = layout.incoming().join(&name);
+            if name.starts_with(JOB_PREFIX) {
+                let found = disk::read_bounded(&path, SUBMISSION_MAX);
+                jobs.extend(if_readable(found.and_then(|found| submission::describe(&found, &path)))?);
+            } else if name.starts_with(COMMAND_PREFIX) {
+                commands.extend(if_readable(inbox::read(&path))?);
+            }
+        }
+        let mut view = View {
+            queue: recover::view(&layout)?.queue,
+            layout,
+            settings,
+            incoming: BTreeSet::new(),
+            vms: OnceCell::new(),
+        };
+        for new in jobs {
+            if let Some(record) = view.queue.submit(new.clone()) {
+                view.incoming.insert(new.id);
+                view.queue.apply(&record).map_err(|contradiction| Error::Refused(contradiction.0))?;
+            }
+        }
+        for (uid, commands) in commands {
+            let actor = view.actor(uid)?;
+            // One that is refused, or that the master has carried out meanwhile, changes nothing.
+            commands.iter().for_each(|command| _ = view.foresee(command, &actor));
+        }
+        Ok(view)
+    }
+
+    /// A user with the rights that the master would grant.
+    pub fn actor(&self, uid: u32) -> Result<Actor> {
+        Ok(Actor::new(uid, users::label(uid), &self.settings, self.layout.administrator()?))
+    }
+
+    /// Does to this view what the master will do.
+    pub fn foresee(&mut self, command: &Command, actor: &Actor) -> Result<(), Refusal> {
+        let record = self.queue.decide(command, actor, &self.settings, now_ms())?;
+        self.queue.apply(&record).map(drop).map_err(|contradiction| Refusal::Invalid(contradiction.0))
+    }
+
+    /// A job's submission with the changes of `qalter`, and its script. `None` if this user may not read it.
+    pub fn submission(&self, new: &NewJob) -> Result<Option<(Spec, Vec<u8>)>> {
+        // In the order in which the file moves.
+        for path in [
+            self.layout.incoming().join(format!("{JOB_PREFIX}{}", new.id)),
+            self.layout.spool().join(new.id.to_string()),
+        ] {
+            let found = if_readable(disk::read_bounded(&path, SUBMISSION_MAX))?;
+            if let Some(found) = found.filter(|found| submission::digest(&found.bytes) == new.digest) {
+                let (mut spec, script) = submission::decode(&found.bytes, &path)?;
+                spec.take_over(new);
+                return Ok(Some((spec, script)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The last status of each host. A host that has never had an agent has an empty one.
+    pub fn statuses(&self) -> Result<BTreeMap<String, HostStatus>> {
+        let vms = tenants::read(&self.layout)?;
+        self.vms.get_or_init(|| vms);
+        let read = |name: String| {
+            let status = if_readable(sealed::read_json(HOST, &self.layout.status().join(&name)))?;
+            Ok((name, status.flatten().unwrap_or_default()))
+        };
+        host_names(&self.layout, &self.settings)?.into_iter().map(read).collect()
+    }
+
+    /// Converts the result of [`View::statuses`] for the planner.
+    pub fn hosts_from(&self, statuses: &BTreeMap<String, HostStatus>) -> Hosts {
+        statuses
+            .iter()
+            .map(|(name, status)| (name.clone(), status.for_planner(!self.queue.down.contains(name))))
+            .collect()
+    }
+
+    /// Reads the hosts for the planner.
+    pub fn hosts(&self) -> Result<Hosts> {
+        Ok(self.hosts_from(&self.statuses()?))
+    }
+
+    /// A user whom the database does not know is left out, as by the master.
+    pub fn groups_of(&self, uids: impl IntoIterator<Item = u32>) -> Groups {
+        let look_up = |uid| Some((uid, users::groups_of(&users::by_uid(uid).ok()??).ok()?));
+        uids.into_iter().filter(|_| !self.settings.access_lists.is_empty()).filter_map(look_up).collect()
+    }
+
+    /// The planner's input at the present time.
+    pub fn world<'a>(&'a self, hosts: &'a Hosts, groups: &'a Groups) -> World<'a> {
+        let vms = self.vms.get().map_or(&[][..], Vec::as_slice);
+        World { queue: &self.queue, settings: &self.settings, hosts, vms, groups, now_ms: now_ms() }
+    }
+
+    /// The reasons why a job waits, one a line.
+    pub fn why_waiting(&self, job: &Job) -> Result<Vec<String>> {
+        let (hosts, groups) = (self.hosts()?, self.groups_of(self.queue.counts().keys().copied()));
+        Ok(planner::explain(self.world(&hosts, &groups), job, local_time::short))
+    }
+}
+
+/// What is known of a host's agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostState {
+    /// It sends heartbeats.
+    Up,
+    /// It has been silent for `host_timeout`.
+    Down,
+    /// It has ended in good order, less than `host_timeout` ago.
+    Stopped,
+    /// The settings name the host, and no agent has run there.
+    Absent,
+}
+
+impl HostState {
+    /// The state of the host `name`, whose last status is `status`.
+    #[must_use]
+    pub fn of(name: &str, status: &HostStatus, queue: &Queue) -> HostState {
+        match status.accepting {
+            _ if status.arch.is_empty() => HostState::Absent,
+            _ if queue.down.contains(name) => HostState::Down,
+            true => HostState::Up,
+            false => HostState::Stopped,
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! The agent's local spool: what it accepted and how it ended. Not on the mount.
+//!
+//! ```text
+//! cluster              id of the cluster it belongs to
+//! lock                 flock'ed by the agent
+//! services/NAME.log    the output of a service
+//! events/RUN.exit      touched by supervisors, to wake the agent
+//! runs/RUN/work        what to run: everything, sealed
+//! runs/RUN/lock        flock'ed by the supervisor for as long as it lives
+//! runs/RUN/kill        the run is to end; after a warning signal if the file is not empty
+//! runs/RUN/evict       the run is to save its state and end
+//! runs/RUN/suspend     the run is to be stopped while this exists
+//! runs/RUN/started     durable before the job is started
+//! runs/RUN/exit        how it ended, durable before anybody is told
+//! runs/RUN/log         what the supervisor had to say
+//! ```
+
+use std::fs::{File, OpenOptions, TryLockError};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::sealed::{self, Kind, MESSAGE_MAX};
+use files::users::Person;
+use files::{At, Error, Result, shown};
+use plan::{Exit, Order, RunKey};
+use queue::grant::Grant;
+use queue::limits::SUBMISSION_MAX;
+use queue::message::QueueView;
+use queue::submission::Spec;
+use serde::{Deserialize, Serialize};
+
+/// Version 2 adds `rerun`, and version 3 `grant`.
+const WORK: Kind = Kind { name: "work", version: 3 };
+const STARTED: Kind = Kind { name: "started", version: 1 };
+/// Version 2 adds `peak_bytes`.
+const EXIT: Kind = Kind { name: "exit", version: 2 };
+
+/// Whom a run runs as.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct User {
+    pub name: String,
+    pub uid: u32,
+    pub gid: u32,
+    pub home: String,
+    pub shell: String,
+}
+
+impl From<Person> for User {
+    fn from(p: Person) -> Self {
+        User { name: p.name, uid: p.uid, gid: p.gid, home: p.home, shell: p.shell }
+    }
+}
+
+/// All a supervisor needs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Work {
+    pub key: RunKey,
+    pub person: User,
+    pub queue: QueueView,
+    pub host: String,
+    pub root: String,
+    /// The cluster's id, by which its places on this host are told from another cluster's. Empty in
+    /// what releases before it was there have written.
+    #[serde(default)]
+    pub cluster: String,
+    /// See [`Assignment::rerun`](queue::message::Assignment::rerun).
+    #[serde(default)]
+    pub rerun: bool,
+    #[serde(default)]
+    pub grant: Grant,
+    pub spec: Spec,
+}
+
+impl Work {
+    /// Whether the script runs on this host. The other hosts of a parallel job only serve `qrsh -inherit`.
+    pub fn is_first_host(&self) -> bool {
+        self.grant.hosts.first().is_none_or(|(host, _)| *host == self.host)
+    }
+
+    /// All hosts of the run with their slots.
+    pub fn hosts(&self) -> Vec<(String, u32)> {
+        if self.grant.hosts.is_empty() { vec![(self.host.clone(), 1)] } else { self.grant.hosts.clone() }
+    }
+
+    /// The user's login shell, or the queue's shell for a user who has none.
+    pub fn login_shell(&self) -> &str {
+        let shell = &self.person.shell;
+        if shell.ends_with("/nologin") || shell.ends_with("/false") { &self.queue.shell } else { shell }
+    }
+}
+
+/// The orders in a run's directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Orders {
+    pub kill: Option<Kill>,
+    pub evict: bool,
+    pub suspend: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kill {
+    /// A job with `-notify` gets its signal and its time first.
+    AfterWarning,
+    /// Its slots may be another job's already.
+    Now,
+}
+
+impl Orders {
+    pub fn read(dir: &Path) -> Orders {
+        let find = |order: Order| dir.join(order.name()).metadata().ok();
+        Orders {
+            kill: find(Order::Kill).map(|file| if file.len() > 0 { Kill::AfterWarning } else { Kill::Now }),
+            evict: find(Order::Evict).is_some(),
+            suspend: find(Order::Suspend).is_some(),
+        }
+    }
+
+    /// Makes the directory say this where it says `before`. Only a suspension can be taken back.
+    pub fn write(self, disk: &Disk, dir: &Path, before: Orders) -> Result<()> {
+        let publish = |order: Order, content: &[u8]| disk.publish(dir, order.name(), content, 0o600);
+        if let Some(kill) = self.kill.filter(|_| self.kill != before.kill) {
+            publish(Order::Kill, if kill == Kill::Now { b"" } else { b"warn\n" })?;
+        }
+        if self.evict && !before.evict {
+            publish(Order::Evict, b"")?;
+        }
+        match (before.suspend, self.suspend) {
+            (false, true) => publish(Order::Suspend, b""),
+            (true, false) => disk.remove(&dir.join(Order::Suspend.name())),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The spool, held by one agent.
+#[derive(Debug, Clone)]
+pub(crate) struct Spool {
+    path: PathBuf,
+    _lock: Arc<SpoolLock>,
+}
+
+/// Unlocks when it is dropped. Closing is not enough while a child that another thread has just forked shares the file.
+#[derive(Debug)]
+struct SpoolLock(File);
+
+impl Drop for SpoolLock {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.unlock() {
+            tracing::debug!(%error, "the spool's lock ends when its file is closed");
+        }
+    }
+}
+
+/// Takes a lock or says who has it.
+fn lock_or_held(file: &File, path: &Path, holder: &str) -> Result<()> {
+    match file.try_lock() {
+        Ok(()) => Ok(()),
+        Err(TryLockError::WouldBlock) => Err(Error::Held { path: shown(path), holder: holder.to_owned() }),
+        Err(TryLockError::Error(e)) => Err(e).at("lock", path),
+    }
+}
+
+fn open_lock(path: &Path) -> Result<File> {
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)
+        .at("open", path)
+}
+
+/// Does a supervisor hold the run's directory?
+pub(crate) fn is_locked(dir: &Path) -> Result<bool> {
+    let path = dir.join("lock");
+    let file = open_lock(&path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(e)) => Err(e).at("lock", &path),
+    }
+}
+
+impl Spool {
+    /// Opens the spool, making it if need be, and takes its lock.
+    pub fn open(disk: &Disk, path: &Path) -> Result<Spool> {
+        std::fs::create_dir_all(path).at("make directory", path)?;
+        for name in ["events", "runs"] {
+            disk.make_dir(&path.join(name), 0o711)?;
+        }
+        let lock = path.join("lock");
+        let file = open_lock(&lock)?;
+        lock_or_held(&file, &lock, " (an agent is running on this spool)")?;
+        disk::sweep_unfinished(disk, &path.join("runs"))?;
+        disk.sync_dir(path)?;
+        Ok(Spool { path: path.to_path_buf(), _lock: Arc::new(SpoolLock(file)) })
+    }
+
+    /// The cluster it is tied to, from this disk: the mount need not be there.
+    pub fn cluster(&self) -> Result<String> {
+        let found = disk::read_bounded(&self.path.join("cluster"), 64)?;
+        Ok(String::from_utf8_lossy(&found.bytes).trim().to_owned())
+    }
+
+    /// Ties the spool to its cluster the first time; refuses another one later.
+    pub fn bind(&self, disk: &Disk, layout: &Layout) -> Result<()> {
+        let ours = layout.cluster_id()?;
+        match disk::read_bounded(&self.path.join("cluster"), 64) {
+            Ok(found) => {
+                let theirs = String::from_utf8_lossy(&found.bytes).trim().to_owned();
+                if theirs == ours {
+                    return Ok(());
+                }
+                Err(Error::OtherCluster {
+                    spool: self.path.clone(),
+                    theirs,
+                    root: shown(layout.root()),
+                    ours,
+                })
+            }
+            Err(e) if e.is_not_found() => {
+                disk.publish(&self.path, "cluster", format!("{ours}\n").as_bytes(), 0o644)?;
+                disk.sync_dir(&self.path)
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Where supervisors leave word.
+    pub fn events(&self) -> PathBuf {
+        self.path.join("events")
+    }
+
+    /// A run's directory.
+    pub fn dir(&self, key: RunKey) -> PathBuf {
+        self.path.join("runs").join(key.to_string())
+    }
+
+    /// All runs in the spool.
+    pub fn runs(&self) -> Result<Vec<RunKey>> {
+        Ok(disk::names(&self.path.join("runs"))?.iter().filter_map(|n| n.parse().ok()).collect())
+    }
+
+    /// Accepts a run: durable when this returns.
+    pub fn add(&self, disk: &Disk, key: RunKey, work: &Work, script: &[u8]) -> Result<()> {
+        let mut content = serde_json::to_vec(work)
+            .map_err(|e| Error::Config(format!("a run can't be written as JSON: {e}")))?;
+        content.push(b'\n');
+        content.extend_from_slice(script);
+        self.add_dir(disk, key, "work", &sealed::seal(WORK, &content))
+    }
+
+    /// Accepts a run that is over before it began.
+    pub fn add_ended(&self, disk: &Disk, key: RunKey, exit: &Exit) -> Result<()> {
+        self.add_dir(disk, key, "exit", &sealed::seal_json(EXIT, exit)?)
+    }
+
+    fn add_dir(&self, disk: &Disk, key: RunKey, name: &str, bytes: &[u8]) -> Result<()> {
+        let runs = self.path.join("runs");
+        let tmp = runs.join(format!("{}{key}.{}", disk::UNFINISHED, disk::unique()));
+        disk.make_dir(&tmp, 0o711)?;
+        disk.publish(&tmp, name, bytes, 0o600)?;
+        disk.sync_dir(&tmp)?;
+        disk.rename(&tmp, &runs.join(key.to_string()))?;
+        disk.sync_dir(&runs)
+    }
+
+    /// When the run was started, if it was.
+    pub fn started(&self, key: RunKey) -> Result<Option<i64>> {
+        read_started(&self.dir(key))
+    }
+
+    /// How the run ended, if it did.
+    pub fn exit(&self, key: RunKey) -> Result<Option<Exit>> {
+        read_exit(&self.dir(key))
+    }
+
+    /// Writes the end of a run in the place of its supervisor.
+    pub fn set_exit(&self, disk: &Disk, key: RunKey, exit: &Exit) -> Result<()> {
+        write_exit(disk, &self.dir(key), exit)
+    }
+
+    /// Removes all about a run.
+    pub fn forget(&self, disk: &Disk, key: RunKey) -> Result<()> {
+        // Release 0.1.0 also announced starts.
+        for what in ["started", "exit"] {
+            disk.remove(&self.events().join(format!("{key}.{what}")))?;
+        }
+        // Renamed first, so that a half-removed directory is never taken for a run.
+        let dir = self.dir(key);
+        let gone = self.path.join("runs").join(format!("{}{key}.{}", disk::UNFINISHED, disk::unique()));
+        disk.rename(&dir, &gone)?;
+        disk.remove_tree(&gone)
+    }
+}
+
+/// Reads what to run.
+pub(crate) fn read_work(dir: &Path) -> Result<(Work, Vec<u8>)> {
+    let path = dir.join("work");
+    let found = disk::read_bounded(&path, SUBMISSION_MAX + MESSAGE_MAX)?;
+    let content = sealed::open(WORK, &found.bytes, &path)?;
+    let refuse = |reason: String| Error::Format { path: shown(&path), reason };
+    let end =
+        content.iter().position(|b| *b == b'\n').ok_or_else(|| refuse("it has no script part".into()))?;
+    let work = serde_json::from_slice(&content[..end]).map_err(|e| refuse(e.to_string()))?;
+    Ok((work, content[end + 1..].to_vec()))
+}
+
+/// When the run in `dir` was started, if it was.
+pub(crate) fn read_started(dir: &Path) -> Result<Option<i64>> {
+    let path = dir.join("started");
+    match disk::read_bounded(&path, MESSAGE_MAX) {
+        Err(e) if e.is_not_found() => Ok(None),
+        Err(e) => Err(e),
+        Ok(found) => Ok(Some(sealed::open_json(STARTED, &found.bytes, &path)?)),
+    }
+}
+
+/// Notes durably that the run in `dir` is started now.
+pub(crate) fn write_started(disk: &Disk, dir: &Path, at_ms: i64) -> Result<()> {
+    disk.publish(dir, "started", &sealed::seal_json(STARTED, &at_ms)?, 0o600)?;
+    disk.sync_dir(dir)
+}
+
+/// How the run in `dir` ended, if it did.
+pub(crate) fn read_exit(dir: &Path) -> Result<Option<Exit>> {
+    let path = dir.join("exit");
+    match disk::read_bounded(&path, MESSAGE_MAX) {
+        Err(e) if e.is_not_found() => Ok(None),
+        Err(e) => Err(e),
+        Ok(found) => Ok(Some(sealed::open_json(EXIT, &found.bytes, &path)?)),
+    }
+}
+
+/// Notes durably how the run in `dir` ended.
+pub(crate) fn write_exit(disk: &Disk, dir: &Path, exit: &Exit) -> Result<()> {
+    disk.publish(dir, "exit", &sealed::seal_json(EXIT, exit)?, 0o600)?;
+    disk.sync_dir(dir)
+}

@@ -1,0 +1,31 @@
+//! A VM's network card.
+
+use std::net::Ipv4Addr;
+
+use plan::config::networks::Network;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// The first two bytes of every guest's MAC address. The other four are its IP address.
+pub(crate) const MAC_PREFIX: &str = "02:b7";
+
+/// A network card of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Card {
+    /// The settings of its network.
+    pub network: Network,
+    /// The guest's address.
+    pub address: Ipv4Addr,
+}
+
+impl Card {
+    pub(crate) fn mac(&self) -> String {
+        let [a, b, c, d] = self.address.octets();
+        format!("{MAC_PREFIX}:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+    }
+
+    /// Its address with the prefix length.
+    pub(crate) fn cidr(&self) -> String {
+        format!("{}/{}", self.address, self.network.subnet.prefix_len())
+    }
+}

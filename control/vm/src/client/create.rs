@@ -1,0 +1,182 @@
+//! Makes the directory of a new VM, with the user's rights.
+//!
+//! ```text
+//! vms/NAME/                     0700. Its owner is the VM's.
+//!   vm.toml                     see `spec`
+//!   disk, kernel, initrd        clones of the image's files
+//!   user-data, authorized_keys, ssh_host_ed25519_key, seed.img      see `seed`
+//!   console.log, streams/       see `session`
+//!   login_key                   in a lab: the student's key
+//!   members.sh, on-change, members.applied                          see `cluster`
+//! ```
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use files::layout::{Layout, exists};
+use files::names::check_label;
+use files::staging::{self, Staging};
+use files::{At, Error, Result, refuse, text_file, users};
+use plan::config::machines::DEFAULT_MEMORY;
+use plan::config::networks;
+use serde::{Deserialize, Serialize};
+
+use super::Client;
+use crate::image::Image;
+use crate::paths::VmPaths;
+use crate::seed::{AUTHORIZED_KEYS, HOST_KEY, ON_CHANGE, USER_DATA};
+use crate::spec::{self, Spec, Template};
+
+pub(crate) const LOGIN_KEY: &str = "login_key";
+const USER_DATA_MAX: usize = 64 << 10;
+
+/// Everything that a new VM is made from.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Blueprint {
+    /// The VM's name.
+    pub name: String,
+    /// The text for cloud-init.
+    pub user_data: String,
+    pub(crate) authorized_keys: String,
+    pub(crate) on_change: Option<String>,
+    /// The content of its `vm.toml`.
+    pub spec: Spec,
+}
+
+/// The public keys in a file.
+fn keys_in(path: &Path) -> Result<String> {
+    let is_key = |line: &&str| ["ssh-", "ecdsa-", "sk-"].iter().any(|kind| line.starts_with(kind));
+    Ok(text_file::read(path)?.lines().map(str::trim).filter(is_key).map(|key| format!("{key}\n")).collect())
+}
+
+fn authorized_keys(given: Option<&[PathBuf]>) -> Result<String> {
+    let Some(paths) = given else {
+        let home = std::env::var_os("HOME").map_or_else(|| users::me().map(|me| me.home.into()), Ok)?;
+        let usual = ["authorized_keys", "id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub"];
+        let paths = usual.map(|name| Path::new(&home).join(".ssh").join(name));
+        return paths.iter().filter(|path| File::open(path).is_ok()).map(|path| keys_in(path)).collect();
+    };
+    let read = |path: &PathBuf| match keys_in(path)? {
+        keys if keys.is_empty() => {
+            Err(text_file::refuse(path, None, "it has no public SSH key; give the .pub file"))
+        }
+        keys => Ok(keys),
+    };
+    paths.iter().map(read).collect()
+}
+
+fn user_data(path: &Path) -> Result<String> {
+    let text = text_file::read(path)?.replace("\r\n", "\n");
+    if text.len() > USER_DATA_MAX {
+        return Err(text_file::refuse(path, None, "user data may have at most 64 KiB"));
+    }
+    if !["#", "Content-Type:", "MIME-Version:"].iter().any(|start| text.starts_with(start)) {
+        return Err(text_file::refuse(path, Some(1), "user data has to begin with #cloud-config or #!"));
+    }
+    Ok(text)
+}
+
+/// Makes a key pair in a staged directory, and returns the public key.
+fn make_key(staging: &Staging, name: &str, comment: &str) -> Result<String> {
+    let (path, public) = (staging.path().join(name), staging.path().join(format!("{name}.pub")));
+    let mut command = Command::new("ssh-keygen");
+    command.args(["-q", "-t", "ed25519", "-N", "", "-C", comment, "-f"]).arg(&path).stdin(Stdio::null());
+    let output = command.output().at("run OpenSSH's", Path::new("ssh-keygen"))?;
+    if !output.status.success() {
+        return refuse(format!("ssh-keygen has failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    [&path, &public]
+        .into_iter()
+        .try_for_each(|path| File::open(path).and_then(|key| key.sync_all()).at("sync", path))?;
+    text_file::read(&public)
+}
+
+impl Blueprint {
+    /// Reads the files that a template names, and fills in the defaults.
+    pub fn new(client: &Client, name: &str, template: &Template) -> Result<Blueprint> {
+        check_label("VM", name)?;
+        let image =
+            template.image.as_deref().ok_or_else(|| Error::Refused(format!("{name} needs an image")))?;
+        let found = Image::find(client.layout().root(), image)?;
+        let (image_identity, Image { name: image, description, .. }) = (found.identity(), found);
+        let networks = match &template.networks {
+            Some(names) if *names == [networks::NONE] => Vec::new(),
+            Some(names) => names.clone(),
+            None if client.has_networks()? => vec![networks::DEFAULT.into()],
+            None => Vec::new(),
+        };
+        if template.disk.is_some_and(|size| size.bytes() < description.virtual_size) {
+            return refuse(format!(
+                "the disk of {image} has {} bytes, and it cannot shrink",
+                description.virtual_size
+            ));
+        }
+        let spec = Spec {
+            version: spec::VERSION,
+            image,
+            image_identity,
+            format: description.format,
+            append: description.append,
+            hostname: name.to_owned(),
+            cpus: template.cpus.unwrap_or(1),
+            memory: template.memory.unwrap_or(DEFAULT_MEMORY),
+            disk: template.disk,
+            hours: template.hours,
+            networks,
+            host: template.host.clone(),
+            requires: template.requires.clone().unwrap_or_default(),
+            placement: template.placement,
+            ha: template.ha.unwrap_or(false),
+            lab: None,
+            cluster: None,
+        };
+        spec.check()?;
+        Ok(Blueprint {
+            name: name.to_owned(),
+            user_data: template.user_data.as_deref().map(user_data).transpose()?.unwrap_or_default(),
+            authorized_keys: authorized_keys(template.ssh_keys.as_deref())?,
+            on_change: template.on_change.clone(),
+            spec,
+        })
+    }
+
+    /// The same under another name.
+    pub(crate) fn called(&self, name: String, hostname: String) -> Blueprint {
+        Blueprint { name, spec: Spec { hostname, ..self.spec.clone() }, ..self.clone() }
+    }
+
+    pub(super) fn check_name(&self, layout: &Layout) -> Result<()> {
+        check_label("VM", &self.name)?;
+        if exists(&layout.vms().join(&self.name))? { Err(staging::taken("VM", &self.name)) } else { Ok(()) }
+    }
+
+    /// Makes the VM's directory.
+    pub(super) fn build(&self, layout: &Layout) -> Result<()> {
+        let (image, staging) = (self.spec.find_image(layout.root())?, Staging::new(&layout.vms())?);
+        for name in image.files() {
+            let mut file = staging.create(name, 0o600)?;
+            image.clone_file(name, &mut file)?;
+            file.sync_all().at("sync", &staging.path().join(name))?;
+        }
+        let mut keys = self.authorized_keys.clone();
+        if !self.spec.networks.is_empty() {
+            make_key(&staging, HOST_KEY, "")?;
+        }
+        if self.spec.lab.is_some() {
+            keys += &make_key(&staging, LOGIN_KEY, &self.name)?;
+        }
+        let (spec, on_change) =
+            (text_file::to_toml(&self.spec)?, self.on_change.as_deref().unwrap_or_default());
+        let texts = [
+            (spec::FILE, &spec[..]),
+            (USER_DATA, &self.user_data),
+            (AUTHORIZED_KEYS, &keys),
+            (ON_CHANGE, on_change),
+        ];
+        for (name, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
+            staging.write(name, text.as_bytes(), 0o600)?;
+        }
+        staging.publish("VM", &self.name, 0o700)
+    }
+}

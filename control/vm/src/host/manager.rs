@@ -1,0 +1,166 @@
+//! The agent's thread that starts a supervisor for each VM of its host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::watch::{Changes, Interest, POLL, Watch};
+use files::{At, Complaint, Result, Stop};
+use ha::background::{Background, ManagerConfig};
+use queue::paths::QueuePaths;
+use rustix::process::{Pid, Signal};
+
+use super::{PID, local_dir, supervisor};
+use crate::messages::RunFiles;
+use crate::network::{self, bridge};
+use crate::paths::VmPaths;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Dir {
+    Assignments,
+    Machines,
+}
+
+/// Starts the thread. Dropping the result leaves the VMs running.
+pub fn manage(config: &ManagerConfig) -> Result<Background> {
+    let local = local_dir(&std::path::absolute(&config.spool).at("find", &config.spool)?);
+    Disk::default().make_dir(&local, 0o700)?;
+    let (assigned, over, children) = Default::default();
+    let layout = Layout::new(&std::path::absolute(&config.root).at("find", &config.root)?);
+    let mut supervisors = Supervisors { config: config.clone(), layout, local, assigned, over, children };
+    Background::start("vms", move |done| supervisors.run(done)).at("start a thread for", &config.root)
+}
+
+struct Supervisors {
+    config: ManagerConfig,
+    /// Not pinned: this thread only reads, and it outlasts a restart of the mount.
+    layout: Layout,
+    local: PathBuf,
+    assigned: BTreeSet<u64>,
+    /// The assigned runs whose end is reported.
+    over: BTreeSet<u64>,
+    children: BTreeMap<u64, (Child, Instant)>,
+}
+
+fn runs_in(dir: &Path) -> Result<BTreeSet<u64>> {
+    Ok(disk::optional(disk::names(dir))?.iter().flatten().filter_map(|name| name.parse().ok()).collect())
+}
+
+/// The process of a run's supervisor, if that lives.
+fn supervisor_of(local: &Path, run: u64) -> Result<Option<Pid>> {
+    let path = local.join(run.to_string()).join(PID);
+    let Some(file) = disk::optional(File::open(&path).at("open", &path))? else { return Ok(None) };
+    if file.try_lock_shared().is_ok() {
+        return Ok(None);
+    }
+    Ok(std::io::read_to_string(file).at("read", &path)?.parse().ok().and_then(Pid::from_raw))
+}
+
+impl Supervisors {
+    fn run(&mut self, done: &Stop) {
+        let (host, mut watch) = (self.config.hostname.clone(), Watch::new(done.clone()));
+        watch.add(&self.layout.vm_assignments(&host), Dir::Assignments, Interest::Everything);
+        watch.add(&self.layout.machines(), Dir::Machines, Interest::Arrivals);
+        let (mut changes, mut complaints) = (Changes::everything(), <[Complaint; 2]>::default());
+        while !done.is_set() {
+            let mut results = vec![self.adjust(&changes)];
+            if changes.touches_name(&Dir::Machines, |name| name == network::FILE)
+                && rustix::process::geteuid().is_root()
+            {
+                // Without its mount the plan would look empty.
+                results.push(
+                    self.layout.cluster_id().and_then(|_| bridge::follow(&self.layout, &self.local, &host)),
+                );
+            }
+            let has_failed = results.iter().any(Result::is_err);
+            for (result, complaint) in results.into_iter().zip(&mut complaints) {
+                match result {
+                    // The agent itself reports a mount that is away.
+                    Err(error) if self.layout.cluster_id().is_ok() => {
+                        complaint.warn("the VMs are tried again", &error)
+                    }
+                    _ => complaint.clear(),
+                }
+            }
+            changes = watch.wait(POLL, &[]);
+            changes.scan |= has_failed;
+        }
+    }
+
+    fn adjust(&mut self, changes: &Changes<Dir>) -> Result<()> {
+        // One that ends at once is started again only once a second.
+        self.children
+            .retain(|_, (child, started)| matches!(child.try_wait(), Ok(None)) || started.elapsed() < POLL);
+        if changes.touches(&Dir::Assignments) {
+            self.assigned = runs_in(&self.layout.vm_assignments(&self.config.hostname))?;
+            self.over.retain(|run| self.assigned.contains(run));
+        }
+        for run in &runs_in(&self.local)? | &self.assigned {
+            if self.over.contains(&run)
+                || self.children.contains_key(&run)
+                || supervisor_of(&self.local, run)?.is_some()
+            {
+                continue;
+            }
+            if !self.assigned.contains(&run) {
+                Disk::default().remove_tree(&self.local.join(run.to_string()))?;
+            } else if (RunFiles { layout: &self.layout, number: run })
+                .report()?
+                .is_some_and(|report| report.end.is_some())
+            {
+                self.over.insert(run);
+            } else {
+                self.children.insert(run, (self.spawn(run)?, Instant::now()));
+            }
+        }
+        Ok(())
+    }
+
+    fn spawn(&self, run: u64) -> Result<Child> {
+        let dir = self.local.join(run.to_string());
+        Disk::default().make_dir(&dir, 0o700)?;
+        let log =
+            File::options().append(true).create(true).open(dir.join("log")).at("open the log in", &dir)?;
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0("brickyard")
+            .args(&self.config.supervisor_options)
+            .args([supervisor::NAME, &run.to_string()]);
+        command.arg("--root").arg(self.layout.root()).arg("--spool").arg(self.local.with_file_name(""));
+        command.args(["--host", &self.config.hostname]).current_dir("/").env_remove("NOTIFY_SOCKET");
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn()
+            .at("start a supervisor in", &dir)
+    }
+}
+
+/// Powers off this host's VMs and removes its network devices. The agent must have ended. The VMs start again later.
+///
+/// # Errors
+/// A supervisor does not end, or a device cannot be removed.
+pub fn shut_down(spool: &Path, host: &str) -> Result<()> {
+    let (local, begun) = (local_dir(spool), Instant::now());
+    let runs = runs_in(&local)?;
+    for run in &runs {
+        // It may have ended since it was found.
+        let _ = supervisor_of(&local, *run)?.map(|pid| rustix::process::kill_process(pid, Signal::TERM));
+    }
+    for run in &runs {
+        while supervisor_of(&local, *run)?.is_some() {
+            if begun.elapsed() > 2 * supervisor::POWER_OFF_AT_SIGNAL {
+                return Err(std::io::ErrorKind::TimedOut)
+                    .at("end the supervisor in", &local.join(run.to_string()));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    bridge::leave(&local, host)
+}

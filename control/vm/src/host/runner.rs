@@ -1,0 +1,113 @@
+//! The process that opens a VM's files with its owner's rights and starts QEMU: `brickyard vm-runner SETUP`.
+
+use std::ffi::OsString;
+use std::io::Read;
+use std::os::fd::RawFd;
+use std::path::PathBuf;
+use std::process::{ExitCode, Stdio};
+use std::sync::Arc;
+
+use files::disk::{self, Disk};
+use files::layout::Layout;
+use files::user_dir::UserDir;
+use files::{At, Error, Result, refuse};
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use super::console::Console;
+use super::streams;
+use crate::client::session::STREAMS;
+use crate::cluster::members;
+use crate::guest::Guest;
+use crate::image::{DISK, Format, INITRD, KERNEL};
+use crate::messages::{Assignment, Order};
+use crate::paths::VmPaths;
+use crate::qemu::{Qemu, ROOT_DISK};
+use crate::seed::{self, Seed};
+
+/// The hidden subcommand that calls [`main`].
+pub const NAME: &str = "vm-runner";
+/// The seed's name in the VM's directory.
+const SEED: &str = "seed.img";
+
+/// The argument, as JSON. The descriptors are inherited.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Setup {
+    pub root: PathBuf,
+    pub assignment: Assignment,
+    pub qmp: RawFd,
+    pub taps: Vec<RawFd>,
+}
+
+/// Runs until QEMU ends. The last line on standard error says why it has failed.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let setup = args.first().and_then(|setup| serde_json::from_slice(setup.as_encoded_bytes()).ok());
+    match setup.ok_or_else(|| Error::Config(format!("{NAME} is started by the agent"))).and_then(run) {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn hardware(setup: &Setup, dir: &UserDir) -> Result<Qemu> {
+    let Assignment { vm, spec, cards, hypervisor, machine, order, .. } = &setup.assignment;
+    let mut qemu = Qemu::new(vm, spec.cpus, spec.memory, machine.as_deref(), hypervisor)?;
+    let monitor = qemu.socket(setup.qmp);
+    qemu.args(["-S", "-mon", &format!("chardev={monitor},mode=control")]);
+    if let Order::Receive(_) = order {
+        qemu.args(["-incoming", "defer"]);
+    } else {
+        let (disk, image) = (Disk::default(), Seed::read(dir, &spec.hostname, cards)?.image()?);
+        disk.publish(&dir.path(), SEED, &image, 0o600)?;
+        disk.remove(&dir.path().join(members::OUTCOME))?;
+        disk.remove_tree(&dir.path().join(STREAMS))?;
+        disk.make_dir(&dir.path().join(STREAMS), 0o700)?;
+    }
+    // The guest has a cache of its own, and a second one on the host would only take memory.
+    qemu.disk(ROOT_DISK, dir.file_with(DISK, OFlags::RDWR | OFlags::DIRECT)?, spec.format)?;
+    qemu.disk(seed::DISK, dir.file(SEED)?, Format::Raw)?;
+    qemu.kernel(
+        disk::optional(dir.file(KERNEL))?,
+        disk::optional(dir.file(INITRD))?,
+        spec.append.as_deref(),
+    )?;
+    cards.iter().zip(&setup.taps).for_each(|(card, tap)| qemu.card(card, *tap));
+    Ok(qemu)
+}
+
+fn run(setup: Setup) -> Result<ExitCode> {
+    let Assignment { vm, uid, directory, spec, .. } = &setup.assignment;
+    let path = Layout::new(&setup.root).vms().join(vm);
+    let dir = Arc::new(UserDir::open(&path)?);
+    if (dir.uid, dir.inode) != (*uid, *directory) {
+        return refuse("its directory has been replaced".into());
+    }
+    let mut qemu = hardware(&setup, &dir)?;
+    let (guest, console) = (Arc::new(Guest::attach(&mut qemu)?), Arc::new(Console::attach(&mut qemu)?));
+    let mut child = qemu.spawn(Stdio::inherit())?;
+    let start = |name: &str, work: Box<dyn FnOnce() + Send>| {
+        std::thread::Builder::new().name(name.into()).spawn(work).at("start a thread for", &path)
+    };
+    let recorder = start("console", {
+        let (console, dir) = (console.clone(), dir.clone());
+        Box::new(move || console.record(&dir))
+    })?;
+    let is_member = spec.cluster.is_some();
+    let serve = move || {
+        // Until then the guest may still run on the source of a migration.
+        if std::io::stdin().read_exact(&mut [0]).is_ok() {
+            std::thread::scope(|scope| {
+                is_member.then(|| scope.spawn(|| members::keep_current(&dir, &guest)));
+                streams::serve(&dir, &guest, &console);
+            });
+        }
+    };
+    start("streams", Box::new(serve))?;
+    let status = child.wait().at("wait for the QEMU of", &path)?;
+    if recorder.join().is_err() || status.code().is_none() {
+        return refuse(format!("QEMU has ended with {status}"));
+    }
+    Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,242 @@
+//! A batch job inside a VM: `qsub -l image=NAME`.
+//!
+//! QEMU is a process of the job, and the clone of the image has no name. So whatever ends the job leaves neither.
+//!
+//! | the guest's disk | content |
+//! |---|---|
+//! | `root` | the clone |
+//! | `job` | a tar archive with the script and standard input |
+//! | `input`, `output` | tar archives of the job's directory, before and after |
+
+mod archive;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use files::disk::{self, Disk, UNFINISHED};
+use files::layout::Layout;
+use files::{At, Error, Result, refuse};
+use ha::hook;
+use ha::stream::Frame;
+use queue::grant::Machine;
+
+use crate::guest::Guest;
+use crate::image::{DISK, Format, INITRD, Image, KERNEL};
+use crate::paths::VmPaths;
+use crate::qemu::{self, Qemu, ROOT_DISK};
+use crate::quote;
+use crate::seed::{self, Seed};
+use archive::{Digests, Packer};
+
+/// Where the job's files lie in the guest.
+const HOME: &str = "/var/tmp/job";
+/// The script's path in the guest.
+pub const SCRIPT: &str = "/var/tmp/job/script";
+const BOOT_WITHIN: Duration = Duration::from_secs(600);
+/// The size of the sparse disk for the output.
+const OUTPUT_MAX: u64 = 1 << 40;
+/// These variables describe the host, so the guest keeps its own.
+const OF_THE_HOST: [&str; 6] = ["PATH", "HOME", "SHELL", "PWD", "TMPDIR", "TMP"];
+
+/// A batch job that runs in a VM of its own.
+#[derive(Debug)]
+pub struct Job<'a> {
+    /// The control directory.
+    pub root: &'a Path,
+    /// The VM's image and size.
+    pub machine: &'a Machine,
+    /// The guest's host name.
+    pub hostname: String,
+    /// A local directory for the archives.
+    pub scratch: &'a Path,
+    /// Gets the files that the job makes or changes.
+    pub directory: &'a Path,
+    /// Whether the guest gets the content of `directory`.
+    pub has_input: bool,
+    /// The job's script.
+    pub script: Vec<u8>,
+    /// The job's standard input.
+    pub stdin: File,
+    /// The command to run in the guest, with its arguments.
+    pub words: Vec<String>,
+    /// The job's variables.
+    pub environment: BTreeMap<String, String>,
+}
+
+/// A VM that is booting for a job.
+#[derive(Debug)]
+pub struct Booting {
+    qemu: Child,
+    guest: Guest,
+    /// QEMU's standard error, and the guest's console.
+    messages: File,
+    command: String,
+    input: Digests,
+    output: File,
+    directory: PathBuf,
+}
+
+fn unnamed_file(dir: &Path) -> Result<File> {
+    let path = dir.join(format!("{UNFINISHED}{}", disk::unique()));
+    let mut options = File::options();
+    std::os::unix::fs::OpenOptionsExt::mode(options.read(true).write(true).create_new(true), 0o600);
+    let file = options.open(&path).at("create", &path)?;
+    Disk::default().remove(&path).map(|()| file)
+}
+
+/// Shell code for the device of a disk.
+fn device(name: &str) -> String {
+    format!("/dev/$(grep -lx {name} /sys/block/vd*/serial | cut -d/ -f4)")
+}
+
+impl Job<'_> {
+    fn pack_job(&self) -> Result<File> {
+        let file = unnamed_file(self.scratch)?;
+        let pack = || {
+            let (mut packer, mut header, stdin) =
+                (Packer::new(&file), tar::Header::new_gnu(), self.stdin.metadata()?);
+            header.set_mode(0o755);
+            packer.add(Path::new("script"), header.clone(), self.script.len() as u64, &self.script[..])?;
+            packer.add(Path::new("stdin"), header, stdin.len(), &self.stdin)?;
+            packer.finish()
+        };
+        pack().at("write an archive in", self.scratch).map(|()| file)
+    }
+
+    fn pack_input(&self) -> Result<(File, Digests)> {
+        let file = unnamed_file(self.scratch)?;
+        let mut packer = Packer::new(&file);
+        if self.has_input {
+            packer.add_tree(self.directory)?;
+        }
+        let digests =
+            packer.finish().and_then(|()| archive::digests(&file)).at("write an archive in", self.scratch)?;
+        Ok((file, digests))
+    }
+
+    /// The shell code that runs the job. The directory also has its path on the host, unless the guest uses that.
+    fn command(&self) -> String {
+        let is_name = |name: &str| {
+            name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+                && name.starts_with(|c: char| !c.is_ascii_digit())
+        };
+        let exported = self
+            .environment
+            .iter()
+            .filter(|(name, _)| is_name(name) && !OF_THE_HOST.contains(&name.as_str()));
+        let exports: String =
+            exported.map(|(name, value)| format!("export {name}={}\n", quote(value))).collect();
+        let (dir, words) =
+            (quote(&self.directory.to_string_lossy()), self.words.iter().map(|word| quote(word)));
+        format!(
+            "cd {HOME}/work\n\
+             [ -e {dir} ] || {{ mkdir -p \"$(dirname {dir})\" && ln -s {HOME}/work {dir} && cd {dir}; }}\n\
+             {exports}export HOME=/root TMPDIR=/tmp\n{} <{HOME}/stdin\n",
+            words.collect::<Vec<_>>().join(" ")
+        )
+    }
+
+    /// Clones the image, packs the input and starts QEMU.
+    pub fn boot(self) -> Result<Booting> {
+        let Machine { image, cpus, memory, hypervisor } = self.machine;
+        let (image, mut clone) =
+            (Image::find(self.root, image)?, unnamed_file(&Layout::new(self.root).vms())?);
+        image.clone_file(DISK, &mut clone)?;
+        let (mut seed, output, (packed, input)) =
+            (qemu::memory_file()?, unnamed_file(self.scratch)?, self.pack_input()?);
+        let content =
+            Seed { identity: disk::unique(), hostname: &self.hostname, ..Seed::default() }.image()?;
+        let shared = || {
+            seed.write_all(&content)
+                .and_then(|()| output.set_len(OUTPUT_MAX))
+                .and_then(|()| output.try_clone())
+        };
+        let shared = { shared }().at("write a disk in", self.scratch)?;
+        let mut qemu = Qemu::new(&self.hostname, *cpus, *memory, None, hypervisor)?;
+        qemu.disk(ROOT_DISK, clone, image.description.format)?;
+        for (name, file) in
+            [(seed::DISK, seed), ("job", self.pack_job()?), ("input", packed), ("output", shared)]
+        {
+            qemu.disk(name, file, Format::Raw)?;
+        }
+        qemu.kernel(image.file(KERNEL)?, image.file(INITRD)?, image.description.append.as_deref())?;
+        qemu.args(["-no-reboot"]);
+        let (guest, messages) = (Guest::attach(&mut qemu)?, unnamed_file(self.scratch)?);
+        let start = || {
+            let ((mut console, far), errors, mut log) =
+                (UnixStream::pair()?, messages.try_clone()?, messages.try_clone()?);
+            std::thread::Builder::new()
+                .name("console".into())
+                .spawn(move || std::io::copy(&mut console, &mut log))?;
+            std::io::Result::Ok((far, errors))
+        };
+        let (console, errors) = start().at("record the console in", self.scratch)?;
+        qemu.console(console)?;
+        let (qemu, command) = (qemu.spawn(errors.into())?, self.command());
+        Ok(Booting { qemu, guest, messages, command, input, output, directory: self.directory.to_owned() })
+    }
+}
+
+impl Booting {
+    /// Runs the job and returns its exit status.
+    pub fn finish(mut self, stdout: &File, stderr: &File) -> Result<i32> {
+        let status = self.wait_for_boot().and_then(|()| self.attend(stdout, stderr));
+        self.qemu.kill().and_then(|()| self.qemu.wait()).at("end the QEMU of", &self.directory)?;
+        let (status, what) = (status?, "copy the job's files to");
+        match &archive::extract_changes(&self.output, &self.input, &self.directory)
+            .at(what, &self.directory)?[..]
+        {
+            [] => Ok(status),
+            failures => refuse(format!(
+                "the job has ended with {status}, but these files did not come back: {}",
+                failures.join("; ")
+            )),
+        }
+    }
+
+    fn wait_for_boot(&self) -> Result<()> {
+        let begun = Instant::now();
+        let booted = self.guest.wait(|| match begun.elapsed() < BOOT_WITHIN {
+            true => Ok(()),
+            false => refuse("the guest does not answer: the image needs qemu-guest-agent".into()),
+        });
+        booted.map_err(|error| match hook::last_line(&self.messages, 0) {
+            Some(line) => Error::Refused(format!("{error}; the VM's last output: {line}")),
+            None => error,
+        })
+    }
+
+    fn attend(&self, mut stdout: &File, mut stderr: &File) -> Result<i32> {
+        let mut run = |script: &str| {
+            self.guest.run(script, |frame| {
+                match frame {
+                    Some(Frame::Output(bytes)) => stdout.write_all(&bytes),
+                    Some(Frame::Errors(bytes)) => stderr.write_all(&bytes),
+                    _ => Ok(()),
+                }
+                .at("write the job's output in", &self.directory)
+            })
+        };
+        // BusyBox's tar fails on an empty archive.
+        let input = if self.input.is_empty() {
+            String::new()
+        } else {
+            format!(" && tar -xf {} -C work", device("input"))
+        };
+        if run(&format!("mkdir -p {HOME}/work && cd {HOME} && tar -xmf {}{input}", device("job")))? != 0 {
+            return refuse(
+                "the guest could not unpack the job's directory: does it fit on the image's disk?".into(),
+            );
+        }
+        let status = run(&self.command)?;
+        if run(&format!("tar -cf {} -C {HOME}/work . && sync", device("output")))? != 0 {
+            return refuse("the guest could not pack the job's directory".into());
+        }
+        Ok(status)
+    }
+}

@@ -1,0 +1,50 @@
+//! Virtual machines, their images and their networks (`docs/internals/machines.md`).
+//!
+//! | module | runs as | job |
+//! |---|---|---|
+//! | [`image`] | the user | the image repository |
+//! | `spec`, `client` | the user | `vm.toml`, new VMs, requests to the master, console and `exec` |
+//! | [`cluster`], [`lab`] | the user | groups of VMs |
+//! | `state`, `rules` | the master | the record of each VM and its transitions, without I/O |
+//! | `messages` | all | what the master and the hosts exchange |
+//! | [`host`] | root, then the owner | the processes around one QEMU |
+//! | `card`, `network` | root | bridges, VXLANs and packet filters |
+//! | `qemu`, `seed`, `guest` | the owner | QEMU's command line, the cloud-init seed, and commands inside a guest |
+//! | `job` | the owner | a batch job inside a VM |
+//!
+//! 1. At most one QEMU can write a VM's disk. Each run has a guarded lock, and the master fences a run before it
+//!    assigns the next. In a migration one exclusive creation decides which side goes on. `hosts_vms`
+//! 2. Only the owner's processes open a VM's disk, and QEMU never runs as root. `vms::users_are_kept_apart`
+//! 3. A VM depends on neither agent nor master once it runs. `hosts_vms`
+
+mod card;
+mod client;
+pub mod cluster;
+mod guest;
+pub mod host;
+pub mod image;
+pub mod job;
+pub mod lab;
+pub mod messages;
+pub mod network;
+pub mod paths;
+#[cfg(test)]
+mod placement;
+mod port;
+pub mod qemu;
+pub mod rules;
+mod seed;
+pub mod spec;
+pub mod state;
+#[cfg(test)]
+mod testing;
+
+pub use client::Client;
+pub use client::create::Blueprint;
+pub use client::status::{Condition, Status};
+pub use spec::Template;
+
+/// Makes one word for a POSIX shell.
+pub fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

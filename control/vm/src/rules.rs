@@ -1,0 +1,291 @@
+//! The transitions of a VM's record, without I/O or clocks.
+//!
+//! 1. No address is given out twice. `addresses_are_unique_and_come_back`
+//! 2. A VM restarts by itself only if it has `ha`, has run, and has ended by a fault. `only_ha_restarts_after_a_fault`
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use plan::Allocation;
+use plan::config::VMS_MAX;
+use plan::config::machines::Limits;
+use plan::config::settings::{Member, Settings};
+use plan::config::size::Size;
+
+use crate::card::Card;
+use crate::messages::{End, Handover, Order, Report};
+use crate::spec::Spec;
+use crate::state::{Goal, Machines, Phase, Refusal, Run, Vm};
+
+/// The pause before a VM whose QEMU has failed is started again.
+const RETRY_AFTER_MS: i64 = 5_000;
+const REFUSALS_KEPT: usize = 64;
+const MS_PER_HOUR: f64 = 3_600_000.0;
+
+/// A VM's directory as the master has read it.
+#[derive(Debug)]
+pub struct Definition<'a> {
+    /// The directory's owner.
+    pub uid: u32,
+    /// That user's name and groups.
+    pub owner: Member<'a>,
+    /// The directory's inode.
+    pub directory: u64,
+    /// Its `vm.toml`.
+    pub spec: Spec,
+    /// The limits of that user.
+    pub limits: Limits,
+}
+
+impl Machines {
+    /// Records a VM, or the new `vm.toml` of one that has no run. Sets the goal if `start` is true.
+    ///
+    /// # Errors
+    /// Why the VM is refused. Nothing is changed then.
+    pub fn define(
+        &mut self,
+        name: &str,
+        new: Definition<'_>,
+        start: bool,
+        settings: &Settings,
+        now_ms: i64,
+    ) -> Result<(), String> {
+        let blank = || Vm { uid: new.uid, directory: new.directory, created_ms: now_ms, ..Vm::default() };
+        let mut vm = self.vms.get(name).cloned().unwrap_or_else(blank);
+        if vm.goal == Goal::Deleted || (vm.uid, vm.directory) != (new.uid, new.directory) {
+            return Err("a VM of this name is being deleted".into());
+        }
+        if vm.run.is_none() {
+            new.spec.request(settings, None).map_err(|error| error.to_string())?;
+            vm.cards = self.allocate(name, &new, settings)?;
+            vm.expires_ms = lifetime(&new)?.map(|hours| vm.created_ms + (hours * MS_PER_HOUR) as i64);
+            (vm.owner, vm.hypervisor) = (new.owner.name.to_owned(), settings.machines.hypervisor());
+            vm.spec = new.spec;
+        }
+        if start && vm.goal != Goal::Running {
+            (vm.goal, vm.has_run, vm.failed, vm.avoid) = (Goal::Running, false, false, None);
+            vm.note.clear();
+        }
+        self.check_limits(name, &vm, new.limits)?;
+        self.vms.insert(name.to_owned(), vm);
+        Ok(())
+    }
+
+    /// Gives each card an address. A card keeps its address while that is in the pool.
+    fn allocate(&self, name: &str, new: &Definition<'_>, settings: &Settings) -> Result<Vec<Card>, String> {
+        let others = self.vms.iter().filter(|(other, _)| *other != name).flat_map(|(_, vm)| &vm.cards);
+        let hosts = self.overlays.values().flat_map(|overlay| overlay.members.values());
+        let mut used: BTreeSet<Ipv4Addr> =
+            others.map(|card| card.address).chain(hosts.filter_map(|member| member.address)).collect();
+        let own = self.vms.get(name).map_or(&[][..], |vm| &vm.cards);
+        let card = |wanted: &String| {
+            let network =
+                settings.machines.network(wanted).ok_or_else(|| format!("there is no network {wanted}"))?;
+            if !settings.admits(&network.user_lists, &[], new.owner) {
+                return Err(format!("{} has no access to the network {wanted}", new.owner.name));
+            }
+            let kept = own.iter().map(|card| card.address).filter(|address| network.pool().contains(address));
+            let mut free = kept.chain(network.pool()).filter(|address| Some(*address) != network.gateway);
+            let address = free.find(|address| used.insert(*address));
+            let address =
+                address.ok_or_else(|| format!("the address pool of the network {wanted} is empty"))?;
+            Ok(Card { network: network.clone(), address })
+        };
+        new.spec.networks.iter().map(card).collect()
+    }
+
+    fn check_limits(&self, name: &str, vm: &Vm, limits: Limits) -> Result<(), String> {
+        let is_new = !self.vms.contains_key(name);
+        let others =
+            self.vms.iter().filter(|(other, of)| *other != name && of.uid == vm.uid).map(|(_, of)| of);
+        let exceeded = |limit: String| Err(format!("{} may have at most {limit}", vm.owner));
+        if is_new && self.vms.len() >= VMS_MAX {
+            return Err(format!("a cluster may have at most {VMS_MAX} VMs"));
+        }
+        if let Some(most) = limits.vms.filter(|most| is_new && others.clone().count() >= *most) {
+            return exceeded(format!("{most} VMs"));
+        }
+        if vm.goal != Goal::Running {
+            return Ok(());
+        }
+        let active = others.filter(|other| other.goal == Goal::Running || other.run.is_some()).chain([vm]);
+        if let Some(most) =
+            limits.cpus.filter(|most| active.clone().map(|vm| vm.spec.cpus).sum::<u32>() > *most)
+        {
+            return exceeded(format!("{most} processors in running VMs"));
+        }
+        let memory = Size::of_bytes(active.map(|vm| vm.spec.memory.bytes()).fold(0, u64::saturating_add));
+        match limits.memory {
+            Some(most) if memory > most => exceeded(format!("{most} of memory in running VMs")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes a run with the next unused number.
+    pub fn new_run(&mut self, allocation: Allocation, now_ms: i64) -> Run {
+        self.last_run += 1;
+        let host = allocation.shares.first().map(|share| share.host.clone()).unwrap_or_default();
+        Run { number: self.last_run, host, allocation, since_ms: now_ms, ..Run::default() }
+    }
+
+    /// Records why a request has failed, and forgets the oldest refusals.
+    pub fn refuse(&mut self, request: &str, reasons: Vec<String>) {
+        self.refusals.push_front(Refusal { request: request.to_owned(), reasons });
+        self.refusals.truncate(REFUSALS_KEPT);
+    }
+}
+
+fn lifetime(new: &Definition<'_>) -> Result<Option<f64>, String> {
+    match (new.spec.hours, new.limits.hours.map(f64::from)) {
+        (Some(hours), Some(most)) if hours > most => Err(format!("a VM may live for at most {most} hours")),
+        (hours, most) => Ok(hours.or(most)),
+    }
+}
+
+impl Vm {
+    /// Whether it needs a host.
+    pub fn is_waiting(&self) -> bool {
+        self.goal == Goal::Running && self.run.is_none()
+    }
+
+    /// Sets a goal other than [`Goal::Running`]. A gentler goal does not replace a harsher one.
+    pub fn halt(&mut self, goal: Goal) {
+        if self.goal == Goal::Running {
+            self.note.clear();
+        }
+        self.goal = self.goal.max(goal);
+    }
+
+    /// Each run with what its supervisor is to do.
+    pub fn orders(&self) -> impl Iterator<Item = (&Run, Order)> {
+        let order = match (self.goal, &self.incoming) {
+            (Goal::Running, Some(incoming)) => Order::Send(incoming.number),
+            (Goal::Running, None) => Order::Run,
+            (Goal::Stopped, _) => Order::PowerOff,
+            (Goal::Killed | Goal::Deleted, _) => Order::Kill,
+        };
+        self.run.iter().flat_map(move |run| {
+            let receiver = self.incoming.iter().map(|incoming| (incoming, Order::Receive(run.number)));
+            [(run, order)].into_iter().chain(receiver)
+        })
+    }
+
+    /// Takes the phase and the machine type from the report of run `number`.
+    pub fn reported(&mut self, number: u64, report: &Report) {
+        for run in self.run.iter_mut().chain(&mut self.incoming).filter(|run| run.number == number) {
+            (run.phase, run.machine) = (report.phase, report.machine.clone());
+            self.has_run |= report.phase == Phase::Running;
+        }
+    }
+
+    /// Ends a migration.
+    pub fn hand_over(&mut self, handover: Handover) {
+        let Some(incoming) = self.incoming.take() else { return };
+        match handover {
+            Handover::Target => self.run = Some(incoming),
+            Handover::Source(reason) => {
+                self.note = format!("the migration to {} failed: {reason}", incoming.host)
+            }
+        }
+    }
+
+    /// Ends its run. No migration may be under way.
+    pub fn ended(&mut self, end: &End, now_ms: i64) {
+        let Some(Run { host, number, .. }) = self.run.take() else { return };
+        self.last_run = number;
+        let (note, pause_ms) = match end {
+            _ if self.goal != Goal::Running => return,
+            End::Stopped => return,
+            End::PoweredOff => {
+                (self.goal, self.note) = (Goal::Stopped, "the guest has powered off".into());
+                return;
+            }
+            End::Unanswered => {
+                (self.note, self.avoid) = (format!("{host} has not answered"), Some(host));
+                return;
+            }
+            End::Failed(reason) => (format!("failed on {host}: {reason}"), RETRY_AFTER_MS),
+            End::Lost(reason) => (format!("lost on {host}: {reason}"), 0),
+        };
+        (self.note, self.avoid) = (note, Some(host));
+        if self.spec.ha && self.has_run {
+            self.not_before_ms = now_ms + pause_ms;
+        } else {
+            (self.goal, self.failed) = (Goal::Stopped, true);
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use plan::config::testing::parse;
+
+    use super::*;
+    use crate::spec::tests::spec;
+
+    const SMALL: &str = "[[network]]\nname = 'n'\nvxlan = 1\nsubnet = '10.9.0.0/24'\n\
+                         pool = ['10.9.0.1', '10.9.0.4']\ngateway = '10.9.0.2'\n";
+
+    fn start(machines: &mut Machines, config: &str, name: &str, spec: Spec) -> Result<(), String> {
+        let settings = parse(&[("machines.toml", config)]).unwrap();
+        let (owner, limits) = (Member { name: "ann", groups: Some(&[]) }, settings.machines.limits_of("ann"));
+        machines.define(name, Definition { uid: 1000, owner, directory: 7, spec, limits }, true, &settings, 0)
+    }
+
+    #[test]
+    fn addresses_are_unique_and_come_back() {
+        let (mut machines, cards) =
+            (Machines::default(), |count| Spec { networks: vec!["n".into(); count], ..spec() });
+        let last_bytes = |vm: &Vm| vm.cards.iter().map(|card| card.address.octets()[3]).collect::<Vec<_>>();
+        start(&mut machines, SMALL, "a", cards(1)).unwrap();
+        start(&mut machines, SMALL, "b", cards(2)).unwrap();
+        assert_eq!(
+            start(&mut machines, SMALL, "c", cards(1)).unwrap_err(),
+            "the address pool of the network n is empty"
+        );
+        machines.vms.remove("a");
+        start(&mut machines, SMALL, "b", cards(2)).unwrap();
+        start(&mut machines, SMALL, "c", cards(1)).unwrap();
+        assert_eq!(machines.vms.values().map(last_bytes).collect::<Vec<_>>(), [vec![3, 4], vec![1]]);
+    }
+
+    #[test]
+    fn each_limit_holds_and_a_stopped_vm_counts_only_as_a_vm() {
+        for (limit, said, is_free_when_stopped) in [
+            ("vms = 1", "1 VMs", false),
+            ("cpus = 1", "1 processors", true),
+            ("memory = '1000M'", "1000M", true),
+        ] {
+            let (mut machines, config) = (Machines::default(), format!("[limits]\n{limit}\nhours = 2"));
+            start(&mut machines, &config, "a", spec()).unwrap();
+            assert_eq!(machines.vms["a"].expires_ms, Some(7_200_000));
+            assert!(start(&mut machines, &config, "b", spec()).unwrap_err().contains(said));
+            machines.vms.get_mut("a").unwrap().halt(Goal::Stopped);
+            assert_eq!(start(&mut machines, &config, "b", spec()).is_ok(), is_free_when_stopped);
+            assert!(start(&mut machines, &config, "a", Spec { hours: Some(3.0), ..spec() }).is_err());
+        }
+    }
+
+    #[test]
+    fn only_ha_restarts_after_a_fault() {
+        let lost = End::Lost("its host is down".into());
+        for (ha, has_run, end, waits) in [
+            (true, true, &lost, true),
+            (true, true, &End::Failed("crash".into()), true),
+            (true, false, &End::Failed("no such disk".into()), false),
+            (true, true, &End::PoweredOff, false),
+            (false, true, &lost, false),
+            (false, false, &End::Unanswered, true),
+            (false, true, &End::Stopped, true),
+        ] {
+            let spec = Spec { ha, ..spec() };
+            let mut vm =
+                Vm { spec, has_run, goal: Goal::Running, run: Some(Run::default()), ..Vm::default() };
+            let mut stopped = vm.clone();
+            stopped.halt(Goal::Stopped);
+            [&mut vm, &mut stopped].into_iter().for_each(|vm| vm.ended(end, 0));
+            assert_eq!([vm.is_waiting(), stopped.is_waiting()], [waits, false], "{ha} {has_run} {end:?}");
+        }
+    }
+}

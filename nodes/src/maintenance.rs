@@ -1,0 +1,117 @@
+//! Taking hosts out of service and back.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use files::layout::Layout;
+use files::{Result, refuse};
+use plan::config::settings::InForce;
+use plan::{Command, Queue, Switch};
+use queue::{inbox, masters, recover};
+use vm::state::Machines;
+
+/// The longest wait for the master to disable queues.
+const LIMIT: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Some queues on one host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Instances {
+    /// The host.
+    pub host: String,
+    /// The names of the queues.
+    pub queues: Vec<String>,
+}
+
+/// The hosts that have work.
+#[derive(Debug, Default)]
+pub struct Busy {
+    /// Those with running jobs.
+    pub with_jobs: BTreeSet<String>,
+    /// Those with running VMs.
+    pub with_vms: BTreeSet<String>,
+}
+
+impl Busy {
+    /// # Errors
+    /// The control directory cannot be read.
+    pub fn load(root: &Path) -> Result<Busy> {
+        let layout = Layout::new(root);
+        let (queue, machines) = (recover::view(&layout)?.queue, Machines::read(&layout)?);
+        Ok(Busy {
+            with_jobs: queue.runs().flat_map(|(_, run)| run.hosts()).map(str::to_owned).collect(),
+            with_vms: machines.vms.values().flat_map(|vm| vm.runs()).map(|run| run.host.clone()).collect(),
+        })
+    }
+
+    /// Whether a host has a job or a VM.
+    #[must_use]
+    pub fn has(&self, host: &str) -> bool {
+        self.with_jobs.contains(host) || self.with_vms.contains(host)
+    }
+}
+
+fn is_disabled(state: &Queue, queue: &str, host: &str) -> bool {
+    state.switches.get(queue).is_some_and(|all| all.of(host).disabled == Some(true))
+}
+
+/// The queues that nobody has disabled on each of the hosts.
+///
+/// # Errors
+/// The control directory cannot be read.
+pub fn enabled(root: &Path, hosts: &[&str]) -> Result<Vec<Instances>> {
+    let layout = Layout::new(root);
+    let (settings, state) = (InForce::load(&layout)?.settings, recover::view(&layout)?.queue);
+    let of = |host: &&str| {
+        let names = settings.queues.iter().map(|queue| queue.name.clone());
+        Instances {
+            host: (*host).to_owned(),
+            queues: names.filter(|name| !is_disabled(&state, name, host)).collect(),
+        }
+    };
+    Ok(hosts.iter().map(of).collect())
+}
+
+fn each(instances: &[Instances]) -> impl Iterator<Item = (&String, &String)> {
+    instances.iter().flat_map(|own| own.queues.iter().map(move |queue| (queue, &own.host)))
+}
+
+fn switch(layout: &Layout, instances: &[Instances], disabled: bool) -> Result<()> {
+    let command = |(queue, host): (&String, &String)| Command::Switch {
+        queue: queue.clone(),
+        host: Some(host.clone()),
+        switch: Switch::Disabled(disabled),
+    };
+    inbox::hand_in(layout, &each(instances).map(command).collect::<Vec<_>>())
+}
+
+/// Disables queues. When it returns, no job starts in them: either the master has obeyed, or none is active and the
+/// next one finds the commands.
+///
+/// # Errors
+/// The control directory cannot be used, or the master does not obey in time.
+pub fn disable(root: &Path, instances: &[Instances]) -> Result<()> {
+    let (layout, begun) = (Layout::new(root), Instant::now());
+    switch(&layout, instances, true)?;
+    loop {
+        let state = recover::view(&layout)?.queue;
+        if each(instances).all(|(queue, host)| is_disabled(&state, queue, host))
+            || masters::status(root)?.active.is_none()
+        {
+            return Ok(());
+        }
+        if begun.elapsed() > LIMIT {
+            return refuse("the master has not disabled the queues; its log says why".into());
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// Asks the master to enable queues.
+///
+/// # Errors
+/// The control directory cannot be written.
+pub fn enable(root: &Path, instances: &[Instances]) -> Result<()> {
+    switch(&Layout::new(root), instances, false)
+}
