@@ -168,11 +168,11 @@ async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     let status = admin.status().await?;
     let map = &status.map;
     for brick in map.bricks.values().filter(|brick| !brick.alive) {
-        findings.notes.insert(format!("brick {} is away: its copies were not looked at", brick.id));
+        findings.notes.insert(format!("brick {} is down: its chunks were not checked", brick.id));
     }
     for chain in map.chains.values().filter(|chain| chain.head().is_none()) {
         let what = format!(
-            "unavailable: nobody serves chain {}; `brickyard status` says who is waited for",
+            "unavailable: no brick serves chain {}; `brickyard status` shows which one it waits for",
             chain.id
         );
         findings.problems.insert(Problem { what, file: None });
@@ -186,8 +186,8 @@ async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     }
     if findings.lost > 0 {
         findings.notes.insert(format!(
-            "{} of files whose names were lost when the namespace was set back, or with their records: kept until `brickyard namespace free-lost`; \
-             `brickyard salvage` gets them off a brick",
+            "{} of files whose names were lost in a namespace rollback, or with their records: kept until `brickyard namespace free-lost`; \
+             `brickyard salvage` extracts them from a brick",
             counted(findings.lost, "chunk copy is", "chunk copies are")
         ));
     }
@@ -286,7 +286,7 @@ fn check_chunk(
     let serving: Vec<BrickId> = chain.serving().collect();
     if serving.len() < chain.members.len() {
         findings.notes.insert(format!(
-            "chain {} has {} of {} copies in sync",
+            "chain {} has {} of {} replicas in sync",
             chain.id,
             serving.len(),
             chain.members.len()
@@ -373,7 +373,7 @@ async fn verified_hash(
         if Instant::now() > until {
             let bad = counted(corrupt_blocks, "bad block", "bad blocks");
             let what =
-                format!("corrupt: chunk {key} on brick {brick} has {bad} that no other copy could put right");
+                format!("corrupt: chunk {key} on brick {brick} has {bad} that no other replica could repair");
             findings.add_problem(key.ino, what);
             return Ok(None);
         }
@@ -497,7 +497,7 @@ mod tests {
         assert_eq!(findings.exit_code(), REPAIRED);
         assert_eq!(findings.files(), [Ino(2)]);
         let lines = findings.repaired_lines(&Paths::from([(Ino(2), "/home/two".to_owned())]));
-        let line = "chunk 2.0 on brick 1 had 3 bad blocks, put right from another copy: /home/two";
+        let line = "chunk 2.0 on brick 1 had 3 bad blocks, repaired from another replica: /home/two";
         assert_eq!(lines, [line]);
         findings.add_problem(Ino(3), "leaked".to_owned());
         assert_eq!(findings.problem_lines(&Paths::new()), ["leaked"]);

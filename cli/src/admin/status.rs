@@ -120,11 +120,11 @@ pub fn health(status: &ClusterStatus) -> (&'static str, String) {
         let up = map.bricks.values().filter(|b| b.alive).count();
         let text = match status.wishes.birth_bricks {
             0 => format!(
-                "waiting for bricks on {}; {} come up",
+                "waiting for bricks on {}; {} registered",
                 counted(map.replicas, "machine", "machines"),
                 counted(up, "brick has", "bricks have")
             ),
-            wanted => format!("waiting for bricks: {up} of {wanted} have come up"),
+            wanted => format!("waiting for bricks: {up} of {wanted} have registered"),
         };
         return ("waiting", text);
     }
@@ -138,8 +138,8 @@ pub fn health(status: &ClusterStatus) -> (&'static str, String) {
 /// The summary for a damaged namespace disk.
 fn damage_as_text(damage: &str) -> String {
     format!(
-        "DAMAGED: the namespace can't read or write all of its own state ({damage}): what needs the rest fails with an I/O error. Look at its \
-         disk; if that is damaged, put the namespace's backup back"
+        "DAMAGED: the namespace cannot read or write all of its own state ({damage}): operations that need the \
+         rest fail with an I/O error. Check its disk; if that is damaged, restore the namespace from a backup"
     )
 }
 
@@ -148,16 +148,16 @@ fn whole(status: &ClusterStatus) -> (&'static str, String) {
     let (awaited, unhealthy) = (status.unheard.len(), quorum::unhealthy(&status.members));
     if awaited > 0 {
         let text = format!(
-            "waiting to hear from {awaited} of {}: the namespace has just started, or another member leads since a moment; who stays \
-             silent counts as dead in some seconds",
+            "waiting to hear from {awaited} of {}: the namespace has just started, or changed its leader; a brick \
+             without a heartbeat is marked dead in a few seconds",
             counted(status.map.bricks.len(), "brick", "bricks")
         );
         return ("waiting", text);
     }
     if unhealthy > 0 {
         let text = format!(
-            "degraded: every chain has all its copies, but {unhealthy} of {} of the namespace {} away or far behind",
-            counted(status.members.len(), "member", "members"),
+            "degraded: every chain has all its copies, but {unhealthy} of {} of the namespace {} down or far behind",
+            counted(status.members.len(), "server", "servers"),
             if unhealthy == 1 { "is" } else { "are" }
         );
         return ("degraded", text);
@@ -180,9 +180,9 @@ pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
 pub fn rollback_as_text(here: MapEpoch, behind: &Behind) -> String {
     let Behind { newest, by, waits_for } = behind;
     let waits = match waits_for.len() {
-        0 => "what they know is adopted in a moment".to_owned(),
+        0 => "their state is being adopted".to_owned(),
         n => format!(
-            "nothing is read or changed before {} {} said what {} seen: start {}; if {}: `brickyard namespace adopt --without {}`",
+            "nothing is read or changed until {} {} reported what {} seen: start {}; if {}: `brickyard namespace adopt --without {}`",
             if n == 1 { "brick" } else { "bricks" },
             numbers(waits_for) + if n == 1 { " has" } else { " have" },
             if n == 1 { "it has" } else { "they have" },

@@ -125,7 +125,7 @@ fn a_check_tells_what_it_put_right() -> Result<()> {
     cluster.up()?;
     let said = check(&cluster)?.exited_with(&[3])?.text();
     ensure!(
-        said.contains(&format!("on brick {number} had 1 bad block, put right"))
+        said.contains(&format!("on brick {number} had 1 bad block, repaired"))
             && said.contains("consistent: "),
         "{said}"
     );

@@ -141,7 +141,7 @@ fn is_left_and_taken_back(harm: fn(&Host) -> Result<()>, mend: fn(&Host) -> Resu
     harm(&one)?;
     let note = |status: &Value| status["bricks"][1]["note"].as_str().unwrap_or_default().to_owned();
     wait::until_true("status says why it is kept out", LIMIT, || {
-        Ok(note(&cluster.status()?).contains("the namespace can't reach it"))
+        Ok(note(&cluster.status()?).contains("the namespace cannot reach it"))
     })?;
     steady.advance(300, LIMIT)?;
     let status = cluster.status()?;
@@ -176,7 +176,8 @@ fn a_brick_that_nobody_can_reach_stays_where_it_is_needed() -> Result<()> {
         let status = cluster.status()?;
         let note = status["bricks"][1]["note"].as_str().unwrap_or_default();
         ensure!(status["bricks"][1]["state"] == "alive", "{status}");
-        Ok(status["health"] == "unavailable" && note.contains("though it is heard: check its firewall"))
+        Ok(status["health"] == "unavailable"
+            && note.contains("though it sends heartbeats: check its firewall"))
     })?;
     one.open(BRICK_PORT)?;
     waiting.join().map_err(|_| anyhow::anyhow!("the writer panicked"))??;
@@ -548,7 +549,7 @@ fn a_disk_that_hangs_is_left_and_taken_back() -> Result<()> {
     });
     wait::until_true("the status says what is waited for", LIMIT, || {
         let note = note(&cluster)?;
-        Ok(note.contains("its disk has not answered for") || note.contains("nobody else has all data"))
+        Ok(note.contains("its disk has not answered for") || note.contains("no other brick has all data"))
     })?;
     drop(frozen);
     waiting.join().map_err(|_| anyhow::anyhow!("the writer panicked"))??;
@@ -638,7 +639,7 @@ fn what_was_given_up_is_served_from_what_is_left() -> Result<()> {
     cluster.bricks[0].start()?;
     let checked = cluster.admin(&["check"])?.run()?;
     ensure!(
-        checked.status.code() == Some(1) && checked.text().contains("nobody serves chain"),
+        checked.status.code() == Some(1) && checked.text().contains("no brick serves chain"),
         "{}",
         checked.text()
     );

@@ -66,11 +66,7 @@ fn a_journal_that_lost_its_end_is_not_taken_for_whole() -> Result<()> {
         kill_all(&mut cluster)?;
         lose_end(&cluster.brick_dir(brick).join("journal.0"), 0.1)?;
         start_all(&mut cluster)?;
-        status_tells(
-            &cluster,
-            brick,
-            &["it was set back to an earlier state, or has lost what was written last", "--replace"],
-        )?;
+        status_tells(&cluster, brick, &["it was rolled back, or has lost its last writes", "--replace"])?;
         cluster.bricks[brick].log().until_told(30, "the journal has lost its end")?;
         verify(cluster.mountpoint())?;
         wait::until_true("the map lists the brick as down", LIMIT, || {

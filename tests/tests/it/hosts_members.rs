@@ -296,7 +296,7 @@ fn a_member_that_is_away_is_told_and_reckoned_with() -> Result<()> {
         Ok(text.contains("is down for ").then_some(text))
     })?;
     for words in [
-        "1 of 3 members of the namespace is away",
+        "1 of 3 servers of the namespace is down",
         &dead,
         "start it again",
         "one more failure loses the quorum",

@@ -208,7 +208,7 @@ fn a_replaced_empty_disk_is_not_taken_for_the_old_one() -> Result<()> {
     cluster.allow_log("not let in");
     let old = cluster.workshop().path().join("old");
     replaced_disk_ends(&mut cluster, &old)?;
-    status_tells(&cluster, 1, &["a disk at ", "another one has taken its place", "start the right one"])?;
+    status_tells(&cluster, 1, &["a disk at ", "another one has replaced it", "start the right one"])?;
     ensure!(uncached::read(&file)? == bytes, "reads wrong beside the old disk");
     cluster.wait_whole(LIMIT)?;
     cluster.bricks[1].stop()?;
@@ -319,7 +319,7 @@ pub fn status_tells(cluster: &HostCluster, brick: usize, words: &[&str]) -> Resu
         let status = cluster.status()?;
         note = status["bricks"][brick]["note"].as_str().context("no note")?.to_owned();
         let refused = status["bricks"][brick]["refused"].as_array().context("no list of refusals")?.len();
-        ensure!((refused > 0) == note.contains("is not let in"), "{refused} refused, and: {note}");
+        ensure!((refused > 0) == note.contains("is not admitted"), "{refused} refused, and: {note}");
         Ok(words.iter().all(|word| note.contains(word)) && (refused > 0) != words.is_empty())
     })
     .with_context(|| format!("{words:?}: {note}"))
@@ -335,7 +335,7 @@ fn a_brick_that_nobody_reaches_is_not_let_in() -> Result<()> {
     let host = cluster.bricks[0].host().clone();
     host.close(BRICK_PORT)?;
     let ready = cluster.bricks[0].spawn()?;
-    status_tells(&cluster, 0, &["the namespace can't reach it there", "firewalls"])?;
+    status_tells(&cluster, 0, &["the namespace cannot reach it there", "firewalls"])?;
     cluster.bricks[0].log().until_told(20, "check --listen")?;
     // Everything goes on meanwhile.
     std::fs::write(cluster.mountpoint().join("file"), [7; 100_000])?;
@@ -373,7 +373,11 @@ fn a_copy_of_a_brick_is_not_let_in() -> Result<()> {
     }
     ensure!(cluster.status()?["map_epoch"] == epochs, "the copy changed something");
     let place = format!("a second process at tls://{}:7100 on ", stray.host().address());
-    status_tells(&cluster, 1, &[&place, "the first one is heard; stop it", "is a copy, remove that"])?;
+    status_tells(
+        &cluster,
+        1,
+        &[&place, "the first one is running; stop the second", "is a copy, remove that"],
+    )?;
     drop(stray);
     status_tells(&cluster, 1, &[])?;
     cluster.check(true)?;
@@ -410,7 +414,7 @@ fn a_disk_that_was_set_back_is_not_let_in() -> Result<()> {
     cluster.namespace.start()?;
     let mut brick = not_let_in(&mut cluster, "set back again", &dir, set_back)?;
     let place = format!("the disk at tls://{}:7100 on ", brick.host().address());
-    let words = [&place, "it was set back to an earlier state", "put the right disk back", "--replace 0"];
+    let words = [&place, "it was rolled back", "put the right disk back", "--replace 0"];
     status_tells(&cluster, 0, &words)?;
     brick.kill9()?;
     std::fs::remove_dir_all(&dir)?;

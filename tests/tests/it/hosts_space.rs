@@ -161,7 +161,7 @@ fn a_full_brick_stops_no_new_files() -> Result<()> {
     })?;
     for fellow in 1..4 {
         let told = brick(&cluster, fellow)?;
-        ensure!(told["note"].as_str().is_some_and(|note| !note.contains("short of room")), "{told}");
+        ensure!(told["note"].as_str().is_some_and(|note| !note.contains("low on space")), "{told}");
     }
     let at_first = used(&cluster, 0)?;
     for number in 0..40 {
@@ -337,7 +337,7 @@ fn a_full_brick_catches_up() -> Result<()> {
     cluster.bricks[1].start()?;
     let said = wait::until("status tells what is waited for", LIMIT, || {
         let said = cluster.admin(&["status"])?.run()?.text();
-        Ok((said.contains("brick 1 is full") && said.contains("brings others up to date")).then_some(said))
+        Ok((said.contains("brick 1 is full") && said.contains("resyncs other replicas")).then_some(said))
     })?;
     ensure!(!said.contains("/s, "), "a time is promised: {said}");
     std::fs::remove_file(dir.join("rest"))?;

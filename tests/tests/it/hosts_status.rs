@@ -30,7 +30,7 @@ fn a_dead_brick_is_told_with_what_becomes_of_it() -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
     cluster.wait_whole(LIMIT)?;
     cluster.bricks[1].stop()?;
-    let note = until_noted(&cluster, 1, &["can't be replaced in ", "bring it back, or add a brick"])?;
+    let note = until_noted(&cluster, 1, &["cannot be replaced in ", "bring it back, or add a brick"])?;
     ensure!(!note.contains("; replaced") && !note.contains("being replaced"), "{note}");
     cluster.add_brick(2)?;
     // Not before the new brick has said how much room it has.
@@ -43,9 +43,9 @@ fn a_dead_brick_is_told_with_what_becomes_of_it() -> Result<()> {
     cluster.admin(&["brick", "remove", "1"])?.ok()?;
 
     cluster.bricks[0].stop()?;
-    until_noted(&cluster, 0, &["can't be replaced in ", "add a brick"])?;
+    until_noted(&cluster, 0, &["cannot be replaced in ", "add a brick"])?;
     cluster.bricks[2].stop()?;
-    let note = until_noted(&cluster, 2, &["nobody else has all data of chain", ": bring it back"])?;
+    let note = until_noted(&cluster, 2, &["no other brick has all data of chain", ": bring it back"])?;
     ensure!(!note.contains("replaced"), "{note}");
     cluster.bricks[2].start()?;
     cluster.bricks[0].start()?;

@@ -91,7 +91,7 @@ impl Findings {
     pub fn note_lines(&self, paths: &Paths) -> Vec<String> {
         let line = |(file, written): (&Ino, &u64)| {
             let line = format!(
-                "nothing is left of file {file}, {} of which were written: its data is lost, unless it was cut to a hole since",
+                "nothing is left of file {file}, {} of which were written: its data is lost, unless it was truncated to a hole since",
                 show::bytes(*written)
             );
             with_path(&line, Some(*file), paths)
@@ -107,7 +107,7 @@ impl Findings {
     pub fn repaired_lines(&self, paths: &Paths) -> Vec<String> {
         let line = |((key, brick), blocks): (&(ChunkKey, BrickId), &u32)| {
             let bad = counted(*blocks, "bad block", "bad blocks");
-            let line = format!("chunk {key} on brick {brick} had {bad}, put right from another copy");
+            let line = format!("chunk {key} on brick {brick} had {bad}, repaired from another replica");
             with_path(&line, Some(key.ino), paths)
         };
         self.repairs_done.iter().cloned().chain(self.repaired.iter().take(MAX_LISTED).map(line)).collect()

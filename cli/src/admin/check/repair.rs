@@ -37,7 +37,7 @@ pub(super) async fn run(admin: &Admin, findings: &Findings) -> Result<Repairs> {
         // The earlier repairs are still reported.
         repairs_done
             .notes
-            .push(format!("the namespace was not repaired to the end: {}", errors::one_line(&error)));
+            .push(format!("the namespace was only partly repaired: {}", errors::one_line(&error)));
     }
     if !findings.outdated.is_empty() {
         let map = admin.map().await?;
@@ -65,7 +65,7 @@ async fn namespace(admin: &Admin, repairs_done: &mut Repairs) -> Result<()> {
             }
         }));
         if untold > 0 {
-            repairs_done.lines.push(format!("namespace: and {untold} more, which its log tells"));
+            repairs_done.lines.push(format!("namespace: and {untold} more, which its log lists"));
         }
         if !more {
             break;
@@ -73,7 +73,7 @@ async fn namespace(admin: &Admin, repairs_done: &mut Repairs) -> Result<()> {
     }
     if is_sole {
         repairs_done.notes.push(
-            "the mount of `brickyard up` may go on showing names as they were: start it anew".to_owned(),
+            "the mount of `brickyard up` may keep showing the old directory entries: restart it".to_owned(),
         );
     }
     Ok(())
@@ -91,11 +91,11 @@ async fn copy(admin: &Admin, map: &ClusterMap, outdated: &OutdatedReplica, repai
         admin.brick(map, head, level).await
     };
     match done.await {
-        Ok(_) => repairs_done
-            .lines
-            .push(format!("chunk {key} on brick {member} was made equal to the one on brick {head}")),
+        Ok(_) => {
+            repairs_done.lines.push(format!("chunk {key} on brick {member} was restored from brick {head}"))
+        }
         Err(error) => repairs_done.notes.push(format!(
-            "chunk {key} on brick {member} was not made equal to the one on brick {head}: {}",
+            "chunk {key} on brick {member} was not restored from brick {head}: {}",
             errors::one_line(&error)
         )),
     }

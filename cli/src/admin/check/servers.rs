@@ -26,7 +26,7 @@ pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Fin
             Err(error) => {
                 findings.differs = true;
                 findings.notes.insert(format!(
-                    "member {:016x} of the namespace at {} was not looked at, so nothing of the namespace is repaired: {}",
+                    "namespace server {:016x} at {} was not checked, so the namespace is not repaired: {}",
                     member.id,
                     member.endpoint,
                     errors::one_line(&error)
@@ -45,10 +45,10 @@ fn record_difference(member: &MemberInfo, leader: &[String], own: &[String], fin
     }
     findings.differs = true;
     let alone = own.iter().filter(|problem| !theirs.contains(&gist(problem)));
-    let of = |problem: &String| format!("member {:016x} alone: namespace: {problem}", member.id);
+    let of = |problem: &String| format!("server {:016x} alone: namespace: {problem}", member.id);
     findings.problems.extend(alone.map(|problem| Problem { what: of(problem), file: None }));
     let what = format!(
-        "member {:016x} of the namespace has another state than the one that leads: the one with problems is to be replaced, not repaired",
+        "namespace server {:016x} has another state than the leader: replace the server with problems, and do not repair it",
         member.id
     );
     findings.problems.insert(Problem { what, file: None });

@@ -43,39 +43,40 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     }
     if let Some(why) = &report.failed {
         notes.push(format!(
-            "{why}; while its process runs it serves again by itself when that is mended; a disk that is lost is replaced with --replace {}",
+            "{why}; while its process runs it serves again by itself once that is fixed; replace a lost disk with --replace {}",
             brick.id
         ));
     } else if brick.alive && report.is_full() {
-        notes.push(format!("its disk is full, {} left: make room", bytes(report.free_bytes)));
+        notes.push(format!("its disk is full, {} left: free some space", bytes(report.free_bytes)));
     } else if brick.alive
         && tables::is_short(&Space::of(&report))
         && status.map.chains_of(brick.id).any(|chain| !takes_new_files(&status.map, chain.id))
     {
-        notes.push("short of room: new files go to other chains".to_owned());
+        notes.push("low on space: new files go to other chains".to_owned());
     }
     if report.failed.is_none() && brick.alive && report.silent_ms >= SILENT_MS {
         notes.push(format!(
-            "its disk has not answered for {} s: look at it and at its cable",
+            "its disk has not answered for {} s: check it and its cable",
             report.silent_ms / 1000
         ));
     }
     if let Some(ms) = ms_of(&status.unreached_ms).filter(|_| !status.unheard.contains(&brick.id)) {
         notes.push(format!(
-            "can't be reached at {} for {} s, though it is heard: check its firewall and the MTU of its link",
+            "cannot be reached at {} for {} s, though it sends heartbeats: check its firewall and the MTU of its link",
             brick.endpoint,
             ms / 1000
         ));
     }
     if report.lost_blocks > 0 {
-        notes.push(format!("{} can't be read", counted(report.lost_blocks, "block", "blocks")));
+        notes.push(format!("{} cannot be read", counted(report.lost_blocks, "block", "blocks")));
     }
     if let Some(held) = ms_of(&status.held_ms) {
         notes.push(format!("keeps dying, kept out for {} s", held.div_ceil(1000)));
     }
     if status.unheard.contains(&brick.id) {
         notes.push(
-            "not heard yet since the namespace started, or another member leads; start it if it is not running".to_owned(),
+            "no heartbeat since the namespace started or changed its leader; start it if it is not running"
+                .to_owned(),
         );
     }
     if !brick.alive
@@ -86,7 +87,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     }
     let percent = |done: u64, total: u64| u128::from(done.min(total)) * 100 / u128::from(total.max(1));
     if let Some(sync) = sync_of(status, brick) {
-        notes.push(format!("brings others up to date, {} %, {sync}", percent(sync.done, sync.total)));
+        notes.push(format!("resyncs other replicas, {} %, {sync}", percent(sync.done, sync.total)));
     }
     if brick.alive && report.scrub_total_bytes > 0 {
         notes.push(format!("scrubbing, {} %", percent(report.scrub_done_bytes, report.scrub_total_bytes)));
@@ -114,17 +115,17 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
     let stuck: Vec<Stuck> = mine.map(|(_, _, why)| *why).collect();
     let mut notes = Vec::new();
     if !only.is_empty() {
-        notes.push(format!("nobody else has all data of {}: bring it back", named(&only)));
+        notes.push(format!("no other brick has all data of {}: bring it back", named(&only)));
     }
     if !one_of.is_empty() {
         notes.push(format!(
-            "one of several that went together with all data of {}: bring it back, or another that is `last-serving` there",
+            "one of several that failed together with all data of {}: bring it back, or another that is `last-serving` there",
             named(&one_of)
         ));
     }
     if let Some(why) = stuck.first() {
         let chains = counted(stuck.len(), "chain", "chains");
-        notes.push(format!("can't be replaced in {chains}: {}", stuck_advice(*why)));
+        notes.push(format!("cannot be replaced in {chains}: {}", stuck_advice(*why)));
     }
     let free = chains.saturating_sub(waiting.len() + stuck.len());
     if free > 0 {
@@ -143,17 +144,16 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
 fn stuck_advice(why: Stuck) -> String {
     match why {
         Stuck::NoBrick => {
-            "every other brick has a copy already, or is to be emptied or away; bring it back, or add a brick"
+            "every other brick has a replica already, is draining or is down; bring it back, or add a brick"
                 .to_owned()
         }
         Stuck::NoRoom { needed_bytes, .. } => format!(
-            "no other brick has room for about {}; bring it back, make room, or add a brick",
+            "no other brick has free space for about {}; bring it back, free some space, or add a brick",
             bytes(needed_bytes)
         ),
-        Stuck::Away => "the bricks with room are not up; start them, or bring this one back".to_owned(),
+        Stuck::Away => "the bricks with free space are down; start them, or bring this one back".to_owned(),
         Stuck::Unserved => {
-            "nobody serves what would have to be copied; bring back the bricks that are `last-serving`"
-                .to_owned()
+            "no brick serves the data to be copied; bring back the bricks that are `last-serving`".to_owned()
         }
     }
 }
@@ -163,10 +163,10 @@ fn stall_reason(status: &ClusterStatus, brick: BrickId) -> String {
     let stuck = stuck_chains(status, brick);
     let why = match stuck.first() {
         None => return String::new(),
-        Some((_, Stuck::Unserved)) => "nobody serves",
+        Some((_, Stuck::Unserved)) => "no brick serves",
         Some((_, Stuck::NoBrick)) => "there is no other brick for",
-        Some((_, Stuck::NoRoom { .. })) => "no other brick has room for",
-        Some((_, Stuck::Away)) => "no brick with room is up for",
+        Some((_, Stuck::NoRoom { .. })) => "no other brick has free space for",
+        Some((_, Stuck::Away)) => "no brick with free space is up for",
     };
     format!(": {why} {}", stuck.len())
 }
@@ -189,32 +189,32 @@ fn rejection_note(refused: &RefusedBrick) -> String {
     let (who, why) = match why {
         Status::Rival => (
             "a second process",
-            "the first one is heard; stop it, and if its directory is a copy, remove that".to_owned(),
+            "the first one is running; stop the second, and if its directory is a copy, remove that".to_owned(),
         ),
         Status::SetBack => (
             "the disk",
             format!(
-                "it was set back to an earlier state, or has lost what was written last; put the right disk back, or, if that is lost, empty this one and prepare it with \
-                 --replace {brick}; where nobody has more than it: `brickyard brick take-back {brick}`"
+                "it was rolled back, or has lost its last writes; put the right disk back, or, if that is lost, empty this one and prepare it with \
+                 --replace {brick}; if no other brick has newer data: `brickyard brick take-back {brick}`"
             ),
         ),
         Status::OtherDisk => (
             "a disk",
-            "another one has taken its place, or it is another brick's; start the right one, or empty this one to join it anew"
+            "another one has replaced it, or it belongs to another brick; start the right one, or empty this one to rejoin it"
                 .to_owned(),
         ),
         Status::OnlyDisk => (
             "the new disk",
             format!(
-                "nobody but the one that it is to replace has all data of some chains; bring that one back, or give that data up: empty \
+                "the disk that it replaces is the only complete replica of some chains; bring that one back, or discard that data: empty \
                  the new one and prepare it with --replace {brick} --lose-data"
             ),
         ),
         Status::Unreached => (
             "the brick",
-            "the namespace can't reach it there: check its --listen, and firewalls and MTUs in between".to_owned(),
+            "the namespace cannot reach it there: check its --listen, and firewalls and MTUs in between".to_owned(),
         ),
         other => ("a process", other.to_string()),
     };
-    format!("{who} at {endpoint} on {host} is not let in: {why}")
+    format!("{who} at {endpoint} on {host} is not admitted: {why}")
 }
