@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
-use ha::run;
+use ha::exclusive;
 
 use crate::process::signals::stop_on_signal;
 use crate::term::times;
@@ -41,7 +41,8 @@ fn heartbeat_timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// # Errors
-/// See [`run::run`].
+/// See [`exclusive::run`].
 pub fn run(Command::Run { lock, timeout, stop_timeout, command }: Command) -> Result<ExitCode> {
-    Ok(run::run(&run::Config { lock, command, timeout, stop_timeout }, &stop_on_signal()?)?.into())
+    Ok(exclusive::run(&exclusive::Config { lock, command, timeout, stop_timeout }, &stop_on_signal()?)?
+        .into())
 }

@@ -8,11 +8,11 @@
 //! | [`held`] | guards a lock, renews its heartbeat and reports its loss |
 //! | [`attributes`] | the mount's extended attributes for locks and guards |
 //! | [`failover`] | `config/failover.toml`: the timeouts and the notification command |
-//! | [`command`], [`family`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
+//! | [`command`], [`process_tree`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
 //! | [`presence`] | shows to any user which processes are alive |
 //! | [`hook`] | runs an administrator's command with a time limit |
 //! | [`stream`] | byte streams between hosts, through files |
-//! | [`run`] | `brickyard ha run` |
+//! | [`exclusive`] | `brickyard ha run` |
 //!
 //! 1. After a holder has lost its lock, the mount rejects every change by the guarded processes.
 //! 2. A holder that cannot confirm its lock kills its command before another process can get the lock.
@@ -25,13 +25,15 @@ pub mod background;
 pub mod command;
 pub mod contender;
 pub mod descendants;
+pub mod exclusive;
 pub mod failover;
-pub mod family;
 pub mod held;
 pub mod hook;
 pub mod inherited;
 pub mod presence;
-pub mod run;
+pub mod process_tree;
 pub mod silence;
 pub mod stage;
 pub mod stream;
+
+pub use process_tree::ProcessTree;

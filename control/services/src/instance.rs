@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use files::{Complaint, Result};
+use ha::ProcessTree;
 use ha::command::Supervised;
-use ha::family::Family;
 use ha::held::{Held, Loss};
 
 use crate::address::{self, Floating};
@@ -48,7 +48,7 @@ pub(crate) struct Instance {
     running: Option<Running>,
     floating: Option<Floating>,
     held: Held,
-    family: Arc<Family>,
+    tree: Arc<ProcessTree>,
     pub entry: Entry,
     /// When the command failed, within the restart window.
     failures: VecDeque<Instant>,
@@ -57,7 +57,7 @@ pub(crate) struct Instance {
 
 impl Instance {
     /// An instance whose lock this process has just taken. [`Instance::tend`] starts it.
-    pub fn new(config: &Config, spec: &Spec, number: u32, held: Held, family: Arc<Family>) -> Instance {
+    pub fn new(config: &Config, spec: &Spec, number: u32, held: Held, tree: Arc<ProcessTree>) -> Instance {
         let address =
             address::own(spec.interface.as_deref()).map(|ip| ip.to_string()).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot list this host's addresses: the member list has its name");
@@ -66,7 +66,7 @@ impl Instance {
         let (host, revision) = (config.host.clone(), spec.revision());
         let entry = Entry { number, host, address, state: State::Starting, revision };
         let (failures, complaint) = Default::default();
-        Instance { running: None, floating: None, held, family, entry, failures, complaint }
+        Instance { running: None, floating: None, held, tree, entry, failures, complaint }
     }
 
     /// Descriptors that become readable when [`Instance::tend`] has something to do.
@@ -151,7 +151,7 @@ impl Instance {
                 .envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
             command.envs(variables.clone()).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         };
-        let command = Supervised::start(&self.held, &self.family, &spec.launch(), prepare)?;
+        let command = Supervised::start(&self.held, &self.tree, &spec.launch(), prepare)?;
         let checker = spec.health.clone().map(|health| Checker::start(health, variables)).transpose()?;
         Ok(Running { checker, command, output, since: Instant::now() })
     }

@@ -10,9 +10,9 @@ use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
 use files::{At, Complaint, Error, Result, Stop};
+use ha::ProcessTree;
 use ha::contender::Contender;
 use ha::failover::FailoverFile;
-use ha::family::Family;
 use ha::held::{self, Loss, Terms};
 use ha::hook::{self, Event};
 use ha::presence::Presence;
@@ -40,10 +40,10 @@ pub(crate) const MOVE_WITHIN: Duration = Duration::from_secs(15);
 /// The name is not a service's, or this process cannot keep track of child processes.
 pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     let _span = tracing::error_span!("service", name = config.name).entered();
-    let (family, mut complaint) = (Arc::new(Family::new()?), Complaint::default());
+    let (tree, mut complaint) = (Arc::new(ProcessTree::new()?), Complaint::default());
     while !stop.is_set() {
         if let Err(error) =
-            Supervisor::open(config, &family, stop).and_then(|supervisor| supervisor.serve(stop))
+            Supervisor::open(config, &tree, stop).and_then(|supervisor| supervisor.serve(stop))
         {
             complaint.warn("the supervisor tries again", &error);
             stop.wait(POLL);
@@ -62,7 +62,7 @@ enum Dir {
 
 struct Supervisor<'a> {
     config: &'a Config,
-    family: &'a Arc<Family>,
+    tree: &'a Arc<ProcessTree>,
     files: Files,
     watch: Watch<Dir>,
     spec: Spec,
@@ -83,7 +83,7 @@ struct Supervisor<'a> {
 }
 
 impl<'a> Supervisor<'a> {
-    fn open(config: &'a Config, family: &'a Arc<Family>, stop: &Stop) -> Result<Self> {
+    fn open(config: &'a Config, tree: &'a Arc<ProcessTree>, stop: &Stop) -> Result<Self> {
         let files = Files::new(&Layout::pinned(&config.root)?, &config.name)?;
         held::lift_guards(&files.layout)?;
         let definition = files.definition()?;
@@ -98,7 +98,7 @@ impl<'a> Supervisor<'a> {
         Ok(Supervisor {
             presence: Presence::enter(files.standby().join(&config.host))?,
             config,
-            family,
+            tree,
             files,
             watch,
             spec,
@@ -203,7 +203,7 @@ impl<'a> Supervisor<'a> {
     fn poll_locks(&mut self) -> Result<()> {
         // Listed before the locks are looked at: an entry is made after its lock is taken.
         let entries = self.files.entries()?;
-        let terms = Terms::with_heartbeat(self.family.supervisor_reach(), self.failover.now.lock_timeout);
+        let terms = Terms::with_heartbeat(self.tree.supervisor_reach(), self.failover.now.lock_timeout);
         for number in 0..self.contenders.len() as u32 {
             let may_take = self.may_take_an_instance();
             let contender = &mut self.contenders[number as usize];
@@ -211,9 +211,8 @@ impl<'a> Supervisor<'a> {
                 Some(own) if own.entry.number == number => true,
                 _ if may_take => {
                     let taken = contender.try_take(terms)?;
-                    self.instance = taken.map(|held| {
-                        Instance::new(self.config, &self.spec, number, held, self.family.clone())
-                    });
+                    self.instance = taken
+                        .map(|held| Instance::new(self.config, &self.spec, number, held, self.tree.clone()));
                     if self.instance.is_some() {
                         self.announce(number);
                     }

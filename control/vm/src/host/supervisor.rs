@@ -14,9 +14,9 @@ use files::layout::Layout;
 use files::names::plain_name;
 use files::watch::{Interest, POLL, Watch};
 use files::{At, Complaint, Error, Result, Stop, refuse, sealed, users};
+use ha::ProcessTree;
 use ha::command::Supervised;
 use ha::contender::Contender;
-use ha::family::Family;
 use ha::held::{Held, Terms};
 use ha::hook;
 use ha::stage::Launch;
@@ -72,9 +72,9 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     watch.add(&layout.vm_assignments(&config.host), (), Interest::Everything);
     let read = || sealed::read_json::<Assignment>(ASSIGNMENT, &files.assignment(&config.host));
     let Some(first) = read()? else { return Ok(()) };
-    let family = Arc::new(Family::new()?);
+    let tree = Arc::new(ProcessTree::new()?);
     let timeout = first.spec.ha.then_some(first.lock_timeout);
-    let terms = Terms { timeout, ..Terms::without_heartbeat(family.supervisor_reach()) };
+    let terms = Terms { timeout, ..Terms::without_heartbeat(tree.supervisor_reach()) };
     let Some(held) = Contender::new(&files.lock(), POLL)?.try_take(terms)? else { return Ok(()) };
     // Again, after the lock: see `Master::publish_assignments`.
     let Some(assignment) = read()? else { return Ok(()) };
@@ -85,7 +85,7 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
         None => {
             files.send(&Report { phase: Phase::Starting, ..Report::default() })?;
             let context = Context { config, files, held: &held, stop, local: &local };
-            match Supervisor::launch(context, &family, assignment, watch) {
+            match Supervisor::launch(context, &tree, assignment, watch) {
                 Ok(supervisor) => supervisor.attend(),
                 Err(error) => error.into(),
             }
@@ -142,7 +142,7 @@ fn attach_cards(context: Context<'_>, assignment: &Assignment) -> Result<Vec<Tap
 impl<'a> Supervisor<'a> {
     fn launch(
         context: Context<'a>,
-        family: &Arc<Family>,
+        tree: &Arc<ProcessTree>,
         assignment: Assignment,
         watch: Watch<()>,
     ) -> Result<Self> {
@@ -162,7 +162,7 @@ impl<'a> Supervisor<'a> {
         let launch = Launch { words, user: Some(owner.name), group: qemu::kvm_group(), directory: None };
         let ((wait, go), stderr) =
             (std::io::pipe().at("make a pipe in", local)?, errors.try_clone().at("share a file in", local)?);
-        let runner = Supervised::start(context.held, family, &launch, |command| {
+        let runner = Supervised::start(context.held, tree, &launch, |command| {
             command.env_clear().env("PATH", qemu::search_path()).stdin(wait).stderr(stderr);
         })?;
         let (report, complaint) =

@@ -20,7 +20,7 @@ const KILL_WITHIN: Duration = Duration::from_secs(2);
 
 /// How the processes are found.
 #[derive(Debug)]
-pub enum Family {
+pub enum ProcessTree {
     /// They are in a cgroup v2 of their own. The lock on its directory shows that the supervisor lives.
     Cgroup {
         /// The cgroup's directory.
@@ -43,7 +43,7 @@ fn own_cgroup() -> io::Result<PathBuf> {
     Ok(root.join(own))
 }
 
-fn make_cgroup() -> io::Result<Family> {
+fn make_cgroup() -> io::Result<ProcessTree> {
     let parent = own_cgroup()?;
     // The parent's lock keeps others from taking a new cgroup for an abandoned one before it is locked.
     let making = File::open(&parent)?;
@@ -55,14 +55,14 @@ fn make_cgroup() -> io::Result<Family> {
             && alive.try_lock().is_ok()
         {
             // Its supervisor was killed. Dropping this kills what it left behind.
-            drop(Family::Cgroup { dir: entry.path(), _alive: alive });
+            drop(ProcessTree::Cgroup { dir: entry.path(), _alive: alive });
         }
     }
     let dir = parent.join(format!("{PREFIX}{}", disk::unique()));
     std::fs::create_dir(&dir)?;
     let alive = File::open(&dir)?;
     alive.lock()?;
-    Ok(Family::Cgroup { dir, _alive: alive })
+    Ok(ProcessTree::Cgroup { dir, _alive: alive })
 }
 
 /// A cgroup and those below it, deepest first.
@@ -72,25 +72,25 @@ fn subtree(dir: &Path) -> Vec<PathBuf> {
     below.flat_map(|entry| subtree(&entry.path())).chain([dir.to_owned()]).collect()
 }
 
-impl Family {
+impl ProcessTree {
     /// Uses a cgroup if this process may create one.
-    pub fn new() -> Result<Family> {
+    pub fn new() -> Result<ProcessTree> {
         make_cgroup().or_else(|error| {
             tracing::debug!(%error, "no cgroup for the command: following its descendants");
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
                 .at("adopt the orphans of", Path::new("the command"))?;
-            Ok(Family::Descendants)
+            Ok(ProcessTree::Descendants)
         })
     }
 
     pub(crate) fn cgroup(&self) -> Option<&Path> {
         match self {
-            Family::Cgroup { dir, .. } => Some(dir),
-            Family::Descendants => None,
+            ProcessTree::Cgroup { dir, .. } => Some(dir),
+            ProcessTree::Descendants => None,
         }
     }
 
-    /// The guard that the supervisor needs so that the whole family is fenced.
+    /// The guard that the supervisor needs so that the whole tree is fenced.
     pub fn supervisor_reach(&self) -> Reach {
         if self.cgroup().is_some() { Reach::Process } else { Reach::Descendants }
     }
@@ -150,7 +150,7 @@ impl Family {
     }
 }
 
-impl Drop for Family {
+impl Drop for ProcessTree {
     fn drop(&mut self) {
         self.kill();
         for dir in self.cgroup().map(subtree).unwrap_or_default() {

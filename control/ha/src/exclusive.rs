@@ -12,8 +12,8 @@ use files::{At, Complaint, Error, Result, Stop, disk};
 
 use crate::command::Supervised;
 use crate::contender::Contender;
-use crate::family::Family;
 use crate::held::{Held, Terms};
+use crate::process_tree::ProcessTree;
 use crate::stage::Launch;
 
 /// Time between two attempts to take the lock.
@@ -48,11 +48,11 @@ fn code_of(status: ExitStatus) -> u8 {
 pub fn run(config: &Config, stop: &Stop) -> Result<u8> {
     check_place(&config.lock)?;
     let mut contender = Contender::new(&config.lock, POLL)?;
-    let family = Arc::new(Family::new()?);
-    let Some(held) = wait(config, &mut contender, &family, stop)? else { return Ok(STOPPED) };
+    let tree = Arc::new(ProcessTree::new()?);
+    let Some(held) = wait(config, &mut contender, &tree, stop)? else { return Ok(STOPPED) };
     drop(contender);
     let launch = Launch { words: config.command.clone(), ..Launch::default() };
-    let mut command = Supervised::start(&held, &family, &launch, |_| {})?;
+    let mut command = Supervised::start(&held, &tree, &launch, |_| {})?;
     let status = loop {
         let status = command.exited()?;
         if status.is_some() || held.tenure().loss().is_some() {
@@ -84,8 +84,8 @@ fn check_place(lock: &Path) -> Result<()> {
     Err(Error::Config(format!("{} is not on a Brickyard mount: is the filesystem mounted?", lock.display())))
 }
 
-fn wait(config: &Config, contender: &mut Contender, family: &Family, stop: &Stop) -> Result<Option<Held>> {
-    let terms = Terms::with_heartbeat(family.supervisor_reach(), config.timeout);
+fn wait(config: &Config, contender: &mut Contender, tree: &ProcessTree, stop: &Stop) -> Result<Option<Held>> {
+    let terms = Terms::with_heartbeat(tree.supervisor_reach(), config.timeout);
     let mut complaint = Complaint::default();
     for attempt in 0u64.. {
         match contender.try_take(terms) {
