@@ -1,9 +1,11 @@
 //! All processes of a supervised command, whatever they do to detach themselves.
 //!
 //! Nothing here reads `/proc/PID/stat` or starts a process. Both can wait for a mount that hangs.
+//!
+//! A job's shepherd keeps its own cgroups and reaps its own descendants. It shares [`signal_all`] and [`remove_cgroup`].
 
 use std::fs::File;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -17,6 +19,9 @@ use crate::descendants::descendants_seen;
 const PREFIX: &str = "brickyard-ha.";
 /// Longest wait for killed processes to end.
 const KILL_WITHIN: Duration = Duration::from_secs(2);
+/// The pause between two rounds of SIGKILL.
+const KILL_PAUSE: Duration = Duration::from_millis(2);
+const STUCK: &str = "killed processes have not ended yet: they may be waiting for a filesystem";
 
 /// How the processes are found.
 #[derive(Debug)]
@@ -35,11 +40,9 @@ pub enum ProcessTree {
 /// The directory of this process's cgroup v2.
 fn own_cgroup() -> io::Result<PathBuf> {
     let membership = std::fs::read_to_string("/proc/self/cgroup")?;
-    let own =
-        membership.lines().find_map(|line| line.strip_prefix("0::/")).ok_or(io::ErrorKind::Unsupported)?;
+    let own = membership.lines().find_map(|line| line.strip_prefix("0::/")).ok_or(ErrorKind::Unsupported)?;
     let mut roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].into_iter().map(Path::new);
-    let root =
-        roots.find(|root| root.join("cgroup.controllers").exists()).ok_or(io::ErrorKind::Unsupported)?;
+    let root = roots.find(|root| root.join("cgroup.controllers").exists()).ok_or(ErrorKind::Unsupported)?;
     Ok(root.join(own))
 }
 
@@ -72,6 +75,38 @@ fn subtree(dir: &Path) -> Vec<PathBuf> {
     below.flat_map(|entry| subtree(&entry.path())).chain([dir.to_owned()]).collect()
 }
 
+fn cgroup_members(dir: &Path) -> Vec<Pid> {
+    let list = |dir: PathBuf| std::fs::read_to_string(dir.join("cgroup.procs")).ok();
+    let lists: String = subtree(dir).into_iter().filter_map(list).collect();
+    lists.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
+}
+
+/// Signals each process, and returns their number. A caller that must reach forked processes lists and signals again.
+pub fn signal_all(processes: &[Pid], signal: Signal) -> usize {
+    for pid in processes {
+        // The process may have ended since it was listed, or belong to another user.
+        let _ = rustix::process::kill_process(*pid, signal);
+    }
+    processes.len()
+}
+
+/// Kills the processes of a cgroup of either version, and removes it with the cgroups below it. It may be missing.
+///
+/// # Errors
+/// `ResourceBusy` if processes remain after two seconds.
+pub fn remove_cgroup(dir: &Path) -> io::Result<()> {
+    let begun = Instant::now();
+    loop {
+        signal_all(&cgroup_members(dir), Signal::KILL);
+        match subtree(dir).iter().try_for_each(std::fs::remove_dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && begun.elapsed() < KILL_WITHIN => {}
+            result => return result,
+        }
+        std::thread::sleep(KILL_PAUSE);
+    }
+}
+
 impl ProcessTree {
     /// Uses a cgroup if this process may create one.
     pub fn new() -> Result<ProcessTree> {
@@ -96,29 +131,16 @@ impl ProcessTree {
     }
 
     fn members(&self) -> Vec<Pid> {
-        let Some(dir) = self.cgroup() else {
-            let own = rustix::process::getsid(None);
-            return descendants_seen()
-                .into_iter()
-                .filter(|pid| rustix::process::getsid(Some(*pid)) != own)
-                .collect();
-        };
-        let lists =
-            subtree(dir).into_iter().filter_map(|dir| std::fs::read_to_string(dir.join("cgroup.procs")).ok());
-        let pids = |list: String| {
-            list.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect::<Vec<_>>()
-        };
-        lists.flat_map(pids).collect()
+        if let Some(dir) = self.cgroup() {
+            return cgroup_members(dir);
+        }
+        let own = rustix::process::getsid(None);
+        descendants_seen().into_iter().filter(|pid| rustix::process::getsid(Some(*pid)) != own).collect()
     }
 
     /// Signals every member, and returns how many there were.
     pub(crate) fn signal(&self, signal: Signal) -> usize {
-        let members = self.members();
-        for pid in &members {
-            // It may have ended since it was listed.
-            let _ = rustix::process::kill_process(*pid, signal);
-        }
-        members.len()
+        signal_all(&self.members(), signal)
     }
 
     /// Collects the adopted members that have ended. `except` is the command itself, which its `Child` collects.
@@ -136,10 +158,10 @@ impl ProcessTree {
         let begun = Instant::now();
         while self.signal(Signal::KILL) > 0 {
             if begun.elapsed() > KILL_WITHIN {
-                tracing::warn!("killed processes have not ended yet: they may be waiting for a filesystem");
+                tracing::warn!("{STUCK}");
                 return;
             }
-            std::thread::sleep(Duration::from_millis(2));
+            std::thread::sleep(KILL_PAUSE);
             self.reap(None);
         }
     }
@@ -152,11 +174,40 @@ impl ProcessTree {
 
 impl Drop for ProcessTree {
     fn drop(&mut self) {
-        self.kill();
-        for dir in self.cgroup().map(subtree).unwrap_or_default() {
-            if let Err(error) = std::fs::remove_dir(&dir) {
-                tracing::debug!(cgroup = %dir.display(), %error, "left for the next supervisor to remove");
+        let Some(dir) = self.cgroup() else { return self.kill() };
+        match remove_cgroup(dir) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => tracing::warn!("{STUCK}"),
+            Err(error) => {
+                tracing::debug!(cgroup = %dir.display(), %error, "left for the next supervisor to remove")
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn members_of_nested_cgroups_are_signalled() -> io::Result<()> {
+        let (dir, mut child) = (tempfile::tempdir()?, std::process::Command::new("sleep").arg("60").spawn()?);
+        std::fs::create_dir(dir.path().join("below"))?;
+        std::fs::write(dir.path().join("below/cgroup.procs"), format!("{}\n", child.id()))?;
+        assert_eq!(signal_all(&cgroup_members(dir.path()), Signal::TERM), 1);
+        assert_eq!(child.wait()?.signal(), Some(Signal::TERM.as_raw()));
+        Ok(())
+    }
+
+    #[test]
+    fn cgroup_is_removed_with_those_below_it() -> io::Result<()> {
+        let parent = tempfile::tempdir()?;
+        let dir = parent.path().join("cgroup");
+        std::fs::create_dir_all(dir.join("a/b"))?;
+        remove_cgroup(&dir)?;
+        assert!(!dir.exists());
+        remove_cgroup(&dir)
     }
 }

@@ -13,6 +13,7 @@
 
 pub(crate) mod host;
 mod launch;
+mod orphans;
 mod process;
 mod workstation;
 
@@ -44,7 +45,7 @@ use queue::message::{
 use queue::submission;
 
 use crate::config::AgentConfig;
-use crate::shepherd::{cgroup, family, scratch};
+use crate::shepherd::{cgroup, scratch};
 use crate::spool::{Kill, Orders, Spool, Work};
 
 /// How often a supervisor that ended before it began is started again.
@@ -391,7 +392,7 @@ fn clear_away(dir: &Path) {
         }
     };
     let begin = Instant::now();
-    while family::kill_orphans(dir, work.person.uid) > 0 {
+    while orphans::kill(dir, work.person.uid) > 0 {
         if begin.elapsed() > ORPHANS_MAX {
             tracing::warn!(run = %work.key, "processes of the lost run are left and can't be killed");
             break;

@@ -7,18 +7,16 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use ha::process_tree::remove_cgroup;
 use rustix::event::EventfdFlags;
-use rustix::process::{Pid, Signal};
 
 use crate::spool::Work;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// Holds the jobs' cgroups in version 2. The agent's own cgroup has processes, so it cannot have limited children.
 const PARENT: &str = "brickyard.jobs";
-/// Longest wait for killed processes to leave.
-const EMPTY_WITHIN: Duration = Duration::from_secs(2);
 
 /// Where a run's cgroups are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,24 +103,7 @@ impl Dirs {
 
     /// Kills what is in the cgroups, and removes them.
     fn remove(&self) -> io::Result<()> {
-        let begun = Instant::now();
-        for dir in self.all() {
-            while let Err(error) = fs::remove_dir(dir) {
-                match error.kind() {
-                    io::ErrorKind::NotFound => break,
-                    io::ErrorKind::ResourceBusy if begun.elapsed() < EMPTY_WITHIN => {}
-                    _ => return Err(error),
-                }
-                for pid in
-                    fs::read_to_string(dir.join("cgroup.procs"))?.lines().filter_map(|pid| pid.parse().ok())
-                {
-                    // It may have ended since it was listed.
-                    let _ = Pid::from_raw(pid).map(|pid| rustix::process::kill_process(pid, Signal::KILL));
-                }
-                std::thread::sleep(Duration::from_millis(2));
-            }
-        }
-        Ok(())
+        self.all().into_iter().try_for_each(remove_cgroup)
     }
 }
 

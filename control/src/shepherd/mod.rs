@@ -18,7 +18,6 @@
 pub(crate) mod cgroup;
 mod dialects;
 pub(crate) mod environment;
-pub(crate) mod family;
 mod guard;
 mod in_vm;
 mod memory;

@@ -12,6 +12,7 @@ use files::watch::{POLL, Watch};
 use files::{At, Result};
 use ha::descendants;
 use ha::held::Held;
+use ha::process_tree::signal_all;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signalfd::SignalFd;
 use plan::record::failed;
@@ -24,7 +25,7 @@ use super::memory::{Looks, Words};
 use super::rules::{Act, Cause, Rules, Seen};
 use super::stage::Role;
 use super::starter::Refusal;
-use super::{family, own, scratch, script_path, unbegun};
+use super::{own, scratch, script_path, unbegun};
 use crate::spool::{self, Kill, Orders, Work};
 
 /// Longest time leftovers of a job may take to die before the end is reported anyway.
@@ -137,7 +138,7 @@ impl Run<'_> {
             let is_deleted = matches!(role, Role::Before(_)) && self.orders().kill.is_some();
             let is_killed = is_deleted || begun.elapsed() > HOOK_LIMIT;
             if is_killed {
-                family::signal_all(Signal::KILL);
+                signal_descendants(Signal::KILL);
             }
             self.wait(if is_killed { KILL_PAUSE } else { POLL }, &[]);
         };
@@ -221,9 +222,10 @@ impl Run<'_> {
             (Act::Signal(number), _) => signal(number),
             (Act::SignalShell(number), _) => signal_members(job, number, |pid| pid == job),
             (Act::SignalPrograms(number), _) => signal_members(job, number, |pid| pid != job),
-            (Act::Stop, _) => family::stop_all(),
-            (Act::Continue, _) => family::signal_all(Signal::CONT),
-            (Act::Kill, _) => family::signal_all(Signal::KILL),
+            // The rules repeat this act, so the cheap listing is enough.
+            (Act::Stop, _) => _ = signal_all(&descendants::descendants_seen(), Signal::STOP),
+            (Act::Continue, _) => signal_descendants(Signal::CONT),
+            (Act::Kill, _) => signal_descendants(Signal::KILL),
             (Act::Checkpoint, Some(saving)) => {
                 saving.signal.into_iter().for_each(signal);
                 let is_saving =
@@ -249,6 +251,11 @@ impl Run<'_> {
         // Drained only: what a signal means is found by looking (reap), and orders come by file.
         while let Ok(Some(_)) = self.signals.read_signal() {}
     }
+}
+
+/// Signals all processes of the job. The shepherd is their subreaper, so neither a double fork nor a new session hides one.
+fn signal_descendants(signal: Signal) {
+    signal_all(&descendants::descendants(), signal);
 }
 
 /// Signals some processes of a process group.
@@ -281,7 +288,7 @@ fn kill_leftovers() {
             return eprintln!("shepherd: processes of the job are left and can't be killed");
         }
         if ended.is_none() {
-            family::signal_all(Signal::KILL);
+            signal_descendants(Signal::KILL);
             std::thread::sleep(Duration::from_millis(1));
         }
     }
