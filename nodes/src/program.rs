@@ -1,14 +1,13 @@
 //! Running other programs.
 
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::io::{self, ErrorKind, PipeReader, Read};
+use std::os::fd::AsFd;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::process::{Pid, PidfdFlags, Signal};
+use files::Stop;
 use serde::{Deserialize, Serialize};
 
 /// The most bytes that are kept of a program's output.
@@ -53,30 +52,18 @@ pub fn capture(command: Command, limit: Duration) -> Outcome {
 }
 
 fn supervise(mut command: Command, limit: Duration) -> io::Result<Outcome> {
-    let (reader, writer) = io::pipe()?;
-    command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).current_dir("/").process_group(0);
-    let mut child = command.spawn()?;
-    let (pid, begun) = (Pid::from_child(&child), Instant::now());
-    let exit = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
-    // `command` keeps the pipe open, so only the exit ends the wait. A background process cannot prolong it.
-    rustix::io::ioctl_fionbio(&reader, true)?;
-    let (mut pipe, mut output) = (File::from(std::os::fd::OwnedFd::from(reader)), Vec::new());
-    let failure = loop {
-        let status = child.try_wait()?;
-        drain(&mut pipe, &mut output)?;
-        if let Some(status) = status {
-            let code = status.code().filter(|code| *code != 0).map(|code| format!("exit code {code}"));
-            break code.or(status.signal().map(|signal| format!("killed by signal {signal}")));
-        }
-        let Some(left) = limit.checked_sub(begun.elapsed()) else {
-            rustix::process::kill_process_group(pid, Signal::KILL)?;
-            child.wait()?;
-            break Some(format!("killed after {} s", limit.as_secs()));
+    let ((pipe, writer), mut output) = (io::pipe()?, Vec::new());
+    rustix::io::ioctl_fionbio(&pipe, true)?;
+    // `command` keeps the pipe open, so it is readable only when it holds output.
+    command.stdout(writer.try_clone()?).stderr(writer);
+    let failure =
+        match ha::run(&mut command, limit, &Stop::new(), &[pipe.as_fd()], || drain(&pipe, &mut output))? {
+            Some(status) => {
+                let code = status.code().filter(|code| *code != 0).map(|code| format!("exit code {code}"));
+                code.or(status.signal().map(|signal| format!("killed by signal {signal}")))
+            }
+            None => Some(format!("killed after {} s", limit.as_secs())),
         };
-        let mut fds = [PollFd::new(&pipe, PollFlags::IN), PollFd::new(&exit, PollFlags::IN)];
-        let left = Timespec::try_from(left).map_err(io::Error::other)?;
-        rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, Some(&left)))?;
-    };
     if output.len() > OUTPUT_MAX {
         output.truncate(OUTPUT_MAX);
         output.extend(b"\n[the output is cut at 1 MiB]\n");
@@ -85,7 +72,7 @@ fn supervise(mut command: Command, limit: Duration) -> io::Result<Outcome> {
 }
 
 /// Reads what the pipe holds now. `output` grows to one byte more than [`OUTPUT_MAX`].
-fn drain(pipe: &mut File, output: &mut Vec<u8>) -> io::Result<()> {
+fn drain(pipe: &PipeReader, output: &mut Vec<u8>) -> io::Result<()> {
     let read = pipe.take(OUTPUT_MAX as u64).read_to_end(output);
     output.truncate(OUTPUT_MAX + 1);
     read.map(drop).or_else(|error| if error.kind() == ErrorKind::WouldBlock { Ok(()) } else { Err(error) })

@@ -4,13 +4,11 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use files::Stop;
 use rustix::fs::MemfdFlags;
-use rustix::process::{Pid, PidfdFlags, Signal};
 
 /// The time limit of `on_change` and of the notification command.
 pub const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -36,17 +34,10 @@ pub fn run(line: &str, variables: &[(String, String)], limit: Duration, cancel: 
     let attempt = || -> std::io::Result<Result<(), String>> {
         let output = File::from(rustix::fs::memfd_create("output", MemfdFlags::CLOEXEC)?);
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", line]).envs(variables.iter().cloned()).current_dir("/").process_group(0);
-        let mut child =
-            command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?).spawn()?;
-        let (pid, begun) = (Pid::from_child(&child), Instant::now());
-        let exit = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
-        while child.try_wait()?.is_none() && begun.elapsed() < limit && !cancel.is_set() {
-            cancel.wait_with(&[std::os::fd::AsFd::as_fd(&exit)], limit.saturating_sub(begun.elapsed()));
-        }
-        let Some(status) = child.try_wait()? else {
-            rustix::process::kill_process_group(pid, Signal::KILL)?;
-            child.wait()?;
+        command.args(["-c", line]).envs(variables.iter().cloned());
+        // A file and not a pipe: a background process of the command may write after this process has ended.
+        command.stdout(output.try_clone()?).stderr(output.try_clone()?);
+        let Some(status) = crate::run::run(&mut command, limit, cancel, &[], || Ok(()))? else {
             return Ok(Err(format!("no result within {}", humantime::format_duration(limit))));
         };
         let said = last_line(&output, 0).map(|line| format!(": {line}")).unwrap_or_default();

@@ -10,7 +10,7 @@
 //! | [`failover`] | `config/failover.toml`: the timeouts and the notification command |
 //! | [`command`], [`process_tree`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
 //! | [`presence`] | shows to any user which processes are alive |
-//! | [`hook`] | runs an administrator's command with a time limit |
+//! | [`run()`], [`hook`] | run a command, or an administrator's shell line, with a time limit |
 //! | [`stream`] | byte streams between hosts, through files |
 //! | [`exclusive`] | `brickyard ha run` |
 //!
@@ -32,8 +32,10 @@ pub mod hook;
 pub mod inherited;
 pub mod presence;
 pub mod process_tree;
+mod run;
 pub mod silence;
 pub mod stage;
 pub mod stream;
 
 pub use process_tree::ProcessTree;
+pub use run::run;
