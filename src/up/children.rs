@@ -10,6 +10,7 @@ use cli::roles::up::UpOptions;
 use cli::term::errors;
 use cli::term::logging::{LogFormat, LogOptions};
 use fs_client::Client;
+use futures_util::future::select_all;
 use tokio::process::{Child, Command};
 use wire::id::Ino;
 use wire::status::FsError;
@@ -199,13 +200,14 @@ impl Children {
         }
     }
 
+    /// Waits for the first exit. There must be a child.
     async fn next_end(&mut self) -> (usize, std::io::Result<std::process::ExitStatus>) {
         let waits = self
             .roles
             .iter_mut()
             .enumerate()
             .map(|(at, role)| Box::pin(async move { (at, role.child.wait().await) }));
-        select_first(waits.collect()).await
+        select_all(waits).await.0
     }
 }
 
@@ -245,19 +247,6 @@ pub async fn shut_down_vms(storage: &Storage) {
     if let Err(error) = ended.map_err(anyhow::Error::from).and_then(|ended| Ok(ended?)) {
         tracing::warn!(error = errors::one_line(&error), "the VMs end with the mount");
     }
-}
-
-/// The first of several futures to be done.
-async fn select_first<T>(mut waits: Vec<std::pin::Pin<Box<impl Future<Output = T>>>>) -> T {
-    std::future::poll_fn(move |cx| {
-        for wait in &mut waits {
-            if let std::task::Poll::Ready(value) = wait.as_mut().poll(cx) {
-                return std::task::Poll::Ready(value);
-            }
-        }
-        std::task::Poll::Pending
-    })
-    .await
 }
 
 /// The inode at a path of the mount. It uses the client library, because this process must not open files on its own

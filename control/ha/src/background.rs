@@ -1,10 +1,12 @@
 //! A thread that runs until its owner drops it.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt;
+use std::path::{PathBuf, absolute};
+use std::process::{Command, Stdio};
 use std::thread::JoinHandle;
 
-use files::Stop;
+use files::{At, Result, Stop};
 
 /// Dropping it sets the thread's stop token and waits for the thread.
 #[derive(Debug)]
@@ -47,4 +49,17 @@ pub struct ManagerConfig {
     pub spool: PathBuf,
     /// The arguments of this program that come before a supervisor's name, such as its log options.
     pub supervisor_options: Vec<OsString>,
+}
+
+impl ManagerConfig {
+    /// This program as the supervisor `subcommand` of a service or a VM's run.
+    pub fn supervisor(&self, subcommand: &str, subject: &str) -> Result<Command> {
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("brickyard").args(&self.supervisor_options).args([subcommand, subject]);
+        command.arg("--root").arg(absolute(&self.root).at("find", &self.root)?);
+        command.arg("--spool").arg(absolute(&self.spool).at("find", &self.spool)?);
+        command.args(["--host", &self.hostname]).env_remove("NOTIFY_SOCKET");
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        Ok(command)
+    }
 }

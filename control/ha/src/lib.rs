@@ -9,6 +9,7 @@
 //! | [`attributes`] | the mount's extended attributes for locks and guards |
 //! | [`failover`] | `config/failover.toml`: the timeouts and the notification command |
 //! | [`command`], [`process_tree`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
+//! | [`Children`] | starts, reaps and stops the supervisors of an agent |
 //! | [`presence`] | shows to any user which processes are alive |
 //! | [`run()`], [`hook`] | run a command, or an administrator's shell line, with a time limit |
 //! | [`stream`] | byte streams between hosts, through files |
@@ -22,6 +23,7 @@
 
 pub mod attributes;
 pub mod background;
+mod children;
 pub mod command;
 pub mod contender;
 pub mod descendants;
@@ -37,5 +39,6 @@ pub mod silence;
 pub mod stage;
 pub mod stream;
 
+pub use children::Children;
 pub use process_tree::ProcessTree;
 pub use run::run;

@@ -1,15 +1,13 @@
 //! The agent's thread that runs one supervisor for each service of its host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
 use files::{At, Complaint, Result, Stop, disk};
+use ha::Children;
 use ha::background::{Background, ManagerConfig};
-use rustix::process::{Pid, Signal};
 
 use crate::directory::{self, Files};
 use crate::paths::ServicePaths;
@@ -24,33 +22,22 @@ pub fn manage(config: &ManagerConfig) -> Result<Background> {
     Background::start("services", move |done| supervisors.run(done)).at("start a thread for", &config.root)
 }
 
-struct Process {
-    child: Child,
-    started: Instant,
-    wanted: Instant,
-}
-
-impl Process {
-    fn terminate(&self) {
-        if let Err(error) = rustix::process::kill_process(Pid::from_child(&self.child), Signal::TERM) {
-            tracing::warn!(%error, "cannot signal a supervisor");
-        }
-    }
-}
-
 struct Supervisors {
     config: ManagerConfig,
     /// Not pinned: this thread only reads, and it outlasts a restart of the mount.
     layout: Layout,
     wanted: BTreeSet<String>,
-    processes: BTreeMap<String, Process>,
+    /// When each service was last wanted, for at most [`UNWANTED_FOR`].
+    last_wanted: BTreeMap<String, Instant>,
+    children: Children<String>,
     mistakes: BTreeMap<String, Complaint>,
 }
 
 impl Supervisors {
     fn new(config: &ManagerConfig) -> Supervisors {
-        let (wanted, processes, mistakes) = Default::default();
-        Supervisors { layout: Layout::new(&config.root), config: config.clone(), wanted, processes, mistakes }
+        let (wanted, last_wanted, mistakes) = Default::default();
+        let (layout, children) = (Layout::new(&config.root), Children::new(POLL));
+        Supervisors { config: config.clone(), layout, wanted, last_wanted, children, mistakes }
     }
 
     fn run(&mut self, done: &Stop) {
@@ -71,12 +58,7 @@ impl Supervisors {
             }
             changes = watch.wait(POLL, &[]);
         }
-        self.processes.values().for_each(Process::terminate);
-        for (name, process) in &mut self.processes {
-            if let Err(error) = process.child.wait() {
-                tracing::warn!(service = name, %error, "cannot wait for the supervisor");
-            }
-        }
+        self.children.stop();
     }
 
     /// Finds the services that concern this host, and logs each mistake in a service file once.
@@ -108,42 +90,20 @@ impl Supervisors {
     }
 
     fn adjust(&mut self) -> Result<()> {
-        self.processes.retain(|name, process| {
-            if self.wanted.contains(name) {
-                process.wanted = Instant::now();
-            }
-            // One that ends at once is started again only once a second.
-            if process.started.elapsed() < POLL {
-                return true;
-            }
-            let Some(end) = process.child.try_wait().transpose() else {
-                if process.wanted.elapsed() >= UNWANTED_FOR {
-                    process.terminate();
-                }
-                return true;
-            };
-            if !end.as_ref().is_ok_and(|status| status.success()) {
-                tracing::warn!(service = name, ?end, "the supervisor has ended");
-            }
-            false
-        });
+        for (name, end) in self.children.reap().into_iter().filter(|(_, end)| !end.success()) {
+            tracing::warn!(service = name, %end, "the supervisor has ended");
+        }
+        self.last_wanted.retain(|_, at| at.elapsed() < UNWANTED_FOR);
+        self.last_wanted.extend(self.wanted.iter().map(|name| (name.clone(), Instant::now())));
+        self.children.terminate(|name| !self.last_wanted.contains_key(name));
         for name in &self.wanted {
-            if !self.processes.contains_key(name) {
-                let now = Instant::now();
-                self.processes
-                    .insert(name.clone(), Process { child: self.spawn(name)?, started: now, wanted: now });
+            if !self.children.contains(name) {
+                let mut command = self.config.supervisor(supervisor::NAME, name)?;
+                command.args(["--parent", &std::process::id().to_string()]);
+                let file = self.layout.services().join(name);
+                self.children.start(name.clone(), &mut command).at("start a supervisor for", &file)?;
             }
         }
         Ok(())
-    }
-
-    fn spawn(&self, name: &str) -> Result<Child> {
-        let ManagerConfig { root, spool, hostname, supervisor_options } = &self.config;
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("brickyard").args(supervisor_options).arg(supervisor::NAME).arg(name);
-        command.arg("--root").arg(std::path::absolute(root).at("find", root)?).arg("--spool").arg(spool);
-        command.args(["--host", hostname, "--parent", &std::process::id().to_string()]);
-        command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).stdout(Stdio::null());
-        command.spawn().at("start a supervisor for", &self.layout.services().join(name))
     }
 }

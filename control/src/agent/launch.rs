@@ -1,12 +1,13 @@
 //! Starting shepherds, and knowing whether one lives.
 
-use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use files::Result;
+use ha::Children;
 use plan::RunKey;
 
 use crate::spool;
@@ -22,18 +23,18 @@ pub(crate) trait Launch {
 /// Supervisors as processes.
 pub(super) struct Processes {
     command: Vec<std::ffi::OsString>,
-    children: BTreeMap<RunKey, Child>,
+    children: Children<RunKey>,
 }
 
 impl Processes {
     /// `command` becomes a shepherd when a run's directory is appended to it.
     pub fn new(command: Vec<std::ffi::OsString>) -> Processes {
-        Processes { command, children: BTreeMap::new() }
+        Processes { command, children: Children::new(Duration::ZERO) }
     }
 
     /// Collects the shepherds that have ended. One ends only after it has written the exit, when nobody asks for it.
     pub fn reap(&mut self) {
-        self.children.retain(|_, child| matches!(child.try_wait(), Ok(None)));
+        self.children.reap();
     }
 }
 
@@ -43,28 +44,13 @@ impl Launch for Processes {
             std::io::Error::new(std::io::ErrorKind::InvalidInput, "the supervisor's command is empty")
         })?;
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join("log"))?;
-        let child = Command::new(program)
-            .args(args)
-            .arg(dir)
-            .current_dir("/")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()?;
-        self.children.insert(key, child);
-        Ok(())
+        let mut command = Command::new(program);
+        command.args(args).arg(dir).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        self.children.start(key, &mut command)
     }
 
     fn lives(&mut self, key: RunKey, dir: &Path) -> Result<bool> {
-        if let Some(child) = self.children.get_mut(&key) {
-            match child.try_wait() {
-                Ok(None) => return Ok(true),
-                Ok(Some(_)) => {}
-                Err(error) => tracing::warn!(%error, run = %key, "can't wait for the supervisor"),
-            }
-            self.children.remove(&key);
-        }
-        // An agent before us started it: its lock says whether it lives.
-        spool::is_locked(dir)
+        // The lock shows a shepherd that an earlier agent started.
+        Ok(self.children.is_running(&key) || spool::is_locked(dir)?)
     }
 }

@@ -1,16 +1,15 @@
 //! The agent's thread that starts a supervisor for each VM of its host.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
 use files::{At, Complaint, Result, Stop};
+use ha::Children;
 use ha::background::{Background, ManagerConfig};
 use queue::paths::QueuePaths;
 use rustix::process::{Pid, Signal};
@@ -30,7 +29,7 @@ enum Dir {
 pub fn manage(config: &ManagerConfig) -> Result<Background> {
     let local = local_dir(&std::path::absolute(&config.spool).at("find", &config.spool)?);
     Disk::default().make_dir(&local, 0o700)?;
-    let (assigned, over, children) = Default::default();
+    let (assigned, over, children) = (BTreeSet::new(), BTreeSet::new(), Children::new(POLL));
     let layout = Layout::new(&std::path::absolute(&config.root).at("find", &config.root)?);
     let mut supervisors = Supervisors { config: config.clone(), layout, local, assigned, over, children };
     Background::start("vms", move |done| supervisors.run(done)).at("start a thread for", &config.root)
@@ -44,7 +43,7 @@ struct Supervisors {
     assigned: BTreeSet<u64>,
     /// The assigned runs whose end is reported.
     over: BTreeSet<u64>,
-    children: BTreeMap<u64, (Child, Instant)>,
+    children: Children<u64>,
 }
 
 fn runs_in(dir: &Path) -> Result<BTreeSet<u64>> {
@@ -93,16 +92,14 @@ impl Supervisors {
     }
 
     fn adjust(&mut self, changes: &Changes<Dir>) -> Result<()> {
-        // One that ends at once is started again only once a second.
-        self.children
-            .retain(|_, (child, started)| matches!(child.try_wait(), Ok(None)) || started.elapsed() < POLL);
+        self.children.reap();
         if changes.touches(&Dir::Assignments) {
             self.assigned = runs_in(&self.layout.vm_assignments(&self.config.hostname))?;
             self.over.retain(|run| self.assigned.contains(run));
         }
         for run in &runs_in(&self.local)? | &self.assigned {
             if self.over.contains(&run)
-                || self.children.contains_key(&run)
+                || self.children.contains(&run)
                 || supervisor_of(&self.local, run)?.is_some()
             {
                 continue;
@@ -115,30 +112,19 @@ impl Supervisors {
             {
                 self.over.insert(run);
             } else {
-                self.children.insert(run, (self.spawn(run)?, Instant::now()));
+                self.start(run)?;
             }
         }
         Ok(())
     }
 
-    fn spawn(&self, run: u64) -> Result<Child> {
+    fn start(&mut self, run: u64) -> Result<()> {
         let dir = self.local.join(run.to_string());
         Disk::default().make_dir(&dir, 0o700)?;
         let log =
             File::options().append(true).create(true).open(dir.join("log")).at("open the log in", &dir)?;
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .arg0("brickyard")
-            .args(&self.config.supervisor_options)
-            .args([supervisor::NAME, &run.to_string()]);
-        command.arg("--root").arg(self.layout.root()).arg("--spool").arg(self.local.with_file_name(""));
-        command.args(["--host", &self.config.hostname]).current_dir("/").env_remove("NOTIFY_SOCKET");
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .at("start a supervisor in", &dir)
+        let mut command = self.config.supervisor(supervisor::NAME, &run.to_string())?;
+        self.children.start(run, command.current_dir("/").stderr(log)).at("start a supervisor in", &dir)
     }
 }
 
