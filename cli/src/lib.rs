@@ -8,6 +8,7 @@
 //! | `command` | the list of subcommands, and [`run`] |
 //! | `install` | the program's links, units and manual pages |
 //! | [`roles`] | the arguments of the servers, of mounts and of `up` |
+//! | [`provider`] | join tokens and the power of nodes, for the master |
 //! | [`monitor`] | the dashboard, health checks, alerts and metrics |
 //! | `vms` | the commands for images and VMs |
 //! | `node_admin` | the commands for nodes and their users |
@@ -28,6 +29,7 @@ mod install;
 pub mod monitor;
 mod node_admin;
 pub mod process;
+pub mod provider;
 pub mod roles;
 mod user;
 mod vms;

@@ -2,6 +2,8 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use files::names::hostname;
 use ha::background::ManagerConfig;
@@ -17,6 +19,17 @@ pub(crate) const CLAIM_AGE_MAX_S: u64 = 3_600;
 /// An unfinished file of a user in `incoming` is removed after this, in seconds.
 pub(crate) const UNFINISHED_AGE_MAX_S: u64 = 86_400;
 
+/// The operations of elastic queues that need the namespace or the node inventory, which this crate does not import.
+///
+/// The master calls each in a thread of its own, so they may block. An error is one line for the master's log.
+pub trait Provider: std::fmt::Debug + Send + Sync {
+    /// Creates a join token for one mount. `join` replaces the namespace addresses of the administrator's `credential`.
+    fn token(&self, credential: &Path, join: Option<&str>, ttl: Duration) -> Result<String, String>;
+
+    /// Switches a node of the control directory `root` on or off, and waits at most `limit` for that state.
+    fn power(&self, root: &Path, node: &str, on: bool, limit: Duration) -> Result<(), String>;
+}
+
 /// What a master needs to know.
 #[derive(Debug, Clone)]
 pub struct MasterConfig {
@@ -24,13 +37,15 @@ pub struct MasterConfig {
     pub root: PathBuf,
     /// This machine's name, for `master/active`.
     pub hostname: String,
+    /// Needed by the elastic queues that have a `credential` or a `group`.
+    pub provider: Option<Arc<dyn Provider>>,
 }
 
 impl MasterConfig {
     /// The defaults, on this machine.
     #[must_use]
     pub fn new(root: &Path) -> Self {
-        MasterConfig { root: root.to_path_buf(), hostname: hostname() }
+        MasterConfig { root: root.to_path_buf(), hostname: hostname(), provider: None }
     }
 }
 

@@ -25,5 +25,5 @@ pub mod synthetic;
 #[cfg(test)]
 mod testing;
 
-pub use config::{AgentConfig, MasterConfig};
+pub use config::{AgentConfig, MasterConfig, Provider};
 pub use layout::init;

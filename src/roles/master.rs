@@ -1,10 +1,12 @@
 //! `brickyard master`: runs the scheduler's master.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use cli::process::notify;
 use cli::process::signals::stop_on_signal;
+use cli::provider::ClusterProvider;
 use cli::roles::scheduler::MasterOptions;
 use rustix::process::Signal;
 
@@ -21,6 +23,7 @@ pub fn run(options: MasterOptions) -> Result<ExitCode> {
     let stop = stop_on_signal()?;
     let mut config = control::MasterConfig::new(&root);
     config.hostname = options.host.unwrap_or(config.hostname);
+    config.provider = Some(Arc::new(ClusterProvider));
     exporter::serve_in_background(&options.metrics, "master")?;
     notify::ready("see `brickyard master status`");
     control::master::run(&config, &stop)?;

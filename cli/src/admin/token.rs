@@ -48,6 +48,13 @@ pub struct Options {
 /// # Errors
 /// The credential is not an administrator's, or the cluster does not answer.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    let token = create(options)?;
+    println!("{token}");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Registers a new token with the namespace.
+pub(crate) fn create(options: &Options) -> Result<Token> {
     let file = options.cred.clone().or_else(connection::default_credential).context("give --cred FILE")?;
     if options.role == Role::Admin {
         bail!(
@@ -81,10 +88,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         admin.cluster(request).await
     })?;
     match reply {
-        ClusterReply::Done => println!("{token}"),
+        ClusterReply::Done => Ok(token),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 async fn restrictions(admin: &Admin, options: &Options) -> Result<Restrictions> {

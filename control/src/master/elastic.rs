@@ -103,9 +103,9 @@ impl Master {
     }
 
     fn call(&mut self, elastic: &Elastic, node: &str, task: Task) -> Result<()> {
-        let (root, elastic, name) = (self.config.root.clone(), elastic.clone(), node.to_owned());
+        let (config, elastic, name) = (self.config.clone(), elastic.clone(), node.to_owned());
         let thread = std::thread::Builder::new().name("provider".into());
-        let call = thread.spawn(move || provider::call(&root, &elastic, &name, task));
+        let call = thread.spawn(move || provider::call(&config, &elastic, &name, task));
         self.nodes.calls.insert(node.to_owned(), (task, call.at("start a thread for", self.layout.root())?));
         Ok(())
     }

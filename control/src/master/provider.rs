@@ -1,12 +1,13 @@
 //! The providers of elastic nodes: an administrator's commands, VMs of this cluster, and the power of a group's nodes.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use files::Stop;
 use ha::hook;
 use plan::config::elastic::Elastic;
 use vm::{Blueprint, Client, Template, quote};
+
+use crate::config::MasterConfig;
 
 /// Where a local node mounts the filesystem if the master's own mount point is unknown.
 const MOUNT_POINT: &str = "/mnt/brickyard";
@@ -19,9 +20,12 @@ pub(super) enum Task {
 }
 
 /// Starts or stops one node, and waits for the provider.
-pub(super) fn call(root: &Path, elastic: &Elastic, node: &str, task: Task) -> Result<(), String> {
+pub(super) fn call(config: &MasterConfig, elastic: &Elastic, node: &str, task: Task) -> Result<(), String> {
+    let (root, limit) = (config.root.as_path(), elastic.start_timeout);
+    let provider =
+        || config.provider.as_deref().ok_or("this master can neither create tokens nor switch nodes");
     if elastic.group.is_some() {
-        return power(root, elastic, node, task);
+        return provider()?.power(root, node, task == Task::Start, limit);
     }
     let mount = std::path::absolute(root).ok().and_then(|root| Some(root.parent()?.to_str()?.to_owned()));
     let mut variables = vec![
@@ -32,36 +36,14 @@ pub(super) fn call(root: &Path, elastic: &Elastic, node: &str, task: Task) -> Re
     ];
     variables.extend(elastic.join.clone().map(|join| ("BRICKYARD_JOIN", join)));
     if let (Task::Start, Some(credential)) = (task, &elastic.credential) {
-        variables.push(("BRICKYARD_TOKEN", token(elastic, credential)?));
+        variables.push(("BRICKYARD_TOKEN", provider()?.token(credential, elastic.join.as_deref(), limit)?));
     }
     let command = if task == Task::Start { &elastic.start } else { &elastic.stop };
     let Some(command) = command else {
         return local(root, elastic, node, task, &variables).map_err(|error| error.to_string());
     };
     let variables: Vec<_> = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    hook::run(command, &variables, elastic.start_timeout, &Stop::new())
-}
-
-/// A token for one mount. This crate does not speak to the namespace, so it runs `brickyard token`.
-fn token(elastic: &Elastic, credential: &Path) -> Result<String, String> {
-    let mut command = Command::new("/proc/self/exe");
-    command.args(["token", "client", "--ttl", &format!("{}s", elastic.start_timeout.as_secs())]);
-    command.args(elastic.join.iter().flat_map(|join| ["--join", join])).arg("--cred");
-    output_of(command.arg(credential))
-}
-
-/// The crate that knows the nodes depends on this one, so this runs `brickyard node power`.
-fn power(root: &Path, elastic: &Elastic, node: &str, task: Task) -> Result<(), String> {
-    let (state, wait) = (if task == Task::Start { "on" } else { "off" }, elastic.start_timeout.as_secs());
-    let mut command = Command::new("/proc/self/exe");
-    command.args(["node", "power", state, node, "--wait", &format!("{wait}s"), "--root"]);
-    output_of(command.arg(root)).map(drop)
-}
-
-fn output_of(command: &mut Command) -> Result<String, String> {
-    let output = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    hook::run(command, &variables, limit, &Stop::new())
 }
 
 fn local(
