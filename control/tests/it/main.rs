@@ -2,7 +2,7 @@
 //! directory, running real jobs.
 //!
 //! One binary plays every part, so that the tests need no other program: called as `qsub`, `master`, `shepherd`, ... by its first
-//! argument it is that, otherwise it runs the tests. It understands what `cargo test` and `cargo nextest` ask of a test binary.
+//! argument it is that, otherwise it runs the tests.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -18,13 +18,12 @@ mod parallel;
 mod reference;
 
 use std::ffi::OsString;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Instant;
 
 use brickyard_control::{AgentConfig, MasterConfig, agent, master, shepherd};
 use files::Stop;
+use libtest_mimic::{Arguments, Trial};
 
 fn tests() -> Vec<(&'static str, fn())> {
     let features =
@@ -49,7 +48,7 @@ fn main() -> ExitCode {
             config.slots = rest.get(2).and_then(|s| s.to_str()?.parse().ok());
             logged(|| agent::run(&config, &Stop::new()))
         }
-        _ => run_tests(std::env::args().skip(1).collect()),
+        _ => run_tests(),
     }
 }
 
@@ -73,45 +72,15 @@ fn daemon(result: files::Result<()>) -> ExitCode {
     }
 }
 
-fn run_tests(args: Vec<String>) -> ExitCode {
-    let has = |flag: &str| args.iter().any(|a| a == flag);
-    if has("--list") {
-        if !has("--ignored") {
-            for (name, _) in tests() {
-                println!("{name}: test");
-            }
-        }
-        return ExitCode::SUCCESS;
-    }
-    let values = ["--format", "--test-threads", "--color", "--skip"];
-    let mut filters = Vec::new();
-    let mut words = args.iter();
-    while let Some(word) = words.next() {
-        if values.contains(&word.as_str()) {
-            words.next();
-        } else if !word.starts_with('-') {
-            filters.push(word.as_str());
-        }
-    }
-    let exact = has("--exact");
-    let wanted = |name: &str| {
-        filters.is_empty() || filters.iter().any(|f| if exact { name == *f } else { name.contains(f) })
+fn run_tests() -> ExitCode {
+    let mut arguments = Arguments::from_args();
+    // Each test runs a cluster of processes. Under nextest, its configuration sets how many run at once.
+    arguments.test_threads.get_or_insert(1);
+    let trial = |(name, test): (&str, fn())| {
+        Trial::test(name, move || {
+            test();
+            Ok(())
+        })
     };
-    let (mut passed, mut failed) = (0, Vec::new());
-    for (name, test) in tests().into_iter().filter(|(name, _)| wanted(name)) {
-        let begin = Instant::now();
-        let ok = catch_unwind(AssertUnwindSafe(test)).is_ok();
-        println!(
-            "test {name} ... {} ({:.2}s)",
-            if ok { "ok" } else { "FAILED" },
-            begin.elapsed().as_secs_f64()
-        );
-        if ok { passed += 1 } else { failed.push(name) }
-    }
-    let verdict = if failed.is_empty() { "ok" } else { "FAILED" };
-    println!(
-        "\ntest result: {verdict}. {passed} passed; {} failed; 0 ignored; 0 measured; 0 filtered out",
-        failed.len()
-    );
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    libtest_mimic::run(&arguments, tests().into_iter().map(trial).collect()).exit_code()
 }
