@@ -34,13 +34,13 @@ use crate::locked;
 
 const GUARD: &[u8] = b"user.brickyard.lock.guard";
 const WAIT: &[u8] = b"user.brickyard.lock.guard.wait";
-/// How long a thread's guards are cached, and how often a family is checked for survivors. The kernel does not reuse
+/// How long a thread's guards are cached, and how often a process tree is checked for survivors. The kernel does not reuse
 /// a process number within this time.
 const RECHECK: Duration = Duration::from_secs(1);
 /// Most threads in the cache.
 const MOST_CACHED: usize = 4096;
-/// Most families of users other than root.
-const MOST_USER_FAMILIES: usize = 1024;
+/// Most process trees of users other than root.
+const MOST_USER_TREES: usize = 1024;
 
 /// Which processes a guard covers beside the one that set it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Reach {
 
 /// The processes that one call has put under a guard.
 #[derive(Debug)]
-struct Family {
+struct ProcessTree {
     guard: Arc<Guard>,
     /// The process that made the call.
     head: Process,
@@ -77,7 +77,7 @@ struct Family {
     reach: Reach,
 }
 
-impl Family {
+impl ProcessTree {
     fn head_lives(&self) -> bool {
         let mut exited = [PollFd::new(&self.head_pidfd, PollFlags::IN)];
         rustix::event::poll(&mut exited, Some(&Timespec::default())) != Ok(1)
@@ -104,9 +104,9 @@ impl Family {
     }
 }
 
-/// All families of a mount.
+/// All process trees of a mount.
 #[derive(Debug, Default)]
-pub(super) struct Families {
+pub(super) struct ProcessTrees {
     /// Whether a guard was ever set. Until then a request pays one atomic load.
     in_use: AtomicBool,
     state: Mutex<State>,
@@ -114,26 +114,26 @@ pub(super) struct Families {
 
 #[derive(Debug, Default)]
 struct State {
-    families: Vec<Arc<Family>>,
-    /// The families of recently seen threads.
-    cache: HashMap<u32, (Instant, Vec<Arc<Family>>)>,
+    trees: Vec<Arc<ProcessTree>>,
+    /// The process trees of recently seen threads.
+    cache: HashMap<u32, (Instant, Vec<Arc<ProcessTree>>)>,
 }
 
-impl Families {
-    fn change(&self, change: impl FnOnce(&mut Vec<Arc<Family>>)) {
+impl ProcessTrees {
+    fn change(&self, change: impl FnOnce(&mut Vec<Arc<ProcessTree>>)) {
         let mut state = locked(&self.state);
-        change(&mut state.families);
+        change(&mut state.trees);
         state.cache.clear();
     }
 
-    /// The families that cover a thread's requests, oldest first.
-    fn of(&self, thread: u32, uid: u32) -> Vec<Arc<Family>> {
+    /// The process trees that cover a thread's requests, oldest first.
+    fn of(&self, thread: u32, uid: u32) -> Vec<Arc<ProcessTree>> {
         let mut state = locked(&self.state);
-        if state.families.is_empty() {
+        if state.trees.is_empty() {
             return Vec::new();
         }
         if state.cache.get(&thread).is_none_or(|(since, _)| since.elapsed() >= RECHECK) {
-            let needs_ancestors = state.families.iter().any(|family| family.reach != Reach::Process);
+            let needs_ancestors = state.trees.iter().any(|tree| tree.reach != Reach::Process);
             let depth = if needs_ancestors { usize::MAX } else { 1 };
             let lineage: Vec<_> =
                 Process::of(thread).into_iter().flat_map(Process::lineage).take(depth).collect();
@@ -141,24 +141,24 @@ impl Families {
                 // The kernel itself asks, as it does for mapped pages.
                 return Vec::new();
             }
-            let found = state.families.iter().filter(|family| family.has(&lineage)).cloned().collect();
+            let found = state.trees.iter().filter(|tree| tree.has(&lineage)).cloned().collect();
             if state.cache.len() >= MOST_CACHED {
                 state.cache.clear();
             }
             state.cache.insert(thread, (Instant::now(), found));
         }
-        let found = state.cache.get(&thread).into_iter().flat_map(|(_, families)| families);
-        found.filter(|family| family.uid == 0 || family.uid == uid).cloned().collect()
+        let found = state.cache.get(&thread).into_iter().flat_map(|(_, trees)| trees);
+        found.filter(|tree| tree.uid == 0 || tree.uid == uid).cloned().collect()
     }
 
-    /// Forgets a family when its last process has ended.
-    async fn forget_when_empty(self: Arc<Self>, family: Weak<Family>) {
+    /// Forgets a process tree when its last process has ended.
+    async fn forget_when_empty(self: Arc<Self>, tree: Weak<ProcessTree>) {
         loop {
             tokio::time::sleep(RECHECK).await;
-            let Some(family) = family.upgrade() else { return };
-            let checked = family.clone();
+            let Some(tree) = tree.upgrade() else { return };
+            let checked = tree.clone();
             if matches!(tokio::task::spawn_blocking(move || checked.has_survivors()).await, Ok(false)) {
-                return self.change(|families| families.retain(|other| !Arc::ptr_eq(other, &family)));
+                return self.change(|trees| trees.retain(|other| !Arc::ptr_eq(other, &tree)));
             }
         }
     }
@@ -193,15 +193,15 @@ pub(super) fn is_own(attribute: &[u8]) -> bool {
 impl Adapter {
     /// The guards that a request depends on: those of its process, and those of the process that opened its file.
     pub(super) fn guards_of(&self, request: &Request<'_>) -> Vec<Arc<Guard>> {
-        if !self.families.in_use.load(Ordering::Acquire) {
+        if !self.process_trees.in_use.load(Ordering::Acquire) {
             return Vec::new();
         }
         let (true, handle) = is_change(&request.operation) else { return Vec::new() };
         let mut guards =
             handle.and_then(|handle| self.files.get(handle)).map_or_else(Vec::new, |f| f.guards().to_vec());
-        for family in self.families.of(request.pid, request.uid) {
-            if !guards.iter().any(|guard| Arc::ptr_eq(guard, &family.guard)) {
-                guards.push(family.guard.clone());
+        for tree in self.process_trees.of(request.pid, request.uid) {
+            if !guards.iter().any(|guard| Arc::ptr_eq(guard, &tree.guard)) {
+                guards.push(tree.guard.clone());
             }
         }
         guards
@@ -217,20 +217,20 @@ impl Adapter {
         let guard = self.client.guard(ino, &[head.pid, head.parent]).map_err(|error| errno(&error))?;
         let pid = Pid::from_raw(head.pid.cast_signed()).ok_or(Errno::SRCH)?;
         let head_pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
-        let of_users = locked(&self.families.state).families.iter().filter(|family| family.uid != 0).count();
-        if request.uid != 0 && of_users >= MOST_USER_FAMILIES {
+        let of_users = locked(&self.process_trees.state).trees.iter().filter(|tree| tree.uid != 0).count();
+        if request.uid != 0 && of_users >= MOST_USER_TREES {
             return Err(Errno::NOSPC);
         }
-        let family = Arc::new(Family { guard, head, head_pidfd, uid: request.uid, reach });
-        self.client.runtime().spawn(self.families.clone().forget_when_empty(Arc::downgrade(&family)));
-        self.families.in_use.store(true, Ordering::Release);
-        self.families.change(|families| families.push(family));
+        let tree = Arc::new(ProcessTree { guard, head, head_pidfd, uid: request.uid, reach });
+        self.client.runtime().spawn(self.process_trees.clone().forget_when_empty(Arc::downgrade(&tree)));
+        self.process_trees.in_use.store(true, Ordering::Release);
+        self.process_trees.change(|trees| trees.push(tree));
         Ok(())
     }
 
     pub(super) fn lift_guards(&self, thread: u32) -> Result<(), Errno> {
         let caller = Process::of(thread).ok_or(Errno::SRCH)?;
-        self.families.change(|families| families.retain(|f| !(f.is_head(caller) && f.guard.has_ended())));
+        self.process_trees.change(|trees| trees.retain(|f| !(f.is_head(caller) && f.guard.has_ended())));
         Ok(())
     }
 
@@ -243,7 +243,7 @@ impl Adapter {
         reply: Reply,
     ) {
         let mut guards =
-            self.families.of(request.pid, request.uid).into_iter().map(|family| family.guard.clone());
+            self.process_trees.of(request.pid, request.uid).into_iter().map(|tree| tree.guard.clone());
         let Some(guard) = guards.rfind(|guard| guard.ino() == ino) else { return reply.error(Errno::NODATA) };
         if attribute == GUARD {
             return self.spawn(reply, |client, reply| async move {

@@ -34,13 +34,13 @@ fn copy_range(from: &File, to: &File, at: usize, length: usize) -> Result<()> {
 }
 
 /// Files that descend from one source, and the bytes that each must have.
-struct Family {
+struct Clones {
     mounts: [PathBuf; 2],
     models: BTreeMap<u64, Vec<u8>>,
     rng: Rng,
 }
 
-impl Family {
+impl Clones {
     /// Changes random files on random mounts, without `fsync`. At least one file remains.
     fn change(&mut self, steps: u64) -> Result<()> {
         for _ in 0..steps {
@@ -129,28 +129,28 @@ fn clones_and_sources_keep_their_own_bytes() -> Result<()> {
     let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount()?];
     let empty = Space::of(&cluster)?;
     let models = BTreeMap::from([(0, write_source(&mounts[0].join("0"))?)]);
-    let mut family = Family { mounts, models, rng };
-    family.change(steps)?;
+    let mut clones = Clones { mounts, models, rng };
+    clones.change(steps)?;
 
     eprintln!("all servers crash");
     cluster.bricks.iter_mut().chain([&mut cluster.namespace]).try_for_each(|server| server.kill9())?;
     cluster.namespace.start()?;
     cluster.bricks.iter_mut().try_for_each(|brick| brick.start().map(drop))?;
     cluster.wait_whole(LIMIT)?;
-    family.verify(&mut cluster).context("after the crash")?;
+    clones.verify(&mut cluster).context("after the crash")?;
 
     eprintln!("one brick is down");
     cluster.bricks[0].kill9()?;
-    family.change(steps)?;
+    clones.change(steps)?;
     eprintln!("the brick resyncs");
     cluster.bricks[0].start()?;
-    family.change(steps)?;
+    clones.change(steps)?;
     cluster.wait_whole(LIMIT)?;
-    family.verify(&mut cluster).context("after the resync")?;
+    clones.verify(&mut cluster).context("after the resync")?;
     cluster.check(true)?;
 
-    for name in family.models.keys() {
-        fs::remove_file(family.mounts[0].join(name.to_string()))?;
+    for name in clones.models.keys() {
+        fs::remove_file(clones.mounts[0].join(name.to_string()))?;
     }
     wait_until_empty(&cluster, empty)?;
     cluster.finish()

@@ -15,7 +15,7 @@ use super::caching::{CachedFiles, Validity};
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno, name};
 use super::dir::DirHandle;
-use super::guards::{self, Families};
+use super::guards::{self, ProcessTrees};
 use super::handles::Handles;
 use super::kernel::{Handler, Interrupts, Notifier, Operation, Reply, Request, Wanted};
 use super::lent::Lent;
@@ -64,7 +64,7 @@ pub(crate) struct Adapter {
     cached: Arc<CachedFiles>,
     shared_memory: Arc<SharedMemoryFiles>,
     pub(super) files: Arc<Handles<File>>,
-    pub(super) families: Arc<Families>,
+    pub(super) process_trees: Arc<ProcessTrees>,
     dirs: Handles<DirHandle>,
     pub(super) watches: Arc<Handles<WatchHandle>>,
     /// Becomes true when the mount is to end: whoever waits for something that may never come waits no more.
@@ -143,7 +143,7 @@ impl Adapter {
             cached: Arc::default(),
             shared_memory: Arc::default(),
             files: Arc::default(),
-            families: Arc::default(),
+            process_trees: Arc::default(),
             dirs: Handles::default(),
             watches: Arc::default(),
             ending: watch::Sender::new(false),
