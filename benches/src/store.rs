@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use brick_server::store::dir::{FileStore, Held};
-use brick_server::store::{ChunkStore, Limits, Pressure, StoreCounters, StoreError};
 use bytes::Bytes;
 use rustix::fs::OFlags;
+use store::dir::{FileStore, Held};
+use store::{ChunkStore, Limits, Pressure, StoreCounters, StoreError};
 use wire::brick::Change;
 use wire::chunk::{ChunkKey, DEFAULT_CHUNK_BYTES};
 use wire::id::{BrickId, ChainId, ChunkVersion, ClusterId, Ino};
@@ -285,7 +285,7 @@ pub fn measure(dir: &Path, size: Size) -> Result<Outcome> {
 }
 
 fn measure_in(dir: &Path, size: Size) -> Result<Outcome> {
-    brick_server::format(dir, CLUSTER, BrickId(1))?;
+    store::dir::format(dir, CLUSTER, BrickId(1))?;
     let held = Held::take(dir, CLUSTER, None)?;
     let raw = dir.join("raw");
     let disk = OpenOptions::new()

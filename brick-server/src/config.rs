@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use store::Limits;
 use wire::id::{BrickId, ClusterId, NodeId};
 use wire::net::{CUT_THROUGH_BYTES, Endpoint};
 use wire::timing::BrickTiming;
-
-use crate::store::Limits;
 
 /// One brick to be served.
 #[derive(Debug, Clone)]

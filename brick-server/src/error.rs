@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use store::StoreError;
+use store::dir::DirError;
 use wire::id::BrickId;
 use wire::net::{CallError, NetError};
 use wire::status::{FsError, Status};
 
 use crate::config::SILENT_FOR;
-use crate::store::StoreError;
-use crate::store::dir::DirError;
 
 /// Why a brick could not be started or stopped cleanly. One line each, for people.
 #[derive(Debug, thiserror::Error)]

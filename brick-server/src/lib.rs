@@ -13,7 +13,8 @@
 //! | `repair` | corrupt blocks, scrub, handoff and the paths for salvage |
 //! | `cluster` | the map, fencing, heartbeats and requests to peers |
 //! | `disk` | disk threads, the committer and chunk locks |
-//! | [`store`] | crash-safe, checksummed chunks on one disk |
+//!
+//! Below all of them, the [`store`] crate keeps crash-safe, checksummed chunks on one disk.
 //!
 //! 1. A committed write is on stable storage (see [`store`]).
 //! 2. Serving replicas never show different bytes for one version. A write is acknowledged when all of them have it
@@ -41,7 +42,6 @@ mod resync;
 mod server;
 #[cfg(test)]
 mod sim;
-pub mod store;
 mod supervisor;
 mod truncate;
 mod write;
@@ -51,6 +51,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use store::dir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use wire::brick::BrickProtocol;
@@ -68,8 +69,6 @@ pub use metrics::Snapshot;
 use mutex::lock;
 use opening::{Opening, Openings};
 use server::{BrickState, Server};
-use store::dir;
-pub use store::salvage::salvage;
 pub use supervisor::Pauses;
 use supervisor::Supervisor;
 

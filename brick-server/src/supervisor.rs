@@ -14,6 +14,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use store::ChunkStore;
+use store::dir::{self, FileStore, Held};
+use store::state::incarnations::Lives;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -34,9 +37,6 @@ use crate::metrics::Metrics;
 use crate::resync::dirty_range_saver;
 use crate::resync::dirty_ranges::DirtyRangeLog;
 use crate::server::{BrickState, Server};
-use crate::store::ChunkStore;
-use crate::store::dir::{self, FileStore, Held};
-use crate::store::lives::Lives;
 
 /// How long abandoned requests may delay the closing of a brick.
 const LINGER: Duration = Duration::from_secs(20);

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use brick_server::store::dir;
 use cli::admin::bricks;
 use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
@@ -17,6 +16,7 @@ use cli::println;
 use cli::process::lifecycle::{self, StopSignals};
 use cli::roles::brick::Options;
 use cli::term::errors;
+use store::dir;
 use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ClusterId, MapEpoch, StoreId};
 use wire::join::Replaced;

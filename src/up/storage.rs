@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use brick_server::store::dir::{self, DirError};
 use cli::admin::status::{is_removed, rollback_as_text};
 use cli::dirs::namespace_dir::open_error;
 use cli::dirs::up_dir::{State, UpDir};
 use cli::roles::up::{TransportKind, UpOptions};
 use fs_client::{Client, ClientConfig, Mount, MountConfig, Sharing};
 use futures_util::future::join_all;
+use store::dir::{self, DirError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ChainId, ClusterId, Ino, NodeId};

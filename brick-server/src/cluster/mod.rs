@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use store::{ChunkStore, Pressure, StoreError};
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef};
 use wire::id::{BootId, BrickId, ClusterId, MapEpoch, SessionId};
@@ -35,7 +36,6 @@ use crate::disk::{Cost, Disk};
 use crate::error::status_of;
 use crate::metrics::Metrics;
 use crate::mutex::lock;
-use crate::store::{ChunkStore, Pressure, StoreError};
 use fence::Fence;
 use maps::Maps;
 use namespace::NamespaceClient;

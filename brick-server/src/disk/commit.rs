@@ -6,11 +6,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use store::{ChunkStore, Pressure, StoreError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::metrics::Metrics;
-use crate::store::{ChunkStore, Pressure, StoreError};
 
 type Waiter = oneshot::Sender<Result<(), StoreError>>;
 

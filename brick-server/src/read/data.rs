@@ -1,6 +1,7 @@
 //! A client's read of a chunk's bytes or extents.
 
 use bytes::Bytes;
+use store::StoreError;
 use wire::brick::{BrickReply, ChainRef};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::MapEpoch;
@@ -15,7 +16,6 @@ use crate::disk::locks::ChunkGuard;
 use crate::error::status_of;
 use crate::mutex::lock;
 use crate::repair::blocks::{Unanswered, repair_blocks};
-use crate::store::StoreError;
 
 /// How often a read tries to confirm a chunk that keeps changing.
 const ATTEMPTS: usize = 4;

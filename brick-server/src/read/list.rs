@@ -1,5 +1,6 @@
 //! Listings of chunks.
 
+use store::{ChunkStore, Header, StoreError};
 use wire::brick::{BrickReply, ChainRef};
 use wire::chunk::{ChunkKey, LastChunks};
 use wire::id::{ChainId, Ino, MapEpoch};
@@ -10,7 +11,6 @@ use crate::cluster::rules::Access;
 use crate::config::{LIST_MAX, VERSIONS_A_QUERY};
 use crate::disk::{Disk, summary};
 use crate::mutex::lock;
-use crate::store::{ChunkStore, Header, StoreError};
 
 /// The chunks fetched at a time to list one file, at first and at most. The last page also reads chunks of the following
 /// files, and for a hole or a new file that is the first one.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use store::Renewal;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::id::Ino;
@@ -18,7 +19,6 @@ use wire::meta::{ClusterReply, ClusterRequest, MAX_PATHS};
 use wire::status::Status;
 
 use super::Repair;
-use crate::store::Renewal;
 
 /// Longest wait for the first round.
 const FIRST_ROUND: Duration = Duration::from_secs(600);

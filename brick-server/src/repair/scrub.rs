@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use store::StoreError;
+use store::state::scrub_position::{self, Bookmark};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ScrubReport};
@@ -24,8 +26,6 @@ use crate::cluster::ChainView;
 use crate::error::status_of;
 use crate::mutex::lock;
 use crate::rate_limit::RateLimit;
-use crate::store::StoreError;
-use crate::store::bookmark::{self, Bookmark};
 
 /// The scrubber checks for client I/O after this many bytes.
 const STRETCH_BYTES: u32 = 4 << 20;
@@ -73,7 +73,7 @@ pub fn request(repair: &Repair, begin: bool) -> BrickReply {
 /// Runs until `stop`.
 pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     let period = repair.scrub_period;
-    let found = repair.disk.in_directory(|dir| Ok(bookmark::read(dir))).await.unwrap_or_default();
+    let found = repair.disk.in_directory(|dir| Ok(scrub_position::read(dir))).await.unwrap_or_default();
     // The clock may have been set back, or the period shortened.
     let left = |found: Bookmark| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));
     let pause = found.map_or(period, left).min(period);
@@ -125,7 +125,7 @@ fn ms_in(time: Duration) -> u64 {
 }
 
 async fn note(repair: &Arc<Repair>, bookmark: Bookmark) {
-    if let Err(error) = repair.disk.in_directory(move |dir| bookmark::write(dir, &bookmark)).await {
+    if let Err(error) = repair.disk.in_directory(move |dir| scrub_position::write(dir, &bookmark)).await {
         tracing::debug!(brick = %repair.cluster.id, %error, "after a restart the scrubber will go on from an earlier place");
     }
 }

@@ -7,11 +7,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use store::{ChunkStore, Staged, StoreError, checksum};
 use wire::brick::{ChunkSummary, Extent, LostBlock};
 use wire::chunk::BLOCK_BYTES;
 
 use super::sectors::{self, Window};
-use crate::store::{ChunkStore, Staged, StoreError, checksum};
 
 /// Whether these are valid extents of a chunk of `len` bytes: in order, and of whole blocks except at the chunk's end.
 pub fn are_extents_of(len: u32, extents: &[Extent]) -> bool {

@@ -1,6 +1,7 @@
 //! The RPCs of [`set_reconciliation`], for both sides.
 
 use bytes::Bytes;
+use store::{ChunkStore, StoreError};
 use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Span, SpanDigest, Wanted};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChainId, MapEpoch};
@@ -14,7 +15,6 @@ use crate::disk::summary;
 use crate::error::status_of_call;
 use crate::mutex::lock;
 use crate::read::list::list;
-use crate::store::{ChunkStore, StoreError};
 
 /// The most chunks that a peer reads for one reply. It may have more in a page than the asker.
 const MOST_HELD: usize = 2 * LIST_MAX as usize;

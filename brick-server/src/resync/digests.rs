@@ -1,6 +1,7 @@
 //! The digests and bytes of a copy, which replicas ask of each other and of themselves to find what differs.
 
 use bytes::Bytes;
+use store::{ChunkStore, Header, PIECE_BYTES, PieceDigest, ReadBytes, StoreError};
 use wire::brick::{BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, LostBlock};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::id::{BrickId, MapEpoch};
@@ -16,7 +17,6 @@ use crate::disk::{summary, version_of};
 use crate::error::{status_of, status_of_call};
 use crate::mutex::lock;
 use crate::repair::blocks::{Unanswered, repair_blocks};
-use crate::store::{ChunkStore, Header, PIECE_BYTES, PieceDigest, ReadBytes, StoreError};
 
 /// Pieces always begin at a block.
 const _: () = assert!(MAX_IO_BYTES.is_multiple_of(PIECE_BYTES) && PIECE_BYTES.is_multiple_of(BLOCK_BYTES));

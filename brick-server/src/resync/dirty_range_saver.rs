@@ -9,6 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use store::dir::Held;
+use store::state::dirty_ranges as range_log;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::id::MapEpoch;
@@ -18,8 +20,6 @@ use super::dirty_ranges::DirtyRangeLog;
 use crate::cluster::rules;
 use crate::config::{DIRTY_RANGES, DIRTY_RANGES_KEPT};
 use crate::mutex::lock;
-use crate::store::dir::Held;
-use crate::store::trail_files;
 
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ const BATCH_STEPS: usize = 4096;
 pub fn load(held: &Held) -> DirtyRangeLog {
     let (mut dirty_ranges, now) = (DirtyRangeLog::new(DIRTY_RANGES), Instant::now());
     if let Err(error) =
-        held.path().and_then(|dir| trail_files::each(dir, |step| dirty_ranges.append(step, now)))
+        held.path().and_then(|dir| range_log::each(dir, |step| dirty_ranges.append(step, now)))
     {
         tracing::info!(brick = %held.identity.brick, %error, "what others have missed will be found by comparing");
     }
@@ -52,7 +52,7 @@ pub fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) -> impl Future<
                 pause = IDLE_PAUSE;
                 forget_old_ones(&resync);
                 if unwritten.take().is_some()
-                    && let Err(error) = resync.disk.in_directory(trail_files::remove).await
+                    && let Err(error) = resync.disk.in_directory(range_log::remove).await
                 {
                     tracing::debug!(brick = %resync.cluster.id, %error, "trails of no use stay on the disk");
                 }
@@ -66,7 +66,7 @@ async fn write(resync: &Arc<Resync>, mut from: u64) -> u64 {
     let end = lock(&resync.dirty_ranges).next_number();
     while from < end {
         let (steps, next) = lock(&resync.dirty_ranges).since(from, BATCH_STEPS);
-        if let Err(error) = resync.disk.in_directory(move |dir| trail_files::append(dir, &steps)).await {
+        if let Err(error) = resync.disk.in_directory(move |dir| range_log::append(dir, &steps)).await {
             tracing::debug!(brick = %resync.cluster.id, %error, "some trails will not outlast a restart");
         }
         from = next;

@@ -16,12 +16,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use store::Header;
 use tokio::time::Instant;
 use wire::brick::{ChunkSummary, Extent};
 use wire::chunk::ChunkKey;
 use wire::id::ChunkVersion;
-
-use crate::store::Header;
 
 /// Ranges that are closer are joined, because naming a range costs as much. The ranges of a MiB then fit into one
 /// request header.

@@ -34,6 +34,7 @@ mod tombstones;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
+use store::Header;
 use tokio::time::Instant;
 use wire::brick::ChunkSummary;
 use wire::chunk::ChunkKey;
@@ -47,7 +48,6 @@ use crate::mutex::lock;
 use crate::rate_limit::RateLimit;
 use crate::read::Reads;
 use crate::repair::Repair;
-use crate::store::Header;
 use copied::Copied;
 use dirty_ranges::{DirtyRange, DirtyRangeLog, Stamp};
 use passes::Passes;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
+use store::ChunkStore;
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ChunkSummary, LostBlock, PatchPart};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
@@ -22,7 +23,6 @@ use crate::cluster::rules::Access;
 use crate::config::{PATCHING_FOR, STAGED_CHUNKS, STAGED_FOR};
 use crate::disk::{summary, version_of};
 use crate::mutex::lock;
-use crate::store::ChunkStore;
 
 /// The copies whose patches are incomplete.
 #[derive(Debug, Default)]

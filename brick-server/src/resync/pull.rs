@@ -7,6 +7,7 @@
 //!    (`a_newer_copy_is_taken_though_a_block_of_it_is_lost`).
 
 use bytes::Bytes;
+use store::{ChunkStore, Header};
 use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, LostBlock};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
@@ -21,7 +22,6 @@ use super::{Resync, patch};
 use crate::cluster::ChainView;
 use crate::error::status_of_call;
 use crate::mutex::lock;
-use crate::store::{ChunkStore, Header};
 
 /// Takes a peer's copy, or removes the chunk if the peer has none. Returns the new header. An error leaves this copy
 /// unchanged.

@@ -13,6 +13,7 @@
 use std::convert::identity;
 
 use bytes::Bytes;
+use store::PIECE_BYTES;
 use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, PatchPart};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::BrickId;
@@ -27,7 +28,6 @@ use crate::cluster::ChainView;
 use crate::disk::summary;
 use crate::error::status_of_call;
 use crate::mutex::lock;
-use crate::store::PIECE_BYTES;
 
 /// Fewer bytes are sent without comparing digests, because a request costs about 300 bytes.
 const NOT_WORTH_A_CALL: usize = 512;

@@ -1,6 +1,7 @@
 //! Makes the replicas of one chunk equal to the head's copy. The caller holds the chunk lock, except for [`handle`].
 
 use bytes::Bytes;
+use store::{ChunkStore, Header};
 use wire::brick::{BrickReply, BrickRequest, ChainRef, ChunkSummary};
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, ChunkVersion, MapEpoch};
@@ -14,7 +15,6 @@ use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::disk::key_before;
 use crate::error::status_of_call;
-use crate::store::{ChunkStore, Header};
 
 /// The attempts for a replica whose copy keeps changing.
 pub(super) const ATTEMPTS: usize = 3;

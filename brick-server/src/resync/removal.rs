@@ -10,6 +10,7 @@
 //!    truncated or was never acknowledged (`a_new_head_copies_nothing_back_that_was_freed`).
 
 use bytes::Bytes;
+use store::ChunkStore;
 use tokio::time::{Instant, timeout};
 use wire::brick::{BrickReply, BrickRequest, ChainRef};
 use wire::chunk::ChunkKey;
@@ -24,7 +25,6 @@ use crate::config::PEER_PATIENCE;
 use crate::disk::locks::ChunkGuard;
 use crate::error::status_of_call;
 use crate::mutex::lock;
-use crate::store::ChunkStore;
 
 /// Tells the peers that a truncated chunk is gone, unless it exists here.
 pub async fn announce(

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use store::ChunkStore;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -35,7 +36,6 @@ use crate::sim::namespace::{CHAIN, SimNamespace};
 use crate::sim::oracle::Oracle;
 use crate::sim::store::{Disk, SimStore};
 use crate::sim::world::{Process, Sky, World};
-use crate::store::ChunkStore;
 
 const CLUSTER: ClusterId = ClusterId([9; 16]);
 /// Longest time, in the simulation, until all is at rest once nothing fails any more.

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use store::{
+    ChunkStore, Header, PIECE_BYTES, PieceDigest, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged,
+    StoreCounters, StoreError, TRUNCATION_STEP, Usage, checksum,
+};
 use wire::brick::{Change, Extent, LostBlock, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
 use crate::mutex::lock;
 use crate::sim::world::World;
-use crate::store::{
-    ChunkStore, Header, PIECE_BYTES, PieceDigest, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged,
-    StoreCounters, StoreError, TRUNCATION_STEP, Usage, checksum,
-};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
@@ -273,7 +273,7 @@ impl ChunkStore for SimStore {
     }
 
     fn stage_kept(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError> {
-        let mut bytes = self.read(staged.key, part.offset, part.len)?.data.to_vec();
+        let mut bytes = self.read(staged.key(), part.offset, part.len)?.data.to_vec();
         bytes.resize(part.len as usize, 0);
         self.stage(staged, part.offset, &bytes.into())
     }

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use store::{Shrunk, StoreError};
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, Cut, MOST_CUTS, TrimOrder, Trimmed};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
@@ -29,7 +30,6 @@ use crate::mutex::lock;
 use crate::repair::Repair;
 use crate::repair::blocks::{Unanswered, repair_blocks};
 use crate::resync::Resync;
-use crate::store::{Shrunk, StoreError};
 use orders::Orders;
 
 /// The longest wait for peering. The namespace retries later.

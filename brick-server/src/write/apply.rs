@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use store::{ChunkStore, Header, Prepared, StoreError, is_clone_range};
 use wire::brick::{ChainRef, Change, WriterId};
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::ChunkVersion;
@@ -14,7 +15,6 @@ use crate::cluster::ChainView;
 use crate::disk::Cost;
 use crate::error::status_of;
 use crate::repair::blocks::{Unanswered, repair_blocks};
-use crate::store::{ChunkStore, Header, Prepared, StoreError, is_clone_range};
 
 /// The further commits for which an overwrite on a full brick waits before it answers "busy". The limit breaks a
 /// deadlock between two full bricks whose writes wait for each other.

@@ -14,6 +14,7 @@
 //! | all apply it | failed | the head fetches the chunk from a replica |
 
 use bytes::Bytes;
+use store::Header;
 use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, MapEpoch};
@@ -30,7 +31,6 @@ use crate::disk::version_of;
 use crate::mutex::lock;
 use crate::resync::pull::pull;
 use crate::resync::reconcile::reconcile_all;
-use crate::store::Header;
 
 /// A client's write.
 #[derive(Debug, Clone, Copy)]

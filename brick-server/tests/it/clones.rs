@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use brick_server::store::dir::Held;
-use brick_server::store::salvage::salvage;
-use brick_server::store::{ChunkStore, Limits};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+use store::dir::Held;
+use store::salvage::salvage;
+use store::{ChunkStore, Limits};
 use wire::brick::{BrickReply, BrickRequest, Change, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, SessionId};

@@ -17,6 +17,6 @@ mod races;
 mod refusals;
 mod replay;
 mod resync;
-mod salvage;
 mod scrubbing;
 mod support;
+mod write_back;

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
+use store::dir::Held;
+use store::{ChunkStore, Limits};
 use wire::id::{BrickId, ClusterId};
-
-use brick_server::store::dir::Held;
-use brick_server::store::{ChunkStore, Limits};
 
 use crate::support::{CLUSTER, key};
 

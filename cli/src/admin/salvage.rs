@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use brick_server::store::salvage::{Partial, Report, salvage};
 use clap::Args;
+use store::salvage::{Partial, Report, salvage};
 
 use crate::dirs;
 use crate::term::show::counted;

@@ -1,7 +1,7 @@
 //! The directories of a brick server: their classification, their cluster, and the server's own files in them.
 //!
 //! ```text
-//! DIR/brick.json, ...    the brick itself (`brick_server::store::dir`)
+//! DIR/brick.json, ...    the brick itself (`store::dir`)
 //! DIR/node/server.cred   the credential of the server that serves it
 //! DIR/node/server.json   the server's address and host name
 //! DIR/node/store         the store ID of a brick that is being created, which makes a retry idempotent
@@ -19,8 +19,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use brick_server::store::dir::{DirError, Identity};
 use serde::{Deserialize, Serialize};
+use store::dir::{DirError, Identity};
 use wire::id::{ClusterId, StoreId};
 use wire::net::pki::random_id;
 use wire::net::{Credential, Endpoint};
@@ -52,7 +52,7 @@ pub struct BrickDir {
 }
 
 fn node(dir: &Path) -> PathBuf {
-    dir.join(brick_server::store::dir::NODE_DIR)
+    dir.join(store::dir::NODE_DIR)
 }
 
 impl BrickDir {
@@ -65,7 +65,7 @@ impl BrickDir {
         let brick = match brick_server::identify(dir) {
             Ok(identity) => Some(identity),
             Err(brick_server::Error::Dir(DirError::NoBrick { .. })) => {
-                let stranger = if dir.exists() { brick_server::store::dir::stranger(dir)? } else { None };
+                let stranger = if dir.exists() { store::dir::stranger(dir)? } else { None };
                 if let Some(what) = stranger {
                     bail!(
                         "{} holds no brick, and {what} is in it: give an empty or new directory",

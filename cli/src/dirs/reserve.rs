@@ -9,9 +9,9 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use brick_server::store::disk::{Space, is_full};
-use brick_server::store::file_disk::space_at;
 use rustix::fs::{FallocateFlags, fallocate};
+use store::disk::file::space_at;
+use store::disk::{Space, is_full};
 
 /// Name of the file.
 const RESERVE_FILE: &str = "reserve";

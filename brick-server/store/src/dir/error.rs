@@ -1,0 +1,176 @@
+//! Why a brick directory cannot be served or formatted, and what the administrator can do.
+
+use std::io;
+use std::path::PathBuf;
+
+use wire::id::{BrickId, ClusterId};
+
+use super::{FORMAT_VERSION, IDENTITY_FILE, NEW_BYTES};
+use crate::StoreError;
+use crate::index::IndexError;
+
+/// Why a directory is not served, or not formatted. One line each.
+#[derive(Debug, thiserror::Error)]
+pub enum DirError {
+    /// There is no brick in it.
+    #[error(
+        "{dir} holds no brick (no {IDENTITY_FILE}): look whether its disk is mounted; only a new or replaced disk is to be \
+         formatted", dir = dir.display()
+    )]
+    NoBrick {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// What `brick.json` says makes no sense.
+    #[error(
+        "{file} is damaged, and there is no good copy of it: {detail}; put its backup back, or get the files off the \
+         directory with `brickyard salvage`", file = file.display()
+    )]
+    Damaged {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong.
+        detail: String,
+    },
+    /// Written by a newer version.
+    #[error("{dir} has format {found}, this program knows {FORMAT_VERSION}; use a newer brickyard", dir = dir.display())]
+    NewerFormat {
+        /// The directory.
+        dir: PathBuf,
+        /// Its format.
+        found: u32,
+    },
+    /// Written by an older version.
+    #[error("{dir} has format {found}, this program knows {FORMAT_VERSION} and can't convert it; read it with the brickyard that wrote it, or recreate the brick in an empty directory", dir = dir.display())]
+    OlderFormat {
+        /// The directory.
+        dir: PathBuf,
+        /// Its format.
+        found: u32,
+    },
+    /// It belongs to another cluster.
+    #[error(
+        "{dir} belongs to cluster {found}, this is cluster {ours}; put this cluster's brick there, or an empty directory, \
+         which is filled from the copies",
+        dir = dir.display()
+    )]
+    OtherCluster {
+        /// The directory.
+        dir: PathBuf,
+        /// Its cluster.
+        found: ClusterId,
+        /// The one it was to be used for.
+        ours: ClusterId,
+    },
+    /// It is another brick.
+    #[error("{dir} is brick {found}, not brick {wanted}; put each brick into its own place", dir = dir.display())]
+    OtherBrick {
+        /// The directory.
+        dir: PathBuf,
+        /// What it is.
+        found: BrickId,
+        /// What it was taken for.
+        wanted: BrickId,
+    },
+    /// A part of it is gone.
+    #[error(
+        "{dir} is incomplete: {part} is missing; put it back, recreate the brick from its copies (`brickyard brick \
+         --replace` in an empty directory), or get the files off with `brickyard salvage`",
+        dir = dir.display()
+    )]
+    Missing {
+        /// The directory.
+        dir: PathBuf,
+        /// Which part.
+        part: String,
+    },
+    /// Another process serves it.
+    #[error("{dir} is in use by process {holder}; stop that one first", dir = dir.display())]
+    InUse {
+        /// The directory.
+        dir: PathBuf,
+        /// The process' number, as it wrote it.
+        holder: String,
+    },
+    /// Its disk is too full for a new brick; nothing was made.
+    #[error(
+        "there is too little room for a brick in {dir}: {} MiB are free, and a new one takes {} MiB at once; make room, or \
+         give another disk, and do the same again", free >> 20, NEW_BYTES >> 20, dir = dir.display()
+    )]
+    NoRoom {
+        /// The directory.
+        dir: PathBuf,
+        /// Bytes that are free.
+        free: u64,
+    },
+    /// There is something in it already.
+    #[error("{dir} can't be formatted: it holds {what}; give an empty or new directory", dir = dir.display())]
+    NotEmpty {
+        /// The directory.
+        dir: PathBuf,
+        /// What is there.
+        what: String,
+    },
+    /// The operating system says no.
+    #[error("{path}: {why}; {}", mend(why), path = path.display())]
+    Io {
+        /// Where.
+        path: PathBuf,
+        /// What it says.
+        why: io::Error,
+    },
+    /// The index can't be opened.
+    #[error("{dir}: {why}; {}", advice(why), dir = dir.display())]
+    Index {
+        /// The directory.
+        dir: PathBuf,
+        /// What it says.
+        why: IndexError,
+    },
+    /// The store can't be opened.
+    #[error("{dir}: {why}{}", mend_store(why), dir = dir.display())]
+    Store {
+        /// The directory.
+        dir: PathBuf,
+        /// What it says.
+        why: StoreError,
+    },
+}
+
+/// What to do about an index that can't be opened. The journal is that of the last changes only: the rest of what the
+/// index knew can't be rebuilt from it.
+fn advice(why: &IndexError) -> &'static str {
+    match why {
+        IndexError::NoSpace(_) => "make room on its disk",
+        IndexError::Failed(_) => {
+            "if it is damaged, nothing here replaces it: recreate the brick from its copies (`brickyard brick --replace` in \
+             an empty directory), or get the files off with `brickyard salvage`, which needs no index"
+        }
+    }
+}
+
+/// What helps where a part of a brick is damaged.
+const MEND: &str = "if it is damaged, recreate the brick from its copies (`brickyard brick --replace` in an empty directory), or get the \
+                    files off with `brickyard salvage`";
+
+/// What to do about a file that can't be used.
+fn mend(why: &io::Error) -> &'static str {
+    match why.kind() {
+        io::ErrorKind::PermissionDenied => "run it as the user whom the directory belongs to, or as root",
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "make room on its disk",
+        io::ErrorKind::ReadOnlyFilesystem => {
+            "the kernel has turned its disk read-only, or it was mounted so: look at the kernel's log, check the disk, and mount it again"
+        }
+        io::ErrorKind::NotFound => "look whether its disk is mounted",
+        _ => MEND,
+    }
+}
+
+/// The same of a store, where it does not say so itself.
+fn mend_store(why: &StoreError) -> String {
+    match why {
+        StoreError::NoSpace => "; make room on its disk".to_owned(),
+        StoreError::Failed(text) if text.contains("brickyard salvage") => String::new(),
+        _ => format!("; {MEND}"),
+    }
+}

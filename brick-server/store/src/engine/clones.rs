@@ -1,0 +1,128 @@
+//! Clones: a range of a chunk points to the blocks of another chunk. A later write to either chunk goes to fresh blocks.
+//!
+//! Only the clone's groups mark the blocks as shared. The source's records do not change.
+
+use std::ops::Range;
+
+use wire::chunk::{BLOCK_BYTES, ChunkKey};
+use wire::id::ChunkVersion;
+
+use super::Engine;
+use crate::StoreError;
+use crate::blocks::allocator::Run;
+use crate::blocks::reservation::push_block;
+use crate::disk::Disk;
+use crate::index::Index;
+use crate::index::pieces::PIECE_BYTES;
+use crate::index::record::{GROUP_BLOCKS, Group, Header, digest_of};
+use crate::mutex::lock;
+
+/// What this engine keeps in a [`crate::Prepared`] for a clone.
+#[derive(Debug)]
+pub(super) struct PreparedClone {
+    pub(super) from: ChunkKey,
+    pub(super) key: ChunkKey,
+    pub(super) base: ChunkVersion,
+    /// The numbers of the blocks, in both chunks.
+    pub(super) blocks: Range<u32>,
+}
+
+/// The destination of a clone while its groups are replaced.
+struct Destination {
+    header: Header,
+    /// The blocks that it gains.
+    shared: Vec<Run>,
+    /// The blocks that it releases.
+    released: Vec<u64>,
+}
+
+impl Destination {
+    /// Replaces the slots of `group` that lie in `blocks` with those of `source`.
+    fn replace(&mut self, number: u32, group: &mut Group, source: &Group, blocks: &Range<u32>) {
+        let first = number * GROUP_BLOCKS;
+        let inside = blocks.start.max(first)..blocks.end.min(first + GROUP_BLOCKS);
+        group.hash = source.hash.filter(|_| inside.len() == GROUP_BLOCKS as usize);
+        for block in inside {
+            let at = (block - first) as usize;
+            group.shared &= !(1 << at);
+            if let Some(old) = std::mem::replace(&mut group.slots[at], source.slots[at]) {
+                self.released.push(old.position);
+                self.header.blocks -= 1;
+                self.header.digest = self.header.digest.wrapping_sub(digest_of(block, old.checksum));
+            }
+            if let Some(new) = source.slots[at] {
+                group.shared |= 1 << at;
+                push_block(&mut self.shared, new.position);
+                self.header.blocks += 1;
+                self.header.digest = self.header.digest.wrapping_add(digest_of(block, new.checksum));
+            }
+        }
+    }
+}
+
+impl<D: Disk, I: Index> Engine<D, I> {
+    /// Gives a range of a chunk the present content of its source. `empty` is the new header without any content.
+    pub(super) fn clone_chunk(&self, clone: PreparedClone, empty: Header) -> Result<Header, StoreError> {
+        let PreparedClone { from, key, base, blocks } = clone;
+        // The lower stripe is locked first. Both keys can fall on one stripe.
+        let (a, b) = (Self::stripe_of(from), Self::stripe_of(key));
+        let _first = self.lock_stripe(a.min(b));
+        let _second = (a != b).then(|| self.lock_stripe(a.max(b)));
+        let found = self.header_to_replace(key, base, empty.version)?;
+        let (before, source) = (found.unwrap_or(empty), self.header_of(from)?.unwrap_or(empty));
+        let source_end = source.len.min(blocks.end * BLOCK_BYTES);
+        let len =
+            if source_end > blocks.start * BLOCK_BYTES { before.len.max(source_end) } else { before.len };
+
+        let numbers =
+            blocks.start / GROUP_BLOCKS..blocks.end.div_ceil(GROUP_BLOCKS).min(len.div_ceil(PIECE_BYTES));
+        let (ours, theirs) =
+            (self.groups_in(key, &before, &numbers)?, self.groups_in(from, &source, &numbers)?);
+        let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
+        let header = Header { len, blocks: before.blocks, digest: before.digest, ..empty };
+        let mut destination = Destination { header, shared: Vec::new(), released: Vec::new() };
+        let (mut groups, hole) = (Vec::with_capacity(numbers.len()), Group::default());
+        for number in numbers {
+            let [old, new] = [&mut ours, &mut theirs].map(|side| side.next_if(|(at, _)| *at == number));
+            if old.or(new).is_some() {
+                let mut group = old.map_or(hole, |(_, group)| *group);
+                destination.replace(number, &mut group, new.map_or(&hole, |(_, group)| group), &blocks);
+                groups.push((number, group));
+            }
+        }
+
+        let Destination { mut header, shared, released } = destination;
+        header.delta_blocks = header.blocks as i32 - before.blocks as i32;
+        {
+            let mut owners = lock(&self.blocks);
+            shared.into_iter().for_each(|run| owners.share(run));
+        }
+        self.set_groups(key, header, groups, released, found.is_none());
+        if found.is_none() {
+            self.hints.came(key.ino);
+        }
+        Ok(header)
+    }
+
+    /// The groups of a chunk that have these numbers and hold a block, in order.
+    fn groups_in(
+        &self,
+        key: ChunkKey,
+        header: &Header,
+        numbers: &Range<u32>,
+    ) -> Result<Vec<(u32, Group)>, StoreError> {
+        let count = header.len.div_ceil(PIECE_BYTES);
+        let numbers = numbers.start..numbers.end.min(count);
+        // One scan of the chunk is cheaper than a lookup for each of most of its groups.
+        let mut groups = if 2 * numbers.len() > count as usize {
+            self.groups_of(key)?
+        } else {
+            numbers
+                .clone()
+                .map(|number| Ok((number, self.group_of(key, number)?)))
+                .collect::<Result<_, StoreError>>()?
+        };
+        groups.retain(|(number, group)| numbers.contains(number) && !group.is_empty());
+        Ok(groups)
+    }
+}

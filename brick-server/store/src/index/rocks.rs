@@ -1,0 +1,505 @@
+//! The index in RocksDB, without a write-ahead log: the store's journal is that. Each batch becomes a table at once, with the mark in it.
+//!
+//! RocksDB does not get over a write that found no room, and writes even to be opened, unless that is for reading only:
+//!
+//! | room | |
+//! |---|---|
+//! | ample | batches are written, and tables are merged |
+//! | little | no merging, which takes room before it gives some back |
+//! | none | batches are refused; at a start, or when RocksDB has met the end of the disk, it is opened for reading only |
+//!
+//! 1. It is opened and read without a byte of room, and with room everything goes on at once (`an_index_goes_on_when_there_is_room_again`).
+//! 2. The same if somebody takes the room from under a write (`room_taken_away_is_no_failure`).
+
+use std::ops::{ControlFlow, Range};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{OnceLock, PoisonError, RwLock};
+
+use rocksdb::statistics::{StatsLevel, Ticker};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Direction, IteratorMode, LogLevel,
+    Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+};
+use wire::chunk::ChunkKey;
+use wire::id::{ChainId, Ino};
+
+use super::record::{
+    Group, Header, MARK_KEY, RecordError, chain_key, group_key, header_key, parse_group_key, parse_header_key,
+};
+use super::{Index, IndexChange, IndexError};
+use crate::disk::file::space_at;
+use crate::disk::watchdog::Silence;
+
+/// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
+const TABLE_FORMAT: i32 = 7;
+/// Cache of index blocks shared by all bricks of a process, in bytes.
+const CACHE_BYTES: usize = 32 << 20;
+/// More bytes than a batch takes in memory: it is never flushed by itself.
+const MEMTABLE_BYTES: usize = 256 << 20;
+/// Bytes that must be free beyond a batch: for a new table's index, and the lists of tables and of options.
+const SLACK_BYTES: u64 = 2 << 20;
+/// Merging takes at most about so many bytes at a time.
+const MERGING_BYTES: u64 = 128 << 20;
+/// More tables than are ever flushed without a merge.
+const MOST_TABLES: i32 = 1 << 20;
+/// Open table files a brick.
+const OPEN_FILES: i32 = 128;
+/// Its option that says whether tables are merged.
+const NO_COMPACTIONS: &str = "disable_auto_compactions";
+/// Bytes of its tables.
+const TABLES_PROPERTY: &str = "rocksdb.live-sst-files-size";
+
+/// See the module's head.
+pub struct RocksIndex {
+    path: PathBuf,
+    options: Options,
+    /// None only after it could not be reopened.
+    open: RwLock<Option<Open>>,
+    silence: Silence,
+}
+
+struct Open {
+    db: DB,
+    is_writable: bool,
+    /// Whether tables are merged now.
+    merges: AtomicBool,
+}
+
+/// One of the ways to an [`Open`].
+type Opening = fn(&Options, &Path) -> Result<Open, IndexError>;
+
+impl std::fmt::Debug for RocksIndex {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RocksIndex").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+fn failed(error: &rocksdb::Error) -> IndexError {
+    IndexError::Failed(error.to_string())
+}
+
+fn not_written(error: &rocksdb::Error) -> IndexError {
+    let text = error.to_string();
+    // The binding hands on neither subcode nor errno, only the message.
+    if ["No space left", "NoSpace", "quota exceeded"].iter().any(|words| text.contains(words)) {
+        IndexError::NoSpace(text)
+    } else {
+        IndexError::Failed(text)
+    }
+}
+
+/// Bytes that are left on the disk of an index when so many are written to it; the refusal if they can't be.
+fn room_after(path: &Path, bytes: u64) -> Result<u64, IndexError> {
+    let disk = path.parent().unwrap_or(path);
+    let free = space_at(disk).map_err(|e| IndexError::Failed(format!("its room: {e}")))?.available_bytes;
+    free.checked_sub(bytes + SLACK_BYTES)
+        .ok_or_else(|| IndexError::NoSpace(format!("{} KiB are free in {}", free >> 10, disk.display())))
+}
+
+fn unreadable(error: RecordError) -> IndexError {
+    IndexError::Failed(error.to_string())
+}
+
+fn options() -> Options {
+    static CACHE: OnceLock<Cache> = OnceLock::new();
+    let mut table = BlockBasedOptions::default();
+    table.set_format_version(TABLE_FORMAT);
+    table.set_block_cache(CACHE.get_or_init(|| Cache::new_lru_cache(CACHE_BYTES)));
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_bloom_filter(10.0, false);
+    // In parts: filter and index of a large file fit into no shard of the cache, and would be read again for each key.
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    let mut options = Options::default();
+    options.set_block_based_table_factory(&table);
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_write_buffer_size(MEMTABLE_BYTES);
+    // Tables pile up while there is no room to merge them, and nobody is to wait for that when there is again.
+    options.set_level_zero_slowdown_writes_trigger(MOST_TABLES);
+    options.set_level_zero_stop_writes_trigger(MOST_TABLES);
+    // It would take more than the slack.
+    options.set_manifest_preallocation_size(0);
+    options.set_max_write_buffer_number(2);
+    options.enable_statistics();
+    options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
+    options.set_max_open_files(OPEN_FILES);
+    options.set_max_background_jobs(2);
+    options.set_log_level(LogLevel::Warn);
+    options.set_keep_log_file_num(2);
+    options.set_max_log_file_size(1 << 20);
+    options.set_stats_dump_period_sec(0);
+    options
+}
+
+impl Open {
+    fn for_reading(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        let db = DB::open_for_read_only(options, path, false).map_err(|e| failed(&e))?;
+        Ok(Open { db, is_writable: false, merges: false.into() })
+    }
+
+    /// For reading, by somebody who builds on what is found: who wrote the list of tables may have ended before it was durable.
+    fn without_room(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        let sync = || {
+            let list = std::fs::read_to_string(path.join("CURRENT"))?;
+            std::fs::File::open(path.join(list.trim_end()))?.sync_all()?;
+            std::fs::File::open(path)?.sync_all()
+        };
+        sync().map_err(|e| IndexError::Failed(format!("its list of tables: {e}")))?;
+        Open::for_reading(options, path)
+    }
+
+    fn for_writing(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        let merges = room_after(path, 0)? >= MERGING_BYTES;
+        let mut options = options.clone();
+        options.set_disable_auto_compactions(!merges);
+        let db = DB::open(&options, path).map_err(|e| not_written(&e))?;
+        Ok(Open { db, is_writable: true, merges: merges.into() })
+    }
+
+    fn as_room_allows(options: &Options, path: &Path) -> Result<Open, IndexError> {
+        match Open::for_writing(options, path) {
+            Err(IndexError::NoSpace(_)) => Open::without_room(options, path),
+            opened => opened,
+        }
+    }
+}
+
+impl RocksIndex {
+    /// Makes an empty index.
+    ///
+    /// # Errors
+    /// See [`IndexError`].
+    pub fn create(path: &Path) -> Result<RocksIndex, IndexError> {
+        let mut options = options();
+        options.create_if_missing(true);
+        RocksIndex::with(options, path, Open::for_writing)
+    }
+
+    /// Opens one that exists.
+    ///
+    /// # Errors
+    /// [`IndexError::Failed`].
+    pub fn open(path: &Path, silence: Silence) -> Result<RocksIndex, IndexError> {
+        Ok(RocksIndex { silence, ..RocksIndex::with(options(), path, Open::as_room_allows)? })
+    }
+
+    /// Opens one for reading, which changes nothing in it; what RocksDB has to tell goes to `log_dir`.
+    ///
+    /// # Errors
+    /// [`IndexError::Failed`].
+    pub fn open_read_only(path: &Path, log_dir: &Path) -> Result<RocksIndex, IndexError> {
+        let mut options = options();
+        options.set_db_log_dir(log_dir);
+        RocksIndex::with(options, path, Open::for_reading)
+    }
+
+    fn with(options: Options, path: &Path, how: Opening) -> Result<RocksIndex, IndexError> {
+        let open = RwLock::new(Some(how(&options, path)?));
+        Ok(RocksIndex { path: path.to_owned(), options, open, silence: Silence::default() })
+    }
+
+    /// Closes it and reopens it; readers wait.
+    fn reopen(&self, how: Opening) -> Result<(), IndexError> {
+        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        *open = None;
+        *open = Some(how(&self.options, &self.path)?);
+        Ok(())
+    }
+
+    fn use_it<T>(&self, work: impl FnOnce(&Open) -> Result<T, IndexError>) -> Result<T, IndexError> {
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        work(open.as_ref().ok_or_else(|| IndexError::Failed("it could not be reopened".to_owned()))?)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
+        let _asked = self.silence.read();
+        self.use_it(|open| open.db.get(key).map_err(|e| failed(&e)))
+    }
+
+    /// Shows the entries with keys in a range, in order, until `see` says that it has enough.
+    fn scan(
+        &self,
+        keys: Range<&[u8]>,
+        fill_cache: bool,
+        mut see: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, RecordError>,
+    ) -> Result<(), IndexError> {
+        let mut read = ReadOptions::default();
+        read.set_iterate_upper_bound(keys.end);
+        read.fill_cache(fill_cache);
+        self.use_it(|open| {
+            for entry in open.db.iterator_opt(IteratorMode::From(keys.start, Direction::Forward), read) {
+                let (key, value) = entry.map_err(|e| failed(&e))?;
+                if see(&key, &value).map_err(unreadable)?.is_break() {
+                    break;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn scan_groups(
+        &self,
+        keys: Range<&[u8]>,
+        fill_cache: bool,
+        see: &mut dyn FnMut(ChunkKey, u32, &Group),
+    ) -> Result<(), IndexError> {
+        self.scan(keys, fill_cache, |key, value| {
+            let (key, number) =
+                parse_group_key(key).ok_or(RecordError::Malformed { what: "key of a group" })?;
+            see(key, number, &Group::decode(value)?);
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    fn batch(&self, changes: &[IndexChange], applied: u64) -> Result<WriteBatch, IndexError> {
+        let mut batch = WriteBatch::default();
+        for change in changes {
+            match *change {
+                // One by one: tombstones of ranges slow down every later read near them.
+                IndexChange::Wipe(key) => {
+                    let forget = &mut |key, number, _: &Group| batch.delete(group_key(key, number));
+                    self.scan_groups(&group_key(key, 0)[..]..&beyond_groups(key), false, forget)?;
+                }
+                IndexChange::Header(key, header) => {
+                    if let Some(before) =
+                        self.header(key)?.filter(|before| header.is_none_or(|h| h.chain != before.chain))
+                    {
+                        batch.delete(chain_key(before.chain, key));
+                    }
+                    match header {
+                        Some(header) => {
+                            batch.put(header_key(key), header.encode());
+                            batch.put(chain_key(header.chain, key), header.encode());
+                        }
+                        None => batch.delete(header_key(key)),
+                    }
+                }
+                IndexChange::Group(key, number, group) if group.is_empty() => {
+                    batch.delete(group_key(key, number));
+                }
+                IndexChange::Group(key, number, group) => {
+                    batch.put(group_key(key, number), group.encode());
+                }
+            }
+        }
+        batch.put(MARK_KEY, applied.to_le_bytes());
+        Ok(batch)
+    }
+
+    /// Makes a table of a batch, and merges tables from now on if `left_bytes` are enough for that.
+    fn write_table(&self, batch: WriteBatch, left_bytes: u64) -> Result<(), IndexError> {
+        let mut no_log = WriteOptions::default();
+        no_log.disable_wal(true);
+        let written = self.use_it(|Open { db, merges, .. }| {
+            let write = || {
+                let tables = db.property_int_value(TABLES_PROPERTY)?.unwrap_or(MERGING_BYTES);
+                let wanted = left_bytes >= tables.min(MERGING_BYTES);
+                if merges.swap(wanted, Ordering::Relaxed) != wanted {
+                    db.set_options(&[(NO_COMPACTIONS, if wanted { "false" } else { "true" })])?;
+                }
+                db.write_opt(batch, &no_log)?;
+                db.flush()
+            };
+            write().map_err(|e| not_written(&e))
+        });
+        if matches!(written, Err(IndexError::NoSpace(_))) {
+            self.reopen(Open::without_room)?;
+        }
+        written
+    }
+}
+
+/// The first key after all groups of a chunk.
+fn beyond_groups(key: ChunkKey) -> Vec<u8> {
+    let mut beyond = group_key(key, u32::MAX).to_vec();
+    beyond.push(0);
+    beyond
+}
+
+impl Index for RocksIndex {
+    fn header(&self, key: ChunkKey) -> Result<Option<Header>, IndexError> {
+        self.get(&header_key(key))?.map(|bytes| Header::decode(&bytes).map_err(unreadable)).transpose()
+    }
+
+    fn group(&self, key: ChunkKey, group: u32) -> Result<Option<Group>, IndexError> {
+        self.get(&group_key(key, group))?.map(|bytes| Group::decode(&bytes).map_err(unreadable)).transpose()
+    }
+
+    fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool {
+        let Ok(open) = self.open.try_read() else { return false };
+        let key = group.map_or_else(|| header_key(key).to_vec(), |number| group_key(key, number).to_vec());
+        let mut read = ReadOptions::default();
+        read.set_read_tier(ReadTier::BlockCache);
+        let found = open.as_ref().map(|open| open.db.get_opt(key, &read));
+        // RocksDB reports a miss as an error, or as an empty value. No record is empty.
+        matches!(found, Some(Ok(value)) if value.as_ref().is_none_or(|value| !value.is_empty()))
+    }
+
+    fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {
+        let _asked = self.silence.read();
+        let mut out = Vec::new();
+        let keep = &mut |_, number, group: &Group| out.push((number, *group));
+        self.scan_groups(&group_key(key, 0)[..]..&beyond_groups(key), true, keep)?;
+        Ok(out)
+    }
+
+    fn headers(
+        &self,
+        chain: Option<ChainId>,
+        after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
+        let _asked = self.silence.read();
+        let key_of =
+            |key| chain.map_or_else(|| header_key(key).to_vec(), |chain| chain_key(chain, key).to_vec());
+        let behind = |key| [key_of(key), vec![0]].concat();
+        let from = after.map_or_else(|| key_of(ChunkKey { ino: Ino(0), index: 0 }), behind);
+        let to = behind(ChunkKey { ino: Ino(u64::MAX), index: u64::MAX });
+        let mut out = Vec::with_capacity(max.min(4096));
+        self.scan(&from[..]..&to[..], true, |key, value| {
+            let key = parse_header_key(key).ok_or(RecordError::Malformed { what: "key of a header" })?;
+            out.push((key, Header::decode(value)?));
+            Ok(if out.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        out.truncate(max);
+        Ok(out)
+    }
+
+    fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError> {
+        self.scan_groups(&b"g"[..]..b"h", false, see)
+    }
+
+    fn write(&self, changes: &[IndexChange], applied: u64) -> Result<(), IndexError> {
+        room_after(&self.path, 0)?;
+        let batch = self.batch(changes, applied)?;
+        let left_bytes = room_after(&self.path, batch.size_in_bytes() as u64)?;
+        let _asked = self.silence.write();
+        if !self.use_it(|open| Ok(open.is_writable))? {
+            self.reopen(Open::as_room_allows)?;
+        }
+        if !self.use_it(|open| Ok(open.is_writable))? {
+            return Err(IndexError::NoSpace("it could not be opened for writing".to_owned()));
+        }
+        self.write_table(batch, left_bytes)
+    }
+
+    fn applied(&self) -> Result<u64, IndexError> {
+        let Some(bytes) = self.get(MARK_KEY)? else { return Ok(0) };
+        let bytes = bytes.try_into().map_err(|_| unreadable(RecordError::Malformed { what: "mark" }))?;
+        Ok(u64::from_le_bytes(bytes))
+    }
+
+    fn progress(&self) -> Result<u64, IndexError> {
+        self.use_it(|open| Ok(open.db.latest_sequence_number()))
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.options.get_ticker_count(Ticker::FlushWriteBytes)
+            + self.options.get_ticker_count(Ticker::CompactWriteBytes)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use wire::id::ChunkVersion;
+
+    use super::*;
+    use crate::disk::small_fs::Small;
+
+    fn header() -> Header {
+        Header {
+            chain: ChainId(1),
+            version: ChunkVersion(1),
+            len: 1,
+            blocks: 1,
+            digest: 1,
+            delta_blocks: 0,
+            writer: None,
+        }
+    }
+
+    /// The next batch: so many headers that do not compress well.
+    fn next(index: &RocksIndex, count: u64) -> (Vec<IndexChange>, u64) {
+        let number = index.applied().unwrap() + 1;
+        let change = |index: u64| {
+            let digest = (number << 32 | index).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            IndexChange::Header(ChunkKey { ino: Ino(number), index }, Some(Header { digest, ..header() }))
+        };
+        ((0..count).map(change).collect(), number)
+    }
+
+    fn write(index: &RocksIndex, count: u64) -> Result<(), IndexError> {
+        let (changes, number) = next(index, count);
+        index.write(&changes, number)
+    }
+
+    /// It has so many batches of a thousand.
+    fn has(index: &RocksIndex, batches: u64) {
+        assert_eq!((index.applied().unwrap(), index.progress().unwrap()), (batches, batches * 2001));
+        assert_eq!(index.headers(None, None, usize::MAX).unwrap().len() as u64, batches * 1000);
+    }
+
+    /// Also when a chunk is gone, or of another chain now.
+    #[test]
+    fn a_chain_is_listed_by_itself() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::create(&dir.path().join("index")).unwrap();
+        let key = |n| ChunkKey { ino: Ino(n), index: n };
+        let put = |n, chain: Option<u32>| {
+            IndexChange::Header(key(n), chain.map(|chain| Header { chain: ChainId(chain), ..header() }))
+        };
+        index.write(&[0, 1, 2, 3, 4, u64::MAX].map(|n| put(n, Some(1))), 1).unwrap();
+        index.write(&[put(1, Some(2)), put(2, None), put(3, Some(1)), put(5, Some(0))], 2).unwrap();
+        let listed = |chain: Option<u32>, after: Option<u64>, max| -> Vec<u64> {
+            let found = index.headers(chain.map(ChainId), after.map(key), max).unwrap();
+            found.into_iter().map(|(key, _)| key.index).collect()
+        };
+        assert_eq!(listed(Some(1), None, 9), [0, 3, 4, u64::MAX]);
+        assert_eq!(listed(Some(1), Some(0), 2), [3, 4]);
+        assert_eq!([0, 2, 3].map(|chain| listed(Some(chain), None, 9)), [vec![5], vec![1], vec![]]);
+        assert_eq!(listed(None, None, 9), [0, 1, 3, 4, 5, u64::MAX]);
+        assert!(listed(None, Some(u64::MAX), 9).is_empty());
+    }
+
+    /// Rule 1.
+    #[test]
+    fn an_index_goes_on_when_there_is_room_again() {
+        let Some(disk) = Small::new(64) else { return };
+        let path = disk.path().join("index");
+        let mut index = RocksIndex::create(&path).unwrap();
+        for round in 1..=3 {
+            write(&index, 1000).unwrap();
+            disk.fill();
+            for _life in 0..2 {
+                assert!(matches!(write(&index, 1000), Err(IndexError::NoSpace(_))));
+                has(&index, round);
+                drop(index);
+                disk.fill();
+                index = RocksIndex::open(&path, Silence::default()).unwrap();
+            }
+            disk.empty();
+        }
+        write(&index, 1000).unwrap();
+        assert!(index.use_it(|open| Ok(open.merges.load(Ordering::Relaxed))).unwrap());
+    }
+
+    /// Rule 2.
+    #[test]
+    fn room_taken_away_is_no_failure() {
+        let Some(disk) = Small::new(64) else { return };
+        let index = RocksIndex::create(&disk.path().join("index")).unwrap();
+        for round in 1..=3 {
+            write(&index, 1000).unwrap();
+            let (changes, number) = next(&index, 1000);
+            let batch = index.batch(&changes, number).unwrap();
+            disk.fill();
+            assert!(matches!(index.write_table(batch, u64::MAX), Err(IndexError::NoSpace(_))));
+            has(&index, round);
+            disk.empty();
+        }
+        write(&index, 1000).unwrap();
+        has(&index, 4);
+    }
+}

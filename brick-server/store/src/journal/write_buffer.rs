@@ -1,0 +1,487 @@
+//! What the journal tells and the index does not have yet: in memory, in front of the index.
+//!
+//! It is handed over when it has grown, and before the journal is restarted. On a disk that somebody else has filled the index can't
+//! take it. Then it stays, and a [summary](super::spill) of it stands in for the journal that is given up.
+//!
+//! 1. Together with the index it answers as an index would that had every change (`backlog_and_index_are_one`).
+//! 2. It holds only the last word on each header and group: writing over the same data does not make it grow
+//!    (`a_store_needs_no_room_on_its_disk`).
+//! 3. It is handed over in slices, so that no commit waits for long and any room that is made helps. The mark goes with the last one: after a
+//!    crash, the changes since the mark cover whichever slices the index has (`backlog_and_index_are_one`, `crashes_keep_what_was_committed`).
+//! 4. A summary counts only on top of the slices that left before it was made (`a_summary_needs_the_slices_before_it`).
+//!
+//! There is one writer. Readers look here first and hold no lock while they ask the index: what leaves in between is found there.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use wire::chunk::ChunkKey;
+use wire::id::ChainId;
+
+use super::record::{change_at, push_change};
+use super::spill::Summary;
+use crate::index::record::{Group, Header};
+use crate::index::{Index, IndexChange, IndexError};
+
+/// Forgetting the groups of a chunk is as much work for the index as so many bytes of changes.
+const WIPE_BYTES: u64 = 2 << 10;
+/// Headers that are listed at a time where few are wanted and the next ones are gone.
+const PAGE: usize = 4096;
+
+/// What a change is about, in the order in which those of a chunk are carried out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Wipe,
+    Header,
+    Group(u32),
+}
+
+impl Part {
+    const LAST: Part = Part::Group(u32::MAX);
+}
+
+/// How much some changes are.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+struct Size {
+    /// In a summary.
+    bytes: u64,
+    /// The work they are for the index, in bytes.
+    weight: u64,
+}
+
+impl Size {
+    fn of(part: Part, encoded: &[u8]) -> Size {
+        let bytes = encoded.len() as u64;
+        Size { bytes, weight: if part == Part::Wipe { WIPE_BYTES } else { bytes } }
+    }
+
+    fn add(&mut self, more: Size) {
+        *self = Size { bytes: self.bytes + more.bytes, weight: self.weight + more.weight };
+    }
+
+    fn take(&mut self, less: Size) {
+        *self = Size { bytes: self.bytes - less.bytes, weight: self.weight - less.weight };
+    }
+}
+
+#[derive(Debug, Default)]
+struct Changes {
+    /// As in the journal: a [`Group`] takes four times as much.
+    encoded: BTreeMap<(ChunkKey, Part), Box<[u8]>>,
+    size: Size,
+    /// Their weight when the index last had no room; 0: it took some since.
+    refused_at: u64,
+    /// The index's [progress](Index::progress) that they build on.
+    base: u64,
+    /// The index has all of the journal's records up to this one.
+    after: u64,
+    /// With these changes it has those up to this one.
+    upto: u64,
+}
+
+/// The first of the changes.
+struct Slice {
+    changes: Vec<IndexChange>,
+    size: Size,
+    /// Where the rest begins, if there is any.
+    rest: Option<(ChunkKey, Part)>,
+}
+
+fn decode(encoded: &[u8]) -> Result<IndexChange, IndexError> {
+    let found = change_at(encoded, 0).map(|(change, _)| change);
+    found.ok_or_else(|| IndexError::Failed("a change in memory makes no sense".to_owned()))
+}
+
+impl Changes {
+    fn of(&self, key: ChunkKey, from: Part) -> impl Iterator<Item = (Part, &[u8])> {
+        self.encoded.range((key, from)..=(key, Part::LAST)).map(|((_, part), encoded)| (*part, &**encoded))
+    }
+
+    fn put(&mut self, change: &IndexChange, scratch: &mut Vec<u8>) {
+        let (key, part) = match change {
+            IndexChange::Wipe(key) => (*key, Part::Wipe),
+            IndexChange::Header(key, _) => (*key, Part::Header),
+            IndexChange::Group(key, number, _) => (*key, Part::Group(*number)),
+        };
+        if part == Part::Wipe {
+            let groups: Vec<Part> = self.of(key, Part::Group(0)).map(|(part, _)| part).collect();
+            for group in groups {
+                self.remove(key, group);
+            }
+        }
+        scratch.clear();
+        push_change(scratch, change);
+        self.size.add(Size::of(part, scratch));
+        if let Some(before) = self.encoded.insert((key, part), scratch[..].into()) {
+            self.size.take(Size::of(part, &before));
+        }
+    }
+
+    fn remove(&mut self, key: ChunkKey, part: Part) {
+        if let Some(gone) = self.encoded.remove(&(key, part)) {
+            self.size.take(Size::of(part, &gone));
+        }
+    }
+
+    /// Of about this weight. The changes of one chunk stay together: what the index has of it is one version.
+    fn slice(&self, weight: u64) -> Result<Slice, IndexError> {
+        let (mut slice, mut last) = (Slice { changes: Vec::new(), size: Size::default(), rest: None }, None);
+        for (&(key, part), encoded) in &self.encoded {
+            if last.replace(key).is_some_and(|last| last != key) && slice.size.weight >= weight {
+                slice.rest = Some((key, part));
+                break;
+            }
+            slice.changes.push(decode(encoded)?);
+            slice.size.add(Size::of(part, encoded));
+        }
+        Ok(slice)
+    }
+
+    fn get(&self, key: ChunkKey, part: Part) -> Result<Option<IndexChange>, IndexError> {
+        self.encoded.get(&(key, part)).map(|encoded| decode(encoded)).transpose()
+    }
+
+    fn has(&self, key: ChunkKey, part: Part) -> bool {
+        self.encoded.contains_key(&(key, part))
+    }
+
+    /// Up to `max` headers after `after`; `None` is a chunk that is gone.
+    fn headers(
+        &self,
+        after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<BTreeMap<ChunkKey, Option<Header>>, IndexError> {
+        let from = after.map_or(Unbounded, |key| Excluded((key, Part::LAST)));
+        let mut page = BTreeMap::new();
+        for (_, encoded) in
+            self.encoded.range((from, Unbounded)).filter(|((_, part), _)| *part == Part::Header).take(max)
+        {
+            if let IndexChange::Header(key, header) = decode(encoded)? {
+                page.insert(key, header);
+            }
+        }
+        Ok(page)
+    }
+}
+
+/// An index, and the changes that it lacks. Every method that can fail gives the index's [`IndexError`].
+#[derive(Debug)]
+pub struct Backlog<I> {
+    index: I,
+    changes: RwLock<Changes>,
+}
+
+impl<I: Index> Backlog<I> {
+    /// In front of an index, with the newest of the summaries that go on from what that has.
+    pub fn open(index: I, summaries: &[Option<Summary>]) -> Result<Backlog<I>, IndexError> {
+        let (applied, base) = (index.applied()?, index.progress()?);
+        let mut changes = Changes { base, after: applied, upto: applied, ..Changes::default() };
+        let fitting =
+            summaries.iter().flatten().filter(|summary| summary.base <= base && summary.upto > applied);
+        if let Some(summary) = fitting.max_by_key(|summary| summary.upto) {
+            let (mut at, mut scratch) = (0, Vec::new());
+            while at < summary.changes.len() {
+                let senseless = || IndexError::Failed("the summary of the journal makes no sense".to_owned());
+                let (change, end) = change_at(&summary.changes, at).ok_or_else(senseless)?;
+                changes.put(&change, &mut scratch);
+                at = end;
+            }
+            changes.upto = summary.upto;
+        }
+        Ok(Backlog { index, changes: RwLock::new(changes) })
+    }
+
+    fn look(&self) -> RwLockReadGuard<'_, Changes> {
+        self.changes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&self) -> RwLockWriteGuard<'_, Changes> {
+        self.changes.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`Index::header`].
+    pub fn header(&self, key: ChunkKey) -> Result<Option<Header>, IndexError> {
+        let known = self.look().get(key, Part::Header)?;
+        match known {
+            Some(IndexChange::Header(_, header)) => Ok(header),
+            _ => self.index.header(key),
+        }
+    }
+
+    /// See [`Index::group`].
+    pub fn group(&self, key: ChunkKey, number: u32) -> Result<Option<Group>, IndexError> {
+        let changes = self.look();
+        let (known, is_wiped) = (changes.get(key, Part::Group(number))?, changes.has(key, Part::Wipe));
+        drop(changes);
+        match known {
+            Some(IndexChange::Group(_, _, group)) => Ok(Some(group).filter(|group| !group.is_empty())),
+            _ if is_wiped => Ok(None),
+            _ => self.index.group(key, number),
+        }
+    }
+
+    /// See [`Index::is_cached`].
+    pub fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool {
+        let Ok(changes) = self.changes.try_read() else { return false };
+        let is_here = match group {
+            Some(number) => changes.has(key, Part::Group(number)) || changes.has(key, Part::Wipe),
+            None => changes.has(key, Part::Header),
+        };
+        drop(changes);
+        is_here || self.index.is_cached(key, group)
+    }
+
+    /// See [`Index::groups`].
+    pub fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {
+        let (mut known, mut is_wiped) = (BTreeMap::new(), false);
+        for (_, encoded) in self.look().of(key, Part::Wipe) {
+            match decode(encoded)? {
+                IndexChange::Wipe(_) => is_wiped = true,
+                IndexChange::Header(..) => {}
+                IndexChange::Group(_, number, group) => drop(known.insert(number, group)),
+            }
+        }
+        if !is_wiped {
+            let stored = self.index.groups(key)?;
+            if known.is_empty() {
+                return Ok(stored);
+            }
+            for (number, group) in stored {
+                known.entry(number).or_insert(group);
+            }
+        }
+        Ok(known.into_iter().filter(|(_, group)| !group.is_empty()).collect())
+    }
+
+    /// See [`Index::headers`].
+    pub fn headers(
+        &self,
+        chain: Option<ChainId>,
+        mut after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
+        let (mut out, mut step) = (Vec::new(), max);
+        while out.len() < max {
+            let mut page = self.look().headers(after, step)?;
+            for (key, header) in self.index.headers(chain, after, step)? {
+                page.entry(key).or_insert(Some(header));
+            }
+            let is_last = page.len() < step;
+            // Neither has left out one of the first so many.
+            for (key, header) in page.into_iter().take(step) {
+                out.extend(header.filter(|header| header.is_of(chain)).map(|header| (key, header)));
+                after = Some(key);
+            }
+            if is_last {
+                break;
+            }
+            // Many may be gone in a row.
+            step = step.saturating_mul(2).min(max.max(PAGE));
+        }
+        out.truncate(max);
+        Ok(out)
+    }
+
+    /// See [`Index::each_group`]; in no order.
+    pub fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError> {
+        let changes = self.look();
+        self.index.each_group(&mut |key, number, group| {
+            if !changes.has(key, Part::Wipe) && !changes.has(key, Part::Group(number)) {
+                see(key, number, group);
+            }
+        })?;
+        for encoded in changes.encoded.values() {
+            match decode(encoded)? {
+                IndexChange::Group(key, number, group) if !group.is_empty() => see(key, number, &group),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The journal's last record that is known here; 0: none.
+    pub fn applied(&self) -> u64 {
+        self.look().upto
+    }
+
+    /// Takes the changes of the journal's next record.
+    pub fn note(&self, record: &[IndexChange], seq: u64) {
+        let (mut changes, mut scratch) = (self.change(), Vec::new());
+        record.iter().for_each(|change| changes.put(change, &mut scratch));
+        changes.upto = seq;
+    }
+
+    /// Whether it weighs so many bytes, or so many more than when the index had no room.
+    pub fn has_grown(&self, bytes: u64) -> bool {
+        let changes = self.look();
+        changes.size.weight >= changes.refused_at + bytes
+    }
+
+    /// Bytes of the changes in a summary; none if the index lacks nothing.
+    pub fn lacking_bytes(&self) -> Option<u64> {
+        let changes = self.look();
+        (changes.after != changes.upto).then_some(changes.size.bytes)
+    }
+
+    /// Has the index take a slice that weighs about so many bytes. Where that fails it stays here.
+    pub fn hand_over(&self, bytes: u64) -> Result<(), IndexError> {
+        if self.lacking_bytes().is_none() {
+            return Ok(());
+        }
+        let changes = self.look();
+        let slice = changes.slice(bytes)?;
+        let mark = if slice.rest.is_some() { changes.after } else { changes.upto };
+        drop(changes);
+        let written = self.index.write(&slice.changes, mark).and_then(|()| self.index.progress());
+        let mut changes = self.change();
+        changes.refused_at = changes.size.weight;
+        (changes.base, changes.after, changes.refused_at) = (written?, mark, 0);
+        changes.size.take(slice.size);
+        let rest = slice.rest.map(|rest| changes.encoded.split_off(&rest)).unwrap_or_default();
+        let taken = std::mem::replace(&mut changes.encoded, rest);
+        // Readers need not wait while its memory is freed.
+        drop(changes);
+        drop(taken);
+        Ok(())
+    }
+
+    /// All of it, to be written down.
+    pub fn summary(&self) -> Summary {
+        let changes = self.look();
+        let encoded: Vec<&[u8]> = changes.encoded.values().map(|encoded| &**encoded).collect();
+        Summary { base: changes.base, upto: changes.upto, changes: encoded.concat().into() }
+    }
+
+    /// See [`Index::written_bytes`].
+    pub fn written_bytes(&self) -> u64 {
+        self.index.written_bytes()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use proptest::prelude::*;
+    use wire::id::{ChunkVersion, Ino};
+
+    use super::*;
+    use crate::index::memory::MemIndex;
+    use crate::index::record::Slot;
+
+    const CHUNKS: u64 = 8;
+    const GROUPS: u32 = 3;
+
+    #[derive(Debug, Clone)]
+    enum Step {
+        Note(Vec<IndexChange>),
+        /// A slice of so many bytes; without room, whether it gets there all the same.
+        HandOver(u64, Option<bool>),
+        /// Only the index and a summary are left.
+        Restart,
+    }
+
+    fn key(index: u64) -> ChunkKey {
+        ChunkKey { ino: Ino(1), index }
+    }
+
+    fn change() -> impl Strategy<Value = IndexChange> {
+        let header = |digest| {
+            let (chain, version) = (ChainId(digest as u32 % 2), ChunkVersion(1));
+            Header { chain, version, len: 1, blocks: 1, digest, delta_blocks: 0, writer: None }
+        };
+        let group = |checksum: Option<u32>| {
+            let mut group = Group::default();
+            group.slots[0] = checksum.map(|checksum| Slot { position: 1, checksum });
+            group
+        };
+        prop_oneof![
+            1 => (0..CHUNKS).prop_map(|n| IndexChange::Wipe(key(n))),
+            3 => (0..CHUNKS, any::<Option<u64>>()).prop_map(move |(n, of)| IndexChange::Header(key(n), of.map(header))),
+            4 => (0..CHUNKS, 0..GROUPS, any::<Option<u32>>())
+                .prop_map(move |(n, number, checksum)| IndexChange::Group(key(n), number, group(checksum))),
+        ]
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            4 => prop::collection::vec(change(), 0..6).prop_map(Step::Note),
+            3 => (0..4000u64, any::<Option<bool>>()).prop_map(|(bytes, refusal)| Step::HandOver(bytes, refusal)),
+            1 => Just(Step::Restart),
+        ]
+    }
+
+    fn compare(backlog: &Backlog<MemIndex>, model: &MemIndex) {
+        assert_eq!(backlog.applied(), model.applied().unwrap());
+        for key in (0..CHUNKS).map(key) {
+            assert_eq!(backlog.header(key).unwrap(), model.header(key).unwrap());
+            assert_eq!(backlog.groups(key).unwrap(), model.groups(key).unwrap());
+            for number in 0..GROUPS {
+                assert_eq!(backlog.group(key, number).unwrap(), model.group(key, number).unwrap());
+            }
+            for (after, max) in [(None, key.index as usize), (Some(key), 1), (Some(key), 3)] {
+                for chain in [None, Some(ChainId(1))] {
+                    assert_eq!(
+                        backlog.headers(chain, after, max).unwrap(),
+                        model.headers(chain, after, max).unwrap()
+                    );
+                }
+            }
+        }
+        let (mut found, mut wanted) = (Vec::new(), Vec::new());
+        backlog.each_group(&mut |key, number, group| found.push((key, number, *group))).unwrap();
+        model.each_group(&mut |key, number, group| wanted.push((key, number, *group))).unwrap();
+        found.sort_by_key(|(key, number, _)| (*key, *number));
+        assert_eq!(found, wanted);
+        let (changes, mut size) = (backlog.look(), Size::default());
+        changes.encoded.iter().for_each(|((_, part), encoded)| size.add(Size::of(*part, encoded)));
+        assert_eq!(changes.size, size);
+    }
+
+    /// Rule 4.
+    #[test]
+    fn a_summary_needs_the_slices_before_it() {
+        let index = MemIndex::default();
+        let (backlog, older) = (Backlog::open(index.clone(), &[]).unwrap(), index.crash());
+        backlog.note(&[IndexChange::Wipe(key(0)), IndexChange::Wipe(key(1))], 1);
+        backlog.hand_over(1).unwrap();
+        assert_eq!((index.applied().unwrap(), backlog.lacking_bytes()), (0, Some(17)));
+        let summaries = [Some(backlog.summary())];
+        assert_eq!([index, older].map(|index| Backlog::open(index, &summaries).unwrap().applied()), [1, 0]);
+    }
+
+    proptest! {
+        /// Rules 1 and 3.
+        #[test]
+        fn backlog_and_index_are_one(steps in prop::collection::vec(step(), 0..40)) {
+            let (index, model) = (MemIndex::default(), MemIndex::default());
+            let mut backlog = Backlog::open(index.clone(), &[]).unwrap();
+            let mut summaries = Vec::new();
+            for step in steps {
+                match step {
+                    Step::Note(record) => {
+                        let seq = backlog.applied() + 1;
+                        backlog.note(&record, seq);
+                        model.write(&record, seq).unwrap();
+                    }
+                    Step::HandOver(bytes, None) => {
+                        index.refuse_nothing();
+                        backlog.hand_over(bytes).unwrap();
+                        let is_level = index.applied().unwrap() == backlog.applied();
+                        prop_assert_eq!(backlog.lacking_bytes().is_none(), is_level);
+                    }
+                    Step::HandOver(bytes, Some(is_false)) => {
+                        index.refuse_after(0, IndexError::NoSpace("full".to_owned()), is_false);
+                        prop_assert_eq!(backlog.hand_over(bytes).is_err(), backlog.lacking_bytes().is_some());
+                        prop_assert!(!backlog.has_grown(1));
+                    }
+                    Step::Restart => {
+                        summaries.push(Some(backlog.summary()));
+                        backlog = Backlog::open(index.clone(), &summaries).unwrap();
+                    }
+                }
+                compare(&backlog, &model);
+            }
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The small state files of a brick directory. None of them holds chunk data or is covered by the journal.
+
+pub mod dirty_ranges;
+pub mod incarnations;
+pub(crate) mod path_hints;
+pub(crate) mod saved_map;
+pub mod scrub_position;
