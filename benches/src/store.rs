@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use rustix::fs::OFlags;
-use store::dir::{FileStore, Held};
+use store::dir::{FileStore, LockedDir};
 use store::{ChunkStore, Limits, Pressure, StoreCounters, StoreError};
 use wire::brick::Change;
 use wire::chunk::{ChunkKey, DEFAULT_CHUNK_BYTES};
@@ -286,7 +286,7 @@ pub fn measure(dir: &Path, size: Size) -> Result<Outcome> {
 
 fn measure_in(dir: &Path, size: Size) -> Result<Outcome> {
     store::dir::format(dir, CLUSTER, BrickId(1))?;
-    let held = Held::take(dir, CLUSTER, None)?;
+    let held = LockedDir::acquire(dir, CLUSTER, None)?;
     let raw = dir.join("raw");
     let disk = OpenOptions::new()
         .read(true)

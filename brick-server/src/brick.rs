@@ -193,7 +193,7 @@ impl Brick {
             total_bytes: usage.used_bytes + usage.free_bytes,
             free_bytes: usage.free_bytes,
             disk_bytes: usage.disk_bytes,
-            silent_ms: ms(self.disk.store.silence()),
+            silent_ms: ms(self.disk.store.stalled_for()),
             chunks: usage.chunks,
             corrupt_blocks: self.metrics.corrupt_blocks.get(),
             repaired_blocks: self.metrics.repaired_blocks.get(),
@@ -214,7 +214,7 @@ impl Brick {
 
     /// Why the brick cannot commit, unless it is the only serving replica of some chain.
     fn commit_obstacle(&self) -> Option<String> {
-        let silence = self.disk.store.silence();
+        let silence = self.disk.store.stalled_for();
         let why = if silence >= SILENT_FOR {
             silent(silence)
         } else if self.disk.committer.refused_for() >= REFUSED_FOR {
@@ -229,7 +229,7 @@ impl Brick {
     async fn report_when_hung(&self) -> BrickReport {
         loop {
             tokio::time::sleep(self.config.heartbeat).await;
-            let silence = self.disk.store.silence();
+            let silence = self.disk.store.stalled_for();
             if silence >= SILENT_FOR {
                 let last = lock(&self.last_report).clone();
                 return BrickReport { failed: Some(silent(silence)), silent_ms: ms(silence), ..last };

@@ -79,7 +79,7 @@ impl Error {
 pub fn status_of(error: &StoreError) -> Status {
     match error {
         StoreError::NoSpace => Status::Fs(FsError::NoSpace),
-        StoreError::Crowded => Status::Busy,
+        StoreError::ReserveBusy => Status::Busy,
         StoreError::Corrupt { .. } => Status::Corrupt,
         StoreError::Version(version) => Status::Behind(*version),
         StoreError::Range => Status::Malformed,

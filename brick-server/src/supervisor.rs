@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use store::ChunkStore;
-use store::dir::{self, FileStore, Held};
-use store::state::incarnations::Lives;
+use store::dir::{self, FileStore, LockedDir};
+use store::state::incarnations::Incarnations;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -68,7 +68,7 @@ impl Pauses {
 
 /// A brick's directory whose store is open. Nothing in it was changed.
 pub struct Opened {
-    held: Held,
+    held: LockedDir,
     store: FileStore,
 }
 
@@ -76,7 +76,7 @@ pub struct Opened {
 pub struct Recorded {
     opened: Opened,
     boot: BootId,
-    lives: Lives,
+    lives: Incarnations,
     saved_map: Option<ClusterMap>,
     dirty_ranges: DirtyRangeLog,
 }
@@ -89,8 +89,8 @@ impl Opened {
     pub async fn record_incarnation(self) -> Result<Recorded, Error> {
         let note = move || -> Result<_, Error> {
             let boot = BootId(u64::from_le_bytes(dir::random()?).max(1));
-            let saved_map = self.held.seen_map()?;
-            let lives = self.held.begin_life(boot, &self.store)?;
+            let saved_map = self.held.saved_map()?;
+            let lives = self.held.begin_incarnation(boot, &self.store)?;
             let dirty_ranges = dirty_range_saver::load(&self.held);
             Ok(Recorded { opened: self, boot, lives, saved_map, dirty_ranges })
         };
@@ -105,7 +105,7 @@ impl Opened {
 pub async fn open(config: &Config) -> Result<Opened, Error> {
     let (dir, cluster, brick, limits) = (config.dir.clone(), config.cluster, config.brick, config.limits);
     let open = move || -> Result<_, Error> {
-        let held = Held::take(&dir, cluster, Some(brick))?;
+        let held = LockedDir::acquire(&dir, cluster, Some(brick))?;
         let store = held.open(limits)?;
         Ok(Opened { held, store })
     };

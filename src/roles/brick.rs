@@ -116,7 +116,7 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     // Check this before a token or a brick number is used up.
     for brick_dir in brick_dirs.iter().filter(|brick_dir| brick_dir.brick.is_none()) {
         brick_dir.ensure_parent()?;
-        dir::ensure_room(&brick_dir.dir)?;
+        dir::ensure_space(&brick_dir.dir)?;
     }
     let listen = match (options.bricks.listen, &saved) {
         (Some(listen), _) => reachable(listen)?,

@@ -1,4 +1,4 @@
-//! Asynchronous access to one brick's [store](crate::store) and directory: the disk threads, the committer and the chunk
+//! Asynchronous access to one brick's [`store`] and directory: the disk threads, the committer and the chunk
 //! locks. This module knows nothing of the cluster.
 
 pub mod commit;
@@ -10,8 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use store::dir::{DirError, Held, IDENTITY_FILE, identify};
-use store::state::incarnations::Lives;
+use store::dir::{DirError, IDENTITY_FILE, LockedDir, identify};
+use store::state::incarnations::Incarnations;
 use store::{ChunkStore, Header, StoreError};
 use tokio::time::timeout;
 use wire::brick::{Change, ChunkSummary};
@@ -33,9 +33,9 @@ pub struct Directory {
     /// The path from the configuration.
     pub path: PathBuf,
     /// The list of incarnations.
-    pub lives: Mutex<Lives>,
+    pub lives: Mutex<Incarnations>,
     /// The lock on the directory. It is dropped last.
-    pub held: Held,
+    pub held: LockedDir,
 }
 
 /// One brick's disk. Dropping it closes all files of the brick.
@@ -158,7 +158,7 @@ impl Disk {
 
     /// Describes the problem if the directory was removed or replaced. Blocks on the disk.
     pub fn directory_trouble(&self) -> Option<String> {
-        let path = &self.directory.as_ref().filter(|directory| !directory.held.is_there())?.path;
+        let path = &self.directory.as_ref().filter(|directory| !directory.held.is_present())?.path;
         let dir = path.display();
         Some(match identify(path) {
             Ok(_) => format!("something else is in {dir} now"),
@@ -169,7 +169,7 @@ impl Disk {
 
     /// Saves a cluster map in the directory. Blocks on the disk.
     pub fn save_map(&self, map: &ClusterMap) -> io::Result<()> {
-        self.directory.as_ref().map_or(Ok(()), |directory| directory.held.note_map(map))
+        self.directory.as_ref().map_or(Ok(()), |directory| directory.held.save_map(map))
     }
 
     /// The incarnations that the directory lists, oldest first.
@@ -179,7 +179,7 @@ impl Disk {
 
     /// Records that the namespace has admitted this incarnation. Blocks on the disk.
     pub fn record_admission(&self) -> io::Result<()> {
-        self.directory.as_ref().map_or(Ok(()), |directory| lock(&directory.lives).counts())
+        self.directory.as_ref().map_or(Ok(()), |directory| lock(&directory.lives).mark_admitted())
     }
 }
 

@@ -40,8 +40,7 @@ pub async fn hand_off(
             if bad == 0 {
                 break;
             }
-            let (here, _) =
-                repair.disk.run(move |store| store.read_what_is_left(key, offset, MAX_IO_BYTES)).await?;
+            let (here, _) = repair.disk.run(move |store| store.read_lossy(key, offset, MAX_IO_BYTES)).await?;
             bad = offer(offset, here.data).await?;
         }
     }
@@ -108,7 +107,7 @@ async fn take(repair: &Repair, key: ChunkKey, offset: u32, offered: Bytes) -> Re
         .disk
         .run(move |store| {
             // At most `MAX_IO_BYTES`.
-            let (found, lost) = store.read_what_is_left(key, offset, offered.len() as u32)?;
+            let (found, lost) = store.read_lossy(key, offset, offered.len() as u32)?;
             let mut repaired = Vec::new();
             for (block, bytes) in (offset / BLOCK_BYTES..).zip(offered.chunks(BLOCK_BYTES as usize)) {
                 if lost.iter().any(|lost| lost.block == block)

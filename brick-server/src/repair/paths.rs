@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use store::Renewal;
+use store::PathRewrite;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::id::Ino;
@@ -60,13 +60,13 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
 async fn newcomers(repair: &Repair, came: &mut Vec<Ino>) -> Result<(), Status> {
     loop {
         if came.is_empty() {
-            *came = repair.disk.store.nameless(PAGE);
+            *came = repair.disk.store.new_inodes(PAGE);
         }
         if came.is_empty() {
             return Ok(());
         }
         let names = ask(repair, came.clone()).await?;
-        repair.disk.run(move |store| store.note_names(&names)).await?;
+        repair.disk.run(move |store| store.record_paths(&names)).await?;
         came.clear();
     }
 }
@@ -74,7 +74,7 @@ async fn newcomers(repair: &Repair, came: &mut Vec<Ino>) -> Result<(), Status> {
 /// Replaces all stored paths.
 async fn round(repair: &Repair) -> Result<(), Status> {
     let begun = Instant::now();
-    repair.disk.run(|store| store.renew_names(Renewal::Begin)).await?;
+    repair.disk.run(|store| store.rewrite_paths(PathRewrite::Begin)).await?;
     let (mut after, mut last, mut noted) = (None, None, 0);
     loop {
         let (page, end) = repair.disk.run(move |store| store.list(None, after, PAGE)).await?;
@@ -85,13 +85,13 @@ async fn round(repair: &Repair) -> Result<(), Status> {
         last = after.map(|key| key.ino);
         let names = ask(repair, inodes).await?;
         noted += names.len();
-        repair.disk.run(move |store| store.renew_names(Renewal::Add(&names))).await?;
+        repair.disk.run(move |store| store.rewrite_paths(PathRewrite::Add(&names))).await?;
         if end {
             break;
         }
         tokio::time::sleep(PAUSE).await;
     }
-    repair.disk.run(|store| store.renew_names(Renewal::End)).await?;
+    repair.disk.run(|store| store.rewrite_paths(PathRewrite::End)).await?;
     let took_s = begun.elapsed().as_secs();
     tracing::debug!(brick = %repair.cluster.id, names = noted, took_s, "noted the names of all files");
     Ok(())

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use store::StoreError;
-use store::state::scrub_position::{self, Bookmark};
+use store::state::scrub_position::{self, ScrubPosition};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ScrubReport};
@@ -75,7 +75,8 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     let period = repair.scrub_period;
     let found = repair.disk.in_directory(|dir| Ok(scrub_position::read(dir))).await.unwrap_or_default();
     // The clock may have been set back, or the period shortened.
-    let left = |found: Bookmark| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));
+    let left =
+        |found: ScrubPosition| Duration::from_millis(found.due_ms.saturating_sub(ms_in(Duration::ZERO)));
     let pause = found.map_or(period, left).min(period);
     let mut bookmark = due_in(&repair, pause, found.unwrap_or_default()).await;
     let mut next = Instant::now() + pause;
@@ -105,7 +106,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
             Ok(()) => {
                 // A scheduled round has already taken most of the period.
                 let pause = if hurried { period } else { period / 10 };
-                bookmark = due_in(&repair, pause, Bookmark::default()).await;
+                bookmark = due_in(&repair, pause, ScrubPosition::default()).await;
                 pause
             }
             Err(status) => {
@@ -124,24 +125,24 @@ fn ms_in(time: Duration) -> u64 {
     u64::try_from(now.saturating_add(time).as_millis()).unwrap_or(u64::MAX)
 }
 
-async fn note(repair: &Arc<Repair>, bookmark: Bookmark) {
+async fn note(repair: &Arc<Repair>, bookmark: ScrubPosition) {
     if let Err(error) = repair.disk.in_directory(move |dir| scrub_position::write(dir, &bookmark)).await {
         tracing::debug!(brick = %repair.cluster.id, %error, "after a restart the scrubber will go on from an earlier place");
     }
 }
 
 /// Saves when the next round starts or resumes.
-async fn due_in(repair: &Arc<Repair>, pause: Duration, from: Bookmark) -> Bookmark {
-    let bookmark = Bookmark { due_ms: ms_in(pause), ..from };
+async fn due_in(repair: &Arc<Repair>, pause: Duration, from: ScrubPosition) -> ScrubPosition {
+    let bookmark = ScrubPosition { due_ms: ms_in(pause), ..from };
     note(repair, bookmark).await;
     bookmark
 }
 
 /// Runs a scheduled round from `bookmark` on and updates that. Without a bookmark it runs a requested round.
-async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut Bookmark>) -> Result<(), Status> {
+async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut ScrubPosition>) -> Result<(), Status> {
     // A shared block is read once for each of its chunks, so a round can read more than the disk's used space.
     let (hurried, total_bytes) = (bookmark.is_none(), repair.disk.bytes_by_chain().await?.values().sum());
-    let Bookmark { mut after, done_bytes, bad_chunks, lost_blocks, .. } =
+    let ScrubPosition { mut after, done_bytes, bad_chunks, lost_blocks, .. } =
         bookmark.as_deref().copied().unwrap_or_default();
     {
         let mut report = lock(&repair.scrubber.report);
@@ -159,7 +160,7 @@ async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut Bookmark>) -> Res
             after = Some(key);
             let Some(bookmark) = bookmark.as_deref_mut() else { continue };
             let ScrubReport { done_bytes, bad_chunks, lost_blocks, .. } = repair.scrubber.report();
-            *bookmark = Bookmark { after, done_bytes, bad_chunks, lost_blocks, ..*bookmark };
+            *bookmark = ScrubPosition { after, done_bytes, bad_chunks, lost_blocks, ..*bookmark };
             if noted.elapsed() >= scrub_period / NOTES_A_PERIOD {
                 note(repair, *bookmark).await;
                 noted = Instant::now();
@@ -241,7 +242,7 @@ async fn chunk(
 
 /// The number of blocks in a range that are still corrupt.
 async fn left(repair: &Repair, key: ChunkKey, offset: u32, len: u32) -> Result<u64, Status> {
-    let (_, lost) = repair.disk.run(move |store| store.read_what_is_left(key, offset, len)).await?;
+    let (_, lost) = repair.disk.run(move |store| store.read_lossy(key, offset, len)).await?;
     Ok(lost.len() as u64)
 }
 

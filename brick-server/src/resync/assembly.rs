@@ -63,7 +63,7 @@ impl Assembly {
             return Ok(());
         }
         for Range { start, end } in self.blocks_in(from..end) {
-            store.stage_kept(&mut self.staged, Extent { offset: start, len: end - start })?;
+            store.stage_existing(&mut self.staged, Extent { offset: start, len: end - start })?;
         }
         self.next = end;
         Ok(())
@@ -123,7 +123,7 @@ impl Assembly {
     /// Takes a block of `len` bytes of which only the checksum was sent.
     fn take_lost(&mut self, store: &dyn ChunkStore, lost: LostBlock, len: usize) -> Result<(), StoreError> {
         let offset = lost.block * BLOCK_BYTES;
-        let (here, _) = store.read_what_is_left(self.to.key, offset, BLOCK_BYTES)?;
+        let (here, _) = store.read_lossy(self.to.key, offset, BLOCK_BYTES)?;
         let mut block = here.data.to_vec();
         block.truncate(len);
         block.resize(BLOCK_BYTES as usize, 0);

@@ -89,7 +89,7 @@ pub async fn read_for_copy(
     key: ChunkKey,
     part: Extent,
 ) -> Result<(ReadBytes, Vec<LostBlock>), Status> {
-    let attempt = || resync.disk.run(move |store| store.read_what_is_left(key, part.offset, part.len));
+    let attempt = || resync.disk.run(move |store| store.read_lossy(key, part.offset, part.len));
     let (found, lost) = attempt().await?;
     if lost.is_empty() {
         return Ok((found, lost));

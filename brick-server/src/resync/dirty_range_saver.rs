@@ -1,4 +1,4 @@
-//! Appends the [dirty-range log](super::dirty_ranges) to [its files](trail_files) while a replica is down. Otherwise it
+//! Appends the [dirty-range log](super::dirty_ranges) to [its files](store::state::dirty_ranges) while a replica is down. Otherwise it
 //! expires entries after [`DIRTY_RANGES_KEPT`]. No write waits for this loop.
 //!
 //! 1. The log survives a restart. A kill loses the last [`BUSY_PAUSE`] of it
@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use store::dir::Held;
+use store::dir::LockedDir;
 use store::state::dirty_ranges as range_log;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ const IDLE_PAUSE: Duration = Duration::from_millis(500);
 const BATCH_STEPS: usize = 4096;
 
 /// Loads the log of earlier incarnations. Blocks on the disk.
-pub fn load(held: &Held) -> DirtyRangeLog {
+pub fn load(held: &LockedDir) -> DirtyRangeLog {
     let (mut dirty_ranges, now) = (DirtyRangeLog::new(DIRTY_RANGES), Instant::now());
     if let Err(error) =
         held.path().and_then(|dir| range_log::each(dir, |step| dirty_ranges.append(step, now)))

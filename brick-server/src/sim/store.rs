@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use store::{
-    ChunkStore, Header, PIECE_BYTES, PieceDigest, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged,
-    StoreCounters, StoreError, TRUNCATION_STEP, Usage, checksum,
+    ChunkStore, Header, PIECE_BYTES, PathRewrite, PieceDigest, Prepared, Pressure, ReadBytes, Staged,
+    StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
 };
 use wire::brick::{Change, Extent, LostBlock, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
@@ -153,7 +153,7 @@ impl ChunkStore for SimStore {
         Ok(ReadBytes { version: chunk.header.version, data: data.into() })
     }
 
-    fn read_what_is_left(
+    fn read_lossy(
         &self,
         key: ChunkKey,
         offset: u32,
@@ -272,7 +272,7 @@ impl ChunkStore for SimStore {
         Ok(())
     }
 
-    fn stage_kept(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError> {
+    fn stage_existing(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError> {
         let mut bytes = self.read(staged.key(), part.offset, part.len)?.data.to_vec();
         bytes.resize(part.len as usize, 0);
         self.stage(staged, part.offset, &bytes.into())
@@ -321,18 +321,18 @@ impl ChunkStore for SimStore {
         Ok(())
     }
 
-    fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Shrunk>, StoreError> {
+    fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Truncated>, StoreError> {
         let mut state = lock(&self.state);
         state.check()?;
         let Some(before) = state.live.get(&key).map(|c| c.header).filter(|h| h.version <= up_to) else {
             return Ok(None);
         };
         state.put(key, None);
-        Ok(Some(Shrunk { before, freed_blocks: before.blocks }))
+        Ok(Some(Truncated { before, freed_blocks: before.blocks }))
     }
 
     /// At a block.
-    fn cut(&self, key: ChunkKey, len: u32) -> Result<Option<Shrunk>, StoreError> {
+    fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError> {
         let mut state = lock(&self.state);
         state.check()?;
         let Some(Chunk { header: before, mut blocks }) =
@@ -351,7 +351,7 @@ impl ChunkStore for SimStore {
             ..before
         };
         state.put(key, Some(Chunk { header, blocks }));
-        Ok(Some(Shrunk { before, freed_blocks }))
+        Ok(Some(Truncated { before, freed_blocks }))
     }
 
     fn repair(&self, _: ChunkKey, _: ChunkVersion, _: u32, _: &[u8]) -> Result<bool, StoreError> {
@@ -413,15 +413,15 @@ impl ChunkStore for SimStore {
         Ok((Some(chunk.header), starts.map(digest).collect()))
     }
 
-    fn note_names(&self, _: &[(Ino, Bytes)]) -> Result<(), StoreError> {
+    fn record_paths(&self, _: &[(Ino, Bytes)]) -> Result<(), StoreError> {
         Ok(())
     }
 
-    fn nameless(&self, _: usize) -> Vec<Ino> {
+    fn new_inodes(&self, _: usize) -> Vec<Ino> {
         Vec::new()
     }
 
-    fn renew_names(&self, _: Renewal<'_>) -> Result<(), StoreError> {
+    fn rewrite_paths(&self, _: PathRewrite<'_>) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -466,7 +466,7 @@ impl ChunkStore for SimStore {
         }
     }
 
-    fn has_room(&self, _: u64) -> bool {
+    fn has_space(&self, _: u64) -> bool {
         !lock(&self.state).full
     }
 

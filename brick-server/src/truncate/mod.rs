@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use store::{Shrunk, StoreError};
+use store::{StoreError, Truncated};
 use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, Cut, MOST_CUTS, TrimOrder, Trimmed};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
@@ -170,7 +170,7 @@ async fn truncate_chunk(job: &Job<'_>, key: ChunkKey, cut: Option<u32>) -> Resul
         Some(len) => shorten(truncations, key, len).await?,
         None => truncations.disk.run(move |store| store.remove(key, ChunkVersion(u64::MAX))).await?,
     };
-    let Some(Shrunk { before, freed_blocks }) = shrunk else { return Ok(None) };
+    let Some(Truncated { before, freed_blocks }) = shrunk else { return Ok(None) };
     truncations.metrics.trimmed_chunks.add(1);
     let after = if cut.is_some() { truncations.disk.chunk(key).await? } else { None };
     truncations.resync.truncated(key, before, after);
@@ -180,8 +180,8 @@ async fn truncate_chunk(job: &Job<'_>, key: ChunkKey, cut: Option<u32>) -> Resul
     Ok(Some(u64::from(counted) * u64::from(BLOCK_BYTES)))
 }
 
-async fn shorten(truncations: &Truncations, key: ChunkKey, len: u32) -> Result<Option<Shrunk>, Status> {
-    let attempt = || truncations.disk.try_run(move |store| store.cut(key, len));
+async fn shorten(truncations: &Truncations, key: ChunkKey, len: u32) -> Result<Option<Truncated>, Status> {
+    let attempt = || truncations.disk.try_run(move |store| store.truncate(key, len));
     match attempt().await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {
             let Some(header) = truncations.disk.chunk(key).await? else { return Ok(None) };

@@ -57,7 +57,7 @@ pub async fn prepare_with_repair(
         Err(StoreError::Corrupt { version, blocks, .. }) => {
             repair_blocks(&writes.repair, view, (key, version), &blocks, Unanswered::Busy).await?;
         }
-        Err(StoreError::NoSpace | StoreError::Crowded) => {
+        Err(StoreError::NoSpace | StoreError::ReserveBusy) => {
             writes.resync.staging.drop_abandoned();
             writes.disk.commit().await?;
         }
@@ -65,7 +65,7 @@ pub async fn prepare_with_repair(
     }
     for _ in 0..CROWDED_ROUNDS {
         match attempt().await? {
-            Err(StoreError::Crowded) => writes.disk.commit().await?,
+            Err(StoreError::ReserveBusy) => writes.disk.commit().await?,
             other => return other.map_err(|e| status_of(&e)),
         }
     }

@@ -166,7 +166,7 @@ async fn carry_out_at(
     };
     let others = view.others(writes.cluster.id)?;
     let (prepared, acks) =
-        if bytes >= writes.cut_through_bytes && writes.disk.store.has_room(4 * bytes as u64) {
+        if bytes >= writes.cut_through_bytes && writes.disk.store.has_space(4 * bytes as u64) {
             tokio::join!(
                 prepare_with_repair(writes, view, key, base, change, &payload),
                 forward_all(&writes.cluster, view, &others, &forward, request.fed, &forwarded),

@@ -1,18 +1,19 @@
-//! The checksum of users' data: the low 32 bits of XXH3 (Collet, 2019).
+//! The checksum of user data: the low 32 bits of XXH3 (Collet, 2019).
 //!
-//! It has to notice damage, and also to tell a block from an older or another one: replay, repair and the comparison of copies rely on
-//! that. No CRC does, since all data that ends in its own CRC has the same one, as an ext4 superblock does with CRC32C. See
-//! docs/internals/chunk-store.md.
+//! It must detect corruption, and also distinguish two valid blocks: replay, repair and replica comparison rely on
+//! that. A CRC cannot, because all data that ends in its own CRC has the same CRC. An ext4 superblock is an example for
+//! CRC32C. See docs/internals/chunk-store.md.
 //!
-//! 1. Blocks that carry their own CRC32C are told apart (`blocks_with_their_own_crc_differ`; the store's tests write such blocks).
+//! 1. Blocks that end in their own CRC32C have different checksums (`blocks_with_their_own_crc_differ`). The engine's
+//!    tests write such blocks.
 //! 2. Its values never change (`checksums_are_golden`).
 
 use twox_hash::XxHash3_64;
 
-/// Of a block of zeros.
+/// The checksum of a block of zeros.
 pub const OF_ZEROS: u32 = 0x48c6_89ba;
 
-/// Of a block, or of a record of the journal.
+/// The checksum of a block or of a journal record's body.
 pub fn of(bytes: &[u8]) -> u32 {
     XxHash3_64::oneshot(bytes) as u32
 }
@@ -23,7 +24,7 @@ mod tests {
     use crate::disk::BLOCK;
     use crate::disk::faulty::Random;
 
-    /// As the reference implementation has them.
+    /// The values are those of the reference implementation.
     #[test]
     fn checksums_are_golden() {
         let counting: Vec<u8> = (0..BLOCK).map(|at| (at % 251) as u8).collect();

@@ -8,7 +8,7 @@ use wire::brick::{Change, Extent, LostBlock, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
-use crate::{Header, PieceDigest, Renewal, StoreCounters, StoreError};
+use crate::{Header, PathRewrite, PieceDigest, StoreCounters, StoreError};
 
 /// What shortening a chunk adds to its version. Each replica truncates by itself. A step of one could give a
 /// truncated copy the version of another copy that applied a write instead.
@@ -23,14 +23,13 @@ pub fn is_clone_range(offset: u32, len: u32) -> bool {
 /// Bytes of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadBytes {
-    /// Version they were read at; 0: there is no such chunk.
+    /// The chunk's version, or 0 if the chunk does not exist.
     pub version: ChunkVersion,
-    /// The bytes; they end where the chunk ends.
+    /// The bytes. They stop at the end of the chunk.
     pub data: Bytes,
 }
 
-/// A change that only has to be published. Dropped otherwise, what it took is free again. What
-/// is in it is the matter of the store that made it.
+/// A write that is ready to be published. Dropping it frees its blocks. Only the store that made it knows its content.
 #[derive(Debug)]
 pub struct Prepared(Box<dyn Any + Send>);
 
@@ -40,7 +39,7 @@ impl Prepared {
         Prepared(Box::new(change))
     }
 
-    /// What the store put in.
+    /// Unwraps the store's value.
     ///
     /// # Errors
     /// [`StoreError::Range`] if another kind of store made it.
@@ -49,8 +48,8 @@ impl Prepared {
     }
 }
 
-/// The parts of a chunk's future content that are there already. Dropped otherwise, what they
-/// took is free again. What is in it is the matter of the store it was given to first.
+/// The parts of a chunk's replacement that are written so far. Dropping it frees their blocks. Only the store that
+/// staged the first part knows its content.
 #[derive(Debug)]
 pub struct Staged {
     key: ChunkKey,
@@ -59,7 +58,7 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// Nothing yet of what this chunk is to be.
+    /// An empty replacement for a chunk.
     pub fn of(key: ChunkKey) -> Staged {
         Staged { key, parts: None, digest: 0 }
     }
@@ -74,7 +73,7 @@ impl Staged {
         self.digest
     }
 
-    /// What the store has put in, or nothing yet.
+    /// Takes the store's value, or the default if nothing is staged.
     ///
     /// # Errors
     /// [`StoreError::Range`] if another kind of store put it in.
@@ -85,7 +84,7 @@ impl Staged {
         }
     }
 
-    /// Puts it back, with its digest.
+    /// Puts the store's value back, with the new digest.
     pub fn put(&mut self, digest: u64, parts: impl Any + Send) {
         self.digest = digest;
         self.parts = Some(Box::new(parts));
@@ -97,40 +96,40 @@ impl Staged {
 pub struct Usage {
     /// Bytes of blocks in use.
     pub used_bytes: u64,
-    /// Bytes it can still take.
+    /// Bytes available for new data.
     pub free_bytes: u64,
-    /// Size of its disk, or of its part of one that it shares; 0 where nobody knows. Others may have taken some of it.
+    /// The size of the disk, or this store's share of it; 0 if unknown. Other programs may use a part of it.
     pub disk_bytes: u64,
-    /// Chunks.
+    /// The number of chunks.
     pub chunks: u64,
 }
 
-/// How much waits for a commit.
+/// How much data waits for a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
-    /// Nothing does.
+    /// Everything is committed.
     Clean,
-    /// Something does.
+    /// Some data is not committed.
     Some,
     /// A commit should begin now.
     Much,
-    /// Writers should wait for one.
+    /// Writers should wait for a commit.
     TooMuch,
 }
 
-/// Part of the answer to a cut: what it did to a chunk.
+/// The effect of a truncation or removal on a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shrunk {
-    /// The chunk's header before.
+pub struct Truncated {
+    /// The chunk's previous header.
     pub before: Header,
     /// Blocks that became free.
     pub freed_blocks: u32,
 }
 
-/// Chunks on one disk. Calls block, and may come from many threads; changes of one chunk must
-/// come one after another, or those that lose get [`StoreError::Version`].
+/// Chunks on one disk. Calls block and may come from many threads. The caller serialises the writes of one chunk; the
+/// loser of a race gets [`StoreError::Version`].
 pub trait ChunkStore: Send + Sync + 'static {
-    /// What is known of a chunk, if it exists.
+    /// The header of a chunk, if it exists.
     ///
     /// # Errors
     /// [`StoreError::Failed`].
@@ -142,19 +141,19 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Corrupt`], [`StoreError::Failed`].
     fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError>;
 
-    /// [`ChunkStore::read`] where blocks that fail their checksum read as zeros, and are named with it.
+    /// Like [`ChunkStore::read`], but returns zeros for corrupt blocks and lists them.
     ///
     /// # Errors
     /// [`StoreError::Failed`].
-    fn read_what_is_left(
+    fn read_lossy(
         &self,
         key: ChunkKey,
         offset: u32,
         len: u32,
     ) -> Result<(ReadBytes, Vec<LostBlock>), StoreError>;
 
-    /// Does all of a change that can fail, without anyone seeing it. `base` is the version it
-    /// builds on.
+    /// Performs the steps of a write that can fail, without making it visible. `base` is the version that it applies
+    /// to.
     ///
     /// # Errors
     /// Every [`StoreError`]; nothing has changed then.
@@ -172,13 +171,13 @@ pub trait ChunkStore: Send + Sync + 'static {
         false
     }
 
-    /// Makes a prepared change visible as version `to`, which is above the one it builds on.
+    /// Makes a prepared write visible as version `to`, which must be above its base.
     ///
     /// A clone takes the content that its source has at this moment, and shares its blocks. It lengthens the chunk to the
     /// source's last byte in the range, and never shortens it.
     ///
     /// # Errors
-    /// [`StoreError::Version`], [`StoreError::Range`], [`StoreError::Failed`]; what was prepared is dropped then.
+    /// [`StoreError::Version`], [`StoreError::Range`], [`StoreError::Failed`]. The prepared write is dropped then.
     fn publish(
         &self,
         prepared: Prepared,
@@ -187,31 +186,31 @@ pub trait ChunkStore: Send + Sync + 'static {
         to: ChunkVersion,
     ) -> Result<Header, StoreError>;
 
-    /// Writes a part of a chunk's future content, block-aligned, after what was staged before. As many blocks as the chunk has now
-    /// count as written over, which a full store has room for.
+    /// Writes a part of a chunk's replacement. The part is block-aligned and lies after the earlier parts. Up to the
+    /// chunk's present number of blocks count as an overwrite, which a full store accepts.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`], [`StoreError::Crowded`], [`StoreError::Range`], [`StoreError::Failed`].
+    /// [`StoreError::NoSpace`], [`StoreError::ReserveBusy`], [`StoreError::Range`], [`StoreError::Failed`].
     fn stage(&self, staged: &mut Staged, offset: u32, data: &Bytes) -> Result<(), StoreError>;
 
-    /// [`ChunkStore::stage`] of what the chunk has there now, with zeros where it has nothing. Whole blocks are not read: one that has
-    /// rotted stays so until a reader or the scrubber meets it.
+    /// Stages the chunk's present bytes in a range, with zeros for holes. It does not read whole blocks, so a corrupt
+    /// block stays corrupt until a reader or the scrubber finds it.
     ///
     /// # Errors
-    /// As [`ChunkStore::stage`]; [`StoreError::Corrupt`] of a block that is cut through.
-    fn stage_kept(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError>;
+    /// As [`ChunkStore::stage`]. [`StoreError::Corrupt`] if the range ends inside a corrupt block.
+    fn stage_existing(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError>;
 
-    /// Stages a block that nobody can read any more: reading it fails here, too, until it is written or put
-    /// right.
+    /// Stages a block that no replica can read. Reads of it fail here too, until it is overwritten or repaired.
     ///
     /// # Errors
     /// As [`ChunkStore::stage`].
     fn stage_lost(&self, staged: &mut Staged, lost: LostBlock) -> Result<(), StoreError>;
 
-    /// Makes what was staged the whole content of a chunk.
+    /// Atomically replaces a chunk's content with the staged parts.
     ///
     /// # Errors
-    /// [`StoreError::Version`] if it has changed since something of it was kept, [`StoreError::Range`], [`StoreError::Failed`].
+    /// [`StoreError::Version`] if the chunk has changed since [`ChunkStore::stage_existing`], [`StoreError::Range`],
+    /// [`StoreError::Failed`].
     fn switch(
         &self,
         key: ChunkKey,
@@ -221,7 +220,7 @@ pub trait ChunkStore: Send + Sync + 'static {
         staged: Staged,
     ) -> Result<(), StoreError>;
 
-    /// Gives a chunk another version, with the bytes it has.
+    /// Changes a chunk's version and keeps its bytes.
     ///
     /// # Errors
     /// [`StoreError::Failed`].
@@ -231,16 +230,15 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`StoreError::Failed`].
-    fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Shrunk>, StoreError>;
+    fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Truncated>, StoreError>;
 
     /// Shortens a chunk to `len`, if it is longer; its version then grows by [`TRUNCATION_STEP`].
     ///
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::NoSpace`], [`StoreError::Failed`].
-    fn cut(&self, key: ChunkKey, len: u32) -> Result<Option<Shrunk>, StoreError>;
+    fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError>;
 
-    /// Puts a block right that fails its checksum: `data`, padded with zeros, must be exactly
-    /// what the checksum was made of. Says whether it was.
+    /// Repairs a corrupt block if `data`, padded with zeros, matches the block's checksum. Returns whether it did.
     ///
     /// # Errors
     /// [`StoreError::NoSpace`], [`StoreError::Failed`].
@@ -252,8 +250,8 @@ pub trait ChunkStore: Send + Sync + 'static {
         data: &[u8],
     ) -> Result<bool, StoreError>;
 
-    /// Up to `max` chunks in order, after `after`, of one chain or all; and whether that was
-    /// the last one.
+    /// Lists up to `max` chunks after `after` in key order, of one chain or of all. The flag is true at the end of the
+    /// listing.
     ///
     /// # Errors
     /// [`StoreError::Failed`].
@@ -265,7 +263,7 @@ pub trait ChunkStore: Send + Sync + 'static {
         max: usize,
     ) -> Result<(Vec<(ChunkKey, Header)>, bool), StoreError>;
 
-    /// Where a chunk holds data, in order, not touching; and its header, if it exists.
+    /// The chunk's header, if it exists, and its data extents in order. Adjacent extents are merged.
     ///
     /// # Errors
     /// [`StoreError::Failed`].
@@ -284,39 +282,39 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Corrupt`], [`StoreError::Failed`].
     fn pieces(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<PieceDigest>), StoreError>;
 
-    /// Notes paths of files for `salvage`; durable with the next commit.
+    /// Records the paths of files for salvage. They become durable with the next commit.
     ///
     /// # Errors
     /// [`StoreError::NoSpace`], [`StoreError::Failed`].
-    fn note_names(&self, names: &[(Ino, Bytes)]) -> Result<(), StoreError>;
+    fn record_paths(&self, names: &[(Ino, Bytes)]) -> Result<(), StoreError>;
 
-    /// Up to `max` files that got a chunk here since they were asked for last, so that their names
-    /// may not be known. After a restart, or where very many come at once, some are missing.
-    fn nameless(&self, max: usize) -> Vec<Ino>;
+    /// Takes up to `max` inodes that got a new chunk since the last call, and whose paths may be unknown. It misses
+    /// some after a restart, or when very many arrive at once.
+    fn new_inodes(&self, max: usize) -> Vec<Ino>;
 
-    /// A step of noting all names again: what was noted before the first one is forgotten with the last.
+    /// One step of rewriting all paths. The last step drops the paths that were recorded before the first.
     ///
     /// # Errors
-    /// As [`ChunkStore::note_names`].
-    fn renew_names(&self, step: Renewal<'_>) -> Result<(), StoreError>;
+    /// As [`ChunkStore::record_paths`].
+    fn rewrite_paths(&self, step: PathRewrite<'_>) -> Result<(), StoreError>;
 
     /// Makes everything published durable.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`] if neither the index nor a summary has room: nothing is lost, and a later commit
-    /// may succeed. [`StoreError::Failed`].
+    /// [`StoreError::NoSpace`] if neither the index nor a spill file has space. Nothing is lost then, and a later
+    /// commit may succeed. [`StoreError::Failed`].
     fn commit(&self) -> Result<(), StoreError>;
 
-    /// Brings what was committed from the journal to data files, table of owners and index, as far as that has room. Nothing
-    /// gets more durable by it; but [`salvage`](crate::salvage) finds it then without the journal.
+    /// Copies committed state from the journal to the data files, the owner table and, space permitting, the index.
+    /// This adds no durability, but [`salvage`](crate::salvage) then finds the data without the journal.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`], [`StoreError::Failed`]; the journal has it all.
+    /// [`StoreError::NoSpace`], [`StoreError::Failed`]. The journal still has everything.
     fn write_back(&self) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// The last commit, and a write-back.
+    /// Commits and writes back for the last time.
     ///
     /// # Errors
     /// As [`ChunkStore::commit`].
@@ -327,30 +325,30 @@ pub trait ChunkStore: Send + Sync + 'static {
         Ok(())
     }
 
-    /// How much waits for a commit.
+    /// How much data waits for a commit.
     fn pressure(&self) -> Pressure;
 
-    /// Number of the last record of its journal: what it names is on stable storage, and it only grows, over all openings. 0 where
-    /// nothing was ever committed, or nobody counts.
+    /// The sequence number of the last durable journal record. It never decreases, even across restarts. It is 0 before
+    /// the first commit, and for a store without a journal.
     fn records(&self) -> u64;
 
-    /// What it has counted since it was opened.
+    /// The counters since the store was opened.
     fn counters(&self) -> StoreCounters;
 
     /// How full it is.
     fn usage(&self) -> Usage;
 
-    /// Whether `bytes` can be taken without a second thought.
-    fn has_room(&self, bytes: u64) -> bool;
+    /// Whether the store has ample free blocks for `bytes`.
+    fn has_space(&self, bytes: u64) -> bool;
 
-    /// For how long its disk has left something unanswered, and answered nothing else.
-    fn silence(&self) -> Duration {
+    /// How long the disk has had outstanding requests without completing any.
+    fn stalled_for(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Why it serves no more, if so.
+    /// The reason for the store's failure, if it has failed.
     fn failure(&self) -> Option<String>;
 
-    /// Declares it failed: every later call is refused.
+    /// Marks the store as failed. It rejects every later call.
     fn fail(&self, why: String);
 }

@@ -1,4 +1,4 @@
-//! What a store counts: how many bytes each part of it wrote for the bytes it was given.
+//! The store's I/O counters, which show its write amplification.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,17 +11,17 @@ pub struct StoreCounters {
     pub journal_bytes: u64,
     /// Written to the data files.
     pub data_bytes: u64,
-    /// Written to the table of owners.
+    /// Written to the owner table.
     pub owner_bytes: u64,
     /// Written by the index: flushes and compactions.
     pub index_bytes: u64,
     /// Read from the data files.
     pub read_bytes: u64,
-    /// Commits that made something durable, a number.
+    /// The number of commits that made something durable.
     pub commits: u64,
-    /// Flushes asked of the disk, a number.
+    /// The number of disk flushes.
     pub flushes: u64,
-    /// Times the journal was trimmed, a number.
+    /// The number of checkpoints.
     pub checkpoints: u64,
 }
 
@@ -32,9 +32,9 @@ impl StoreCounters {
     }
 }
 
-/// The counters a store keeps itself; the index keeps its own.
+/// The live counters of a store. The index keeps its own.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct Counters {
     /// See [`StoreCounters::payload_bytes`].
     pub payload_bytes: AtomicU64,
     /// See [`StoreCounters::journal_bytes`].
@@ -58,8 +58,8 @@ pub fn add(counter: &AtomicU64, n: u64) {
     counter.fetch_add(n, Ordering::Relaxed);
 }
 
-impl Tally {
-    /// All of them, with what the index says.
+impl Counters {
+    /// A snapshot, with the index's count.
     pub fn read(&self, index_bytes: u64) -> StoreCounters {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         StoreCounters {

@@ -3,15 +3,15 @@
 use wire::chunk::ChunkKey;
 use wire::id::ChunkVersion;
 
-/// What a store could not do.
+/// The reason why an operation of the store failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// There is no room for new data. Nothing has changed.
+    /// There is no space for new data. Nothing has changed.
     #[error("no space left on the brick")]
     NoSpace,
-    /// The room that a full store keeps for overwrites is taken by others, until those are committed. Nothing has changed.
+    /// Other overwrites use up the reserve of a full store until the next commit. Nothing has changed.
     #[error("the brick is full, and overwrites wait for each other")]
-    Crowded,
+    ReserveBusy,
     /// These blocks of the chunk fail their checksum. Nothing has changed.
     #[error("blocks {blocks:?} of chunk {key} fail their checksum")]
     Corrupt {
@@ -22,13 +22,13 @@ pub enum StoreError {
         /// Numbers of the blocks in the chunk.
         blocks: Vec<u32>,
     },
-    /// The chunk has another version than the caller builds on. Nothing has changed.
+    /// The chunk is not at the caller's base version. Nothing has changed.
     #[error("the chunk is at version {0}")]
     Version(ChunkVersion),
-    /// A range that is outside of what a chunk can be.
+    /// The range is not valid for a chunk.
     #[error("a range no chunk has")]
     Range,
-    /// The disk or the index failed; the store serves no more.
+    /// The disk or the index failed. The store rejects all further calls.
     #[error("the brick's disk failed: {0}")]
     Failed(String),
 }

@@ -1,44 +1,48 @@
-//! The chunk store: chunks of bytes with versions and checksums on one disk.
+//! The chunk store: versioned, checksummed chunks on one disk.
 //!
 //! ```text
-//! DIR/brick.json    whose directory this is, and in which format (see `dir`)
-//! DIR/lock          locked by the process that serves it; holds its number
-//! DIR/data.N        4 KiB blocks, in no order (see `disk`, `alloc`)
-//! DIR/journal.0/.1  what was committed since the last checkpoint (see `journal`, `log`)
-//! DIR/summary.0/.1  what was committed before that, while the index has no room for it (see `summary`)
-//! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `record`)
-//! DIR/owners.N      block -> whose it was when it was written (see `owners`)
-//! DIR/hints         inode -> path (see `hints`)
-//! DIR/scrub         how far the scrubber is (see `bookmark`)
-//! DIR/trails        which bytes were written while a member is away (see `trail_files`)
+//! DIR/brick.json    the cluster, the brick and the format (see `dir`)
+//! DIR/lock          locked by the serving process; holds its process id
+//! DIR/data.N        4 KiB blocks, in no order (see `disk`, `blocks`)
+//! DIR/journal.0/.1  the commits since the last checkpoint (see `journal`)
+//! DIR/summary.0/.1  earlier index changes, while the index has no free space (see `journal::spill`)
+//! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `index`)
+//! DIR/owners.N      block -> the chunk that it was written for (see `owners`)
+//! DIR/hints         inode -> path (see `state::path_hints`)
+//! DIR/lives         the brick's incarnations (see `state::incarnations`)
+//! DIR/map           the newest cluster map (see `state::saved_map`)
+//! DIR/scrub         the scrubber's position (see `state::scrub_position`)
+//! DIR/trails        the bytes written while a replica is down (see `state::dirty_ranges`)
 //! ```
 //!
-//! Nothing is ever written in place: a change goes to fresh blocks, is then pointed to by an
-//! index entry in memory (*unstable*), and becomes durable with the next commit: data, then one
-//! record in the journal. The index is a cache of the journal. Why it is built so, and what it
-//! costs: docs/internals/chunk-store.md.
+//! The store never writes in place. A write goes to fresh blocks, and an index entry in memory points to them. The next
+//! commit makes it durable: first the data, then one journal record. The index is a cache of the journal.
+//! docs/internals/chunk-store.md gives the reasons and the costs.
 //!
-//! | to understand | read |
+//! Each module imports only modules below it in this table.
+//!
+//! | Module | Concept |
 //! |---|---|
-//! | a change's way | `edit` (prepare), `change` (publish), `overlay`, `held`, `commit`, `backlog`, `checkpoint` |
-//! | a copy from another member | `staging` |
-//! | what is on disk | `record`, `checksum`, `journal`, `owners`, `hints`, `dir` |
-//! | after a crash | `open`, `log`; without a cluster, `salvage` |
-//! | space | `alloc`, `blocks` (owners counted), `lease`, `space`, `clones`; on a full disk `backlog`, `summary` |
-//! | the disk | `disk` (the trait), `file_disk`, `uring`; `faulty`, its twin for tests |
+//! | [`salvage`] | extracts files from a brick directory without a cluster |
+//! | [`dir`] | formats, identifies, locks and opens a brick directory |
+//! | `engine` | the implementation of [`ChunkStore`]: writes, commits, checkpoints and recovery |
+//! | `chunk_store`, `error`, `counters` | the interface |
+//! | `journal` | the log, the index's write buffer and its spill files |
+//! | [`index`], `owners`, `blocks`, [`state`] | chunk metadata, block owners, free space, and small state files |
+//! | [`checksum`], [`disk`] | block checksums and block I/O |
 //!
-//! 1. After a crash each chunk is at a version between the last committed and the last
-//!    acknowledged one, with exactly that version's bytes (`crashes_keep_what_was_committed`).
-//! 2. No bytes are returned that fail their checksum (`flipped_bits_are_found`,
-//!    `rotten_and_stray_blocks_are_detected`).
-//! 3. A block is reused only when neither a durable index nor a reader can look at it, and no
-//!    block is lost for good (`crashes_keep_what_was_committed`).
+//! 1. After a crash, each chunk is at a version between the last committed and the last acknowledged one, with exactly
+//!    that version's bytes (`crashes_keep_what_was_committed`).
+//! 2. A read never returns bytes that fail their checksum (`flipped_bits_are_found`,
+//!    `corrupt_and_misdirected_blocks_are_detected`).
+//! 3. The store reuses a block only when no durable index and no reader refers to it, and leaks no block
+//!    (`crashes_keep_what_was_committed`).
 //! 4. Bytes of a block beyond the chunk's length are zeros (`random_changes_match_the_model`).
-//! 5. A full disk refuses new data and nothing else (`a_full_disk_refuses_new_data_only`).
-//! 6. A journal with a part missing is refused, never read as a shorter one (`a_hole_is_refused`,
+//! 5. A full disk rejects only new data (`full_disk_rejects_only_new_data`).
+//! 6. The store rejects a journal with a gap, and never reads it as a shorter one (`journal_with_gap_is_rejected`,
 //!    `damaged_journals_are_detected`).
 //!
-//! The store knows nothing of files, chains, members or the network.
+//! The store knows nothing of files, replication or the network.
 
 mod blocks;
 pub mod checksum;
@@ -56,7 +60,7 @@ pub mod salvage;
 pub mod state;
 
 pub use chunk_store::{
-    ChunkStore, Prepared, Pressure, ReadBytes, Shrunk, Staged, TRUNCATION_STEP, Usage, is_clone_range,
+    ChunkStore, Prepared, Pressure, ReadBytes, Staged, TRUNCATION_STEP, Truncated, Usage, is_clone_range,
 };
 pub use counters::StoreCounters;
 pub use disk::Io;
@@ -65,4 +69,4 @@ pub use engine::{Engine, Limits};
 pub use error::StoreError;
 pub use index::pieces::{PIECE_BYTES, PieceDigest};
 pub use index::record::Header;
-pub use state::path_hints::Renewal;
+pub use state::path_hints::PathRewrite;

@@ -1,21 +1,21 @@
-//! The table of owners: for each block of the data files, whose it was when it was written. With it
-//! `salvage` finds files even where the index is lost.
+//! The owner table: for each block of the data files, the chunk that it was written for. Salvage uses it when the index
+//! is lost.
 //!
 //! ```text
 //! owner   inode u64 | index u48 | block u16 | version u48 | length of the chunk u32
 //!         | checksum of the block u32 | check u16: low half of the crc32c of the 30 bytes before
 //! ```
-//! Numbers are little endian. The highest 16 bits of the version are in the [highest of other numbers](SPARE), which those never need.
-//! The owner of block *n* is at 32 *n*. A block of a clone names the chunk
-//! it was written for; the clone is known to index and journal only.
+//! Numbers are little endian. The highest 16 bits of the version are stored in [unused high bits](SPARE) of other
+//! fields. The owner of block *n* is at offset 32 *n*. A cloned block names its original chunk: only the index and the
+//! journal know the clone.
 //!
 //! | version | since | why |
 //! |---|---|---|
 //! | 1 | 0.1.0 | the first |
-//! | 2 | 0.1.0 | all bits of a version: release 0.1.0 stores a time in the high bits. What 1 wrote reads as it did |
+//! | 2 | 0.1.0 | all 64 bits of the version, whose high bits hold a time; entries of version 1 read as before |
 //!
-//! 1. Whatever the journal does not tell any more, the table tells: it is flushed before the
-//!    journal is trimmed (`owners_are_there_after_a_trim`).
+//! 1. The table has the owners of all blocks that the journal no longer mentions, because a checkpoint flushes it first
+//!    (`owners_survive_a_checkpoint`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,26 +31,26 @@ pub const OWNER_BYTES: usize = 32;
 const IN_BLOCK: u64 = (BLOCK / OWNER_BYTES) as u64;
 /// Blocks of the table that are changed at a time.
 const BATCH: usize = 256;
-/// Bytes of an owner, and how many of their highest bits have those of the version from the 48th on: of index, block, length and inode.
+/// The byte offsets and bit counts that hold bits 48 to 63 of the version: the top of index, block, length and inode.
 const SPARE: [(usize, u32); 4] = [(13, 5), (15, 2), (25, 5), (7, 4)];
 
-/// Whose a block was when it was written.
+/// The chunk that a block was written for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
     /// The chunk.
     pub key: ChunkKey,
-    /// Which block of it.
+    /// The block's number in the chunk.
     pub block: u16,
-    /// The chunk's version then.
+    /// The chunk's version at that write.
     pub version: u64,
-    /// The chunk's length then, in bytes.
+    /// The chunk's length at that write, in bytes.
     pub len: u32,
     /// See [`crate::checksum`].
     pub checksum: u32,
 }
 
 impl Owner {
-    /// The bytes that are stored; those of no owner if it has numbers that no file has.
+    /// The stored bytes. An owner with out-of-range numbers is stored as an empty entry.
     pub fn encode(&self) -> [u8; OWNER_BYTES] {
         let mut out = [0; OWNER_BYTES];
         out[..8].copy_from_slice(&self.key.ino.0.to_le_bytes());
@@ -72,7 +72,7 @@ impl Owner {
         out
     }
 
-    /// Reads what [`Owner::encode`] made; `None` if there is none.
+    /// Decodes an entry. Returns `None` if it is empty or damaged.
     pub fn decode(bytes: &[u8]) -> Option<Owner> {
         let mut bytes: [u8; OWNER_BYTES] = bytes.try_into().ok()?;
         if bytes == [0; OWNER_BYTES] || bytes[30..] != (crc32c::crc32c(&bytes[..30]) as u16).to_le_bytes() {
@@ -103,11 +103,11 @@ pub fn table_bytes(end: u64) -> u64 {
     (end * OWNER_BYTES as u64).next_multiple_of(BLOCK as u64)
 }
 
-/// Enters owners; not durable before the table is flushed. Returns the bytes written.
+/// Writes owners without flushing the table. Returns the bytes written.
 ///
 /// # Errors
-/// What the disk says.
-pub fn enter<D: Disk>(table: &D, owners: &BTreeMap<u64, Owner>) -> io::Result<u64> {
+/// Any I/O error.
+pub fn write<D: Disk>(table: &D, owners: &BTreeMap<u64, Owner>) -> io::Result<u64> {
     let mut touched: Vec<u64> = owners.keys().map(|position| position / IN_BLOCK).collect();
     touched.dedup();
     for batch in touched.chunks(BATCH) {
@@ -127,10 +127,10 @@ pub fn enter<D: Disk>(table: &D, owners: &BTreeMap<u64, Owner>) -> io::Result<u6
     Ok((touched.len() * BLOCK) as u64)
 }
 
-/// Shows every owner there is.
+/// Calls `see` with each block's position and owner.
 ///
 /// # Errors
-/// What the disk says.
+/// Any I/O error.
 pub fn each<D: Disk>(table: &D, see: &mut dyn FnMut(u64, Owner)) -> io::Result<()> {
     let mut at = 0;
     let len = table.len() / BLOCK as u64 * BLOCK as u64;
@@ -167,7 +167,7 @@ mod tests {
         }
     }
 
-    /// The bytes of version 2, for good; damage is no owner.
+    /// Pins the bytes of version 2. A damaged entry decodes as empty.
     #[test]
     fn owners_are_golden() {
         let owner = Owner {
@@ -182,9 +182,9 @@ mod tests {
         assert_eq!(bytes[..30], golden);
         assert_eq!(bytes[30..], (crc32c::crc32c(&golden) as u16).to_le_bytes());
         assert_eq!(Owner::decode(&bytes), Some(owner));
-        let mut rotten = bytes;
-        rotten[9] ^= 4;
-        assert_eq!(Owner::decode(&rotten), None);
+        let mut corrupt = bytes;
+        corrupt[9] ^= 4;
+        assert_eq!(Owner::decode(&corrupt), None);
         assert_eq!(Owner::decode(&[0; OWNER_BYTES]), None);
     }
 }

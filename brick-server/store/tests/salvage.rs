@@ -1,11 +1,11 @@
-//! Files off a brick directory without a cluster, whatever is left of it.
+//! Salvage of intact, damaged and stale brick directories.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use brickyard_store::dir::{FileStore, Held, format};
+use brickyard_store::dir::{FileStore, LockedDir, format};
 use brickyard_store::salvage::{Report, salvage};
 use brickyard_store::{ChunkStore, Limits};
 use bytes::Bytes;
@@ -45,7 +45,7 @@ fn write(store: &FileStore, key: ChunkKey, offset: u32, data: Vec<u8>) {
     store.publish(prepared, ChainId(1), None, ChunkVersion(base.0 + 1)).unwrap();
 }
 
-/// The same on several stores, as a chain does it: call number `call` of session `session`.
+/// Writes to several stores as a chain does, as request `call` of `session`.
 fn write_on(stores: &[&FileStore], key: ChunkKey, offset: u32, data: &[u8], session: u64, call: u64) {
     for store in stores {
         let base = store.chunk(key).unwrap().map_or(ChunkVersion(0), |h| h.version);
@@ -61,11 +61,11 @@ fn noise(seed: u8, len: usize) -> Vec<u8> {
     (0..len).map(|i| (i / 7) as u8 ^ (i % 251) as u8 ^ seed).collect()
 }
 
-/// A brick with three files, one of them over two chunks with a piece changed later, and what they hold.
-/// `trimmed`: the journal was restarted since, several times.
+/// Creates a brick with three files and returns their content. One has two chunks and a later overwrite. With
+/// `trimmed`, several checkpoints follow.
 fn brick(dir: &Path, trimmed: bool) -> BTreeMap<PathBuf, Vec<u8>> {
     format(dir, CLUSTER, BrickId(3)).unwrap();
-    let held = Held::take(dir, CLUSTER, None).unwrap();
+    let held = LockedDir::acquire(dir, CLUSTER, None).unwrap();
     let store = held.open(Limits::default()).unwrap();
     let mut large = noise(1, CHUNK as usize + 300_000);
     write(&store, key(7, 0), 0, large[..CHUNK as usize].to_vec());
@@ -76,7 +76,7 @@ fn brick(dir: &Path, trimmed: bool) -> BTreeMap<PathBuf, Vec<u8>> {
     write(&store, key(8, 0), 0, b"short".to_vec());
     write(&store, key(9, 0), 0, noise(9, 70_000));
     let names = [(7, "/home/anna/large file"), (9, "../../../home/anna/../nine")];
-    store.note_names(&names.map(|(ino, path)| (Ino(ino), Bytes::from(path)))).unwrap();
+    store.record_paths(&names.map(|(ino, path)| (Ino(ino), Bytes::from(path)))).unwrap();
     store.commit().unwrap();
     let before = store.counters().checkpoints;
     let mut n = 0;
@@ -111,7 +111,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         for entry in std::fs::read_dir(next).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                // What salvage keeps for itself.
+                // Skip salvage's own state.
                 dirs.extend(Some(path).filter(|path| !path.ends_with(".brickyard-salvage")));
             } else {
                 out.insert(path.strip_prefix(dir).unwrap().to_owned(), std::fs::read(&path).unwrap());
@@ -130,10 +130,9 @@ fn run(dir: &Path, out: &Path) -> Report {
     report
 }
 
-/// All files come back under their names, those without one under their numbers; nothing in the
-/// brick's directory changes.
+/// Each file gets its path, or its inode number if it has none. The brick directory does not change.
 #[test]
-fn a_pulled_disk_gives_its_files() {
+fn files_are_extracted_from_a_pulled_disk() {
     for trimmed in [false, true] {
         let root = tempfile::tempdir().unwrap();
         let (dir, out) = (root.path().join("brick"), root.path().join("out"));
@@ -145,9 +144,8 @@ fn a_pulled_disk_gives_its_files() {
     }
 }
 
-/// The index is gone, wholly or in part: the table of owners and the journal tell the same.
 #[test]
-fn without_the_index_owners_tell() {
+fn owner_table_replaces_a_lost_index() {
     for trimmed in [false, true] {
         let root = tempfile::tempdir().unwrap();
         let (dir, out) = (root.path().join("brick"), root.path().join("out"));
@@ -163,13 +161,13 @@ fn without_the_index_owners_tell() {
     }
 }
 
-/// Versions tell when their brick has started: here every other day, over a week.
+/// A version's high bits hold its brick's start time. Here the brick starts every other day for a week.
 #[test]
-fn owners_tell_the_latest_block_after_restarts_days_apart() {
+fn owner_table_orders_versions_days_apart() {
     let root = tempfile::tempdir().unwrap();
     let (dir, out) = (root.path().join("brick"), root.path().join("out"));
     format(&dir, CLUSTER, BrickId(3)).unwrap();
-    let held = Held::take(&dir, CLUSTER, None).unwrap();
+    let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
     let store = held.open(Limits::default()).unwrap();
     let mut base = ChunkVersion(0);
     for day in [0, 2, 4, 6] {
@@ -188,7 +186,7 @@ fn owners_tell_the_latest_block_after_restarts_days_apart() {
     assert_eq!(tree(&out), [0, 2, 4, 6].map(|day| (format!("ino-{day}").into(), vec![day; 99])).into());
 }
 
-/// Takes away a brick's journal, and perhaps its index.
+/// Removes a brick's journal, and optionally its index.
 fn lose_journal(dir: &Path, and_index: bool) {
     for name in ["journal.0", "journal.1"] {
         std::fs::remove_file(dir.join(name)).unwrap();
@@ -198,14 +196,14 @@ fn lose_journal(dir: &Path, and_index: bool) {
     }
 }
 
-/// The journal has never been full. Small files have been nowhere else.
+/// The journal has never been full, so only a write-back puts small files into the data files.
 #[test]
-fn what_was_written_back_needs_no_journal() {
+fn written_back_data_needs_no_journal() {
     for loses_index in [false, true] {
         let root = tempfile::tempdir().unwrap();
         let (dir, out) = (root.path().join("brick"), root.path().join("out"));
         let mut files = brick(&dir, false);
-        let held = Held::take(&dir, CLUSTER, None).unwrap();
+        let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
         let store = held.open(Limits::default()).unwrap();
         write(&store, key(10, 0), 0, b"ten".to_vec());
         files.insert("ino-10".into(), b"ten".to_vec());
@@ -222,9 +220,8 @@ fn what_was_written_back_needs_no_journal() {
     }
 }
 
-/// Blocks that rotted are left out and told, everything else is there.
 #[test]
-fn damage_is_told_and_left_out() {
+fn corrupt_blocks_are_reported_and_skipped() {
     let root = tempfile::tempdir().unwrap();
     let (dir, out) = (root.path().join("brick"), root.path().join("out"));
     let mut files = brick(&dir, true);
@@ -236,17 +233,17 @@ fn damage_is_told_and_left_out() {
     assert!(tree(&out) == files);
     assert_eq!(report.bad_blocks(), 1);
     assert_eq!(report.partial[&name].bad_blocks, [8192]);
-    // Chunks as large as that are not possible with what is said.
+    // The brick has chunks that exceed the given chunk size.
     let refused = salvage(&dir, &root.path().join("other"), CHUNK / 2, &mut |_| {}).unwrap_err().to_string();
     assert!(refused.contains("more than the chunk size"), "{refused}");
     let inside = salvage(&dir, &dir.join("out"), CHUNK, &mut |_| {}).unwrap_err().to_string();
     assert!(inside.contains("is in the directory that is salvaged"), "{inside}");
 }
 
-/// Numbers that look drawn by lot, the same every time.
-struct Lots(u64);
+/// A seeded RNG.
+struct Rng(u64);
 
-impl Lots {
+impl Rng {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
@@ -266,13 +263,13 @@ fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-/// A brick that was killed, and what was acknowledged of its files. The journal was restarted `laps` times.
+/// The directory of a brick that was killed after `laps` checkpoints, and its acknowledged files.
 fn killed(root: &Path, seed: u64, laps: u64) -> (PathBuf, BTreeMap<PathBuf, Vec<u8>>) {
     let (alive, dir) = (root.join("alive"), root.join("brick"));
     format(&alive, CLUSTER, BrickId(3)).unwrap();
-    let held = Held::take(&alive, CLUSTER, None).unwrap();
+    let held = LockedDir::acquire(&alive, CLUSTER, None).unwrap();
     let store = held.open(Limits { deferred_bytes: 256 << 10, ..Limits::default() }).unwrap();
-    let mut lots = Lots(seed);
+    let mut rng = Rng(seed);
     let mut files: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
     let before = store.counters().checkpoints;
     let mut rest = 40;
@@ -280,21 +277,21 @@ fn killed(root: &Path, seed: u64, laps: u64) -> (PathBuf, BTreeMap<PathBuf, Vec<
         if store.counters().checkpoints >= before + laps {
             rest -= 1;
         }
-        let ino = 10 + lots.below(12);
+        let ino = 10 + rng.below(12);
         let mut bytes = files.remove(&ino).unwrap_or_default();
-        match lots.below(12) {
+        match rng.below(12) {
             0 if !bytes.is_empty() => {
                 store.remove(key(ino, 0), ChunkVersion(u64::MAX)).unwrap();
                 bytes.clear();
             }
             1 if bytes.len() > 1 => {
-                bytes.truncate(1 + lots.below(bytes.len() as u64 - 1) as usize);
-                store.cut(key(ino, 0), bytes.len() as u32).unwrap();
+                bytes.truncate(1 + rng.below(bytes.len() as u64 - 1) as usize);
+                store.truncate(key(ino, 0), bytes.len() as u32).unwrap();
             }
             large => {
-                let len = 1 + lots.below(if large < 4 { 150_000 } else { 40_000 }) as usize;
-                let at = lots.below(200_000) as usize;
-                let data = noise(lots.below(256) as u8, len);
+                let len = 1 + rng.below(if large < 4 { 150_000 } else { 40_000 }) as usize;
+                let at = rng.below(200_000) as usize;
+                let data = noise(rng.below(256) as u8, len);
                 write(&store, key(ino, 0), at as u32, data.clone());
                 bytes.resize(bytes.len().max(at + len), 0);
                 bytes[at..at + len].copy_from_slice(&data);
@@ -310,7 +307,7 @@ fn killed(root: &Path, seed: u64, laps: u64) -> (PathBuf, BTreeMap<PathBuf, Vec<
     (dir, files.into_iter().map(|(ino, bytes)| (PathBuf::from(format!("ino-{ino}")), bytes)).collect())
 }
 
-/// Where records begin in the journal: file, offset, number; the last one last.
+/// The file, offset and sequence number of each journal record, in order.
 fn records(dir: &Path) -> Vec<(PathBuf, u64, u64)> {
     let mut out = Vec::new();
     for name in ["journal.0", "journal.1"] {
@@ -324,8 +321,8 @@ fn records(dir: &Path) -> Vec<(PathBuf, u64, u64)> {
     out
 }
 
-/// Salvages; nothing that differs from what was acknowledged may be there without being named. Gives back how many
-/// files are right and not named, and the report.
+/// Salvages, and asserts that the report covers every difference from the acknowledged files. Returns the number of
+/// correct, unlisted files and the report.
 fn check_honest(dir: &Path, files: &BTreeMap<PathBuf, Vec<u8>>, what: &str) -> (usize, Report) {
     let out = tempfile::tempdir().unwrap();
     let report = salvage(dir, out.path(), CHUNK, &mut |_| {}).unwrap();
@@ -348,10 +345,10 @@ fn check_honest(dir: &Path, files: &BTreeMap<PathBuf, Vec<u8>>, what: &str) -> (
     (right, report)
 }
 
-/// Changed bytes, lost sectors and lost files of the journal at every kind of place: nothing older than what was
-/// acknowledged is there without being named, and what comes behind the damage counts.
+/// The journal gets flipped bytes, lost sectors and lost files. Salvage lists all stale data and uses the records after
+/// the damage.
 #[test]
-fn a_damaged_journal_never_hides_what_is_older() {
+fn damaged_journal_never_hides_stale_data() {
     for (seed, laps) in [(1, 0), (2, 1), (3, 3)] {
         let root = tempfile::tempdir().unwrap();
         let (dir, files) = killed(root.path(), seed, laps);
@@ -359,22 +356,22 @@ fn a_damaged_journal_never_hides_what_is_older() {
         assert_eq!((right, whole.notes.len()), (files.len(), 0), "{whole:?}");
         let records = records(&dir);
         let last = records.last().unwrap().clone();
-        let mut lots = Lots(seed);
+        let mut rng = Rng(seed);
         let (mut behind, mut told) = (0, 0);
         for round in 0..60 {
             // Mostly the newest ones, which the index does not have yet.
             let near = if round % 3 == 0 { records.len() as u64 } else { 45.min(records.len() as u64) };
-            let (path, at, seq) = &records[records.len() - 1 - lots.below(near) as usize];
+            let (path, at, seq) = &records[records.len() - 1 - rng.below(near) as usize];
             let (at, len) = match round % 6 {
-                0 => (*at + lots.below(40), 1),
-                1 => (*at + 40 + lots.below(400), 1),
-                2 => (*at + 512 * lots.below(8) + lots.below(512), 1),
-                3 => (512 * lots.below(2) * 8, 16),
+                0 => (*at + rng.below(40), 1),
+                1 => (*at + 40 + rng.below(400), 1),
+                2 => (*at + 512 * rng.below(8) + rng.below(512), 1),
+                3 => (512 * rng.below(2) * 8, 16),
                 4 if *seq < last.2 => (*at, 512),
                 4 => (*at + 512, 512),
                 _ => (*at / 4096 * 4096 + 4096, 4096),
             };
-            // Of a last record that leaves no trace nobody can know.
+            // A last record that leaves no trace is undetectable.
             if *path == last.0 && at <= last.1 && at + len as u64 >= last.1 + 512 {
                 continue;
             }
@@ -411,13 +408,13 @@ fn a_damaged_journal_never_hides_what_is_older() {
         std::fs::remove_dir_all(dir.join("index")).unwrap();
         std::fs::create_dir(dir.join("index")).unwrap();
         assert!(told > 10 && behind > 0, "seed {seed}: {told} {behind}");
-        // What was cut or removed before the journal was restarted only the index knew.
+        // Only the index knew of truncations and removals before the last checkpoint.
         let rounds = if laps == 0 { 10 } else { 0 };
         for _ in 0..rounds {
-            let (path, at, seq) = &records[records.len() - 1 - lots.below(20) as usize];
+            let (path, at, seq) = &records[records.len() - 1 - rng.below(20) as usize];
             let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
             let mut old = [0];
-            let at = at + lots.below(600);
+            let at = at + rng.below(600);
             file.read_exact_at(&mut old, at).unwrap();
             file.write_all_at(&[old[0] ^ 4], at).unwrap();
             check_honest(
@@ -430,19 +427,19 @@ fn a_damaged_journal_never_hides_what_is_older() {
     }
 }
 
-/// Two or more bricks of one chain, each with what it had noted of names.
-fn bricks(root: &Path, count: u32) -> Vec<(PathBuf, Held, FileStore)> {
+/// Creates `count` open bricks.
+fn bricks(root: &Path, count: u32) -> Vec<(PathBuf, LockedDir, FileStore)> {
     let one = |n: u32| {
         let dir = root.join(format!("brick-{n}"));
         format(&dir, CLUSTER, BrickId(n)).unwrap();
-        let held = Held::take(&dir, CLUSTER, None).unwrap();
+        let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
         let store = held.open(Limits::default()).unwrap();
         (dir, held, store)
     };
     (0..count).map(one).collect()
 }
 
-/// Salvages in this order; what is there in the end, and the last report.
+/// Salvages the bricks in this order. Returns the output and the last report.
 fn in_order(dirs: &[PathBuf], order: &[usize]) -> (BTreeMap<PathBuf, Vec<u8>>, Report) {
     let out = tempfile::tempdir().unwrap();
     let mut last = None;
@@ -452,10 +449,10 @@ fn in_order(dirs: &[PathBuf], order: &[usize]) -> (BTreeMap<PathBuf, Vec<u8>>, R
     (tree(out.path()), last.unwrap())
 }
 
-/// A brick that was away changes nothing that was overwritten or cut since, whether it comes first or last; what it has of
-/// files that were shortened, removed or recreated is kept beside and named.
+/// In either order, a stale brick undoes no overwrite or truncation. Its copies of truncated, removed or recreated
+/// files are kept and reported.
 #[test]
-fn a_stale_brick_changes_nothing() {
+fn stale_brick_changes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let all = bricks(root.path(), 2);
     let (both, one) = ([&all[0].2, &all[1].2], [&all[0].2]);
@@ -465,15 +462,15 @@ fn a_stale_brick_changes_nothing() {
     }
     write_on(&both, key(12, 1), 0, &old[2], 1, 20);
     write_on(&both, key(12, 2), 0, &old[2], 1, 21);
-    // From here on the second one is away.
+    // From here on, the second brick is down.
     let new = noise(99, 60_000);
     write_on(&one, key(10, 0), 0, &new, 1, 30);
-    all[0].2.cut(key(11, 0), 1000).unwrap();
+    all[0].2.truncate(key(11, 0), 1000).unwrap();
     for index in [1, 2] {
         all[0].2.remove(key(12, index), ChunkVersion(u64::MAX)).unwrap();
     }
     all[0].2.remove(key(13, 0), ChunkVersion(u64::MAX)).unwrap();
-    // Cut to nothing and rewritten, by the same session and by another one.
+    // Truncated to zero and rewritten, by the same session and by another one.
     for ino in [14, 15] {
         write_on(&both, key(ino, 0), 0, &old[0][..100], 1, 25);
         all[0].2.remove(key(ino, 0), ChunkVersion(u64::MAX)).unwrap();
@@ -502,7 +499,7 @@ fn a_stale_brick_changes_nothing() {
     let mut as_it_was = old[0][..100].to_vec();
     as_it_was.extend(&old[4][100..]);
     assert!(at("ino-14") == Some(b"next") && at("ino-14.from-brick-1") == Some(&as_it_was));
-    // Here nobody can tell, and both are there.
+    // These copies cannot be ordered, so both are kept.
     let both = [at("ino-15"), at("ino-15.from-brick-0").or(at("ino-15.from-brick-1"))];
     assert!(both.contains(&Some(b"next")) && both.iter().flatten().any(|bytes| bytes.len() == 50_000));
     assert!(at("ino-16") == Some(&new) && at("ino-16.from-brick-1") == Some(&old[6]));
@@ -522,18 +519,18 @@ fn a_stale_brick_changes_nothing() {
     }
 }
 
-/// Three bricks that missed things at random, in all six orders: the same files under the same names.
+/// Three bricks miss random writes. All six orders give the same files.
 #[test]
-fn the_order_of_bricks_does_not_matter() {
+fn order_of_bricks_does_not_matter() {
     for seed in 0..4 {
         let root = tempfile::tempdir().unwrap();
         let all = bricks(root.path(), 3);
-        let mut lots = Lots(seed);
+        let mut rng = Rng(seed);
         for call in 1..120 {
             let present: Vec<&FileStore> =
-                all.iter().filter(|_| call < 30 || lots.below(3) > 0).map(|(_, _, store)| store).collect();
-            let key = key(10 + lots.below(5), lots.below(3));
-            match lots.below(8) {
+                all.iter().filter(|_| call < 30 || rng.below(3) > 0).map(|(_, _, store)| store).collect();
+            let key = key(10 + rng.below(5), rng.below(3));
+            match rng.below(8) {
                 0 => {
                     for store in &present {
                         store.remove(key, ChunkVersion(u64::MAX)).unwrap();
@@ -541,17 +538,17 @@ fn the_order_of_bricks_does_not_matter() {
                 }
                 1 => {
                     for store in &present {
-                        store.cut(key, 3000).unwrap();
+                        store.truncate(key, 3000).unwrap();
                     }
                 }
                 2 => {
-                    let name = format!("/dir/{}", lots.below(6));
+                    let name = format!("/dir/{}", rng.below(6));
                     let names = [(key.ino, Bytes::from(name))];
-                    present.iter().for_each(|store| store.note_names(&names).unwrap());
+                    present.iter().for_each(|store| store.record_paths(&names).unwrap());
                 }
                 _ => {
-                    let data = noise(lots.below(250) as u8, 1 + lots.below(30_000) as usize);
-                    write_on(&present, key, lots.below(20_000) as u32, &data, 1 + lots.below(2), call);
+                    let data = noise(rng.below(250) as u8, 1 + rng.below(30_000) as usize);
+                    write_on(&present, key, rng.below(20_000) as u32, &data, 1 + rng.below(2), call);
                 }
             }
             present.iter().for_each(|store| store.commit().unwrap());
@@ -575,9 +572,9 @@ fn the_order_of_bricks_does_not_matter() {
     }
 }
 
-/// What salvage did not write is not written over, nor what it did not end, nor what it can't read any more.
+/// Salvage rejects an output with foreign files, an interrupted run or an unreadable state.
 #[test]
-fn a_strange_output_is_refused() {
+fn foreign_output_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     let (dir, out) = (root.path().join("brick"), root.path().join("out"));
     brick(&dir, false);
@@ -598,14 +595,14 @@ fn a_strange_output_is_refused() {
     std::fs::write(&state, bytes).unwrap();
     assert!(refused(CHUNK).contains("it is damaged"), "{}", refused(CHUNK));
     std::fs::remove_dir_all(&out).unwrap();
-    // One that ends half-way: a chunk is larger than was said.
+    // A run that fails midway, because a chunk exceeds the given size.
     assert!(refused(CHUNK / 2).contains("more than the chunk size"));
     assert!(refused(CHUNK / 2).contains("that did not end"));
 }
 
 /// Its files would come out as zeros.
 #[test]
-fn a_brick_of_another_format_is_refused() {
+fn brick_of_another_format_is_rejected() {
     let scratch = tempfile::tempdir().unwrap();
     let (dir, out) = (scratch.path().join("brick"), scratch.path().join("out"));
     brick(&dir, false);
@@ -613,8 +610,8 @@ fn a_brick_of_another_format_is_refused() {
     let good = std::fs::read_to_string(&identity).unwrap();
     for format in [2, 4] {
         std::fs::write(&identity, good.replace("\"format\": 3", &format!("\"format\": {format}"))).unwrap();
-        let refusal = salvage(&dir, &out, CHUNK, &mut |_| {}).unwrap_err().to_string();
-        assert!(refusal.contains(&format!("has format {format}, this program knows 3")), "{refusal}");
+        let rejection = salvage(&dir, &out, CHUNK, &mut |_| {}).unwrap_err().to_string();
+        assert!(rejection.contains(&format!("has format {format}, this program knows 3")), "{rejection}");
         assert!(!out.exists());
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use store::dir::Held;
+use store::dir::LockedDir;
 use store::salvage::salvage;
 use store::{ChunkStore, Limits};
 use wire::brick::{BrickReply, BrickRequest, Change, WriterId};
@@ -56,7 +56,7 @@ async fn expect(cluster: &Cluster, bricks: &[u32], chunk: ChunkKey, wanted: &[u8
 /// Stops a brick and returns the bytes that its blocks take.
 async fn stop_and_measure(cluster: &mut Cluster, brick: u32) -> u64 {
     cluster.down(brick).await;
-    let held = Held::take(&cluster.dir_of(brick), CLUSTER, None).unwrap();
+    let held = LockedDir::acquire(&cluster.dir_of(brick), CLUSTER, None).unwrap();
     held.open(Limits::default()).unwrap().usage().used_bytes
 }
 

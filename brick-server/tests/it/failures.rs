@@ -224,7 +224,7 @@ async fn a_disk_that_comes_back_is_served_again() {
     .await;
     assert_eq!(status(cluster.try_read(0, key(1, 0), 0, 4).await), Status::DiskFailed);
     // Nothing in it is open: another may take it.
-    drop(store::dir::Held::take(&away, CLUSTER, Some(BrickId(0))).unwrap());
+    drop(store::dir::LockedDir::acquire(&away, CLUSTER, Some(BrickId(0))).unwrap());
     cluster.namespace.set_chain(CHAIN, &[(1, Serving), (0, Offline)]);
     cluster.write(key(2, 0), 0, b"new").await;
     std::fs::rename(&away, &dir).unwrap();

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use store::dir::Held;
+use store::dir::LockedDir;
 use store::{ChunkStore, Limits};
 use wire::id::{BrickId, ClusterId};
 
@@ -23,7 +23,7 @@ fn tree(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 fn refusal(dir: &Path) -> String {
     let before = tree(dir);
-    let refused = Held::take(dir, CLUSTER, Some(BrickId(3))).unwrap_err().to_string();
+    let refused = LockedDir::acquire(dir, CLUSTER, Some(BrickId(3))).unwrap_err().to_string();
     assert_eq!(tree(dir), before, "the refused directory was changed");
     assert!(!refused.contains('\n'), "{refused}");
     refused.replace(&dir.display().to_string(), "DIR")
@@ -36,15 +36,15 @@ fn other_directories_are_refused() {
     let dir = root.path().join("brick");
     assert!(refusal_of_nothing(&dir).contains("holds no brick"));
     brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
-    drop(Held::take(&dir, CLUSTER, Some(BrickId(3))).unwrap().open(Limits::default()).unwrap());
-    let other = Held::take(&dir, ClusterId([8; 16]), Some(BrickId(3))).unwrap_err();
+    drop(LockedDir::acquire(&dir, CLUSTER, Some(BrickId(3))).unwrap().open(Limits::default()).unwrap());
+    let other = LockedDir::acquire(&dir, ClusterId([8; 16]), Some(BrickId(3))).unwrap_err();
     let says = format!(
         "{} belongs to cluster {CLUSTER}, this is cluster {}; put",
         dir.display(),
         ClusterId([8; 16])
     );
     assert!(other.to_string().starts_with(&says), "{other}");
-    let other = Held::take(&dir, CLUSTER, Some(BrickId(4))).unwrap_err().to_string();
+    let other = LockedDir::acquire(&dir, CLUSTER, Some(BrickId(4))).unwrap_err().to_string();
     assert!(other.contains("is brick 3, not brick 4; put"), "{other}");
     let identity = dir.join("brick.json");
     let good = std::fs::read_to_string(&identity).unwrap();
@@ -67,7 +67,7 @@ fn other_directories_are_refused() {
         );
         std::fs::rename(&aside, dir.join(part)).unwrap();
     }
-    Held::take(&dir, CLUSTER, None).unwrap();
+    LockedDir::acquire(&dir, CLUSTER, None).unwrap();
 }
 
 /// Whatever of a brick's directory is empty, garbage or something else: it opens, or says in one line what to do, and not only what the
@@ -78,9 +78,9 @@ fn every_refusal_of_a_directory_says_what_to_do() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("brick");
     brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
-    let held = Held::take(&dir, CLUSTER, None).unwrap();
+    let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
     let store = held.open(Limits::default()).unwrap();
-    drop(held.begin_life(wire::id::BootId(5), &store).unwrap());
+    drop(held.begin_incarnation(wire::id::BootId(5), &store).unwrap());
     let write = wire::brick::Change::Write { offset: 0 };
     let prepared =
         store.prepare(key(1, 0), wire::id::ChunkVersion(0), write, &vec![1; 50_000].into()).unwrap();
@@ -105,9 +105,9 @@ fn every_refusal_of_a_directory_says_what_to_do() {
                 "garbage" => std::fs::write(&part, vec![0xfe; 5000]).unwrap(),
                 _ => std::fs::create_dir(&part).unwrap(),
             }
-            let opened = Held::take(&dir, CLUSTER, None).and_then(|held| {
+            let opened = LockedDir::acquire(&dir, CLUSTER, None).and_then(|held| {
                 let store = held.open(Limits::default())?;
-                held.begin_life(wire::id::BootId(6), &store).map(drop)
+                held.begin_incarnation(wire::id::BootId(6), &store).map(drop)
             });
             if let Err(error) = opened {
                 refused += 1;
@@ -124,7 +124,7 @@ fn every_refusal_of_a_directory_says_what_to_do() {
 }
 
 fn refusal_of_nothing(dir: &Path) -> String {
-    Held::take(dir, CLUSTER, None).unwrap_err().to_string()
+    LockedDir::acquire(dir, CLUSTER, None).unwrap_err().to_string()
 }
 
 /// A data file that was cut short is found before anything is served.
@@ -133,7 +133,7 @@ fn a_short_data_file_is_refused() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("brick");
     brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
-    let held = Held::take(&dir, CLUSTER, None).unwrap();
+    let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
     let store = held.open(Limits::default()).unwrap();
     let change = wire::brick::Change::Write { offset: 0 };
     let prepared =
@@ -157,7 +157,7 @@ fn a_foreign_journal_is_refused() {
     for dir in [&dir, &other] {
         brick_server::format(dir, CLUSTER, BrickId(3)).unwrap();
     }
-    let held = Held::take(&dir, CLUSTER, None).unwrap();
+    let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
     let good = std::fs::read(dir.join("journal.0")).unwrap();
     std::fs::copy(other.join("journal.0"), dir.join("journal.0")).unwrap();
     let refused = held.open(Limits::default()).unwrap_err().to_string();
@@ -186,9 +186,9 @@ fn a_damaged_identity_is_mended_from_its_copy() {
                 None => std::fs::remove_file(file).unwrap(),
                 Some(bytes) => std::fs::write(file, bytes).unwrap(),
             }
-            let held = Held::take(&dir, CLUSTER, Some(BrickId(3))).unwrap();
+            let held = LockedDir::acquire(&dir, CLUSTER, Some(BrickId(3))).unwrap();
             assert_eq!(held.identity.store, store);
-            assert!(held.is_there());
+            assert!(held.is_present());
             drop(held);
             assert!(files.iter().all(|file| std::fs::read(file).unwrap() == good), "{damage:?}");
         }
@@ -214,13 +214,13 @@ fn a_second_holder_is_refused_by_name() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("brick");
     brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
-    let first = Held::take(&dir, CLUSTER, None).unwrap();
+    let first = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
     assert_eq!(
         refusal(&dir),
         format!("DIR is in use by process {}; stop that one first", std::process::id())
     );
     drop(first);
-    Held::take(&dir, CLUSTER, None).unwrap();
+    LockedDir::acquire(&dir, CLUSTER, None).unwrap();
 }
 
 /// A brick, or a stranger's files, are never formatted over; a formatting that was
@@ -264,8 +264,8 @@ fn a_brick_is_closed_to_others() {
     brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
     assert_eq!(mode(), 0o700);
     open_to_all();
-    Held::take(&dir, ClusterId([8; 16]), None).unwrap_err();
+    LockedDir::acquire(&dir, ClusterId([8; 16]), None).unwrap_err();
     assert_eq!(mode(), 0o755, "a refused directory was changed");
-    drop(Held::take(&dir, CLUSTER, None).unwrap());
+    drop(LockedDir::acquire(&dir, CLUSTER, None).unwrap());
     assert_eq!(mode(), 0o700);
 }

@@ -65,7 +65,7 @@ impl BrickDir {
         let brick = match brick_server::identify(dir) {
             Ok(identity) => Some(identity),
             Err(brick_server::Error::Dir(DirError::NoBrick { .. })) => {
-                let stranger = if dir.exists() { store::dir::stranger(dir)? } else { None };
+                let stranger = if dir.exists() { store::dir::foreign_entry(dir)? } else { None };
                 if let Some(what) = stranger {
                     bail!(
                         "{} holds no brick, and {what} is in it: give an empty or new directory",

@@ -1,21 +1,19 @@
-//! Which blocks of the disk are free. In memory only: rebuilt from the index at start, so
-//! that nothing can leak across a crash.
+//! The block allocator. It is in memory only and is rebuilt from the index at startup, so a crash leaks no block.
 //!
-//! 1. Free runs are disjoint and never touch each other (`random_use_keeps_the_books`).
-//! 2. A block is handed out at most once until it is given back (`random_use_keeps_the_books`).
+//! 1. Free runs are disjoint and never touch each other (`random_use_keeps_free_runs_consistent`).
+//! 2. A block is allocated at most once until it is released (`random_use_keeps_free_runs_consistent`).
 //!
-//! Large requests, best fit: the smallest free run that holds all of it, else the largest ones.
-//! Small ones, next fit: behind the one before, so that what is written together lies together
-//! and a commit's blocks are in the order of the disk.
+//! Large requests use best fit: the smallest free run that is large enough, or else the largest runs. Small requests
+//! use next fit, so that the blocks of one commit are adjacent and in disk order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Neighbouring blocks, by number.
+/// A range of adjacent blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {
     /// First block.
     pub start: u64,
-    /// How many; more than 0.
+    /// The number of blocks, at least 1.
     pub blocks: u64,
 }
 
@@ -30,7 +28,7 @@ impl Run {
     }
 }
 
-/// Which blocks the index speaks of: a bit a block.
+/// A bitmap of blocks.
 #[derive(Debug)]
 pub struct Used {
     end: u64,
@@ -38,12 +36,12 @@ pub struct Used {
 }
 
 impl Used {
-    /// None of the blocks below `end`.
+    /// An empty bitmap of `end` blocks.
     pub fn new(end: u64) -> Used {
         Used { end, bits: vec![0; end.div_ceil(64) as usize] }
     }
 
-    /// Adds a block; `false` if it is there already or beyond the end.
+    /// Sets a block. Returns `false` if it is set already or is beyond the end.
     pub fn claim(&mut self, block: u64) -> bool {
         let Some(word) = self.bits.get_mut((block / 64) as usize).filter(|_| block < self.end) else {
             return false;
@@ -54,13 +52,13 @@ impl Used {
         new
     }
 
-    /// Whether it is there.
+    /// Whether a block is set.
     pub fn has(&self, block: u64) -> bool {
         let word = self.bits.get((block / 64) as usize);
         block < self.end && word.is_some_and(|word| word >> (block % 64) & 1 == 1)
     }
 
-    /// How many there are.
+    /// The number of set blocks.
     pub fn count(&self) -> u64 {
         self.bits.iter().map(|word| u64::from(word.count_ones())).sum()
     }
@@ -72,7 +70,7 @@ impl Used {
     }
 }
 
-/// See the module's head.
+/// The free runs, by position and by size.
 #[derive(Debug, Default)]
 pub struct Allocator {
     by_start: BTreeMap<u64, u64>,
@@ -83,7 +81,7 @@ pub struct Allocator {
 }
 
 impl Allocator {
-    /// Everything below the end is free but for what `used` says.
+    /// An allocator in which every block is free that `used` does not have.
     pub fn rebuild(used: &Used) -> Allocator {
         let mut this = Allocator { end: used.end, ..Allocator::default() };
         let mut next = 0;
@@ -95,26 +93,26 @@ impl Allocator {
         this
     }
 
-    /// Blocks that are free.
+    /// The number of free blocks.
     pub fn free_blocks(&self) -> u64 {
         self.free
     }
 
-    /// Blocks there are.
+    /// The total number of blocks.
     pub fn end(&self) -> u64 {
         self.end
     }
 
-    /// The disk has grown.
+    /// Adds the blocks up to `end` after the disk has grown.
     pub fn grow(&mut self, end: u64) {
         if end > self.end {
             let run = Run { start: self.end, blocks: end - self.end };
             self.end = end;
-            self.give_back(run);
+            self.release(run);
         }
     }
 
-    /// Takes `blocks` blocks, in as few runs as is easy; `None` if there are not as many.
+    /// Allocates by best fit. Returns `None` if too few blocks are free.
     pub fn take(&mut self, blocks: u64) -> Option<Vec<Run>> {
         if blocks > self.free {
             return None;
@@ -137,7 +135,7 @@ impl Allocator {
         Some(runs)
     }
 
-    /// Takes `blocks` blocks behind those taken so before; `None` if there are not as many.
+    /// Allocates by next fit. Returns `None` if too few blocks are free.
     pub fn take_next(&mut self, blocks: u64) -> Option<Vec<Run>> {
         if blocks > self.free {
             return None;
@@ -160,7 +158,7 @@ impl Allocator {
     }
 
     /// Makes a run free again.
-    pub fn give_back(&mut self, run: Run) {
+    pub fn release(&mut self, run: Run) {
         let mut run = run;
         if let Some((&start, &blocks)) = self.by_start.range(..run.start).next_back() {
             debug_assert!(start + blocks <= run.start, "block {} given back twice", run.start);
@@ -202,10 +200,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Whatever is taken and given back: no block is handed out twice, and the count of
-        /// free ones is right.
+        /// No block is allocated twice, and the free count stays right.
         #[test]
-        fn random_use_keeps_the_books(steps in prop::collection::vec((0u8..4, 1u64..40), 1..200)) {
+        fn random_use_keeps_free_runs_consistent(steps in prop::collection::vec((0u8..4, 1u64..40), 1..200)) {
             let mut allocator = Allocator::rebuild(&Used::new(0));
             let mut held: Vec<Run> = Vec::new();
             let mut end = 0;
@@ -225,7 +222,7 @@ mod tests {
                     _ => {
                         if !held.is_empty() {
                             let run = held.swap_remove((n as usize) % held.len());
-                            allocator.give_back(run);
+                            allocator.release(run);
                         }
                     }
                 }
@@ -244,7 +241,6 @@ mod tests {
         }
     }
 
-    /// A rebuilt allocator knows what is used; a block that two claim is told.
     #[test]
     fn rebuild_finds_double_use() {
         let mut used = Used::new(10);

@@ -1,6 +1,6 @@
-//! The blocks of the disk: which are free, and which have more than one owner.
+//! Free space and reference counts of the disk's blocks.
 //!
-//! 1. A block is free when its last owner let go of it, not before (`clones_share_and_part`).
+//! 1. A block becomes free only when its last owner has released it (`clones_share_blocks_until_written`).
 
 pub mod allocator;
 pub mod reservation;
@@ -47,10 +47,10 @@ impl ExtraOwners {
     }
 }
 
-/// See the module's head. In memory only: rebuilt from the index at start.
+/// The allocator and the reference counts. They are in memory only, and are rebuilt from the index at startup.
 #[derive(Debug, Default)]
 pub struct Blocks {
-    /// Which are free.
+    /// The free blocks.
     pub free: Allocator,
     more: ExtraOwners,
 }
@@ -66,28 +66,28 @@ impl Blocks {
         self.more.of(block) > 0
     }
 
-    /// One owner lets go of each block of a run. `freed` is told of those that are free now, before
-    /// anyone can take them.
+    /// Removes one owner from each block of a run. Calls `freed` for each block that becomes free, before it can be
+    /// allocated again.
     pub fn release(&mut self, run: Run, freed: &mut dyn FnMut(u64)) {
-        let mut give_back = |run: Run| {
+        let mut release = |run: Run| {
             (run.start..run.start + run.blocks).for_each(&mut *freed);
-            self.free.give_back(run);
+            self.free.release(run);
         };
         if self.more.0.is_empty() {
-            return give_back(run);
+            return release(run);
         }
         self.more.update(run, |part, count| {
             if count == 0 {
-                give_back(part);
+                release(part);
             }
             count.saturating_sub(1)
         });
     }
 }
 
-/// What the index says of blocks, collected.
+/// Rebuilds [`Blocks`] from a scan of the index.
 #[derive(Debug)]
-pub struct Census {
+pub struct BlockScan {
     used: Used,
     shared: Used,
     more: ExtraOwners,
@@ -95,14 +95,14 @@ pub struct Census {
     run: Option<Run>,
 }
 
-impl Census {
-    /// Of a disk with blocks below `end`.
-    pub fn new(end: u64) -> Census {
-        Census { used: Used::new(end), shared: Used::new(end), more: ExtraOwners::default(), run: None }
+impl BlockScan {
+    /// An empty scan of a disk with `end` blocks.
+    pub fn new(end: u64) -> BlockScan {
+        BlockScan { used: Used::new(end), shared: Used::new(end), more: ExtraOwners::default(), run: None }
     }
 
-    /// A chunk has the block; `shared`: others may, too. `false`: it is beyond the end, or somebody
-    /// else has it and neither says that it is shared.
+    /// Counts one owner of a block. Returns `false` if the block is beyond the end, or if it has another owner and no
+    /// owner marks it as shared.
     pub fn claim(&mut self, block: u64, shared: bool) -> bool {
         let first = self.used.claim(block);
         if first {
@@ -127,7 +127,7 @@ impl Census {
         self.used.count()
     }
 
-    /// What is free is the rest.
+    /// Ends the scan. All unclaimed blocks are free.
     pub fn finish(mut self) -> Blocks {
         self.run.into_iter().for_each(|run| self.more.add(run));
         Blocks { free: Allocator::rebuild(&self.used), more: self.more }
@@ -158,15 +158,15 @@ mod tests {
         }
     }
 
-    /// Owners are counted, whether they were counted at start or came later.
+    /// Owners from the scan and owners added later count alike.
     #[test]
     fn the_last_owner_frees() {
-        let mut census = Census::new(10);
-        assert!(census.claim(3, true) && census.claim(4, false) && census.claim(3, true));
-        assert!(census.claim(3, false), "one that says so is enough");
-        assert!(!census.claim(4, false) && !census.claim(10, true));
-        assert_eq!(census.count(), 2);
-        let mut blocks = census.finish();
+        let mut scan = BlockScan::new(10);
+        assert!(scan.claim(3, true) && scan.claim(4, false) && scan.claim(3, true));
+        assert!(scan.claim(3, false), "one that says so is enough");
+        assert!(!scan.claim(4, false) && !scan.claim(10, true));
+        assert_eq!(scan.count(), 2);
+        let mut blocks = scan.finish();
         assert!(blocks.is_shared(3) && !blocks.is_shared(4));
         blocks.share(Run::one(4));
         let mut freed = Vec::new();

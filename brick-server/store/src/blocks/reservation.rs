@@ -1,4 +1,4 @@
-//! Blocks that were taken and that nobody points to yet.
+//! Blocks that are allocated but not yet in the index.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,20 +6,20 @@ use super::Blocks;
 use super::allocator::Run;
 use crate::mutex::lock;
 
-/// The blocks of a disk, shared by a store and the leases it gave.
+/// The blocks of a disk, shared by a store and its reservations.
 pub type SharedBlocks = Arc<Mutex<Blocks>>;
 
-/// Blocks that go back when the lease is dropped, unless they are kept.
+/// Allocated blocks. Dropping the reservation frees them, unless [`Reservation::keep`] was called.
 #[derive(Debug)]
-pub struct Lease {
+pub struct Reservation {
     blocks: SharedBlocks,
     runs: Vec<Run>,
 }
 
-impl Lease {
-    /// A lease of these runs, which must have been taken from `blocks`.
-    pub fn new(blocks: SharedBlocks, runs: Vec<Run>) -> Lease {
-        Lease { blocks, runs }
+impl Reservation {
+    /// Wraps runs that were allocated from `blocks`.
+    pub fn new(blocks: SharedBlocks, runs: Vec<Run>) -> Reservation {
+        Reservation { blocks, runs }
     }
 
     /// The blocks.
@@ -27,29 +27,29 @@ impl Lease {
         &self.runs
     }
 
-    /// Takes over the blocks of another lease of the same disk.
-    pub fn join(&mut self, mut other: Lease) {
+    /// Takes over the blocks of another reservation on the same disk.
+    pub fn join(&mut self, mut other: Reservation) {
         self.runs.append(&mut other.runs);
     }
 
-    /// The blocks are pointed to now and stay taken.
+    /// Leaves the blocks allocated, because the index now points to them.
     pub fn keep(mut self) {
         self.runs.clear();
     }
 }
 
-impl Drop for Lease {
+impl Drop for Reservation {
     fn drop(&mut self) {
         if !self.runs.is_empty() {
             let mut blocks = lock(&self.blocks);
             for run in self.runs.drain(..) {
-                blocks.free.give_back(run);
+                blocks.free.release(run);
             }
         }
     }
 }
 
-/// Adds a block to runs, joined with the last one where it follows it.
+/// Appends a block to `runs`, and extends the last run if the block is adjacent.
 pub fn push_block(runs: &mut Vec<Run>, block: u64) {
     match runs.last_mut() {
         Some(last) if last.start + last.blocks == block => last.blocks += 1,

@@ -21,7 +21,7 @@ pub enum DirError {
         /// The directory.
         dir: PathBuf,
     },
-    /// What `brick.json` says makes no sense.
+    /// `brick.json` is invalid.
     #[error(
         "{file} is damaged, and there is no good copy of it: {detail}; put its backup back, or get the files off the \
          directory with `brickyard salvage`", file = file.display()
@@ -72,7 +72,7 @@ pub enum DirError {
         /// What it was taken for.
         wanted: BrickId,
     },
-    /// A part of it is gone.
+    /// A part of it is missing.
     #[error(
         "{dir} is incomplete: {part} is missing; put it back, recreate the brick from its copies (`brickyard brick \
          --replace` in an empty directory), or get the files off with `brickyard salvage`",
@@ -89,57 +89,56 @@ pub enum DirError {
     InUse {
         /// The directory.
         dir: PathBuf,
-        /// The process' number, as it wrote it.
+        /// The process id from the lock file.
         holder: String,
     },
-    /// Its disk is too full for a new brick; nothing was made.
+    /// Its disk is too full for a new brick. Nothing was created.
     #[error(
         "there is too little room for a brick in {dir}: {} MiB are free, and a new one takes {} MiB at once; make room, or \
          give another disk, and do the same again", free >> 20, NEW_BYTES >> 20, dir = dir.display()
     )]
-    NoRoom {
+    NoSpace {
         /// The directory.
         dir: PathBuf,
         /// Bytes that are free.
         free: u64,
     },
-    /// There is something in it already.
+    /// The directory to format is not empty.
     #[error("{dir} can't be formatted: it holds {what}; give an empty or new directory", dir = dir.display())]
     NotEmpty {
         /// The directory.
         dir: PathBuf,
-        /// What is there.
+        /// The name of a foreign entry.
         what: String,
     },
-    /// The operating system says no.
-    #[error("{path}: {why}; {}", mend(why), path = path.display())]
+    /// An I/O error.
+    #[error("{path}: {why}; {}", io_advice(why), path = path.display())]
     Io {
-        /// Where.
+        /// The file or directory.
         path: PathBuf,
-        /// What it says.
+        /// The cause.
         why: io::Error,
     },
     /// The index can't be opened.
-    #[error("{dir}: {why}; {}", advice(why), dir = dir.display())]
+    #[error("{dir}: {why}; {}", index_advice(why), dir = dir.display())]
     Index {
         /// The directory.
         dir: PathBuf,
-        /// What it says.
+        /// The cause.
         why: IndexError,
     },
     /// The store can't be opened.
-    #[error("{dir}: {why}{}", mend_store(why), dir = dir.display())]
+    #[error("{dir}: {why}{}", store_advice(why), dir = dir.display())]
     Store {
         /// The directory.
         dir: PathBuf,
-        /// What it says.
+        /// The cause.
         why: StoreError,
     },
 }
 
-/// What to do about an index that can't be opened. The journal is that of the last changes only: the rest of what the
-/// index knew can't be rebuilt from it.
-fn advice(why: &IndexError) -> &'static str {
+/// The advice for an index that does not open. The journal has only recent changes, so it cannot rebuild the index.
+fn index_advice(why: &IndexError) -> &'static str {
     match why {
         IndexError::NoSpace(_) => "make room on its disk",
         IndexError::Failed(_) => {
@@ -149,12 +148,12 @@ fn advice(why: &IndexError) -> &'static str {
     }
 }
 
-/// What helps where a part of a brick is damaged.
-const MEND: &str = "if it is damaged, recreate the brick from its copies (`brickyard brick --replace` in an empty directory), or get the \
+/// The advice for a damaged brick.
+const DAMAGE_ADVICE: &str = "if it is damaged, recreate the brick from its copies (`brickyard brick --replace` in an empty directory), or get the \
                     files off with `brickyard salvage`";
 
-/// What to do about a file that can't be used.
-fn mend(why: &io::Error) -> &'static str {
+/// The advice for an I/O error.
+fn io_advice(why: &io::Error) -> &'static str {
     match why.kind() {
         io::ErrorKind::PermissionDenied => "run it as the user whom the directory belongs to, or as root",
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "make room on its disk",
@@ -162,15 +161,15 @@ fn mend(why: &io::Error) -> &'static str {
             "the kernel has turned its disk read-only, or it was mounted so: look at the kernel's log, check the disk, and mount it again"
         }
         io::ErrorKind::NotFound => "look whether its disk is mounted",
-        _ => MEND,
+        _ => DAMAGE_ADVICE,
     }
 }
 
-/// The same of a store, where it does not say so itself.
-fn mend_store(why: &StoreError) -> String {
+/// The advice for an error of the store, unless its message has some already.
+fn store_advice(why: &StoreError) -> String {
     match why {
         StoreError::NoSpace => "; make room on its disk".to_owned(),
         StoreError::Failed(text) if text.contains("brickyard salvage") => String::new(),
-        _ => format!("; {MEND}"),
+        _ => format!("; {DAMAGE_ADVICE}"),
     }
 }

@@ -1,10 +1,10 @@
-//! A brick's directory: whose it is, and that one process has it.
+//! A brick directory: its identity, its formatting and its lock.
 //!
-//! 1. A directory of another cluster, brick or a newer format, or with parts missing, is
-//!    refused with one line, and nothing in it is changed (`other_directories_are_refused`).
+//! 1. A directory of another cluster, brick or format, or with missing parts, is rejected with a one-line error and
+//!    left unchanged (`other_directories_are_refused`).
 //! 2. Two processes never serve one directory (`a_second_holder_is_refused_by_name`).
 //! 3. Formatting never touches data that is there (`formatting_spares_what_is_there`).
-//! 4. Whose it is, is written twice, so that one damaged file does not make data nobody's
+//! 4. The identity is stored twice, so that the brick survives damage to one file
 //!    (`a_damaged_identity_is_mended_from_its_copy`).
 
 mod error;
@@ -23,14 +23,14 @@ use wire::map::ClusterMap;
 
 use crate::ChunkStore;
 use crate::disk::Io;
-use crate::disk::file::{FileDisk, Means, file_name, space_at};
+use crate::disk::file::{FileDisk, IoBackend, file_name, space_at};
 use crate::engine::open::Medium;
 use crate::engine::{Engine, Limits};
 use crate::index::rocks::RocksIndex;
 use crate::journal::log;
 use crate::mutex::lock;
-use crate::state::incarnations::{self, LIVES_FILE, Lives};
-use crate::state::path_hints::{HINTS_FILE, Hints};
+use crate::state::incarnations::{self, INCARNATIONS_FILE, Incarnations};
+use crate::state::path_hints::{HINTS_FILE, PathHints};
 use crate::state::saved_map::{self, MAP_FILE};
 pub use error::DirError;
 
@@ -38,41 +38,41 @@ pub use error::DirError;
 ///
 /// | version | since | why |
 /// |---|---|---|
-/// | 1 | 0.1.0 | the first: index with a log of its own; no directory of it is in use anywhere, so it is refused, not converted |
-/// | 2 | 0.2.0 | one journal, the index is its cache; a table of owners; names of files; in no release, and refused |
-/// | 3 | 0.2.0 | data has [another checksum](crate::checksum) than CRC32C; the index has headers by chain, too |
+/// | 1 | 0.1.0 | the first: the index has its own log; never in use, so it is rejected and not converted |
+/// | 2 | 0.2.0 | one journal with the index as its cache, an owner table and paths; in no release, and rejected |
+/// | 3 | 0.2.0 | data has [another checksum](crate::checksum) than CRC32C; the index also lists headers by chain |
 pub const FORMAT_VERSION: u32 = 3;
-/// The file that says what the directory is.
+/// The file with the directory's identity.
 pub const IDENTITY_FILE: &str = "brick.json";
-/// The same again.
+/// The second copy of the identity.
 const IDENTITY_COPY: &str = "brick.json.copy";
-/// What the server of the brick keeps beside it; not this module's.
+/// The subdirectory in which the brick server keeps its own files. The store ignores it.
 pub const NODE_DIR: &str = "node";
 const LOCK_FILE: &str = "lock";
 /// The directory of the index.
 pub const INDEX_DIR: &str = "index";
 /// The two segments of the journal.
 pub const JOURNAL_FILES: [&str; 2] = ["journal.0", "journal.1"];
-/// The two files for summaries of the journal.
-pub const SUMMARY_FILES: [&str; 2] = ["summary.0", "summary.1"];
+/// The two spill files.
+pub const SPILL_FILES: [&str; 2] = ["summary.0", "summary.1"];
 /// First part of the names of the data files.
 pub const DATA_NAME: &str = "data";
-/// First part of the names of the files of the table of owners.
+/// First part of the names of the owner table's files.
 pub const OWNERS_NAME: &str = "owners";
 const OWNERS_FILE: &str = "owners.0";
 /// Bytes of a segment of the journal.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Decides how input and output are done, before [`Limits::io`].
+/// The environment variable that overrides [`Limits::io`].
 const IO_VARIABLE: &str = "BRICKYARD_DISK_IO";
 const MAGIC: &str = "brickyard brick";
-/// Bytes that a new brick takes at once: its journal, and an empty index with some room to breathe.
+/// The free space that a new brick needs: its journal, an empty index and a margin.
 const NEW_BYTES: u64 = 2 * SEGMENT_BYTES + (8 << 20);
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> DirError + '_ {
     move |why| DirError::Io { path: path.to_owned(), why }
 }
 
-/// What `brick.json` says.
+/// The content of `brick.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct IdentityFile {
     magic: String,
@@ -82,21 +82,21 @@ struct IdentityFile {
     store: String,
 }
 
-/// Whose directory it is.
+/// The identity of a brick directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster.
     pub cluster: ClusterId,
     /// The brick.
     pub brick: BrickId,
-    /// Drawn when it was formatted.
+    /// The random id from its formatting.
     pub store: StoreId,
 }
 
 /// Random bytes from the operating system.
 ///
 /// # Errors
-/// If it has none to give.
+/// If `/dev/urandom` is unreadable.
 pub fn random<const N: usize>() -> Result<[u8; N], DirError> {
     let path = Path::new("/dev/urandom");
     let mut bytes = [0; N];
@@ -104,20 +104,20 @@ pub fn random<const N: usize>() -> Result<[u8; N], DirError> {
     Ok(bytes)
 }
 
-/// The first thing in a directory without a brick that is not from an interrupted formatting.
+/// The first entry of an unformatted directory that an interrupted formatting cannot have left.
 ///
 /// # Errors
 /// If it can't be read.
-pub fn stranger(dir: &Path) -> Result<Option<String>, DirError> {
+pub fn foreign_entry(dir: &Path) -> Result<Option<String>, DirError> {
     for entry in fs::read_dir(dir).map_err(at(dir))? {
         let entry = entry.map_err(at(dir))?;
         let name = entry.file_name();
         let metadata = entry.metadata().map_err(at(&entry.path()))?;
         let ours = match name.to_str() {
             Some(LOCK_FILE | INDEX_DIR | NODE_DIR | "lost+found" | "brick.json.new") => true,
-            // Until there is an identity nothing was ever written.
+            // A directory without an identity has never stored data.
             Some(name) if JOURNAL_FILES.contains(&name) => is_ours_or_blank(&entry.path(), log::is_segment)?,
-            Some(LIVES_FILE) => is_ours_or_blank(&entry.path(), incarnations::is_slot)?,
+            Some(INCARNATIONS_FILE) => is_ours_or_blank(&entry.path(), incarnations::is_slot)?,
             Some(name) => (name == file_name(0) || name == OWNERS_FILE) && metadata.len() == 0,
             None => false,
         };
@@ -128,40 +128,40 @@ pub fn stranger(dir: &Path) -> Result<Option<String>, DirError> {
     Ok(None)
 }
 
-/// Refuses a disk on which there is too little room for a new brick. The directory need not exist yet; what an
-/// interrupted formatting has taken in it counts as free.
+/// Checks that the disk has space for a new brick. The directory need not exist. Space that an interrupted formatting
+/// has taken counts as free.
 ///
 /// # Errors
-/// [`DirError::NoRoom`]; [`DirError::Io`] if it can't be told.
-pub fn ensure_room(dir: &Path) -> Result<(), DirError> {
+/// [`DirError::NoSpace`], or [`DirError::Io`] if the free space is unknown.
+pub fn ensure_space(dir: &Path) -> Result<(), DirError> {
     let there = std::path::absolute(dir).map_err(at(dir))?;
     let there = there.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     let free = space_at(there).map_err(at(there))?.available_bytes;
     let taken = |name| fs::metadata(dir.join(name)).map_or(0, |found| found.blocks() * 512);
     let taken: u64 = JOURNAL_FILES.into_iter().map(taken).sum();
-    if free + taken < NEW_BYTES { Err(DirError::NoRoom { dir: dir.to_owned(), free }) } else { Ok(()) }
+    if free + taken < NEW_BYTES { Err(DirError::NoSpace { dir: dir.to_owned(), free }) } else { Ok(()) }
 }
 
-/// Makes a brick directory. One whose formatting was interrupted is restarted.
+/// Formats a brick directory. It starts over after an interrupted formatting.
 ///
 /// # Errors
-/// [`DirError::NotEmpty`] if there is anything in it that is not from formatting, [`DirError::NoRoom`].
+/// [`DirError::NotEmpty`] if the directory has a foreign entry, [`DirError::NoSpace`].
 pub fn format(dir: &Path, cluster: ClusterId, brick: BrickId) -> Result<StoreId, DirError> {
     let store = StoreId(random()?);
     format_as(dir, cluster, brick, store)?;
     Ok(store)
 }
 
-/// The same with a store id that was drawn before.
+/// Like [`format()`], with a given store id.
 ///
 /// # Errors
 /// See [`format()`].
 pub fn format_as(dir: &Path, cluster: ClusterId, brick: BrickId, store: StoreId) -> Result<(), DirError> {
-    ensure_room(dir)?;
+    ensure_space(dir)?;
     fs::create_dir_all(dir).map_err(at(dir))?;
     close_to_others(dir).map_err(at(dir))?;
-    let _held = hold(dir)?;
-    if let Some(what) = stranger(dir)? {
+    let _lock = lock_dir(dir)?;
+    if let Some(what) = foreign_entry(dir)? {
         return Err(DirError::NotEmpty { dir: dir.to_owned(), what });
     }
     let index = dir.join(INDEX_DIR);
@@ -173,9 +173,9 @@ pub fn format_as(dir: &Path, cluster: ClusterId, brick: BrickId, store: StoreId)
         let path = dir.join(name);
         File::create(&path).and_then(|file| file.sync_all()).map_err(at(&path))?;
     }
-    let segments = open_both(dir, JOURNAL_FILES, &Means::buffered())?;
+    let segments = open_both(dir, JOURNAL_FILES, &IoBackend::buffered())?;
     log::format(&segments, store_number(store), SEGMENT_BYTES).map_err(at(&dir.join(JOURNAL_FILES[0])))?;
-    Lives::create(dir).map_err(at(&dir.join(LIVES_FILE)))?;
+    Incarnations::create(dir).map_err(at(&dir.join(INCARNATIONS_FILE)))?;
     let identity = IdentityFile {
         magic: MAGIC.to_owned(),
         format: FORMAT_VERSION,
@@ -189,14 +189,14 @@ pub fn format_as(dir: &Path, cluster: ClusterId, brick: BrickId, store: StoreId)
     text.push('\n');
     write_identity(dir, IDENTITY_COPY, &text)?;
     write_identity(dir, IDENTITY_FILE, &text)?;
-    // The directory itself, in the one above it.
+    // Make the directory's own entry durable.
     match dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         Some(parent) => File::open(parent).and_then(|parent| parent.sync_all()).map_err(at(parent)),
         None => Ok(()),
     }
 }
 
-/// Writes one of the two files that say whose the directory is: whole, or not at all.
+/// Atomically writes one of the two identity files.
 fn write_identity(dir: &Path, name: &str, text: &str) -> Result<(), DirError> {
     let (file, new) = (dir.join(name), dir.join("brick.json.new"));
     let write = || {
@@ -210,7 +210,7 @@ fn write_identity(dir: &Path, name: &str, text: &str) -> Result<(), DirError> {
 }
 
 /// Rewrites the file or its copy from the other, where one is missing or damaged.
-fn mend_identity(dir: &Path) -> Result<(), DirError> {
+fn repair_identity(dir: &Path) -> Result<(), DirError> {
     let is_bad =
         |name| matches!(read_identity(dir, name), Err(DirError::NoBrick { .. } | DirError::Damaged { .. }));
     for (name, other) in [(IDENTITY_FILE, IDENTITY_COPY), (IDENTITY_COPY, IDENTITY_FILE)] {
@@ -225,32 +225,33 @@ fn mend_identity(dir: &Path) -> Result<(), DirError> {
     Ok(())
 }
 
-/// Whether a file that is called like one of ours begins like it, or holds nothing yet.
+/// Whether a file with one of the store's names has the right magic, or is still blank.
 fn is_ours_or_blank(path: &Path, is_ours: fn(&[u8]) -> bool) -> Result<bool, DirError> {
     let mut head = [0; 4];
     let read = File::open(path).and_then(|mut file| file.read(&mut head)).map_err(at(path))?;
     Ok(read == 0 || head == [0; 4] || is_ours(&head))
 }
 
-fn open_both(dir: &Path, names: [&str; 2], means: &Means) -> Result<[FileDisk; 2], DirError> {
-    let open = |name| FileDisk::open_single(dir, name, means).map_err(at(&dir.join(name)));
+fn open_both(dir: &Path, names: [&str; 2], backend: &IoBackend) -> Result<[FileDisk; 2], DirError> {
+    let open = |name| FileDisk::open_single(dir, name, backend).map_err(at(&dir.join(name)));
     Ok([open(names[0])?, open(names[1])?])
 }
 
-/// Makes the files for summaries, empty, where they are not there. If one that was needed is lost, the journal does not fit the index.
-fn make_summaries(dir: &Path) -> Result<(), DirError> {
-    for path in SUMMARY_FILES.map(|name| dir.join(name)).iter().filter(|path| !path.exists()) {
+/// Creates missing spill files, empty. If a needed one was lost, opening fails because the journal does not match the
+/// index.
+fn create_spill_files(dir: &Path) -> Result<(), DirError> {
+    for path in SPILL_FILES.map(|name| dir.join(name)).iter().filter(|path| !path.exists()) {
         File::create(path).and_then(|_| File::open(dir)?.sync_all()).map_err(at(path))?;
     }
     Ok(())
 }
 
-/// The number by which journal records know their brick.
+/// The store id as journal records carry it.
 pub fn store_number(store: StoreId) -> u64 {
     store.0.iter().take(8).rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// Whose directory it is.
+/// Reads the identity of a directory.
 ///
 /// # Errors
 /// [`DirError::NoBrick`], [`DirError::Damaged`], [`DirError::NewerFormat`],
@@ -277,7 +278,7 @@ fn read_identity(dir: &Path, name: &str) -> Result<Identity, DirError> {
         Err(e) => return Err(at(&file)(e)),
     };
     let damaged = |detail: String| DirError::Damaged { file: file.clone(), detail };
-    // The format first: a newer one may say anything else in another way.
+    // Check the format first: a newer one may change every other field.
     let any: serde_json::Value = serde_json::from_str(&text).map_err(|e| damaged(e.to_string()))?;
     if any.get("magic").and_then(|m| m.as_str()) != Some(MAGIC) {
         return Err(damaged("it is no brick's identity".to_owned()));
@@ -304,7 +305,7 @@ fn read_identity(dir: &Path, name: &str) -> Result<Identity, DirError> {
 }
 
 /// Locks a directory for this process.
-fn hold(dir: &Path) -> Result<File, DirError> {
+fn lock_dir(dir: &Path) -> Result<File, DirError> {
     let path = dir.join(LOCK_FILE);
     let open = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
     let mut file = open.map_err(at(&path))?;
@@ -312,7 +313,7 @@ fn hold(dir: &Path) -> Result<File, DirError> {
         Ok(()) => {}
         Err(fs::TryLockError::WouldBlock) => {
             let mut holder = String::new();
-            // Whatever the holder wrote is better than nothing.
+            // The process id only improves the message.
             let _ = file.read_to_string(&mut holder);
             let holder = Some(holder.trim().to_owned()).filter(|h| !h.is_empty());
             return Err(DirError::InUse {
@@ -322,12 +323,12 @@ fn hold(dir: &Path) -> Result<File, DirError> {
         }
         Err(fs::TryLockError::Error(why)) => return Err(at(&path)(why)),
     }
-    // Always as long, and never cut: no room is needed for it on a full disk.
+    // The text has a fixed length and the file is never truncated, so this works on a full disk.
     writeln!(file, "{:<10}", std::process::id()).map_err(at(&path))?;
     Ok(file)
 }
 
-/// Counts the open bricks of this process on each filesystem: they share what is left of it.
+/// Counts this process's open bricks on each filesystem, because they share its free space.
 #[derive(Debug)]
 struct Sharing {
     count: Arc<AtomicU64>,
@@ -349,10 +350,10 @@ impl Drop for Sharing {
     }
 }
 
-/// A brick directory that this process serves; it is free for others when dropped.
+/// A brick directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
-pub struct Held {
-    /// Whose it is.
+pub struct LockedDir {
+    /// The directory's identity.
     pub identity: Identity,
     dir: PathBuf,
     _lock: File,
@@ -362,7 +363,7 @@ pub struct Held {
 /// The engine over real files.
 pub type FileStore = Engine<FileDisk, RocksIndex>;
 
-/// Everybody's files are in there: nobody but the owner of the directory looks into it, whatever the modes of the files.
+/// Restricts the directory to its owner, because it holds the data of all users.
 fn close_to_others(dir: &Path) -> io::Result<()> {
     let mode = fs::metadata(dir)?.permissions().mode();
     if mode & 0o077 != 0 {
@@ -371,12 +372,12 @@ fn close_to_others(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-impl Held {
-    /// Takes a directory, if it is the one that is meant and all of it is there.
+impl LockedDir {
+    /// Locks a directory, if it has the expected identity and is complete.
     ///
     /// # Errors
     /// See [`DirError`]; nothing was changed.
-    pub fn take(dir: &Path, cluster: ClusterId, brick: Option<BrickId>) -> Result<Held, DirError> {
+    pub fn acquire(dir: &Path, cluster: ClusterId, brick: Option<BrickId>) -> Result<LockedDir, DirError> {
         let identity = identify(dir)?;
         if identity.cluster != cluster {
             return Err(DirError::OtherCluster {
@@ -397,46 +398,46 @@ impl Held {
                 return Err(DirError::Missing { dir: dir.to_owned(), part });
             }
         }
-        let lock = hold(dir)?;
+        let lock = lock_dir(dir)?;
         close_to_others(dir).map_err(at(dir))?;
-        mend_identity(dir)?;
-        Ok(Held { identity, dir: dir.to_owned(), _lock: lock, sharing: Sharing::join(device) })
+        repair_identity(dir)?;
+        Ok(LockedDir { identity, dir: dir.to_owned(), _lock: lock, sharing: Sharing::join(device) })
     }
 
-    /// Begins a life of the brick in it, and has the store note there how far its journal comes.
-    ///
-    /// # Errors
-    /// [`DirError::Io`]: the disk is said to have failed.
-    pub fn begin_life(&self, boot: BootId, store: &FileStore) -> Result<Lives, DirError> {
-        let begun = Lives::begin(&self.dir, boot, store.records());
-        let (lives, reached) = begun.map_err(at(&self.dir.join(LIVES_FILE)))?;
-        store.keep_noting(reached);
-        Ok(lives)
-    }
-
-    /// The newest map that was noted in it.
+    /// Records a new incarnation, and makes the store maintain its journal's high-water mark.
     ///
     /// # Errors
     /// [`DirError::Io`].
-    pub fn seen_map(&self) -> Result<Option<ClusterMap>, DirError> {
+    pub fn begin_incarnation(&self, boot: BootId, store: &FileStore) -> Result<Incarnations, DirError> {
+        let begun = Incarnations::begin(&self.dir, boot, store.records());
+        let (incarnations, reached) = begun.map_err(at(&self.dir.join(INCARNATIONS_FILE)))?;
+        store.record_high_water_mark(reached);
+        Ok(incarnations)
+    }
+
+    /// The saved cluster map, if it is of this cluster.
+    ///
+    /// # Errors
+    /// [`DirError::Io`].
+    pub fn saved_map(&self) -> Result<Option<ClusterMap>, DirError> {
         let seen = saved_map::read(&self.dir).map_err(at(&self.dir.join(MAP_FILE)))?;
         Ok(seen.filter(|map| map.cluster == self.identity.cluster))
     }
 
-    /// Notes a map in it, in place of the one before.
+    /// Replaces the saved cluster map.
     ///
     /// # Errors
-    /// What the disk says.
-    pub fn note_map(&self, map: &ClusterMap) -> io::Result<()> {
+    /// Any I/O error.
+    pub fn save_map(&self, map: &ClusterMap) -> io::Result<()> {
         saved_map::write(&self.dir, map)
     }
 
-    /// Where it is, for files on which nothing depends that is right.
+    /// The directory's path, for files that correctness does not depend on.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`] if something else is in its place.
+    /// [`io::ErrorKind::NotFound`] if the path no longer leads to this brick.
     pub fn path(&self) -> io::Result<&Path> {
-        if self.is_there() { Ok(&self.dir) } else { Err(io::ErrorKind::NotFound.into()) }
+        if self.is_present() { Ok(&self.dir) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     /// Opens the store in it.
@@ -445,31 +446,31 @@ impl Held {
     /// [`DirError::Io`], [`DirError::Index`], [`DirError::Store`].
     pub fn open(&self, limits: Limits) -> Result<FileStore, DirError> {
         let dir = self.dir.clone();
-        let wish = match std::env::var(IO_VARIABLE).as_deref() {
+        let mode = match std::env::var(IO_VARIABLE).as_deref() {
             Ok("threads") => Io::Threads,
             Ok("buffered") => Io::Buffered,
             _ => limits.io,
         };
-        let means = Means::choose(wish);
-        let index = RocksIndex::open(&dir.join(INDEX_DIR), means.silence().clone())
+        let backend = IoBackend::choose(mode);
+        let index = RocksIndex::open(&dir.join(INDEX_DIR), backend.watchdog().clone())
             .map_err(|why| DirError::Index { dir: dir.clone(), why })?;
-        make_summaries(&dir)?;
+        create_spill_files(&dir)?;
         let medium = Medium {
-            data: FileDisk::open(&dir, DATA_NAME, &means).map_err(at(&dir.join(file_name(0))))?,
-            journal: open_both(&dir, JOURNAL_FILES, &means)?,
-            summaries: open_both(&dir, SUMMARY_FILES, &means)?,
-            // Changed a few bytes at a time, all over the place: what the page cache is for.
-            owners: FileDisk::open(&dir, OWNERS_NAME, &means.through_cache())
+            data: FileDisk::open(&dir, DATA_NAME, &backend).map_err(at(&dir.join(file_name(0))))?,
+            journal: open_both(&dir, JOURNAL_FILES, &backend)?,
+            spills: open_both(&dir, SPILL_FILES, &backend)?,
+            // The owner table gets small, scattered updates, which suit the page cache.
+            owners: FileDisk::open(&dir, OWNERS_NAME, &backend.through_cache())
                 .map_err(at(&dir.join(OWNERS_FILE)))?,
             index,
-            hints: Hints::open(&dir, means.silence().clone()).map_err(at(&dir.join(HINTS_FILE)))?,
+            hints: PathHints::open(&dir, backend.watchdog().clone()).map_err(at(&dir.join(HINTS_FILE)))?,
             store: store_number(self.identity.store),
         };
         Engine::open(medium, limits, self.sharing.count.clone()).map_err(|why| DirError::Store { dir, why })
     }
 
-    /// Whether the directory is still the one that was taken.
-    pub fn is_there(&self) -> bool {
+    /// Whether the path still leads to this brick.
+    pub fn is_present(&self) -> bool {
         identify(&self.dir).is_ok_and(|found| found == self.identity)
     }
 }

@@ -20,7 +20,7 @@ impl Aligned {
         Aligned { from: memory.as_ptr().align_offset(BLOCK).min(BLOCK), len: memory.len() - BLOCK, memory }
     }
 
-    /// `len` bytes of whatever was in the memory.
+    /// `len` bytes of unspecified content.
     pub fn any(len: usize) -> Aligned {
         Aligned::within(Buffer::any(len + BLOCK))
     }
@@ -67,9 +67,9 @@ impl AsRef<[u8]> for Aligned {
 mod tests {
     use super::*;
 
-    /// A buffer that is used again holds zeros when zeros are asked for.
+    /// A reused buffer is cleared.
     #[test]
-    fn zeros_are_zeros() {
+    fn reused_buffer_is_zeroed() {
         for _ in 0..4 {
             let mut bytes = Aligned::zeros(100_000);
             assert!(bytes.iter().all(|byte| *byte == 0));
@@ -79,9 +79,8 @@ mod tests {
         }
     }
 
-    /// Wherever the allocator puts it, it begins at a multiple of 4 KiB and holds what it should.
     #[test]
-    fn it_is_aligned() {
+    fn buffer_is_aligned() {
         for len in [1, 4096, 5000, 1 << 20] {
             let bytes = Aligned::of(&vec![7; len]);
             assert!((bytes.as_ptr() as usize).is_multiple_of(BLOCK));

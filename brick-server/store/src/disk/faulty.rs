@@ -1,5 +1,4 @@
-//! The faulty twin of a disk: in memory, with crashes that lose or tear what was not synced,
-//! flipped bits, errors and a limit, all drawn from one seed.
+//! A disk in memory that injects faults from one seed: lost and torn writes, flipped bits, I/O errors and a size limit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +8,7 @@ use super::{BLOCK, Disk, ReadPart, Space, WritePart};
 
 const SECTOR: usize = 512;
 
-/// Numbers from a seed: SplitMix64.
+/// A seeded RNG: SplitMix64.
 #[derive(Debug, Clone)]
 pub struct Random(pub u64);
 
@@ -39,7 +38,8 @@ impl Random {
         out
     }
 
-    /// The same where each whole block ends in the CRC32C of the rest of it, as pages of some programs do: that gives them all one CRC32C.
+    /// Random bytes in which each whole block ends in its own CRC32C, as some programs' pages do. All such blocks have
+    /// the same CRC32C.
     pub fn sealed_blocks(&mut self, n: usize) -> Vec<u8> {
         let mut out = self.bytes(n);
         for block in out.chunks_exact_mut(BLOCK) {
@@ -64,7 +64,7 @@ struct State {
     misdirect: Option<u64>,
 }
 
-/// See the module's head. Clones are the same disk.
+/// A handle to the disk. Clones share its state.
 #[derive(Debug, Clone)]
 pub struct FaultyDisk {
     state: Arc<Mutex<State>>,
@@ -105,7 +105,7 @@ impl FaultyDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The machine loses power: what was not synced is there in part, sector by sector.
+    /// Simulates a power loss: unsynced writes survive in part, sector by sector.
     pub fn crash(&self, random: &mut Random) -> FaultyDisk {
         let mut state = self.state();
         let mut stable = std::mem::take(&mut state.stable);
@@ -118,7 +118,7 @@ impl FaultyDisk {
                 match lost {
                     0 => {}
                     1 => put(&mut stable, at, sector),
-                    // Torn: this sector or not, and now and then rubbish.
+                    // A torn write: each sector is written, skipped or, rarely, garbled.
                     _ if random.one_in(2) => put(&mut stable, at, sector),
                     _ if random.one_in(8) => put(&mut stable, at, &random.bytes(sector.len())),
                     _ => {}
@@ -136,7 +136,7 @@ impl FaultyDisk {
         FaultyDisk { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// One bit of a block rots.
+    /// Flips one bit of a block.
     pub fn flip(&self, block: u64, bit: u64) {
         let mut state = self.state();
         let byte = (bit / 8) as usize % BLOCK;
@@ -159,14 +159,14 @@ impl FaultyDisk {
         self
     }
 
-    /// Bytes as a crash would leave them had everything been written.
+    /// Reads the present content, with unsynced writes.
     pub fn peek(&self, offset: u64, len: usize) -> Vec<u8> {
         let mut out = vec![0; len];
         get(&self.state().current, offset, &mut out);
         out
     }
 
-    /// Bytes change behind everybody's back.
+    /// Overwrites bytes durably, bypassing the store.
     pub fn poke(&self, offset: u64, bytes: &[u8]) {
         let mut state = self.state();
         put(&mut state.current, offset, bytes);
@@ -220,7 +220,7 @@ impl Disk for FaultyDisk {
             }
             let mut offset = *offset;
             if let Some(away) = state.misdirect.take() {
-                // The disk writes somewhere else, and says that all is well.
+                // A misdirected write reports success.
                 let room = (state.len - data.len() as u64) / BLOCK as u64;
                 offset =
                     (offset / BLOCK as u64 + 1 + away) % (room + 1) * BLOCK as u64 + offset % BLOCK as u64;

@@ -1,9 +1,7 @@
-//! A disk made of files in the brick's directory: `data.0`, `data.1`, ..., or just one.
+//! A disk made of files in the brick directory: a series such as `data.0`, `data.1`, or a single file.
 //!
-//! The files are opened with O_DIRECT where the filesystem has it, so that what was written is on
-//! the disk's doorstep and the kernel keeps no second copy. Space is reserved with `fallocate`, and
-//! the new length flushed at once; what is written into reserved space is there after a crash only
-//! when it was flushed, like everything else.
+//! The files use O_DIRECT where the filesystem supports it, so the kernel keeps no second copy. `fallocate` reserves
+//! space, and the new length is flushed at once. Writes into reserved space still need a flush to survive a crash.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,61 +15,61 @@ use rustix::fs::{AtFlags, FallocateFlags, OFlags, StatxFlags, fallocate, statvfs
 
 use super::aligned::{Aligned, is_aligned};
 use super::uring::{Part, Rings};
-use super::watchdog::{Asked, Silence};
+use super::watchdog::{PendingIo, Watchdog};
 use super::{BLOCK, Disk, Io, ReadPart, Space, WritePart};
 
 /// Most bytes of one file: far below the limit of ext4 (16 TiB), and small enough that one
 /// file's extent tree stays shallow.
 const FILE_BYTES: u64 = 1 << 40;
-/// Threads that carry out many parts where there is no io_uring.
+/// The number of threads that run a batch without io_uring.
 const THREADS: usize = 4;
 
-/// How files are read and written.
+/// The I/O mechanism and the watchdog that a brick's files share.
 #[derive(Debug, Clone)]
-pub struct Means {
+pub struct IoBackend {
     rings: Option<Arc<Rings>>,
     direct: bool,
-    silence: Silence,
+    watchdog: Watchdog,
 }
 
-impl Means {
-    /// What is wished for and can be had.
-    pub fn choose(wish: Io) -> Means {
-        let rings = match wish {
+impl IoBackend {
+    /// The backend for a mode. It falls back to threads if io_uring is unavailable.
+    pub fn choose(mode: Io) -> IoBackend {
+        let rings = match mode {
             Io::Buffered | Io::Threads => None,
             Io::Auto => Rings::new()
                 .inspect_err(|error| tracing::info!(%error, "no io_uring here: threads do the work"))
                 .ok(),
         };
-        Means { rings: rings.map(Arc::new), direct: wish != Io::Buffered, silence: Silence::default() }
+        IoBackend { rings: rings.map(Arc::new), direct: mode != Io::Buffered, watchdog: Watchdog::default() }
     }
 
-    /// The kernel's page cache, one call after the other.
-    pub fn buffered() -> Means {
-        Means { rings: None, direct: false, silence: Silence::default() }
+    /// Sequential calls through the page cache.
+    pub fn buffered() -> IoBackend {
+        IoBackend { rings: None, direct: false, watchdog: Watchdog::default() }
     }
 
-    /// The same disk through the page cache.
-    pub fn through_cache(&self) -> Means {
-        Means { rings: None, direct: false, silence: self.silence.clone() }
+    /// A buffered backend that shares this one's watchdog.
+    pub fn through_cache(&self) -> IoBackend {
+        IoBackend { rings: None, direct: false, watchdog: self.watchdog.clone() }
     }
 
-    /// Whether the disk answers.
-    pub fn silence(&self) -> &Silence {
-        &self.silence
+    /// The watchdog of the disk.
+    pub fn watchdog(&self) -> &Watchdog {
+        &self.watchdog
     }
 }
 
-/// See the module's head.
+/// A [`Disk`] made of files.
 #[derive(Debug)]
 pub struct FileDisk {
     dir: PathBuf,
     name: String,
     single: bool,
     file_bytes: u64,
-    means: Means,
+    backend: IoBackend,
     access: Access,
-    files: RwLock<Vec<Piece>>,
+    files: RwLock<Vec<OpenFile>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +79,7 @@ enum Access {
 }
 
 #[derive(Debug)]
-struct Piece {
+struct OpenFile {
     file: File,
     len: u64,
     /// 0: not opened with O_DIRECT.
@@ -93,10 +91,10 @@ pub fn file_name(number: usize) -> String {
     format!("data.{number}")
 }
 
-/// Room on the disk that a file or directory lies on, for a process without privileges.
+/// The space of the filesystem that holds `path`, as an unprivileged process can use it.
 ///
 /// # Errors
-/// What the operating system says.
+/// Any I/O error.
 pub fn space_at(path: &Path) -> io::Result<Space> {
     let found = statvfs(path)?;
     Ok(Space {
@@ -105,7 +103,7 @@ pub fn space_at(path: &Path) -> io::Result<Space> {
     })
 }
 
-/// What O_DIRECT wants offsets of a file to be multiples of; `None`: it can't be had.
+/// The alignment that O_DIRECT needs for a file, or `None` if O_DIRECT is unusable.
 fn direct_align(file: &File) -> Option<usize> {
     match statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) {
         Ok(found) if found.stx_mask & StatxFlags::DIOALIGN.bits() != 0 => {
@@ -116,12 +114,12 @@ fn direct_align(file: &File) -> Option<usize> {
                 _ => None,
             }
         }
-        // An older kernel does not say; the filesystem took the flag.
+        // An older kernel does not report it, but the filesystem has accepted the flag.
         _ => Some(BLOCK),
     }
 }
 
-fn open(path: &Path, access: Access, direct: bool) -> io::Result<Piece> {
+fn open(path: &Path, access: Access, direct: bool) -> io::Result<OpenFile> {
     let mut options = OpenOptions::new();
     options.read(true).write(access == Access::ReadWrite);
     if direct {
@@ -129,7 +127,7 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<Piece> {
             Ok(file) => {
                 if let Some(align) = direct_align(&file) {
                     let len = file.metadata()?.len();
-                    return Ok(Piece { file, len, align });
+                    return Ok(OpenFile { file, len, align });
                 }
             }
             // tmpfs and some network filesystems have no O_DIRECT.
@@ -140,32 +138,32 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<Piece> {
     }
     let file = options.open(path)?;
     let len = file.metadata()?.len();
-    Ok(Piece { file, len, align: 0 })
+    Ok(OpenFile { file, len, align: 0 })
 }
 
 impl FileDisk {
     /// Opens the files `NAME.0`, `NAME.1`, ... of a brick. The first must exist.
     ///
     /// # Errors
-    /// What the operating system says.
-    pub fn open(dir: &Path, name: &str, means: &Means) -> io::Result<FileDisk> {
-        FileDisk::open_all(dir, name, false, FILE_BYTES, means, Access::ReadWrite)
+    /// Any I/O error.
+    pub fn open(dir: &Path, name: &str, backend: &IoBackend) -> io::Result<FileDisk> {
+        FileDisk::open_all(dir, name, false, FILE_BYTES, backend, Access::ReadWrite)
     }
 
     /// Opens the one file of this name, which must exist.
     ///
     /// # Errors
-    /// What the operating system says.
-    pub fn open_single(dir: &Path, name: &str, means: &Means) -> io::Result<FileDisk> {
-        FileDisk::open_all(dir, name, true, FILE_BYTES, means, Access::ReadWrite)
+    /// Any I/O error.
+    pub fn open_single(dir: &Path, name: &str, backend: &IoBackend) -> io::Result<FileDisk> {
+        FileDisk::open_all(dir, name, true, FILE_BYTES, backend, Access::ReadWrite)
     }
 
-    /// As the others, for reading only.
+    /// Opens a series of files, or a single one, for reading only.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Any I/O error.
     pub fn open_read_only(dir: &Path, name: &str, single: bool) -> io::Result<FileDisk> {
-        FileDisk::open_all(dir, name, single, FILE_BYTES, &Means::buffered(), Access::ReadOnly)
+        FileDisk::open_all(dir, name, single, FILE_BYTES, &IoBackend::buffered(), Access::ReadOnly)
     }
 
     fn open_all(
@@ -173,7 +171,7 @@ impl FileDisk {
         name: &str,
         single: bool,
         file_bytes: u64,
-        means: &Means,
+        backend: &IoBackend,
         access: Access,
     ) -> io::Result<FileDisk> {
         let disk = FileDisk {
@@ -181,19 +179,19 @@ impl FileDisk {
             name: name.to_owned(),
             single,
             file_bytes,
-            means: means.clone(),
+            backend: backend.clone(),
             access,
             files: RwLock::default(),
         };
-        let mut files: Vec<Piece> = Vec::new();
+        let mut files: Vec<OpenFile> = Vec::new();
         loop {
-            let piece = match open(&disk.path(files.len()), access, means.direct) {
-                Ok(piece) => piece,
+            let target = match open(&disk.path(files.len()), access, backend.direct) {
+                Ok(target) => target,
                 Err(error) if error.kind() == io::ErrorKind::NotFound && !files.is_empty() => break,
                 Err(error) => return Err(error),
             };
-            let more = piece.len >= file_bytes && !single;
-            files.push(piece);
+            let more = target.len >= file_bytes && !single;
+            files.push(target);
             if !more {
                 break;
             }
@@ -206,48 +204,54 @@ impl FileDisk {
         self.dir.join(if self.single { self.name.clone() } else { format!("{}.{number}", self.name) })
     }
 
-    /// Cuts a range at borders of files: file, offset in it, range of the caller's buffer.
-    fn cut<'f>(
+    /// Splits a range at file boundaries. Each part is a file, an offset in it and a range of the caller's buffer.
+    fn split<'f>(
         &self,
-        files: &'f [Piece],
+        files: &'f [OpenFile],
         offset: u64,
         len: usize,
-    ) -> io::Result<Vec<(&'f Piece, u64, std::ops::Range<usize>)>> {
+    ) -> io::Result<Vec<(&'f OpenFile, u64, std::ops::Range<usize>)>> {
         let mut out = Vec::with_capacity(1);
         let mut at = 0;
         while at < len {
             let position = offset + at as u64;
             let number = (position / self.file_bytes) as usize;
             let inside = position % self.file_bytes;
-            let piece = files.get(number).ok_or(io::ErrorKind::UnexpectedEof)?;
+            let target = files.get(number).ok_or(io::ErrorKind::UnexpectedEof)?;
             let take = (self.file_bytes - inside).min((len - at) as u64) as usize;
-            out.push((piece, inside, at..at + take));
+            out.push((target, inside, at..at + take));
             at += take;
         }
         Ok(out)
     }
 
-    fn run(&self, asked: &Asked<'_>, pieces: Vec<(&Piece, u64)>, mut parts: Vec<Part<'_>>) -> io::Result<()> {
-        if let Some(rings) = self.means.rings.as_ref().filter(|_| parts.len() > 1)
-            && let Some(done) = rings.run(&mut parts, &|| asked.gets_on())
+    fn run(
+        &self,
+        pending: &PendingIo<'_>,
+        targets: Vec<(&OpenFile, u64)>,
+        mut parts: Vec<Part<'_>>,
+    ) -> io::Result<()> {
+        if let Some(rings) = self.backend.rings.as_ref().filter(|_| parts.len() > 1)
+            && let Some(done) = rings.run(&mut parts, &|| pending.mark_progress())
         {
-            // A part that was done only partly is done again, whole: that happens at the end of
-            // a file or on a signal, and not in a loop that counts.
-            return done?.into_iter().try_for_each(|(part, _)| one(asked, pieces[part].0, &mut parts[part]));
+            // Repeat short transfers in full. They are rare: only the end of a file or a signal causes one.
+            return done?
+                .into_iter()
+                .try_for_each(|(part, _)| one(pending, targets[part].0, &mut parts[part]));
         }
         match parts.len() {
-            many if self.means.direct && many > THREADS => {
+            many if self.backend.direct && many > THREADS => {
                 let share = parts.len().div_ceil(THREADS);
                 std::thread::scope(|scope| {
-                    let threads: Vec<_> = pieces
+                    let threads: Vec<_> = targets
                         .chunks(share)
                         .zip(parts.chunks_mut(share))
-                        .map(|(pieces, parts)| {
+                        .map(|(targets, parts)| {
                             scope.spawn(move || {
-                                pieces
+                                targets
                                     .iter()
                                     .zip(parts)
-                                    .try_for_each(|((piece, _), part)| one(asked, piece, part))
+                                    .try_for_each(|((target, _), part)| one(pending, target, part))
                             })
                         })
                         .collect();
@@ -258,113 +262,114 @@ impl FileDisk {
                     })
                 })
             }
-            _ => pieces.iter().zip(&mut parts).try_for_each(|((piece, _), part)| one(asked, piece, part)),
+            _ => {
+                targets.iter().zip(&mut parts).try_for_each(|((target, _), part)| one(pending, target, part))
+            }
         }
     }
 }
 
-fn one(asked: &Asked<'_>, piece: &Piece, part: &mut Part<'_>) -> io::Result<()> {
+fn one(pending: &PendingIo<'_>, target: &OpenFile, part: &mut Part<'_>) -> io::Result<()> {
     match part {
-        Part::Read(_, at, bytes) => piece.file.read_exact_at(bytes, *at)?,
-        Part::Write(_, at, bytes) => piece.file.write_all_at(bytes, *at)?,
+        Part::Read(_, at, bytes) => target.file.read_exact_at(bytes, *at)?,
+        Part::Write(_, at, bytes) => target.file.write_all_at(bytes, *at)?,
     }
-    asked.gets_on();
+    pending.mark_progress();
     Ok(())
 }
 
 impl Disk for FileDisk {
     fn read(&self, wanted: &mut [ReadPart<'_>]) -> io::Result<()> {
-        let asked = self.means.silence.read();
+        let pending = self.backend.watchdog.read();
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        let (mut pieces, mut parts) = (Vec::new(), Vec::new());
+        let (mut targets, mut parts) = (Vec::new(), Vec::new());
         for (offset, bytes) in wanted {
             let mut rest = &mut bytes[..];
-            for (piece, at, range) in self.cut(&files, *offset, rest.len())? {
+            for (target, at, range) in self.split(&files, *offset, rest.len())? {
                 let (here, more) = std::mem::take(&mut rest).split_at_mut(range.len());
                 rest = more;
-                if piece.align > 0 && !is_aligned(here, piece.align) {
-                    let mut bounce = Aligned::zeros(here.len().next_multiple_of(piece.align));
-                    piece.file.read_exact_at(&mut bounce, at)?;
+                if target.align > 0 && !is_aligned(here, target.align) {
+                    let mut bounce = Aligned::zeros(here.len().next_multiple_of(target.align));
+                    target.file.read_exact_at(&mut bounce, at)?;
                     here.copy_from_slice(&bounce[..here.len()]);
                     continue;
                 }
-                pieces.push((piece, at));
-                parts.push(Part::Read(piece.file.as_raw_fd(), at, here));
+                targets.push((target, at));
+                parts.push(Part::Read(target.file.as_raw_fd(), at, here));
             }
         }
-        self.run(&asked, pieces, parts)
+        self.run(&pending, targets, parts)
     }
 
     fn write(&self, given: &[WritePart<'_>]) -> io::Result<()> {
-        let asked = self.means.silence.write();
+        let pending = self.backend.watchdog.write();
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        let (mut pieces, mut parts) = (Vec::new(), Vec::new());
+        let (mut targets, mut parts) = (Vec::new(), Vec::new());
         for (offset, bytes) in given {
-            for (piece, at, range) in self.cut(&files, *offset, bytes.len())? {
+            for (target, at, range) in self.split(&files, *offset, bytes.len())? {
                 let here = &bytes[range];
-                if piece.align > 0 && !is_aligned(here, piece.align) {
-                    piece.file.write_all_at(&Aligned::of(here), at)?;
+                if target.align > 0 && !is_aligned(here, target.align) {
+                    target.file.write_all_at(&Aligned::of(here), at)?;
                     continue;
                 }
-                pieces.push((piece, at));
-                parts.push(Part::Write(piece.file.as_raw_fd(), at, here));
+                targets.push((target, at));
+                parts.push(Part::Write(target.file.as_raw_fd(), at, here));
             }
         }
-        self.run(&asked, pieces, parts)
+        self.run(&pending, targets, parts)
     }
 
     fn sync(&self) -> io::Result<()> {
-        let _asked = self.means.silence.write();
+        let _pending = self.backend.watchdog.write();
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        files.iter().try_for_each(|piece| piece.file.sync_data())
+        files.iter().try_for_each(|target| target.file.sync_data())
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let _asked = self.means.silence.write();
+        let _pending = self.backend.watchdog.write();
         let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
         loop {
-            let have: u64 = files.iter().map(|piece| piece.len).sum();
+            let have: u64 = files.iter().map(|target| target.len).sum();
             if have >= len {
                 return Ok(());
             }
-            let full = files.last().is_none_or(|piece| piece.len == self.file_bytes);
+            let full = files.last().is_none_or(|target| target.len == self.file_bytes);
             if full {
                 let path = self.path(files.len());
                 OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
                 File::open(&self.dir)?.sync_all()?;
-                files.push(open(&path, self.access, self.means.direct)?);
+                files.push(open(&path, self.access, self.backend.direct)?);
                 continue;
             }
             let Some(last) = files.last_mut() else { continue };
             let grow = (len - have).min(self.file_bytes - last.len);
             match fallocate(&last.file, FallocateFlags::empty(), last.len, grow) {
                 Ok(()) => {}
-                // A filesystem that can't reserve: the brick then learns of a full disk from
-                // the write itself.
+                // Without preallocation, the write itself reports a full disk.
                 Err(rustix::io::Errno::OPNOTSUPP) => last.file.set_len(last.len + grow)?,
                 Err(error) => {
-                    // A failed attempt may have grown the file in part; what is beyond the
-                    // length we know is never used.
+                    // A failed attempt may have grown the file in part. The space beyond the known length is never
+                    // used.
                     return Err(error.into());
                 }
             }
-            // What points into the new space may be durable before this file is flushed again.
+            // Journal records that point into the new space may become durable before this file's next flush.
             last.file.sync_all()?;
             last.len += grow;
         }
     }
 
     fn len(&self) -> u64 {
-        self.files.read().unwrap_or_else(PoisonError::into_inner).iter().map(|piece| piece.len).sum()
+        self.files.read().unwrap_or_else(PoisonError::into_inner).iter().map(|target| target.len).sum()
     }
 
     fn align(&self) -> usize {
-        // Disks that take 512 bytes mostly have sectors of 4 KiB inside, and read before they write.
+        // Most disks with 512-byte sectors use 4 KiB internally, and turn a smaller write into a read-modify-write.
         BLOCK
     }
 
-    fn silence(&self) -> Duration {
-        self.means.silence.lasts()
+    fn stalled_for(&self) -> Duration {
+        self.backend.watchdog.stalled_for()
     }
 
     fn space(&self) -> io::Result<Space> {
@@ -377,16 +382,16 @@ impl Disk for FileDisk {
 mod tests {
     use super::*;
 
-    /// A range that crosses from one file into the next, and many ranges at once, are written and
-    /// read whole, also after the files were opened again, by every means and from any memory.
+    /// Ranges across a file boundary and large batches survive reopening, in every I/O mode and from unaligned memory.
     #[test]
     fn ranges_cross_files() {
-        for wish in [Io::Auto, Io::Threads, Io::Buffered] {
-            let means = Means::choose(wish);
+        for mode in [Io::Auto, Io::Threads, Io::Buffered] {
+            let backend = IoBackend::choose(mode);
             let dir = tempfile::tempdir().unwrap();
             File::create(dir.path().join(file_name(0))).unwrap();
-            let open =
-                || FileDisk::open_all(dir.path(), "data", false, 1 << 20, &means, Access::ReadWrite).unwrap();
+            let open = || {
+                FileDisk::open_all(dir.path(), "data", false, 1 << 20, &backend, Access::ReadWrite).unwrap()
+            };
             let disk = open();
             assert!(disk.is_empty());
             disk.allocate(5 << 19).unwrap();

@@ -1,11 +1,9 @@
-//! The disk behind the store, as narrow as it can be so that a faulty twin can stand in.
+//! Block I/O. The [`Disk`] trait is small, so that tests can replace it with a disk that injects faults.
 //!
 //! A disk is one linear space of bytes that only grows. Invariants every implementation keeps:
 //!
-//! 1. What was written before a `sync` that succeeded is there after a crash; what was not may
-//!    be there, wholly, partly or not at all.
-//! 2. A range that was allocated can be written without running out of space, and the length
-//!    of the space survives a crash.
+//! 1. A write before a successful `sync` survives a crash. Any other write may survive wholly, in part or not at all.
+//! 2. A write to an allocated range never runs out of space, and the allocated length survives a crash.
 
 pub(crate) mod aligned;
 #[cfg(test)]
@@ -24,7 +22,7 @@ use wire::chunk::BLOCK_BYTES;
 /// Length of a block as a `usize`.
 pub const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// What a store does its input and output with.
+/// The I/O mode of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Io {
     /// io_uring and O_DIRECT where the kernel and the filesystem have them.
@@ -36,53 +34,53 @@ pub enum Io {
     Buffered,
 }
 
-/// Room on the disk, in bytes.
+/// The size and free space of a filesystem, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Space {
     /// Size of the filesystem the data files are in.
     pub total_bytes: u64,
-    /// What it could still take.
+    /// Its free space.
     pub available_bytes: u64,
 }
 
-/// Whether an error says that there is no room.
+/// Whether an error reports a full disk or an exceeded quota.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Bytes to be read, and where from.
+/// An offset and the buffer to read into.
 pub type ReadPart<'a> = (u64, &'a mut [u8]);
-/// Bytes to be written, and where to.
+/// An offset and the bytes to write.
 pub type WritePart<'a> = (u64, &'a [u8]);
 
-/// Where blocks are kept. All calls block; they may come from several threads at once. Offsets
-/// and lengths are multiples of [`Disk::align`]; memory that is aligned to 4 KiB saves a copy.
+/// Block storage. All calls block and may come from several threads at once. Offsets and lengths are multiples of
+/// [`Disk::align`]. Memory that is aligned to 4 KiB saves a copy.
 pub trait Disk: Send + Sync + 'static {
-    /// Fills each part from its offset. A range that was never written reads as anything.
+    /// Fills each part from its offset. A range that was never written has undefined content.
     ///
     /// # Errors
-    /// What the operating system says; a range beyond the end is an error.
+    /// Any I/O error, or a range beyond the end.
     fn read(&self, parts: &mut [ReadPart<'_>]) -> io::Result<()>;
 
     /// Writes each part at its offset, within what was allocated, in any order.
     ///
     /// # Errors
-    /// What the operating system says; the ranges hold anything then.
+    /// Any I/O error. The content of the ranges is then undefined.
     fn write(&self, parts: &[WritePart<'_>]) -> io::Result<()>;
 
     /// Makes everything written durable.
     ///
     /// # Errors
-    /// After an error nobody knows what is durable: the disk must not be used any more.
+    /// Any I/O error. The durable state is then unknown, so the caller must stop using the disk.
     fn sync(&self) -> io::Result<()>;
 
-    /// Grows the space to `len` bytes, reserved.
+    /// Grows the disk to `len` bytes and reserves the space.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`] if there is no room; nothing has changed then.
+    /// [`io::ErrorKind::StorageFull`] if there is no space. Nothing has changed then.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Bytes of the space.
+    /// The allocated length, in bytes.
     fn len(&self) -> u64;
 
     /// Whether nothing was allocated yet.
@@ -90,17 +88,17 @@ pub trait Disk: Send + Sync + 'static {
         self.len() == 0
     }
 
-    /// What offsets and lengths must be multiples of: 512 or 4096.
+    /// The alignment of offsets and lengths: 512 or 4096.
     fn align(&self) -> usize;
 
-    /// For how long it has left something unanswered, and answered nothing else.
-    fn silence(&self) -> Duration {
+    /// How long the disk has had outstanding requests without completing any.
+    fn stalled_for(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Room left for growing.
+    /// The space of the underlying filesystem.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Any I/O error.
     fn space(&self) -> io::Result<Space>;
 }

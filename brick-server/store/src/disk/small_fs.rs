@@ -1,4 +1,4 @@
-//! A small filesystem that somebody else fills.
+//! A small tmpfs that a test can fill, as another program would.
 
 use std::fs::File;
 use std::path::Path;
@@ -7,19 +7,19 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-/// Gone when dropped.
-pub struct Small {
+/// The filesystem. Dropping it unmounts it.
+pub struct SmallFs {
     dir: tempfile::TempDir,
     filler: File,
 }
 
-impl Small {
-    /// One of so many MiB; none where mounting is not allowed.
-    pub fn new(mib: u32) -> Option<Small> {
+impl SmallFs {
+    /// Mounts `mib` MiB. Returns `None` if mounting is not permitted.
+    pub fn new(mib: u32) -> Option<SmallFs> {
         let dir = tempfile::tempdir().unwrap();
         let size = std::ffi::CString::new(format!("size={mib}m")).unwrap();
         match mount("none", dir.path(), "tmpfs", MountFlags::empty(), Some(size.as_c_str())) {
-            Ok(()) => Some(Small { filler: File::create(dir.path().join("filler")).unwrap(), dir }),
+            Ok(()) => Some(SmallFs { filler: File::create(dir.path().join("filler")).unwrap(), dir }),
             Err(Errno::PERM | Errno::ACCESS) => None,
             Err(error) => panic!("{error}"),
         }
@@ -29,7 +29,7 @@ impl Small {
         self.dir.path()
     }
 
-    /// Takes all that is free.
+    /// Uses up all free space.
     pub fn fill(&self) {
         let mut step = 32 << 20;
         while step >= 4096 {
@@ -40,13 +40,13 @@ impl Small {
         }
     }
 
-    /// Gives back what was taken so.
+    /// Frees the space that `fill` used.
     pub fn empty(&self) {
         self.filler.set_len(0).unwrap();
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallFs {
     fn drop(&mut self) {
         let _ = unmount(self.path(), UnmountFlags::DETACH);
     }

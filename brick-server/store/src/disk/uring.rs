@@ -1,9 +1,8 @@
-//! Many reads or writes at once through io_uring. The one file of this crate with `unsafe`.
+//! Batches of reads or writes through io_uring. This is the only file of the crate with `unsafe`.
 //!
-//! A ring belongs to one call at a time: the caller takes one that is idle, submits everything,
-//! waits until all of it is done, and puts it back. The calls come from threads that may block
-//! anyway (a brick's pool, its committer), so a thread of its own for the ring would only add two
-//! hand-overs, measured at 20 to 25 us a call (see docs/internals/chunk-store.md).
+//! A call borrows an idle ring, submits its batch, waits for all completions and returns the ring. The calling threads
+//! may block anyway, so a dedicated ring thread would only add two thread switches, or 20 to 25 us a call (see
+//! docs/internals/chunk-store.md).
 //!
 //! 1. A call does not return while the kernel may still use its memory.
 #![allow(unsafe_code)]
@@ -14,10 +13,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use io_uring::{IoUring, Probe, opcode, types};
 
-/// Operations of a ring under way at a time.
+/// The most operations in flight on one ring.
 const ENTRIES: u32 = 128;
-/// Rings that are kept when nobody uses them.
-const KEPT: usize = 8;
+/// The most idle rings to keep.
+const MAX_IDLE: usize = 8;
 
 /// One read or write.
 #[derive(Debug)]
@@ -41,10 +40,11 @@ impl std::fmt::Debug for Rings {
 }
 
 impl Rings {
-    /// Tries whether the kernel has io_uring and lets us use it.
+    /// Creates the first ring, which checks that io_uring is usable.
     ///
     /// # Errors
-    /// What the kernel says: `ENOSYS`, `EPERM` where it is forbidden, or that it lacks an operation, as before Linux 5.6.
+    /// `ENOSYS` without io_uring, `EPERM` if it is forbidden, or `Unsupported` if it lacks an operation, as before
+    /// Linux 5.6.
     pub fn new() -> io::Result<Rings> {
         let (ring, mut probe) = (IoUring::new(ENTRIES)?, Probe::new());
         ring.submitter().register_probe(&mut probe)?;
@@ -58,33 +58,41 @@ impl Rings {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Carries out all parts, in any order. Those that were done only in part are named in the
-    /// answer, with how many bytes were done. `gets_on` is called whenever some are done. `None`: there is no ring to be had just now, for want
-    /// of memory or file numbers, and nothing was done.
+    /// Runs all parts in any order, and calls `on_progress` whenever some complete. Returns the short transfers, each
+    /// as its index and its byte count. Returns `None`, with nothing done, if there is no memory or descriptor for a
+    /// ring.
     ///
     /// # Errors
-    /// The first error of a part; the others were carried out or not.
-    pub fn run(&self, parts: &mut [Part<'_>], gets_on: &dyn Fn()) -> Option<io::Result<Vec<(usize, usize)>>> {
+    /// The first error of any part. The other parts may or may not have run.
+    pub fn run(
+        &self,
+        parts: &mut [Part<'_>],
+        on_progress: &dyn Fn(),
+    ) -> Option<io::Result<Vec<(usize, usize)>>> {
         let taken = self.idle().pop();
         let mut ring = match taken {
             Some(ring) => ring,
             None => IoUring::new(ENTRIES).ok()?,
         };
-        let done = run_on(&mut ring, parts, gets_on);
+        let done = run_on(&mut ring, parts, on_progress);
         let mut idle = self.idle();
-        if idle.len() < KEPT {
+        if idle.len() < MAX_IDLE {
             idle.push(ring);
         }
         Some(done)
     }
 }
 
-fn run_on(ring: &mut IoUring, parts: &mut [Part<'_>], gets_on: &dyn Fn()) -> io::Result<Vec<(usize, usize)>> {
-    let (mut next, mut flying) = (0, 0);
+fn run_on(
+    ring: &mut IoUring,
+    parts: &mut [Part<'_>],
+    on_progress: &dyn Fn(),
+) -> io::Result<Vec<(usize, usize)>> {
+    let (mut next, mut in_flight) = (0, 0);
     let mut short = Vec::new();
     let mut first_error = None;
-    while next < parts.len() || flying > 0 {
-        while next < parts.len() && flying < ENTRIES as usize && first_error.is_none() {
+    while next < parts.len() || in_flight > 0 {
+        while next < parts.len() && in_flight < ENTRIES as usize && first_error.is_none() {
             let entry = match &mut parts[next] {
                 Part::Read(fd, offset, bytes) => {
                     opcode::Read::new(types::Fd(*fd), bytes.as_mut_ptr(), bytes.len() as u32)
@@ -105,17 +113,16 @@ fn run_on(ring: &mut IoUring, parts: &mut [Part<'_>], gets_on: &dyn Fn()) -> io:
                 break;
             }
             next += 1;
-            flying += 1;
+            in_flight += 1;
         }
-        if flying == 0 {
+        if in_flight == 0 {
             break;
         }
-        // Half of them at a time: each hand-over to the disk costs a virtual machine an exit, and
-        // one for many costs no more than one for one.
-        wait(ring, if next < parts.len() { flying.div_ceil(2) } else { flying });
-        gets_on();
+        // Wait for half of them. Each submission costs a virtual machine one exit, whatever its size.
+        wait(ring, if next < parts.len() { in_flight.div_ceil(2) } else { in_flight });
+        on_progress();
         for entry in ring.completion() {
-            flying -= 1;
+            in_flight -= 1;
             let part = entry.user_data() as usize;
             let len = match parts.get(part) {
                 Some(Part::Read(_, _, bytes)) => bytes.len(),
@@ -144,7 +151,7 @@ fn bytes_done(result: i32) -> io::Result<usize> {
     }
 }
 
-/// Submits, and waits for at least so many answers.
+/// Submits, and waits for at least `many` completions.
 fn wait(ring: &mut IoUring, many: usize) {
     let mut attempts = 0u32;
     while let Err(error) = ring.submit_and_wait(many) {
@@ -154,8 +161,7 @@ fn wait(ring: &mut IoUring, many: usize) {
             Some(EINTR) => {}
             Some(EAGAIN | EBUSY) if attempts < 10_000 => std::thread::yield_now(),
             _ => {
-                // The kernel may hold entries that point into our callers' memory, and nothing
-                // tells when it is done with it. There is no safe way on.
+                // The kernel may still hold entries that point into the caller's memory, so returning would be unsound.
                 tracing::error!(%error, "io_uring does not answer");
                 std::process::abort();
             }

@@ -1,27 +1,26 @@
-//! Whether a disk still answers.
+//! Detects a hung disk.
 //!
-//! A disk that fails says so. One that hangs (a controller that resets, a cable, a filesystem that somebody froze) says nothing, and
-//! who waits for it waits for as long as it likes. What is asked of a disk is counted here, reads and writes each by themselves,
-//! since a frozen filesystem is still read. A disk is silent for as long as something is asked of it and nothing at all was answered:
-//! a slow one that gets on with what it has to do is not.
+//! A failed disk returns errors. A hung disk returns nothing, as after a controller reset, with a loose cable or under
+//! a frozen filesystem. A disk is *stalled* while it has outstanding requests and completes none, so a slow disk is not
+//! stalled. Reads and writes count separately, because a frozen filesystem still serves reads.
 //!
-//! 1. Nothing asked, no silence; an answer ends it (`only_what_is_asked_and_not_answered_is_silence`).
+//! 1. An idle disk is not stalled, and any completion ends a stall (`only_outstanding_requests_count_as_a_stall`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Calls of one kind.
+/// The outstanding reads, or the outstanding writes.
 #[derive(Debug, Default)]
 struct Kind {
-    asked: AtomicU64,
-    /// When the last one was answered, or the first one asked, in milliseconds since the beginning.
+    pending: AtomicU64,
+    /// The time of the last completion, or of the first request after an idle period, in milliseconds since `begun`.
     last: AtomicU64,
 }
 
-/// See the module's head. Clones are of the same disk.
+/// Tracks the outstanding requests of one disk. Clones share the state.
 #[derive(Debug, Clone)]
-pub struct Silence(Arc<Calls>);
+pub struct Watchdog(Arc<Calls>);
 
 #[derive(Debug)]
 struct Calls {
@@ -30,34 +29,34 @@ struct Calls {
     writes: Kind,
 }
 
-impl Default for Silence {
-    fn default() -> Silence {
-        Silence(Arc::new(Calls { begun: Instant::now(), reads: Kind::default(), writes: Kind::default() }))
+impl Default for Watchdog {
+    fn default() -> Watchdog {
+        Watchdog(Arc::new(Calls { begun: Instant::now(), reads: Kind::default(), writes: Kind::default() }))
     }
 }
 
-/// Something was asked of the disk, which is answered when this is dropped.
+/// An outstanding request. Dropping it records its completion.
 #[derive(Debug)]
-pub struct Asked<'a> {
+pub struct PendingIo<'a> {
     calls: &'a Calls,
     kind: &'a Kind,
 }
 
-impl Silence {
-    /// Something is read.
-    pub fn read(&self) -> Asked<'_> {
-        self.0.ask(&self.0.reads)
+impl Watchdog {
+    /// Registers a read.
+    pub fn read(&self) -> PendingIo<'_> {
+        self.0.begin(&self.0.reads)
     }
 
-    /// Something is written, flushed or made larger.
-    pub fn write(&self) -> Asked<'_> {
-        self.0.ask(&self.0.writes)
+    /// Registers a write, a flush or an allocation.
+    pub fn write(&self) -> PendingIo<'_> {
+        self.0.begin(&self.0.writes)
     }
 
-    /// For how long nothing of what it was asked was answered.
-    pub fn lasts(&self) -> Duration {
+    /// How long the disk has been stalled.
+    pub fn stalled_for(&self) -> Duration {
         let now = self.0.now();
-        let of = |kind: &Kind| match kind.asked.load(Ordering::Acquire) {
+        let of = |kind: &Kind| match kind.pending.load(Ordering::Acquire) {
             0 => 0,
             _ => now.saturating_sub(kind.last.load(Ordering::Acquire)),
         };
@@ -70,28 +69,28 @@ impl Calls {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn ask<'a>(&'a self, kind: &'a Kind) -> Asked<'a> {
+    fn begin<'a>(&'a self, kind: &'a Kind) -> PendingIo<'a> {
         let now = self.now();
-        if kind.asked.load(Ordering::Acquire) == 0 {
-            // Before it counts as asked.
+        if kind.pending.load(Ordering::Acquire) == 0 {
+            // Set the time first, so that `stalled_for` never sees this request with an old time.
             kind.last.fetch_max(now, Ordering::AcqRel);
         }
-        kind.asked.fetch_add(1, Ordering::AcqRel);
-        Asked { calls: self, kind }
+        kind.pending.fetch_add(1, Ordering::AcqRel);
+        PendingIo { calls: self, kind }
     }
 }
 
-impl Asked<'_> {
-    /// A part of it was answered.
-    pub fn gets_on(&self) {
+impl PendingIo<'_> {
+    /// Records that a part of the request has completed.
+    pub fn mark_progress(&self) {
         self.kind.last.fetch_max(self.calls.now(), Ordering::AcqRel);
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for PendingIo<'_> {
     fn drop(&mut self) {
-        self.gets_on();
-        self.kind.asked.fetch_sub(1, Ordering::AcqRel);
+        self.mark_progress();
+        self.kind.pending.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -99,33 +98,33 @@ impl Drop for Asked<'_> {
 mod tests {
     use super::*;
 
-    fn wait(silence: &Silence, at_least: Duration) {
-        while silence.lasts() < at_least {
+    fn wait(watchdog: &Watchdog, at_least: Duration) {
+        while watchdog.stalled_for() < at_least {
             std::thread::yield_now();
         }
     }
 
     #[test]
-    fn only_what_is_asked_and_not_answered_is_silence() {
+    fn only_outstanding_requests_count_as_a_stall() {
         const A_WHILE: Duration = Duration::from_millis(20);
-        let silence = Silence::default();
-        assert_eq!(silence.lasts(), Duration::ZERO);
-        let hangs = silence.write();
-        wait(&silence, A_WHILE);
+        let watchdog = Watchdog::default();
+        assert_eq!(watchdog.stalled_for(), Duration::ZERO);
+        let hangs = watchdog.write();
+        wait(&watchdog, A_WHILE);
         // A frozen filesystem is still read.
-        drop(silence.read());
-        assert!(silence.lasts() >= A_WHILE);
-        // Another one of the kind is answered: it gets on.
-        drop(silence.write());
-        assert!(silence.lasts() < A_WHILE);
-        wait(&silence, A_WHILE);
-        hangs.gets_on();
-        assert!(silence.lasts() < A_WHILE);
-        wait(&silence, A_WHILE);
+        drop(watchdog.read());
+        assert!(watchdog.stalled_for() >= A_WHILE);
+        // The completion of another write is progress.
+        drop(watchdog.write());
+        assert!(watchdog.stalled_for() < A_WHILE);
+        wait(&watchdog, A_WHILE);
+        hangs.mark_progress();
+        assert!(watchdog.stalled_for() < A_WHILE);
+        wait(&watchdog, A_WHILE);
         drop(hangs);
-        assert_eq!(silence.lasts(), Duration::ZERO);
-        let again = silence.read();
-        assert!(silence.lasts() < A_WHILE, "the time before it was asked does not count");
+        assert_eq!(watchdog.stalled_for(), Duration::ZERO);
+        let again = watchdog.read();
+        assert!(watchdog.stalled_for() < A_WHILE, "the time before it was asked does not count");
         drop(again);
     }
 }

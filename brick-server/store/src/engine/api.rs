@@ -1,4 +1,4 @@
-//! The engine as a [`ChunkStore`]: one call of it after the other.
+//! The engine's implementation of [`ChunkStore`].
 
 use std::sync::atomic::Ordering;
 
@@ -17,15 +17,15 @@ use crate::index::Index;
 use crate::index::pieces::PieceDigest;
 use crate::index::record::Header;
 use crate::{
-    ChunkStore, Prepared, Pressure, ReadBytes, Renewal, Shrunk, Staged, StoreCounters, StoreError,
-    TRUNCATION_STEP, Usage, checksum,
+    ChunkStore, PathRewrite, Prepared, Pressure, ReadBytes, Staged, StoreCounters, StoreError,
+    TRUNCATION_STEP, Truncated, Usage, checksum,
 };
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
 impl<D: Disk, I: Index> Engine<D, I> {
-    /// What is there, with zeros in place of blocks that fail their checksum, and those blocks.
-    fn read_and_judge(
+    /// Reads a range, with zeros for corrupt blocks, and lists those blocks.
+    fn read_verified(
         &self,
         key: ChunkKey,
         offset: u32,
@@ -66,7 +66,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     }
 
     fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError> {
-        let (found, lost) = self.read_and_judge(key, offset, len)?;
+        let (found, lost) = self.read_verified(key, offset, len)?;
         if lost.is_empty() {
             return Ok(found);
         }
@@ -74,13 +74,13 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         Err(StoreError::Corrupt { key, version: found.version, blocks })
     }
 
-    fn read_what_is_left(
+    fn read_lossy(
         &self,
         key: ChunkKey,
         offset: u32,
         len: u32,
     ) -> Result<(ReadBytes, Vec<LostBlock>), StoreError> {
-        self.read_and_judge(key, offset, len)
+        self.read_verified(key, offset, len)
     }
 
     fn prepare(
@@ -108,11 +108,11 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     ) -> Result<Header, StoreError> {
         self.check()?;
         let empty = Header { chain, version: to, len: 0, blocks: 0, digest: 0, delta_blocks: 0, writer };
-        let Edit { key, base, end, blocks, lease } = match prepared.open()? {
+        let Edit { key, base, end, blocks, reservation } = match prepared.open()? {
             PreparedChange::Edit(edit) => edit,
             PreparedChange::Clone(clone) => return self.clone_chunk(clone, empty),
         };
-        let _alone = self.write_lock(key);
+        let _exclusive = self.write_lock(key);
         let found = self.header_to_replace(key, base, to)?;
         let mut header = found.unwrap_or(empty);
         header.chain = chain;
@@ -121,9 +121,9 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         header.writer = writer;
         header.delta_blocks = 0;
         let header = self.edit(key, header, blocks, found.is_none())?;
-        lease.keep();
+        reservation.keep();
         if found.is_none() {
-            self.hints.came(key.ino);
+            self.hints.mark_new(key.ino);
         }
         Ok(header)
     }
@@ -132,7 +132,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.stage_more(staged, |key, parts| self.stage_part(key, parts, offset, data))
     }
 
-    fn stage_kept(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError> {
+    fn stage_existing(&self, staged: &mut Staged, part: Extent) -> Result<(), StoreError> {
         self.stage_more(staged, |key, parts| self.keep_part(key, parts, part))
     }
 
@@ -154,33 +154,33 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
 
     fn set_version(&self, key: ChunkKey, chain: ChainId, version: ChunkVersion) -> Result<(), StoreError> {
         self.check()?;
-        let _alone = self.write_lock(key);
+        let _exclusive = self.write_lock(key);
         let found = self.header_of(key)?;
         let empty = Header { chain, version, len: 0, blocks: 0, digest: 0, delta_blocks: 0, writer: None };
         let header = Header { chain, version, ..found.unwrap_or(empty) };
         self.edit(key, header, Blocks::default(), found.is_none()).map(drop)
     }
 
-    fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Shrunk>, StoreError> {
+    fn remove(&self, key: ChunkKey, up_to: ChunkVersion) -> Result<Option<Truncated>, StoreError> {
         self.check()?;
-        let _alone = self.write_lock(key);
+        let _exclusive = self.write_lock(key);
         let Some(before) = self.header_of(key)?.filter(|h| h.version <= up_to) else { return Ok(None) };
         self.remove_chunk(key)?;
-        Ok(Some(Shrunk { before, freed_blocks: before.blocks }))
+        Ok(Some(Truncated { before, freed_blocks: before.blocks }))
     }
 
-    fn cut(&self, key: ChunkKey, len: u32) -> Result<Option<Shrunk>, StoreError> {
+    fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError> {
         self.check()?;
-        let _alone = self.write_lock(key);
+        let _exclusive = self.write_lock(key);
         let Some(before) = self.header_of(key)?.filter(|h| h.len > len) else { return Ok(None) };
         let mut blocks = Blocks::default();
-        let mut lease = None;
+        let mut reservation = None;
         let kept = len.div_ceil(BLOCK_U32);
         let inside = len % BLOCK_U32;
         if inside > 0 && self.slots(key, kept - 1, kept - 1)?.first().is_some_and(Option::is_some) {
             let mut bytes = self.block_or_zeros(key, before.version, kept - 1)?;
             bytes[inside as usize..].fill(0);
-            lease = Some(self.settle_one(kept - 1, bytes, &mut blocks)?);
+            reservation = Some(self.place_block(kept - 1, bytes, &mut blocks)?);
         }
         for (block, _) in self.all_slots(key)?.into_iter().filter(|(block, _)| *block >= kept) {
             blocks.slots.push((block, None));
@@ -192,10 +192,10 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
             ..before
         };
         let after = self.edit(key, header, blocks, false)?;
-        if let Some(lease) = lease {
-            lease.keep();
+        if let Some(reservation) = reservation {
+            reservation.keep();
         }
-        Ok(Some(Shrunk { before, freed_blocks: before.blocks - after.blocks }))
+        Ok(Some(Truncated { before, freed_blocks: before.blocks - after.blocks }))
     }
 
     fn repair(
@@ -206,7 +206,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         data: &[u8],
     ) -> Result<bool, StoreError> {
         self.check()?;
-        let _alone = self.write_lock(key);
+        let _exclusive = self.write_lock(key);
         let Some(header) = self.header_of(key)?.filter(|h| h.version == version) else { return Ok(false) };
         let Some(Some(slot)) = self.slots(key, block, block)?.first().copied() else { return Ok(false) };
         let mut bytes = Aligned::zeros(BLOCK);
@@ -216,10 +216,10 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
             return Ok(false);
         }
         let mut blocks = Blocks::default();
-        let lease = self.settle_one(block, bytes, &mut blocks)?;
+        let reservation = self.place_block(block, bytes, &mut blocks)?;
         let after = self.edit(key, header, blocks, false)?;
         debug_assert_eq!(after.digest, header.digest);
-        lease.keep();
+        reservation.keep();
         Ok(true)
     }
 
@@ -260,18 +260,18 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.all_pieces(key)
     }
 
-    fn note_names(&self, names: &[(Ino, Bytes)]) -> Result<(), StoreError> {
+    fn record_paths(&self, names: &[(Ino, Bytes)]) -> Result<(), StoreError> {
         self.check()?;
         self.hints.note(names).map_err(|e| self.disk_failed("noting names", &e))
     }
 
-    fn nameless(&self, max: usize) -> Vec<Ino> {
-        self.hints.nameless(max)
+    fn new_inodes(&self, max: usize) -> Vec<Ino> {
+        self.hints.new_inodes(max)
     }
 
-    fn renew_names(&self, step: Renewal<'_>) -> Result<(), StoreError> {
+    fn rewrite_paths(&self, step: PathRewrite<'_>) -> Result<(), StoreError> {
         self.check()?;
-        self.hints.renew(step).map_err(|e| self.disk_failed("noting names again", &e))
+        self.hints.rewrite(step).map_err(|e| self.disk_failed("noting names again", &e))
     }
 
     fn records(&self) -> u64 {
@@ -279,15 +279,15 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     }
 
     fn counters(&self) -> StoreCounters {
-        self.tally.read(self.index.written_bytes())
+        self.counters.read(self.index.written_bytes())
     }
 
     fn commit(&self) -> Result<(), StoreError> {
-        self.turns.take(|| self.commit_all())
+        self.group_commit.run(|| self.commit_all())
     }
 
     fn write_back(&self) -> Result<(), StoreError> {
-        self.write_back_news()
+        self.write_back_if_dirty()
     }
 
     fn pressure(&self) -> Pressure {
@@ -298,12 +298,12 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.usage_now()
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
+    fn has_space(&self, bytes: u64) -> bool {
         self.has_free(bytes)
     }
 
-    fn silence(&self) -> Duration {
-        self.disk.silence()
+    fn stalled_for(&self) -> Duration {
+        self.disk.stalled_for()
     }
 
     fn failure(&self) -> Option<String> {

@@ -1,11 +1,10 @@
-//! Checkpoint: everything the journal tells is brought to where it belongs, so that the journal can
-//! be restarted.
+//! A checkpoint writes the journal's content back, so that its segment can be reused.
 //!
-//! 1. The order is: held data to the data files, flushed; owners to their table, flushed; the backlog to the index, and
-//!    what is left of it to a summary; and only then the other segment is begun (`crashes_keep_what_was_committed`).
-//! 2. It needs no room on the disk while the backlog fits a summary (`a_store_needs_no_room_on_its_disk`).
-//! 3. A quiet brick may take years to fill its journal. A *write-back* is a checkpoint that leaves the journal as it is: what came
-//!    before can be salvaged without it (`what_was_written_back_needs_no_journal`).
+//! 1. It flushes the deferred data, then the owner table, then the write buffer. It spills what the index rejects. Only
+//!    then does it switch segments (`crashes_keep_what_was_committed`).
+//! 2. It needs no free space while the write buffer fits a spill file (`store_works_without_free_disk_space`).
+//! 3. A *write-back* is a checkpoint that does not switch segments. An idle brick may take years to fill its journal,
+//!    and a write-back lets salvage find its data without the journal (`written_back_data_needs_no_journal`).
 
 use std::collections::BTreeMap;
 
@@ -17,39 +16,39 @@ use crate::index::{Index, IndexError};
 use crate::mutex::lock;
 use crate::owners::{self, Owner};
 
-/// Owners are entered before there are more than this, to bound memory: 256 MiB of data.
-pub const MOST_DESCRIBED: usize = 1 << 16;
+/// The most owners that wait in memory for the owner table. They stand for 256 MiB of data.
+pub const MAX_PENDING_OWNERS: usize = 1 << 16;
 
-/// Owners of blocks, by place.
-pub type Described = BTreeMap<u64, Owner>;
+/// Owners that are not in the owner table yet, by block position.
+pub type PendingOwners = BTreeMap<u64, Owner>;
 
 impl<D: Disk, I: Index> Engine<D, I> {
-    /// See the module's head.
+    /// Writes everything back and switches segments.
     pub(super) fn checkpoint(&self, journal: &mut Journal<D>) -> Result<(), StoreError> {
         self.write_back_all(journal)?;
-        while let Some(bytes) = self.index.lacking_bytes() {
-            if bytes <= journal.summaries.room_bytes() {
-                let written = journal.summaries.write(&self.index.summary());
+        while let Some(bytes) = self.index.pending_bytes() {
+            if bytes <= journal.spills.capacity_bytes() {
+                let written = journal.spills.write(&self.index.spill());
                 add(
-                    &self.tally.journal_bytes,
+                    &self.counters.journal_bytes,
                     written.map_err(|e| self.disk_failed("summing up the journal", &e))?,
                 );
                 break;
             }
-            if journal.is_cramped {
-                // Nothing is lost: the journal is as it was.
+            if journal.is_index_full {
+                // Nothing is lost: the journal is unchanged.
                 return Err(StoreError::NoSpace);
             }
-            self.hand_over(journal)?;
+            self.flush_to_index(journal)?;
         }
-        add(&self.tally.flushes, 1);
+        add(&self.counters.flushes, 1);
         journal.log.switch().map_err(|e| self.fail(format!("the journal: {e}")))?;
-        add(&self.tally.checkpoints, 1);
+        add(&self.counters.checkpoints, 1);
         Ok(())
     }
 
-    /// Rule 3; nothing is done where no record has come since the last time.
-    pub(super) fn write_back_news(&self) -> Result<(), StoreError> {
+    /// Writes back (rule 3), unless the journal has no new record.
+    pub(super) fn write_back_if_dirty(&self) -> Result<(), StoreError> {
         let mut journal = lock(&self.journal);
         self.check()?;
         if journal.written_back == journal.log.last() { Ok(()) } else { self.write_back_all(&mut journal) }
@@ -57,31 +56,31 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     fn write_back_all(&self, journal: &mut Journal<D>) -> Result<(), StoreError> {
         self.write_deferred()?;
-        add(&self.tally.flushes, 2);
+        add(&self.counters.flushes, 2);
         self.disk.sync().map_err(|e| self.fail(format!("flushing: {e}")))?;
-        self.enter_owners(0)?;
+        self.write_owners(0)?;
         self.owners.sync().map_err(|e| self.fail(format!("the table of owners: {e}")))?;
-        self.hand_over(journal)?;
-        if self.index.lacking_bytes().is_none() {
+        self.flush_to_index(journal)?;
+        if self.index.pending_bytes().is_none() {
             journal.written_back = journal.log.last();
         }
         Ok(())
     }
 
-    /// Gives the index a slice of its backlog, which usually is all of it, or notes that there is no room for that.
-    pub(super) fn hand_over(&self, journal: &mut Journal<D>) -> Result<(), StoreError> {
-        match self.index.hand_over(2 * self.limits.backlog_bytes) {
+    /// Flushes one slice of the write buffer, which is usually all of it. A full disk only sets `is_index_full`.
+    pub(super) fn flush_to_index(&self, journal: &mut Journal<D>) -> Result<(), StoreError> {
+        match self.index.flush_to_index(2 * self.limits.write_buffer_bytes) {
             Ok(()) => {
-                if std::mem::take(&mut journal.is_cramped) {
+                if std::mem::take(&mut journal.is_index_full) {
                     tracing::info!("there is room for the index again");
                 }
-                journal.summaries.set_room_aside().map_err(|e| self.fail(format!("setting room aside: {e}")))
+                journal.spills.preallocate().map_err(|e| self.fail(format!("setting room aside: {e}")))
             }
             Err(IndexError::NoSpace(why)) => {
-                if !std::mem::replace(&mut journal.is_cramped, true) {
+                if !std::mem::replace(&mut journal.is_index_full, true) {
                     tracing::warn!(
                         why,
-                        room_bytes = journal.summaries.room_bytes(),
+                        capacity_bytes = journal.spills.capacity_bytes(),
                         "the disk is full: changes of the index wait in the room set aside for that; make room"
                     );
                 }
@@ -91,17 +90,17 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
     }
 
-    /// Enters the owners that were noted, if there are more than `many`.
-    pub(super) fn enter_owners(&self, many: usize) -> Result<(), StoreError> {
-        let described = {
-            let mut described = lock(&self.described);
-            if described.len() <= many {
+    /// Writes the pending owners to the owner table, if there are more than `many`.
+    pub(super) fn write_owners(&self, many: usize) -> Result<(), StoreError> {
+        let pending_owners = {
+            let mut pending_owners = lock(&self.pending_owners);
+            if pending_owners.len() <= many {
                 return Ok(());
             }
-            std::mem::take(&mut *described)
+            std::mem::take(&mut *pending_owners)
         };
-        let entered = owners::enter(&self.owners, &described);
-        add(&self.tally.owner_bytes, entered.map_err(|e| self.fail(format!("the table of owners: {e}")))?);
+        let entered = owners::write(&self.owners, &pending_owners);
+        add(&self.counters.owner_bytes, entered.map_err(|e| self.fail(format!("the table of owners: {e}")))?);
         Ok(())
     }
 }

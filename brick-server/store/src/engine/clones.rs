@@ -17,7 +17,7 @@ use crate::index::pieces::PIECE_BYTES;
 use crate::index::record::{GROUP_BLOCKS, Group, Header, digest_of};
 use crate::mutex::lock;
 
-/// What this engine keeps in a [`crate::Prepared`] for a clone.
+/// The engine's content of a [`crate::Prepared`] for a clone.
 #[derive(Debug)]
 pub(super) struct PreparedClone {
     pub(super) from: ChunkKey,
@@ -99,7 +99,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
         self.set_groups(key, header, groups, released, found.is_none());
         if found.is_none() {
-            self.hints.came(key.ino);
+            self.hints.mark_new(key.ino);
         }
         Ok(header)
     }

@@ -1,14 +1,13 @@
-//! Commit: what was published becomes durable.
+//! A commit makes the published writes durable.
 //!
 //! ```text
 //! frozen generation ── much data, or some is in the data files ──> data files, flushed ──┐
 //!        └─────────── little data ───────────────────────────────────────────────────────┴─> journal
-//! journal, flushed ──> backlog of the index ──> blocks nobody needs any more are free
+//! journal, flushed ──> write buffer of the index ──> replaced blocks become free
 //! ```
 //!
-//! So a commit costs one flush for little data, which is in the journal then and comes to its place
-//! later, sorted and without what was overwritten meanwhile; and two for much data, which is written
-//! once.
+//! Little data costs one flush. It goes into the journal, and later to the data files, sorted and without the blocks
+//! that were overwritten meanwhile. Much data costs two flushes, but is written only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::checkpoint::MOST_DESCRIBED;
+use super::checkpoint::MAX_PENDING_OWNERS;
 use super::overlay::Generation;
 use super::{Engine, Journal};
 use crate::counters::add;
@@ -33,7 +32,7 @@ use crate::{Pressure, StoreError};
 /// Most bytes of one write to the data files.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// A part of a generation on its way to the journal.
+/// The part of a generation that goes into one journal record.
 #[derive(Default)]
 struct Part {
     body: Vec<u8>,
@@ -51,21 +50,21 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let rounds = if lock(&self.overlay).frozen.is_some() { 2 } else { 1 };
         for _ in 0..rounds {
             let Some(generation) = lock(&self.overlay).freeze() else { return Ok(()) };
-            // Before it is logged: should the journal be restarted in the middle of it, the table
-            // has them. An owner whose block does not hold what it says is none.
-            self.describe(&generation);
+            // This comes before the logging, so that a checkpoint in the middle of it includes these owners. Salvage
+            // ignores an owner whose block fails its checksum.
+            self.collect_new_owners(&generation);
             self.log_generation(&mut journal, &generation)?;
             lock(&self.overlay).frozen = None;
             self.release(&generation);
-            add(&self.tally.commits, 1);
+            add(&self.counters.commits, 1);
         }
-        if lock(&self.held).journalled_bytes() > self.limits.deferred_bytes {
+        if lock(&self.deferred).journalled_bytes() > self.limits.deferred_bytes {
             self.write_deferred()?;
         }
-        if self.index.has_grown(self.limits.backlog_bytes) {
-            self.hand_over(&mut journal)?;
+        if self.index.has_grown(self.limits.write_buffer_bytes) {
+            self.flush_to_index(&mut journal)?;
         }
-        self.enter_owners(MOST_DESCRIBED)
+        self.write_owners(MAX_PENDING_OWNERS)
     }
 
     fn log_generation(
@@ -74,17 +73,17 @@ impl<D: Disk, I: Index> Engine<D, I> {
         generation: &Arc<Generation>,
     ) -> Result<(), StoreError> {
         let open: Vec<(u64, Bytes)> = {
-            let held = lock(&self.held);
-            generation.fresh.keys().filter_map(|&p| Some((p, held.get_open(p)?))).collect()
+            let deferred = lock(&self.deferred);
+            generation.fresh.keys().filter_map(|&p| Some((p, deferred.get_unstable(p)?))).collect()
         };
         let few = (open.len() * BLOCK) as u64 <= self.limits.journal_data_bytes;
         let inline = few && !generation.direct;
         if !inline {
             self.write_sorted(&open)?;
-            add(&self.tally.flushes, 1);
+            add(&self.counters.flushes, 1);
             self.disk.sync().map_err(|e| self.fail(format!("flushing: {e}")))?;
-            let mut held = lock(&self.held);
-            open.iter().for_each(|(position, _)| held.forget(*position));
+            let mut deferred = lock(&self.deferred);
+            open.iter().for_each(|(position, _)| deferred.forget(*position));
         }
         let most = journal.log.most_bytes() / 4;
         let mut part = Part::default();
@@ -97,7 +96,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
         let mut encoded = Vec::new();
         for (_, changes) in generation.changes() {
-            // The changes of one chunk stay together: what is durable of it is one version.
+            // The changes of one chunk stay in one record, so that exactly one version of it is durable.
             let changes: Vec<IndexChange> = changes.collect();
             encoded.clear();
             changes.iter().for_each(|change| push_change(&mut encoded, change));
@@ -110,16 +109,16 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.log_part(journal, part)
     }
 
-    /// Makes a part durable, and known to the index.
+    /// Appends a part to the journal and adds its changes to the write buffer.
     fn log_part(&self, journal: &mut Journal<D>, part: Part) -> Result<(), StoreError> {
         if part.body.is_empty() {
             return Ok(());
         }
         let seq = loop {
-            add(&self.tally.flushes, 1);
+            add(&self.counters.flushes, 1);
             match journal.log.append(&part.body).map_err(|e| self.fail(format!("the journal: {e}")))? {
                 Appended::Done { seq, bytes } => {
-                    add(&self.tally.journal_bytes, bytes);
+                    add(&self.counters.journal_bytes, bytes);
                     self.records.store(seq, Ordering::Release);
                     if let Some(Err(error)) = self.reached.get().map(|reached| reached.note(seq)) {
                         return Err(self.fail(format!("noting how far the journal has come: {error}")));
@@ -132,12 +131,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 Appended::Full => self.checkpoint(journal)?,
             }
         };
-        lock(&self.held).mark_journalled(part.data.iter().copied());
+        lock(&self.deferred).mark_journalled(part.data.iter().copied());
         self.index.note(&part.changes, seq);
         Ok(())
     }
 
-    /// Writes blocks to the data files, neighbours in one go. `blocks` is sorted.
+    /// Writes sorted blocks to the data files, and merges adjacent ones into one write.
     pub(super) fn write_sorted(&self, blocks: &[(u64, Bytes)]) -> Result<(), StoreError> {
         // One copy, into memory that O_DIRECT takes, two megabytes at a time.
         for batch in blocks.chunks(2 * WRITE_BYTES / BLOCK) {
@@ -159,19 +158,19 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(())
     }
 
-    /// Brings what is in the journal only to its place in the data files.
+    /// Writes the blocks that are only in the journal to the data files.
     pub(super) fn write_deferred(&self) -> Result<(), StoreError> {
-        let deferred: BTreeMap<u64, Bytes> = lock(&self.held).journalled();
-        let blocks: Vec<(u64, Bytes)> = deferred.into_iter().collect();
+        let journalled: BTreeMap<u64, Bytes> = lock(&self.deferred).journalled();
+        let blocks: Vec<(u64, Bytes)> = journalled.into_iter().collect();
         self.write_sorted(&blocks)?;
-        let mut held = lock(&self.held);
-        blocks.iter().for_each(|(position, _)| held.forget(*position));
+        let mut deferred = lock(&self.deferred);
+        blocks.iter().for_each(|(position, _)| deferred.forget(*position));
         Ok(())
     }
 
-    /// Notes whose the new blocks are.
-    fn describe(&self, generation: &Generation) {
-        let mut described = lock(&self.described);
+    /// Collects the owners of a generation's new blocks.
+    fn collect_new_owners(&self, generation: &Generation) {
+        let mut pending_owners = lock(&self.pending_owners);
         for (&position, &(key, block)) in &generation.fresh {
             let Some(chunk) = generation.get(key) else { continue };
             let slot =
@@ -180,16 +179,16 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 && slot.position == position
             {
                 let (version, len, checksum) = (header.version.0, header.len, slot.checksum);
-                described.insert(position, Owner { key, block: block as u16, version, len, checksum });
+                pending_owners.insert(position, Owner { key, block: block as u16, version, len, checksum });
             }
         }
     }
 
     fn release(&self, generation: &Generation) {
-        let mut held = lock(&self.held);
+        let mut deferred = lock(&self.deferred);
         let mut blocks = lock(&self.blocks);
         for run in &generation.freed {
-            blocks.release(*run, &mut |block| held.forget(block));
+            blocks.release(*run, &mut |block| deferred.forget(block));
         }
     }
 
@@ -198,11 +197,11 @@ impl<D: Disk, I: Index> Engine<D, I> {
             let overlay = lock(&self.overlay);
             (overlay.entries(), overlay.written_bytes())
         };
-        let held = lock(&self.held).open_bytes();
+        let deferred = lock(&self.deferred).unstable_bytes();
         let Some(more) = [
             entries as u64 * 4 / self.limits.overlay_entries.max(1) as u64,
             bytes * 4 / self.limits.overlay_bytes.max(1),
-            held * 4 / self.limits.held_bytes.max(1),
+            deferred * 4 / self.limits.unstable_deferred_bytes.max(1),
         ]
         .into_iter()
         .max() else {

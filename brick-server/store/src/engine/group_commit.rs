@@ -1,11 +1,10 @@
-//! One commit for all who wait for one.
+//! Group commit: one commit serves all threads that wait for one.
 //!
-//! A caller is served by a commit that began after it called. Whoever finds none under way carries
-//! out the next one for everybody who came meanwhile. A plain lock would let one thread commit again
-//! and again while others, whose changes went with it, wait for their turn to learn that: measured, 4
-//! threads that commit each change got as far as one alone.
+//! A caller that finds no commit running performs the next one for all waiters. With a plain lock, one thread could
+//! commit repeatedly while the others wait only to learn that their writes are durable. Four threads would then be no
+//! faster than one.
 //!
-//! 1. No commit is taken for one that began before the call (`a_commit_serves_those_who_came_before`).
+//! 1. A caller returns only after a commit that began after its call (`commit_covers_all_earlier_callers`).
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
@@ -20,26 +19,26 @@ struct State {
     result: Result<(), StoreError>,
 }
 
-/// See the module's head.
+/// Coordinates the threads that commit.
 #[derive(Debug)]
-pub struct Turns {
+pub struct GroupCommit {
     state: Mutex<State>,
     ended: Condvar,
 }
 
-impl Default for Turns {
+impl Default for GroupCommit {
     fn default() -> Self {
         let state = State { running: false, begun: 0, done: 0, result: Ok(()) };
-        Turns { state: Mutex::new(state), ended: Condvar::new() }
+        GroupCommit { state: Mutex::new(state), ended: Condvar::new() }
     }
 }
 
-impl Turns {
-    /// Carries out `work`, or waits until somebody did.
+impl GroupCommit {
+    /// Runs `work`, or waits until another thread has run its own.
     ///
     /// # Errors
-    /// What `work` said, whoever did it.
-    pub fn take(&self, work: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
+    /// The error of that run.
+    pub fn run(&self, work: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
         let mut state = lock(&self.state);
         let wanted = state.begun + 1;
         while state.running && state.done < wanted {
@@ -53,26 +52,26 @@ impl Turns {
         let mine = state.begun;
         drop(state);
         let panicked = Err(StoreError::Failed("a commit panicked".to_owned()));
-        let mut end = Ended { turns: self, mine, result: panicked };
+        let mut end = Ended { group_commit: self, mine, result: panicked };
         end.result = work();
         end.result.clone()
     }
 }
 
-/// Lets the others go on, also when the work panics.
+/// Wakes the waiters, even if the work panics.
 struct Ended<'a> {
-    turns: &'a Turns,
+    group_commit: &'a GroupCommit,
     mine: u64,
     result: Result<(), StoreError>,
 }
 
 impl Drop for Ended<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.turns.state);
+        let mut state = lock(&self.group_commit.state);
         state.running = false;
         state.done = self.mine;
         state.result = self.result.clone();
-        self.turns.ended.notify_all();
+        self.group_commit.ended.notify_all();
     }
 }
 
@@ -85,16 +84,16 @@ mod tests {
 
     /// Every caller finds its change made durable, and many share a commit.
     #[test]
-    fn a_commit_serves_those_who_came_before() {
-        let turns = Turns::default();
+    fn commit_covers_all_earlier_callers() {
+        let group_commit = GroupCommit::default();
         let (published, durable, commits) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for _ in 0..500 {
                         let mine = published.fetch_add(1, Ordering::SeqCst) + 1;
-                        turns
-                            .take(|| {
+                        group_commit
+                            .run(|| {
                                 let all = published.load(Ordering::SeqCst);
                                 std::thread::yield_now();
                                 durable.fetch_max(all, Ordering::SeqCst);
@@ -109,8 +108,8 @@ mod tests {
         });
         assert_eq!(durable.load(Ordering::SeqCst), 2000);
         assert!(commits.load(Ordering::SeqCst) <= 2000);
-        // A failure is told to whoever it concerns, and to nobody after that.
-        assert_eq!(turns.take(|| Err(StoreError::NoSpace)), Err(StoreError::NoSpace));
-        assert_eq!(turns.take(|| Ok(())), Ok(()));
+        // An error reaches only the callers of its own commit.
+        assert_eq!(group_commit.run(|| Err(StoreError::NoSpace)), Err(StoreError::NoSpace));
+        assert_eq!(group_commit.run(|| Ok(())), Ok(()));
     }
 }

@@ -22,7 +22,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let mut out: Vec<(ChunkKey, Header)> = Vec::new();
         let mut after = after;
         loop {
-            // The overlay first: what leaves it in between is then found in the index.
+            // Read the overlay first: an entry that leaves it in between is then found in the index.
             let (mut page, overlay_ends) = lock(&self.overlay).page(after, max);
             let stored = self.index.headers(chain, after, max).map_err(|e| self.index_failed(e))?;
             let index_ends = (stored.len() == max).then(|| stored.last().map(|(key, _)| *key)).flatten();

@@ -1,4 +1,8 @@
-//! The engine: what it is made of, and how it looks things up.
+//! The engine: the implementation of [`ChunkStore`](crate::ChunkStore). This file has its state and its lookups.
+//!
+//! A write passes through `prepare`, `publish`, `commit` and `checkpoint`. Until the commit, its index changes are in
+//! the `overlay` and its small data is `deferred`. `open` recovers from the journal, and `staging` builds the
+//! replacement of a whole chunk.
 
 mod api;
 pub mod checkpoint;
@@ -26,51 +30,47 @@ use wire::id::ChunkVersion;
 use wire::reached::Reached;
 
 use crate::blocks::reservation::SharedBlocks;
-use crate::counters::{Tally, add};
+use crate::counters::{Counters, add};
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk, Io, ReadPart, WritePart, is_full};
 use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot};
 use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
-use crate::journal::spill::Summaries;
-use crate::journal::write_buffer::Backlog;
+use crate::journal::spill::SpillFiles;
+use crate::journal::write_buffer::WriteBuffer;
 use crate::mutex::lock;
-use crate::state::path_hints::Hints;
+use crate::state::path_hints::PathHints;
 use crate::{StoreError, checksum};
-use checkpoint::Described;
-use deferred::Held;
-use group_commit::Turns;
+use checkpoint::PendingOwners;
+use deferred::Deferred;
+use group_commit::GroupCommit;
 use overlay::Overlay;
 
-/// Locks for chunks: a chunk takes the one its key falls on.
+/// The number of chunk locks. A hash of the key selects one.
 const STRIPES: usize = 256;
 
-/// Numbers an engine works by.
+/// The settings of an engine.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// The disk is full when less than this share of it is free, in percent. Default 1.
     pub min_free_percent: u64,
     /// The data files grow by this much at a time, in bytes; a quarter of that is kept free for overwrites. Default 64 MiB.
     pub grow_bytes: u64,
-    /// Most index records in memory that are not durable; writers wait then. Default 32,768
-    /// (about 10 MiB).
+    /// Writers wait when this many index records are not durable. Default 32,768 (about 10 MiB).
     pub overlay_entries: usize,
-    /// Most bytes written that are not durable; writers wait then. Default 256 MiB.
+    /// Writers wait when this many written bytes are not durable. Default 256 MiB.
     pub overlay_bytes: u64,
-    /// A change of less than this is held in memory until the next commit; 0: none is. Default
-    /// 64 KiB.
+    /// A write of fewer bytes is deferred in memory until the next commit. 0 defers none. Default 64 KiB.
     pub small_bytes: u32,
-    /// Most bytes held in memory that are not durable; writers wait then. Default 32 MiB.
-    pub held_bytes: u64,
-    /// A commit of at most this much held data puts it into the journal, a larger one into the data
-    /// files. Default 512 KiB.
+    /// Writers wait when this many deferred bytes are not durable. Default 32 MiB.
+    pub unstable_deferred_bytes: u64,
+    /// A commit puts up to this many deferred bytes into the journal. More go to the data files. Default 512 KiB.
     pub journal_data_bytes: u64,
-    /// Data that is in the journal only is written to the data files beyond this. Default 8 MiB.
+    /// Data that is only in the journal is written to the data files when it exceeds this many bytes. Default 8 MiB.
     pub deferred_bytes: u64,
-    /// The index is given the changes that it lacks when they take so many bytes, and at most twice that at a time. Default 4 MiB.
-    pub backlog_bytes: u64,
-    /// How input and output are done. The variable `BRICKYARD_DISK_IO` (`threads`, `buffered`) goes
-    /// before it.
+    /// The write buffer is flushed to the index at this many bytes, in slices of at most twice as many. Default 4 MiB.
+    pub write_buffer_bytes: u64,
+    /// The I/O mode. The variable `BRICKYARD_DISK_IO` (`threads`, `buffered`) overrides it.
     pub io: Io,
 }
 
@@ -82,10 +82,10 @@ impl Default for Limits {
             overlay_entries: 32_768,
             overlay_bytes: 256 << 20,
             small_bytes: 64 << 10,
-            held_bytes: 32 << 20,
+            unstable_deferred_bytes: 32 << 20,
             journal_data_bytes: 512 << 10,
             deferred_bytes: 8 << 20,
-            backlog_bytes: 4 << 20,
+            write_buffer_bytes: 4 << 20,
             io: Io::Auto,
         }
     }
@@ -95,49 +95,49 @@ impl Default for Limits {
 pub struct Engine<D, I> {
     disk: D,
     owners: D,
-    index: Backlog<I>,
-    hints: Hints,
+    index: WriteBuffer<I>,
+    hints: PathHints,
     limits: Limits,
     blocks: SharedBlocks,
     overlay: Mutex<Overlay>,
-    held: Mutex<Held>,
-    /// Owners of blocks that are to be entered before the journal is trimmed.
-    described: Mutex<Described>,
+    deferred: Mutex<Deferred>,
+    /// Block owners that the owner table must have by the next checkpoint.
+    pending_owners: Mutex<PendingOwners>,
     stripes: Vec<RwLock<()>>,
-    turns: Turns,
-    /// Held by the one commit there is at a time.
+    group_commit: GroupCommit,
+    /// The running commit holds this lock.
     journal: Mutex<Journal<D>>,
     failure: OnceLock<String>,
-    tally: Tally,
+    counters: Counters,
     chunks: AtomicU64,
-    /// Number of the last record of the journal, for who does not wait for a commit.
+    /// The last journal record's sequence number, readable without waiting for a commit.
     records: AtomicU64,
-    /// Where that number is noted, once it is.
+    /// The file that records that number as the durable high-water mark.
     reached: OnceLock<Reached>,
-    /// How many bricks share what is left of the filesystem, for reports.
+    /// The number of bricks that share the filesystem's free space, for usage reports.
     sharers: Arc<AtomicU64>,
 }
 
-/// The journal, and what stands in for its earlier laps while the index lacks them.
+/// The journal and its spill files.
 struct Journal<D> {
     log: Log<D>,
-    summaries: Summaries<D>,
-    /// Whether the index had no room when it was last asked.
-    is_cramped: bool,
-    /// Up to this record, data files, table of owners and index are known to have everything.
+    spills: SpillFiles<D>,
+    /// Whether the index rejected the last flush for lack of space.
+    is_index_full: bool,
+    /// The data files, the owner table and the index have everything up to this record.
     written_back: u64,
 }
 
-/// What an engine is made from once everything was read.
+/// The recovered state from which an engine is built.
 struct Opened<D, I> {
     disk: D,
     owners: D,
-    index: Backlog<I>,
-    hints: Hints,
+    index: WriteBuffer<I>,
+    hints: PathHints,
     log: Log<D>,
-    summaries: Summaries<D>,
+    spills: SpillFiles<D>,
     blocks: SharedBlocks,
-    described: Described,
+    pending_owners: PendingOwners,
     chunks: u64,
     limits: Limits,
     sharers: Arc<AtomicU64>,
@@ -159,28 +159,28 @@ impl<D: Disk, I: Index> Engine<D, I> {
             limits: parts.limits,
             blocks: parts.blocks,
             overlay: Mutex::default(),
-            held: Mutex::default(),
-            described: Mutex::new(parts.described),
+            deferred: Mutex::default(),
+            pending_owners: Mutex::new(parts.pending_owners),
             stripes: (0..STRIPES).map(|_| RwLock::new(())).collect(),
-            turns: Turns::default(),
+            group_commit: GroupCommit::default(),
             records: AtomicU64::new(parts.log.last()),
             reached: OnceLock::new(),
             journal: Mutex::new(Journal {
                 log: parts.log,
-                summaries: parts.summaries,
-                is_cramped: false,
+                spills: parts.spills,
+                is_index_full: false,
                 written_back: 0,
             }),
             failure: OnceLock::new(),
-            tally: Tally::default(),
+            counters: Counters::default(),
             chunks: AtomicU64::new(parts.chunks),
             sharers: parts.sharers,
         }
     }
 
-    /// Notes there how far the journal comes, from now on.
-    pub fn keep_noting(&self, reached: Reached) {
-        // Once for each opening.
+    /// Makes every later commit update this durable high-water mark.
+    pub fn record_high_water_mark(&self, reached: Reached) {
+        // It is set once after opening.
         let _ = self.reached.set(reached);
     }
 
@@ -205,7 +205,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.stripes[number].write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refuses everything once something failed.
+    /// Rejects every call after a failure.
     fn check(&self) -> Result<(), StoreError> {
         self.failure.get().map_or(Ok(()), |why| Err(StoreError::Failed(why.clone())))
     }
@@ -228,14 +228,14 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
     }
 
-    // What the index says, overlay included. Callers hold the chunk's stripe.
+    // Index lookups through the overlay. The caller holds the chunk's stripe.
 
     fn header_of(&self, key: ChunkKey) -> Result<Option<Header>, StoreError> {
         if let Some(known) = lock(&self.overlay).header(key) {
             return Ok(known);
         }
-        // Nobody can have changed the chunk in between, and a generation leaves the overlay
-        // only after it is in the index or its backlog.
+        // The stripe keeps the chunk from changing in between, and a generation leaves the overlay only after it is in
+        // the write buffer.
         self.index.header(key).map_err(|e| self.index_failed(e))
     }
 
@@ -246,7 +246,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(self.index.group(key, number).map_err(|e| self.index_failed(e))?.unwrap_or_default())
     }
 
-    /// Where the blocks `first..=last` of a chunk are.
+    /// The slots of a chunk's blocks `first..=last`.
     fn slots(&self, key: ChunkKey, first: u32, last: u32) -> Result<Vec<Option<Slot>>, StoreError> {
         let mut out = Vec::with_capacity((last - first + 1) as usize);
         let mut block = first;
@@ -260,7 +260,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(out)
     }
 
-    /// All groups of a chunk that hold anything, in order.
+    /// The chunk's non-empty groups, in order.
     fn groups_of(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, StoreError> {
         let (mut known, below) = lock(&self.overlay).groups(key);
         if below {
@@ -275,7 +275,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(known.into_iter().filter(|(_, group)| !group.is_empty()).collect())
     }
 
-    /// All blocks of a chunk that lie anywhere, in order.
+    /// The chunk's allocated blocks, in order.
     fn all_slots(&self, key: ChunkKey) -> Result<Vec<(u32, Slot)>, StoreError> {
         let mut out = Vec::new();
         for (number, group) in self.groups_of(key)? {
@@ -287,32 +287,31 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     // The disk.
 
-    /// Reads blocks that lie at `slots` into `into`, holes as zeros. Returns the places in
-    /// `slots` of those whose checksum does not match.
+    /// Reads the blocks of `slots`, with zeros for holes. Returns the indices of the slots that fail their checksum.
     fn read_slots(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Result<Vec<usize>, StoreError> {
-        // First what is held, then the disk: a block moves the other way round.
-        let held: Vec<_> = {
-            let held = lock(&self.held);
-            let of = |slot: &Option<Slot>| slot.and_then(|slot| held.get(slot.position));
-            if held.is_empty() { Vec::new() } else { slots.iter().map(of).collect() }
+        // Check the deferred blocks before the disk, because a block moves from there to the disk.
+        let deferred: Vec<_> = {
+            let deferred = lock(&self.deferred);
+            let of = |slot: &Option<Slot>| slot.and_then(|slot| deferred.get(slot.position));
+            if deferred.is_empty() { Vec::new() } else { slots.iter().map(of).collect() }
         };
-        let held = |at: usize| held.get(at).and_then(Option::as_ref);
+        let deferred = |at: usize| deferred.get(at).and_then(Option::as_ref);
         let mut parts: Vec<ReadPart<'_>> = Vec::new();
         let mut rest = &mut into[..slots.len() * BLOCK];
         let mut at = 0;
         while at < slots.len() {
             let n = match slots[at] {
-                Some(first) if held(at).is_none() => {
+                Some(first) if deferred(at).is_none() => {
                     let follow = (first.position..).zip(at..slots.len());
                     let is_next =
-                        |p: u64, i: usize| slots[i].is_some_and(|s| s.position == p) && held(i).is_none();
+                        |p: u64, i: usize| slots[i].is_some_and(|s| s.position == p) && deferred(i).is_none();
                     follow.take_while(|&(p, i)| is_next(p, i)).count()
                 }
                 _ => 1,
             };
             let (here, more) = std::mem::take(&mut rest).split_at_mut(n * BLOCK);
             rest = more;
-            match (slots[at], held(at)) {
+            match (slots[at], deferred(at)) {
                 (None, _) => here.fill(0),
                 (_, Some(bytes)) => here.copy_from_slice(bytes),
                 (Some(first), None) => parts.push((first.position * BLOCK as u64, here)),
@@ -320,7 +319,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             at += n;
         }
         if !parts.is_empty() {
-            add(&self.tally.read_bytes, parts.iter().map(|(_, bytes)| bytes.len() as u64).sum());
+            add(&self.counters.read_bytes, parts.iter().map(|(_, bytes)| bytes.len() as u64).sum());
             self.disk.read(&mut parts).map_err(|e| self.fail(format!("reading: {e}")))?;
         }
         let blocks = slots.iter().zip(into.chunks_exact(BLOCK)).enumerate();
@@ -345,12 +344,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Writes to the data files.
     fn write_data(&self, parts: &[WritePart<'_>]) -> Result<(), StoreError> {
-        add(&self.tally.data_bytes, parts.iter().map(|(_, bytes)| bytes.len() as u64).sum());
+        add(&self.counters.data_bytes, parts.iter().map(|(_, bytes)| bytes.len() as u64).sum());
         self.disk.write(parts).map_err(|e| self.disk_failed("writing", &e))
     }
 
     fn disk_failed(&self, what: &str, error: &std::io::Error) -> StoreError {
-        // No room: a filesystem that could not reserve the space.
+        // A filesystem without preallocation reports a full disk only at the write.
         if is_full(error) { StoreError::NoSpace } else { self.fail(format!("{what}: {error}")) }
     }
 }

@@ -1,4 +1,4 @@
-//! Opening: the journal is replayed into the backlog of the index, and what is in memory is rebuilt from that.
+//! Recovery: replays the journal into the write buffer, and rebuilds the state in memory.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -7,53 +7,53 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use wire::chunk::ChunkKey;
 
-use super::checkpoint::{Described, MOST_DESCRIBED};
+use super::checkpoint::{MAX_PENDING_OWNERS, PendingOwners};
 use super::{Engine, Limits, Opened};
-use crate::blocks::Census;
+use crate::blocks::BlockScan;
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk, WritePart};
 use crate::index::record::{GROUP_BLOCKS, Header};
 use crate::index::{Index, IndexChange, IndexError};
 use crate::journal::log::{Log, LogError};
 use crate::journal::record::{self, Step};
-use crate::journal::spill::Summaries;
-use crate::journal::write_buffer::Backlog;
+use crate::journal::spill::SpillFiles;
+use crate::journal::write_buffer::WriteBuffer;
 use crate::owners::{self, Owner};
-use crate::state::path_hints::Hints;
+use crate::state::path_hints::PathHints;
 use crate::{StoreError, checksum};
 
-/// What a store lies on.
+/// The disks and the index of a store.
 #[derive(Debug)]
 pub struct Medium<D, I> {
     /// The data files.
     pub data: D,
     /// The two segments of the journal.
     pub journal: [D; 2],
-    /// The two files for summaries of it.
-    pub summaries: [D; 2],
-    /// The table of owners.
+    /// The two spill files.
+    pub spills: [D; 2],
+    /// The owner table.
     pub owners: D,
     /// The index.
     pub index: I,
-    /// Names of files.
-    pub hints: Hints,
-    /// Drawn when the brick was formatted.
+    /// The paths of files, for salvage.
+    pub hints: PathHints,
+    /// The store's id.
     pub store: u64,
 }
 
-/// What a journal tells.
+/// The block data and owners from the journal's records.
 #[derive(Debug, Default)]
-struct Told {
+struct Replayed {
     data: BTreeMap<u64, Bytes>,
-    described: Described,
+    pending_owners: PendingOwners,
 }
 
 fn failed(error: impl std::fmt::Display) -> StoreError {
     StoreError::Failed(error.to_string())
 }
 
-/// Owners of the blocks that a record's changes speak of.
-pub fn describe_changes(changes: &[IndexChange], described: &mut Described) {
+/// Adds the owners of the blocks in one journal record's changes.
+pub fn collect_owners(changes: &[IndexChange], pending_owners: &mut PendingOwners) {
     let mut last: Option<(ChunkKey, Header)> = None;
     for change in changes {
         match change {
@@ -66,7 +66,7 @@ pub fn describe_changes(changes: &[IndexChange], described: &mut Described) {
                     if let Some(slot) = slot.filter(|_| !shared) {
                         let (version, len, checksum) = (header.version.0, header.len, slot.checksum);
                         let owner = Owner { key: *key, block: block as u16, version, len, checksum };
-                        described.insert(slot.position, owner);
+                        pending_owners.insert(slot.position, owner);
                     }
                 }
             }
@@ -76,33 +76,33 @@ pub fn describe_changes(changes: &[IndexChange], described: &mut Described) {
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
-    /// Opens what a crash or a clean stop left. `sharers` counts the bricks on this filesystem.
+    /// Opens a store after a crash or a clean stop. `sharers` counts the bricks on this filesystem.
     ///
     /// # Errors
-    /// [`StoreError::Failed`] if journal or index can't be read, do not fit together, or speak of
-    /// blocks that the disk does not have or that two chunks claim.
+    /// [`StoreError::Failed`] if the journal or the index is unreadable, if they do not match, or if they refer to a
+    /// block that is beyond the disk's end or that two chunks claim.
     pub fn open(
         medium: Medium<D, I>,
         limits: Limits,
         sharers: Arc<AtomicU64>,
     ) -> Result<Engine<D, I>, StoreError> {
-        let Medium { data: disk, journal, summaries, owners, index, hints, store } = medium;
-        let (summaries, found) = Summaries::open(summaries, store).map_err(failed)?;
-        let index = Backlog::open(index, &found).map_err(failed)?;
+        let Medium { data: disk, journal, spills, owners, index, hints, store } = medium;
+        let (spills, found) = SpillFiles::open(spills, store).map_err(failed)?;
+        let index = WriteBuffer::open(index, &found).map_err(failed)?;
         drop(found);
         let applied = index.applied();
-        let mut told = Told::default();
+        let mut replayed = Replayed::default();
         let log = Log::open(journal, store, applied, &mut |seq, body| {
             let mut changes = Vec::new();
             for step in record::steps(seq, &body)? {
                 match step {
-                    Step::Data(position, bytes) => drop(told.data.insert(position, bytes)),
+                    Step::Data(position, bytes) => drop(replayed.data.insert(position, bytes)),
                     Step::Change(change) => changes.push(change),
                 }
             }
-            describe_changes(&changes, &mut told.described);
-            if told.described.len() > MOST_DESCRIBED {
-                owners::enter(&owners, &std::mem::take(&mut told.described))?;
+            collect_owners(&changes, &mut replayed.pending_owners);
+            if replayed.pending_owners.len() > MAX_PENDING_OWNERS {
+                owners::write(&owners, &std::mem::take(&mut replayed.pending_owners))?;
             }
             if seq > applied {
                 index.note(&changes, seq);
@@ -110,8 +110,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
             Ok::<(), LogError>(())
         })
         .map_err(failed)?;
-        let census = restore(&disk, &index, &told.data)?;
-        summaries.set_room_aside().map_err(failed)?;
+        let scan = restore(&disk, &index, &replayed.data)?;
+        spills.preallocate().map_err(failed)?;
         let (mut chunks, mut after) = (0, None);
         loop {
             let page = index.headers(None, after, 4096).map_err(failed)?;
@@ -119,16 +119,16 @@ impl<D: Disk, I: Index> Engine<D, I> {
             after = Some(*last);
             chunks += page.len() as u64;
         }
-        tracing::debug!(chunks, blocks = census.count(), applied, last = log.last(), "opened a store");
+        tracing::debug!(chunks, blocks = scan.count(), applied, last = log.last(), "opened a store");
         Ok(Engine::assemble(Opened {
             disk,
             owners,
             index,
             hints,
             log,
-            summaries,
-            blocks: Arc::new(Mutex::new(census.finish())),
-            described: told.described,
+            spills,
+            blocks: Arc::new(Mutex::new(scan.finish())),
+            pending_owners: replayed.pending_owners,
             chunks,
             limits,
             sharers,
@@ -136,26 +136,26 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 }
 
-/// Counts the blocks in use, and writes those of them that the journal holds to their places: they
-/// may not have got there.
+/// Counts the blocks in use. It rewrites those that the journal holds, because they may not have reached the data
+/// files.
 fn restore<D: Disk, I: Index>(
     disk: &D,
-    index: &Backlog<I>,
+    index: &WriteBuffer<I>,
     data: &BTreeMap<u64, Bytes>,
-) -> Result<Census, StoreError> {
+) -> Result<BlockScan, StoreError> {
     let end = disk.len() / BLOCK as u64;
-    let mut census = Census::new(end);
+    let mut scan = BlockScan::new(end);
     let mut wrong = None;
     let mut needed: BTreeMap<u64, &Bytes> = BTreeMap::new();
     let each = index.each_group(&mut |key, _, group| {
         for (at, slot) in group.slots.iter().enumerate() {
             let Some(slot) = slot else { continue };
-            if !census.claim(slot.position, group.shared & 1 << at != 0) {
+            if !scan.claim(slot.position, group.shared & 1 << at != 0) {
                 wrong = Some((key, slot.position));
             }
-            // A later record may have given the place to other bytes, which were written to it.
-            let held = data.get(&slot.position).filter(|bytes| checksum::of(bytes) == slot.checksum);
-            needed.extend(held.map(|bytes| (slot.position, bytes)));
+            // A later write may have reused the position, and gone directly to the data files.
+            let journalled = data.get(&slot.position).filter(|bytes| checksum::of(bytes) == slot.checksum);
+            needed.extend(journalled.map(|bytes| (slot.position, bytes)));
         }
     });
     each.map_err(|e: IndexError| failed(e))?;
@@ -175,5 +175,5 @@ fn restore<D: Disk, I: Index>(
     if !data.is_empty() {
         disk.sync().map_err(failed)?;
     }
-    Ok(census)
+    Ok(scan)
 }

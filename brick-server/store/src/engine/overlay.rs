@@ -1,13 +1,11 @@
-//! Changes of the index that are not in the journal yet.
+//! The overlay: index changes that are not in the journal yet.
 //!
-//! There are at most two generations: the *active* one takes changes, the *frozen* one is
-//! being written to the journal. A reader looks into the active one, then the frozen one, then
-//! the index with its backlog.
+//! It has at most two generations. The *active* one takes changes, and the *frozen* one is being committed. A reader
+//! checks the active one, then the frozen one, then the write buffer and the index.
 //!
-//! 1. A generation is frozen whole, so that what is durable is a prefix of every chunk's
-//!    versions (`crashes_keep_what_was_committed`).
-//! 2. Blocks that a generation made superfluous become free only when it is durable
+//! 1. A generation is frozen as a whole, so the durable versions of each chunk are a prefix of its history
 //!    (`crashes_keep_what_was_committed`).
+//! 2. The blocks that a generation replaces become free only when it is durable (`crashes_keep_what_was_committed`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +16,12 @@ use crate::blocks::allocator::Run;
 use crate::index::IndexChange;
 use crate::index::record::{Group, Header};
 
-/// What a generation says of one chunk.
+/// One chunk's changes in a generation.
 #[derive(Debug, Default)]
 pub struct DirtyChunk {
-    /// The header now; `None`: the chunk is gone.
+    /// The new header, or `None` if the chunk was removed.
     pub header: Option<Header>,
-    /// Groups that are not here are empty, whatever is below.
+    /// Whether the chunk's groups in lower layers count as empty.
     pub masks: bool,
     /// Groups that changed.
     pub groups: BTreeMap<u32, Group>,
@@ -34,13 +32,13 @@ pub struct DirtyChunk {
 pub struct Generation {
     chunks: BTreeMap<ChunkKey, DirtyChunk>,
     entries: usize,
-    /// Blocks that one owner does not need any more once this generation is durable.
+    /// The blocks that lose one owner when this generation is durable.
     pub freed: Vec<Run>,
-    /// Blocks that were first pointed to in it and still are, and by whom.
+    /// The blocks that this generation allocated and still uses, each with its chunk and its number in the chunk.
     pub fresh: BTreeMap<u64, (ChunkKey, u32)>,
-    /// Whether anything was written to the data files for it.
+    /// Whether any of its data went directly to the data files.
     pub direct: bool,
-    /// Bytes of data that came with it.
+    /// The bytes of data that it wrote.
     pub written_bytes: u64,
 }
 
@@ -50,7 +48,7 @@ impl Generation {
         self.chunks.is_empty() && self.freed.is_empty()
     }
 
-    /// Records it holds, as a measure of its memory.
+    /// The number of its records, as a measure of its memory.
     pub fn entries(&self) -> usize {
         self.entries
     }
@@ -81,19 +79,19 @@ impl Generation {
         }
     }
 
-    /// What it says of a chunk, if it says anything.
+    /// The changes of a chunk, if it has any.
     pub fn get(&self, key: ChunkKey) -> Option<&DirtyChunk> {
         self.chunks.get(&key)
     }
 
-    /// Chunks it speaks of, in order, after `after`.
+    /// The changed chunks after `after`, in order.
     pub fn after(&self, after: Option<ChunkKey>) -> impl Iterator<Item = (ChunkKey, Option<Header>)> + '_ {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = after.map_or(Unbounded, Excluded);
         self.chunks.range((from, Unbounded)).map(|(key, chunk)| (*key, chunk.header))
     }
 
-    /// It, as a batch for the index: the changes of one chunk after the other.
+    /// The generation as index changes, grouped by chunk.
     pub fn changes(&self) -> impl Iterator<Item = (ChunkKey, impl Iterator<Item = IndexChange> + '_)> + '_ {
         self.chunks.iter().map(|(&key, chunk)| {
             let wipe = chunk.masks.then_some(IndexChange::Wipe(key));
@@ -106,15 +104,14 @@ impl Generation {
 /// Both generations.
 #[derive(Debug, Default)]
 pub struct Overlay {
-    /// Takes changes.
+    /// The generation that takes changes.
     pub active: Generation,
-    /// On its way to the journal.
+    /// The generation that is being committed.
     pub frozen: Option<Arc<Generation>>,
 }
 
 impl Overlay {
-    /// The generation that is to be made durable now, if any: one that could not be last time goes
-    /// first.
+    /// The generation to commit next, if any. One whose commit has failed comes first.
     pub fn freeze(&mut self) -> Option<Arc<Generation>> {
         if self.frozen.is_none() && !self.active.is_empty() {
             self.frozen = Some(Arc::new(std::mem::take(&mut self.active)));
@@ -126,7 +123,7 @@ impl Overlay {
         std::iter::once(&self.active).chain(self.frozen.as_deref())
     }
 
-    /// The header of a chunk, if the overlay knows of it: `Some(None)` is a chunk that is gone.
+    /// The header of a chunk, if the overlay has it. `Some(None)` is a removed chunk.
     pub fn header(&self, key: ChunkKey) -> Option<Option<Header>> {
         self.layers().find_map(|layer| layer.get(key)).map(|chunk| chunk.header)
     }
@@ -144,7 +141,7 @@ impl Overlay {
         None
     }
 
-    /// All groups the overlay knows of a chunk, and whether what is below counts, too.
+    /// The overlay's groups of a chunk, and whether the index's groups count too.
     pub fn groups(&self, key: ChunkKey) -> (BTreeMap<u32, Group>, bool) {
         let mut known = BTreeMap::new();
         for chunk in self.layers().filter_map(|layer| layer.get(key)) {
@@ -158,8 +155,8 @@ impl Overlay {
         (known, true)
     }
 
-    /// Chunks the overlay knows of, in order, after `after`: about `max` of each layer. The
-    /// second part is the last key the page speaks for; none: it goes to the end.
+    /// The overlay's chunks after `after`, up to `max` from each layer. The second value is the key up to which the
+    /// page is complete, or `None` if it reaches the end.
     pub fn page(
         &self,
         after: Option<ChunkKey>,
@@ -188,7 +185,7 @@ impl Overlay {
         (page, horizon)
     }
 
-    /// Bytes written for what is not durable.
+    /// The written bytes that are not durable.
     pub fn written_bytes(&self) -> u64 {
         self.layers().map(|layer| layer.written_bytes).sum()
     }

@@ -1,4 +1,4 @@
-//! Changes on their way: at fresh places, not yet visible.
+//! The first step of a write: it fills fresh blocks, which are not visible yet.
 
 use bytes::Bytes;
 use wire::brick::Change;
@@ -10,7 +10,7 @@ use super::clones::PreparedClone;
 use super::publish::Blocks;
 use super::space::{Fit, Need};
 use crate::blocks::allocator::Run;
-use crate::blocks::reservation::Lease;
+use crate::blocks::reservation::Reservation;
 use crate::counters::add;
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk, WritePart};
@@ -21,7 +21,7 @@ use crate::{Prepared, StoreError, checksum, is_clone_range};
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
-/// What this engine keeps in a [`Prepared`].
+/// The engine's content of a [`Prepared`].
 #[derive(Debug)]
 pub(super) enum PreparedChange {
     Edit(Edit),
@@ -36,7 +36,7 @@ pub(super) struct Edit {
     /// The chunk is at least this long afterwards.
     pub(super) end: u32,
     pub(super) blocks: Blocks,
-    pub(super) lease: Lease,
+    pub(super) reservation: Reservation,
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
@@ -86,7 +86,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let last = (end - 1) / BLOCK_U32;
         let count = last - first + 1;
         let mut bytes = Aligned::any(count as usize * BLOCK);
-        // Blocks that the data covers only in part are completed with what is there.
+        // Partly covered blocks need their old bytes.
         if !offset.is_multiple_of(BLOCK_U32) {
             bytes[..BLOCK].copy_from_slice(&self.block_or_zeros(key, base, first)?);
         }
@@ -98,28 +98,28 @@ impl<D: Disk, I: Index> Engine<D, I> {
         bytes[inside..inside + data.len()].copy_from_slice(data);
         let small = (data.len() as u64) < u64::from(self.limits.small_bytes);
         let fit = if small { Fit::Next } else { Fit::Best };
-        let lease = match self.reserve(count.into(), Need::Data, fit) {
+        let reservation = match self.reserve(count.into(), Need::Data, fit) {
             Err(StoreError::NoSpace) if self.owns_all(key, first, last)? => {
                 self.reserve(count.into(), Need::Overwrite, fit)?
             }
-            lease => lease?,
+            reservation => reservation?,
         };
         let mut blocks = Blocks::default();
-        self.settle(first, bytes, lease.runs(), small, &mut blocks)?;
-        add(&self.tally.payload_bytes, data.len() as u64);
-        Ok(Edit { key, base, end, blocks, lease })
+        self.place_blocks(first, bytes, reservation.runs(), small, &mut blocks)?;
+        add(&self.counters.payload_bytes, data.len() as u64);
+        Ok(Edit { key, base, end, blocks, reservation })
     }
 
-    /// Whether each of these blocks has a place that is free once it is written over.
+    /// Whether each of these blocks is allocated and unshared, so that overwriting it frees a block.
     fn owns_all(&self, key: ChunkKey, first: u32, last: u32) -> Result<bool, StoreError> {
         let slots = self.slots(key, first, last)?;
         let blocks = lock(&self.blocks);
         Ok(slots.iter().all(|slot| slot.is_some_and(|slot| !blocks.is_shared(slot.position))))
     }
 
-    /// Gives blocks from `first` on their places in `runs`: written there, or, if small, held until
-    /// they are.
-    pub(super) fn settle(
+    /// Assigns the positions in `runs` to the blocks from `first` on. It defers a small write, and writes a large one
+    /// at once.
+    pub(super) fn place_blocks(
         &self,
         first: u32,
         bytes: Aligned,
@@ -137,8 +137,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
             let new = &blocks.slots[blocks.slots.len() - bytes.len() / BLOCK..];
             for (at, slot) in new.iter().enumerate() {
                 let position = slot.1.map_or(0, |slot| slot.position);
-                // A block of many keeps them all in memory; that is at most 64 KiB.
-                blocks.held.push((position, bytes.slice(at * BLOCK..(at + 1) * BLOCK)));
+                // One slice keeps the whole buffer in memory, which is at most 64 KiB.
+                blocks.deferred.push((position, bytes.slice(at * BLOCK..(at + 1) * BLOCK)));
             }
             return Ok(());
         }
@@ -153,16 +153,16 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.write_data(&parts)
     }
 
-    /// Gives one block a fresh place.
-    pub(super) fn settle_one(
+    /// Moves one block to a fresh position.
+    pub(super) fn place_block(
         &self,
         block: u32,
         bytes: Aligned,
         blocks: &mut Blocks,
-    ) -> Result<Lease, StoreError> {
-        let lease = self.reserve(1, Need::Shrink, Fit::Next)?;
-        self.settle(block, bytes, lease.runs(), self.limits.small_bytes > 0, blocks)?;
-        Ok(lease)
+    ) -> Result<Reservation, StoreError> {
+        let reservation = self.reserve(1, Need::Shrink, Fit::Next)?;
+        self.place_blocks(block, bytes, reservation.runs(), self.limits.small_bytes > 0, blocks)?;
+        Ok(reservation)
     }
 
     /// `from..to` is within the chunk's length.
@@ -173,8 +173,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
         from: u32,
         to: u32,
     ) -> Result<Edit, StoreError> {
-        let lease = self.reserve(0, Need::Shrink, Fit::Next)?;
-        let mut prepared = Edit { key, base, end: 0, blocks: Blocks::default(), lease };
+        let reservation = self.reserve(0, Need::Shrink, Fit::Next)?;
+        let mut prepared = Edit { key, base, end: 0, blocks: Blocks::default(), reservation };
         if from >= to {
             return Ok(prepared);
         }
@@ -188,16 +188,15 @@ impl<D: Disk, I: Index> Engine<D, I> {
             let start = block * BLOCK_U32;
             let begins = from.max(start);
             let ends = to.min(start + BLOCK_U32);
-            // What is beyond the chunk's end is zeros already, so a hole up to there takes
-            // the rest of the block along.
+            // The bytes beyond the chunk's end are zeros already, so a hole that reaches the end frees the last block.
             if begins == start && (ends == start + BLOCK_U32 || ends == end_of_chunk) {
                 prepared.blocks.slots.push((block, None));
                 continue;
             }
             let mut bytes = self.block_or_zeros(key, base, block)?;
             bytes[(begins - start) as usize..(ends - start) as usize].fill(0);
-            let lease = self.settle_one(block, bytes, &mut prepared.blocks)?;
-            prepared.lease.join(lease);
+            let reservation = self.place_block(block, bytes, &mut prepared.blocks)?;
+            prepared.reservation.join(reservation);
         }
         Ok(prepared)
     }

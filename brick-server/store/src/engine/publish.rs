@@ -1,4 +1,4 @@
-//! Changes of what the overlay says of a chunk. Callers hold the chunk's stripe for writing.
+//! The second step of a write: it updates the overlay. The caller holds the chunk's stripe for writing.
 
 use std::sync::atomic::Ordering;
 
@@ -15,13 +15,13 @@ use crate::index::Index;
 use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot, digest_of};
 use crate::mutex::lock;
 
-/// Blocks of a change, and what comes with them.
+/// The new blocks of a write.
 #[derive(Debug, Default)]
 pub struct Blocks {
     /// Blocks that change, in order; `None` becomes a hole.
     pub slots: Vec<(u32, Option<Slot>)>,
-    /// Bytes of those that are not in the data files yet, by place.
-    pub held: Vec<(u64, Bytes)>,
+    /// The bytes of the deferred blocks, by position.
+    pub deferred: Vec<(u64, Bytes)>,
     /// Whether any of it is in the data files already.
     pub direct: bool,
     /// Bytes of data.
@@ -29,24 +29,24 @@ pub struct Blocks {
 }
 
 impl Blocks {
-    /// Adds those that come behind them.
+    /// Appends blocks that lie after these.
     pub fn append(&mut self, more: Blocks) {
         self.slots.extend(more.slots);
-        self.held.extend(more.held);
+        self.deferred.extend(more.deferred);
         self.direct |= more.direct;
         self.written_bytes += more.written_bytes;
     }
 }
 
-/// A chunk's groups with the blocks of a change worked in.
+/// A chunk's groups after a write.
 struct Edited {
     groups: Vec<(u32, Group)>,
-    /// Places nobody points to any more from this chunk.
+    /// The positions that the chunk no longer uses.
     left: Vec<u64>,
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
-    /// Points `blocks` to their new places in `header` and the groups.
+    /// Applies `blocks` to `header` and to copies of the affected groups.
     fn point(&self, key: ChunkKey, header: &mut Header, blocks: &Blocks) -> Result<Edited, StoreError> {
         let mut edited = Edited { groups: Vec::new(), left: Vec::new() };
         let before = header.blocks;
@@ -74,14 +74,16 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(edited)
     }
 
-    /// One owner let go of these places. Those that nothing durable points to are free at once.
-    fn let_go(&self, active: &mut Generation, left: impl IntoIterator<Item = u64>) {
-        let mut held = lock(&self.held);
+    /// Removes one owner from these positions. A block that nothing durable points to becomes free at once.
+    fn release_blocks(&self, active: &mut Generation, left: impl IntoIterator<Item = u64>) {
+        let mut deferred = lock(&self.deferred);
         let mut blocks = lock(&self.blocks);
         for position in left {
             if active.fresh.contains_key(&position) && !blocks.is_shared(position) {
                 active.fresh.remove(&position);
-                blocks.release(crate::blocks::allocator::Run::one(position), &mut |block| held.forget(block));
+                blocks.release(crate::blocks::allocator::Run::one(position), &mut |block| {
+                    deferred.forget(block)
+                });
             } else {
                 push_block(&mut active.freed, position);
             }
@@ -89,10 +91,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     /// Enters the blocks of a change into the active generation.
-    fn take_in(&self, active: &mut Generation, key: ChunkKey, blocks: Blocks) {
-        let mut held = lock(&self.held);
-        for (position, bytes) in blocks.held {
-            held.hold(position, bytes);
+    fn add_blocks(&self, active: &mut Generation, key: ChunkKey, blocks: Blocks) {
+        let mut deferred = lock(&self.deferred);
+        for (position, bytes) in blocks.deferred {
+            deferred.insert(position, bytes);
         }
         let new =
             blocks.slots.iter().filter_map(|(block, slot)| slot.map(|slot| (slot.position, (key, *block))));
@@ -101,7 +103,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         active.written_bytes += blocks.written_bytes;
     }
 
-    /// Changes some blocks of a chunk and sets its header, which stands for the chunk before.
+    /// Replaces some blocks of a chunk. `header` must have the block count and digest from before the write.
     pub(super) fn edit(
         &self,
         key: ChunkKey,
@@ -116,8 +118,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
         let mut overlay = lock(&self.overlay);
         overlay.active.put(key, Some(header), false, edited.groups);
-        self.take_in(&mut overlay.active, key, blocks);
-        self.let_go(&mut overlay.active, edited.left);
+        self.add_blocks(&mut overlay.active, key, blocks);
+        self.release_blocks(&mut overlay.active, edited.left);
         if new {
             self.chunks.fetch_add(1, Ordering::Relaxed);
         }
@@ -135,7 +137,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     ) {
         let mut overlay = lock(&self.overlay);
         overlay.active.put(key, Some(header), false, groups);
-        self.let_go(&mut overlay.active, released);
+        self.release_blocks(&mut overlay.active, released);
         if new {
             self.chunks.fetch_add(1, Ordering::Relaxed);
         }
@@ -146,7 +148,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let slots = self.all_slots(key)?;
         let mut overlay = lock(&self.overlay);
         overlay.active.put(key, None, true, []);
-        self.let_go(&mut overlay.active, slots.into_iter().map(|(_, slot)| slot.position));
+        self.release_blocks(&mut overlay.active, slots.into_iter().map(|(_, slot)| slot.position));
         self.chunks.fetch_sub(1, Ordering::Relaxed);
         Ok(())
     }
@@ -166,7 +168,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         if to <= base { Err(StoreError::Range) } else { Ok(found) }
     }
 
-    /// Sets the hashes of groups that are still as they were when those were computed.
+    /// Stores computed hashes, for those groups that have not changed since.
     pub(super) fn learn_hashes(
         &self,
         key: ChunkKey,

@@ -20,7 +20,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             return false;
         }
         // A reader holds the stripe while it waits for the disk.
-        let Some(_alone) = self.try_write_lock(key) else { return false };
+        let Some(_exclusive) = self.try_write_lock(key) else { return false };
         let (first, last) = (bytes.start / BLOCK_U32, (bytes.end - 1) / BLOCK_U32);
         let has_header = lock(&self.overlay).header(key).is_some();
         let has_group = |number| {
@@ -38,6 +38,6 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// Whether a block is a hole, or its bytes are in memory.
     fn has_block(&self, key: ChunkKey, block: u32) -> bool {
         let Ok(slots) = self.slots(key, block, block) else { return false };
-        slots.into_iter().flatten().all(|slot| lock(&self.held).get(slot.position).is_some())
+        slots.into_iter().flatten().all(|slot| lock(&self.deferred).get(slot.position).is_some())
     }
 }

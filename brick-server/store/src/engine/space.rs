@@ -1,15 +1,17 @@
-//! Space: taking blocks, growing the data files, and how full the store is.
+//! Space management: reserves blocks, grows the data files and reports usage.
 //!
-//! Nothing is written over in place, so an overwrite needs fresh blocks, and gives the old ones back with the next commit.
+//! The store never writes in place. An overwrite needs fresh blocks, and frees the old ones at the next commit.
 //!
-//! 1. New data leaves room for that: a full store is written over for ever (`a_full_store_is_written_over`).
-//! 2. That room serves a copy, too, that takes the place of one no smaller (`a_full_store_takes_copies_of_what_it_has`).
+//! 1. New data leaves a reserve for overwrites, so a full store accepts them indefinitely
+//!    (`full_store_accepts_overwrites`).
+//! 2. A staged replacement that is no larger than its chunk may use the reserve too
+//!    (`full_store_accepts_replacements`).
 
 use std::sync::atomic::Ordering;
 
 use super::Engine;
 use crate::blocks::allocator::Allocator;
-use crate::blocks::reservation::Lease;
+use crate::blocks::reservation::Reservation;
 use crate::disk::{BLOCK, Disk, is_full};
 use crate::index::Index;
 use crate::mutex::lock;
@@ -18,34 +20,34 @@ use crate::{StoreError, Usage, owners};
 /// Blocks that only changes which free space may take, so that a full disk can be emptied.
 const SHRINK_BLOCKS: u64 = 64;
 
-/// What blocks are taken for.
+/// The purpose of an allocation, which decides the reserve that it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
     /// New data.
     Data,
-    /// Data that takes the place of as much.
+    /// Data that replaces an equal amount.
     Overwrite,
     /// A change that frees space, or a repair.
     Shrink,
 }
 
-/// Where blocks are taken.
+/// The allocation policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fit {
-    /// Where they lie together best: for what is written at once.
+    /// Best fit, for data that is written at once.
     Best,
-    /// Behind those taken before: for what is written with others.
+    /// Next fit, for deferred data that is written together.
     Next,
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
-    /// Blocks that are left to overwrites.
+    /// The reserve for overwrites, in blocks.
     pub(super) fn spare_blocks(&self) -> u64 {
         self.limits.grow_bytes / 4 / BLOCK as u64
     }
 
-    /// Takes fresh blocks.
-    pub(super) fn reserve(&self, blocks: u64, need: Need, fit: Fit) -> Result<Lease, StoreError> {
+    /// Allocates fresh blocks.
+    pub(super) fn reserve(&self, blocks: u64, need: Need, fit: Fit) -> Result<Reservation, StoreError> {
         let keep = match need {
             Need::Data => SHRINK_BLOCKS + self.spare_blocks(),
             Need::Overwrite => SHRINK_BLOCKS,
@@ -60,7 +62,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
         if blocks > 0 && all.free.free_blocks() < want {
             let comes_back = need == Need::Overwrite && blocks <= self.spare_blocks();
-            return Err(if comes_back { StoreError::Crowded } else { StoreError::NoSpace });
+            return Err(if comes_back { StoreError::ReserveBusy } else { StoreError::NoSpace });
         }
         let runs = match fit {
             Fit::Best => all.free.take(blocks),
@@ -68,10 +70,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
         };
         let runs = runs.ok_or(StoreError::NoSpace)?;
         drop(all);
-        Ok(Lease::new(self.blocks.clone(), runs))
+        Ok(Reservation::new(self.blocks.clone(), runs))
     }
 
-    /// Makes the data files larger, and the table of owners with them, if there is room.
+    /// Grows the data files and the owner table, if the filesystem has space.
     fn grow(&self, free: &mut Allocator, blocks: u64) -> Result<(), StoreError> {
         let space = self.disk.space().map_err(|e| self.fail(format!("asking for free space: {e}")))?;
         let min_free = space.total_bytes / 100 * self.limits.min_free_percent;
@@ -95,7 +97,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let sharers = self.sharers.load(Ordering::Relaxed).max(1);
         let (growable, disk_bytes) = self.disk.space().map_or((0, 0), |space| {
             let min_free = space.total_bytes / 100 * self.limits.min_free_percent;
-            // Less than a step can't be taken.
+            // The files grow only by whole steps.
             let step = self.limits.grow_bytes.max(BLOCK as u64);
             let steps = space.available_bytes.saturating_sub(min_free) / step;
             (steps * step / sharers, space.total_bytes / sharers)
@@ -120,7 +122,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         lock(&self.blocks).free.free_blocks() * BLOCK as u64 > bytes + self.limits.grow_bytes / 2
     }
 
-    /// Blocks in use or leased.
+    /// The number of blocks that are in use or reserved.
     #[cfg(test)]
     pub(super) fn taken_blocks(&self) -> u64 {
         let blocks = lock(&self.blocks);

@@ -1,7 +1,9 @@
-//! A chunk's future content: put together out of sight, of new blocks and of those that it has, and switched over to at once.
+//! Staging builds a chunk's replacement from new and existing blocks, and then switches to it atomically.
 //!
-//! 1. Blocks that stay are neither read nor written, so a copy costs the disk by what differs (`a_copy_costs_the_disk_what_differs`).
-//! 2. They stay only if the chunk is as it was when they were chosen (`nothing_is_kept_of_a_chunk_that_has_changed`).
+//! 1. Existing blocks are neither read nor written, so the I/O is proportional to the difference
+//!    (`replacement_writes_only_new_blocks`).
+//! 2. The switch fails if the chunk has changed since its existing blocks were chosen
+//!    (`switch_fails_if_the_chunk_has_changed`).
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use wire::id::{ChainId, ChunkVersion};
 use super::Engine;
 use super::publish::Blocks;
 use super::space::{Fit, Need};
-use crate::blocks::reservation::Lease;
+use crate::blocks::reservation::Reservation;
 use crate::counters::add;
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk};
@@ -21,27 +23,27 @@ use crate::index::record::{Header, digest_of};
 use crate::mutex::lock;
 use crate::{Staged, StoreError};
 
-/// So many blocks of small parts wait in memory for the commit, which writes them together; further ones are written at once.
-const MOST_HELD: usize = 256;
+/// The most blocks of small parts that are deferred until the commit. Further ones are written at once.
+const MAX_DEFERRED: usize = 256;
 
-/// What this engine keeps in a [`Staged`].
+/// The engine's content of a [`Staged`].
 #[derive(Debug, Default)]
 pub(super) struct Parts {
     new: Blocks,
-    leases: Vec<Lease>,
-    /// Blocks that stay where they are,
+    reservations: Vec<Reservation>,
+    /// The existing blocks that stay.
     kept: BTreeSet<u32>,
-    /// and version and digest of the chunk that has them.
+    /// The chunk's version and digest when the first of them was chosen.
     kept_of: Option<(ChunkVersion, u64)>,
     /// Where the next part may begin, in bytes.
     next: u32,
     digest: u64,
-    /// Once it has taken the room that is left to overwrites: how many blocks it may have in all.
+    /// The limit on all blocks, set once the replacement has used the overwrite reserve.
     most_blocks: Option<usize>,
 }
 
 impl Parts {
-    /// The end of a part that may come next, in bytes.
+    /// The end of a part, in bytes, if the part may come next.
     fn end_of(&self, offset: u32, len: usize) -> Result<u32, StoreError> {
         let end = u64::from(offset) + len as u64;
         let fits = offset.is_multiple_of(BLOCK_BYTES) && offset >= self.next && end <= MAX_CHUNK_BYTES.into();
@@ -52,7 +54,7 @@ impl Parts {
         self.new.slots.len() + self.kept.len()
     }
 
-    /// A block with this checksum is the last one so far.
+    /// Adds the next block to the digest.
     fn count(&mut self, block: u32, checksum: u32) {
         self.digest = self.digest.wrapping_add(digest_of(block, checksum));
         self.next = (block + 1) * BLOCK_BYTES;
@@ -60,7 +62,7 @@ impl Parts {
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
-    /// Adds to what was staged.
+    /// Runs one staging step on the parts in `staged`.
     pub(super) fn stage_more(
         &self,
         staged: &mut Staged,
@@ -88,31 +90,35 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let mut bytes = Aligned::any(data.len().next_multiple_of(BLOCK));
         bytes[..data.len()].copy_from_slice(data);
         bytes[data.len()..].fill(0);
-        let small = data.len() < self.limits.small_bytes as usize && parts.new.held.len() < MOST_HELD;
-        let lease =
-            self.room_for(key, parts, bytes.len() / BLOCK, if small { Fit::Next } else { Fit::Best })?;
+        let small = data.len() < self.limits.small_bytes as usize && parts.new.deferred.len() < MAX_DEFERRED;
+        let reservation = self.reserve_for_part(
+            key,
+            parts,
+            bytes.len() / BLOCK,
+            if small { Fit::Next } else { Fit::Best },
+        )?;
         let mut new = Blocks::default();
-        self.settle(offset / BLOCK_BYTES, bytes, lease.runs(), small, &mut new)?;
+        self.place_blocks(offset / BLOCK_BYTES, bytes, reservation.runs(), small, &mut new)?;
         for (block, slot) in new.slots.iter().filter_map(|&(block, slot)| Some((block, slot?))) {
             parts.count(block, slot.checksum);
         }
         parts.new.append(new);
-        parts.leases.push(lease);
-        add(&self.tally.payload_bytes, data.len() as u64);
+        parts.reservations.push(reservation);
+        add(&self.counters.payload_bytes, data.len() as u64);
         Ok(())
     }
 
-    /// Takes so many blocks; in a full store those for overwrites, as long as the chunk does not grow.
-    fn room_for(
+    /// Reserves blocks. A full store uses its overwrite reserve, as long as the chunk does not grow.
+    fn reserve_for_part(
         &self,
         key: ChunkKey,
         parts: &mut Parts,
         blocks: usize,
         fit: Fit,
-    ) -> Result<Lease, StoreError> {
+    ) -> Result<Reservation, StoreError> {
         match self.reserve(blocks as u64, Need::Data, fit) {
             Err(StoreError::NoSpace) => {}
-            lease => return lease,
+            reservation => return reservation,
         }
         let most = parts.most_blocks.map_or_else(|| self.own_blocks(key), Ok)?;
         if parts.blocks() + blocks > most || (parts.new.slots.len() + blocks) as u64 > self.spare_blocks() {
@@ -122,7 +128,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.reserve(blocks as u64, Need::Overwrite, fit)
     }
 
-    /// How many blocks are free once all of a chunk is replaced.
+    /// The number of blocks that replacing the whole chunk frees.
     fn own_blocks(&self, key: ChunkKey) -> Result<usize, StoreError> {
         let _shared = self.read_lock(key);
         let slots = self.all_slots(key)?;
@@ -130,7 +136,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         Ok(slots.iter().filter(|(_, slot)| !blocks.is_shared(slot.position)).count())
     }
 
-    /// See [`crate::ChunkStore::stage_kept`].
+    /// See [`crate::ChunkStore::stage_existing`].
     pub(super) fn keep_part(&self, key: ChunkKey, parts: &mut Parts, part: Extent) -> Result<(), StoreError> {
         if part.len == 0 {
             return Ok(());
@@ -141,7 +147,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let header = self.header_of(key)?;
         let (version, _) = *parts.kept_of.get_or_insert(state_of(header));
         let mut slots = self.slots(key, block, last)?;
-        // Behind the end of a chunk its last block has zeros.
+        // The last block must have zeros after the chunk's new end.
         let is_cut = !end.is_multiple_of(BLOCK_BYTES) && header.is_some_and(|header| header.len > end);
         let cut = slots.pop_if(|_| is_cut).map(|_| self.block_or_zeros(key, version, last)).transpose()?;
         drop(shared);
@@ -166,7 +172,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         }
     }
 
-    /// See [`crate::ChunkStore::stage_lost`]. Zeros take its place, under a checksum that they fail.
+    /// See [`crate::ChunkStore::stage_lost`]. It stores zeros under the original checksum.
     pub(super) fn stage_lost_block(
         &self,
         key: ChunkKey,
@@ -174,10 +180,10 @@ impl<D: Disk, I: Index> Engine<D, I> {
         lost: LostBlock,
     ) -> Result<(), StoreError> {
         let offset = lost.block.checked_mul(BLOCK_BYTES).ok_or(StoreError::Range)?;
-        let (digest, held) = (parts.digest, parts.new.held.len());
+        let (digest, deferred) = (parts.digest, parts.new.deferred.len());
         self.stage_part(key, parts, offset, &[0; BLOCK])?;
-        // What is held, or in the journal, has its checksum.
-        self.write_sorted(&parts.new.held.split_off(held))?;
+        // Recovery skips a journalled block that fails its checksum, so this one goes directly to the data files.
+        self.write_sorted(&parts.new.deferred.split_off(deferred))?;
         parts.new.direct = true;
         if let Some((_, Some(slot))) = parts.new.slots.last_mut() {
             slot.checksum = lost.checksum;
@@ -196,11 +202,11 @@ impl<D: Disk, I: Index> Engine<D, I> {
         len: u32,
         parts: Parts,
     ) -> Result<(), StoreError> {
-        let Parts { mut new, leases, kept, kept_of, next, .. } = parts;
+        let Parts { mut new, reservations, kept, kept_of, next, .. } = parts;
         if len > MAX_CHUNK_BYTES || next > len.next_multiple_of(BLOCK_BYTES) || version.0 == 0 {
             return Err(StoreError::Range);
         }
-        let _alone = self.write_lock(key);
+        let _exclusive = self.write_lock(key);
         let found = self.header_of(key)?;
         if kept_of.is_some_and(|then| then != state_of(found)) {
             return Err(StoreError::Version(state_of(found).0));
@@ -214,9 +220,9 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let (blocks, digest) = found.map_or((0, 0), |header| (header.blocks, header.digest));
         let header = Header { chain, version, len, blocks, digest, delta_blocks: 0, writer: None };
         self.edit(key, header, new, found.is_none())?;
-        leases.into_iter().for_each(Lease::keep);
+        reservations.into_iter().for_each(Reservation::keep);
         if found.is_none() {
-            self.hints.came(key.ino);
+            self.hints.mark_new(key.ino);
         }
         Ok(())
     }

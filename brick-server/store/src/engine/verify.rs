@@ -1,4 +1,4 @@
-//! Looking at all bytes of a chunk: for scrubbing, and for comparing it with another member's.
+//! Reads all bytes of a chunk, for scrubbing and for comparison with another replica.
 
 use wire::chunk::ChunkKey;
 
@@ -13,7 +13,7 @@ use crate::index::record::{GROUP_BLOCKS, Group, Header};
 /// How much is read at a time, in groups.
 const GROUPS: u32 = 16;
 
-/// One group's bytes, as `Engine::each_group` shows them.
+/// One group and its bytes, as `Engine::each_group` passes them.
 struct Seen<'a> {
     number: u32,
     group: Group,
@@ -23,7 +23,7 @@ struct Seen<'a> {
 }
 
 impl<D: Disk, I: Index> Engine<D, I> {
-    /// Shows each group up to the chunk's end. The caller holds the chunk's stripe.
+    /// Calls `see` for each group up to the chunk's end. The caller holds the chunk's stripe.
     fn each_group(
         &self,
         key: ChunkKey,
@@ -99,7 +99,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             }
         }
         drop(shared);
-        let _alone = self.write_lock(key);
+        let _exclusive = self.write_lock(key);
         self.learn_hashes(key, header, learned)?;
         Ok((Some(header), out.into_iter().flatten().collect()))
     }

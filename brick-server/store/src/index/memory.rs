@@ -20,19 +20,19 @@ struct Records {
 #[derive(Debug, Default)]
 struct Memory {
     now: Records,
-    refusal: Option<Refusal>,
+    rejection: Option<Rejection>,
 }
 
 #[derive(Debug)]
-struct Refusal {
-    /// Batches that are taken before.
+struct Rejection {
+    /// The number of batches to accept first.
     after: u32,
     error: IndexError,
-    /// The first that is refused is carried out all the same.
-    is_false: bool,
+    /// Whether the first rejected batch is applied despite its error.
+    is_applied: bool,
 }
 
-/// An index in memory. Clones are the same one.
+/// An index in memory. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct MemIndex {
     memory: Arc<Mutex<Memory>>,
@@ -63,19 +63,19 @@ impl MemIndex {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// It takes so many batches more and refuses the rest; the first of those it carries out if that `is_false`.
-    pub fn refuse_after(&self, after: u32, error: IndexError, is_false: bool) {
-        self.memory().refusal = Some(Refusal { after, error, is_false });
+    /// Accepts `after` more batches and rejects the rest. With `is_applied`, it still applies the first rejected one.
+    pub fn reject_after(&self, after: u32, error: IndexError, is_applied: bool) {
+        self.memory().rejection = Some(Rejection { after, error, is_applied });
     }
 
-    /// It takes all batches again.
-    pub fn refuse_nothing(&self) {
-        self.memory().refusal = None;
+    /// Accepts all batches again.
+    pub fn accept_all(&self) {
+        self.memory().rejection = None;
     }
 
-    /// What a crash leaves, in a new index.
+    /// A new index with the state that survives a crash.
     pub fn crash(&self) -> MemIndex {
-        MemIndex { memory: Arc::new(Mutex::new(Memory { now: self.memory().now.clone(), refusal: None })) }
+        MemIndex { memory: Arc::new(Mutex::new(Memory { now: self.memory().now.clone(), rejection: None })) }
     }
 }
 
@@ -128,12 +128,12 @@ impl Index for MemIndex {
     fn write(&self, changes: &[IndexChange], applied: u64) -> Result<(), IndexError> {
         let mut memory = self.memory();
         let mut answer = Ok(());
-        match &mut memory.refusal {
+        match &mut memory.rejection {
             None => {}
-            Some(Refusal { after: after @ 1.., .. }) => *after -= 1,
-            Some(Refusal { error, is_false, .. }) => {
+            Some(Rejection { after: after @ 1.., .. }) => *after -= 1,
+            Some(Rejection { error, is_applied, .. }) => {
                 answer = Err(error.clone());
-                if !std::mem::take(is_false) {
+                if !std::mem::take(is_applied) {
                     return answer;
                 }
             }

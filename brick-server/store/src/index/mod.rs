@@ -1,6 +1,7 @@
-//! The index, as narrow as the store needs it. It is a cache of the journal, and behind it by the [backlog](crate::journal::write_buffer).
+//! The index, which maps chunks to blocks. It is a cache of the journal, and lags behind it by the write buffer.
 //!
-//! 1. After a crash it holds the batches that were written, and of one that failed or was under way all or nothing.
+//! 1. After a crash, the index holds every batch that was written. A batch that failed or was in progress is there
+//!    wholly or not at all.
 
 #[cfg(test)]
 pub(crate) mod memory;
@@ -13,13 +14,13 @@ use wire::id::ChainId;
 
 use record::{Group, Header};
 
-/// What was wrong with the index. A store whose index failed serves no more.
+/// An error of the index.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum IndexError {
-    /// No room for it: it can be read, and the same may succeed later.
+    /// The disk is full. The index is still readable, and a retry may succeed.
     #[error("no room for the index: {0}")]
     NoSpace(String),
-    /// Anything else.
+    /// Any other error. It fails the store.
     #[error("the index failed: {0}")]
     Failed(String),
 }
@@ -29,16 +30,15 @@ pub enum IndexError {
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IndexChange {
-    /// All groups of a chunk are forgotten.
+    /// Removes all groups of a chunk.
     Wipe(ChunkKey),
-    /// The header of a chunk, or none.
+    /// Sets or removes the header of a chunk.
     Header(ChunkKey, Option<Header>),
     /// A group of a chunk; an empty one is removed.
     Group(ChunkKey, u32, Group),
 }
 
-/// Chunk -> blocks, durable. Calls block and may come from several threads; there is one
-/// writer.
+/// A durable map from chunks to blocks. Calls block and may come from several threads, but only one thread writes.
 pub trait Index: Send + Sync + 'static {
     /// The header of a chunk.
     ///
@@ -61,7 +61,8 @@ pub trait Index: Send + Sync + 'static {
     /// See [`IndexError`].
     fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError>;
 
-    /// Up to `max` headers in order of key, after `after`; of one chain, in a time that does not grow with the others, or of all.
+    /// Up to `max` headers after `after` in key order, of one chain or of all. Listing one chain does not scan the
+    /// others.
     ///
     /// # Errors
     /// See [`IndexError`].
@@ -72,17 +73,17 @@ pub trait Index: Send + Sync + 'static {
         max: usize,
     ) -> Result<Vec<(ChunkKey, Header)>, IndexError>;
 
-    /// Shows every group there is.
+    /// Calls `see` for every group.
     ///
     /// # Errors
     /// See [`IndexError`].
     fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError>;
 
-    /// Carries out all changes durably, or none, and marks the journal's record `applied` as the last one
-    /// that is in the index. They have one header of a chunk at most.
+    /// Applies the changes atomically and durably, and records `applied` as the last journal record in the index. A
+    /// batch has at most one header for each chunk.
     ///
     /// # Errors
-    /// See [`IndexError`]; they may have been carried out all the same.
+    /// See [`IndexError`]. The changes may have been applied despite the error.
     fn write(&self, changes: &[IndexChange], applied: u64) -> Result<(), IndexError>;
 
     /// The journal's last record that is in the index; 0: none.
@@ -91,7 +92,7 @@ pub trait Index: Send + Sync + 'static {
     /// See [`IndexError`].
     fn applied(&self) -> Result<u64, IndexError>;
 
-    /// A number that grows with every batch, and is as durable as that.
+    /// A number that grows with every batch, and becomes durable with it.
     ///
     /// # Errors
     /// See [`IndexError`].

@@ -1,7 +1,7 @@
-//! Digests of the 64 KiB pieces of a chunk, by which two members find what differs.
+//! Digests of the 64 KiB pieces of a chunk. Two replicas compare them to find their differences.
 //!
-//! 1. Two pieces have equal digests exactly when they hold equal bytes, wherever those lie and
-//!    whether zeros are stored or a hole (`equal_bytes_have_equal_digests`).
+//! 1. Two pieces have equal digests exactly when they hold equal bytes. A hole equals stored zeros
+//!    (`equal_bytes_have_equal_digests`).
 
 use std::sync::OnceLock;
 
@@ -11,12 +11,12 @@ use crate::disk::BLOCK;
 /// Bytes of a piece.
 pub const PIECE_BYTES: u32 = GROUP_BLOCKS * BLOCK as u32;
 
-/// BLAKE3 of a piece, which counts as followed by zeros up to 64 KiB.
+/// The BLAKE3 hash of a piece, padded with zeros to 64 KiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PieceDigest(pub [u8; 32]);
 
 impl PieceDigest {
-    /// Of at most 64 KiB.
+    /// The digest of at most 64 KiB.
     pub fn of(bytes: &[u8]) -> PieceDigest {
         static ZEROS: [u8; BLOCK] = [0; BLOCK];
         let mut hasher = blake3::Hasher::new();
@@ -30,7 +30,7 @@ impl PieceDigest {
         PieceDigest(*hasher.finalize().as_bytes())
     }
 
-    /// Of a piece that is a hole.
+    /// The digest of a hole.
     pub fn zeros() -> PieceDigest {
         static OF_ZEROS: OnceLock<PieceDigest> = OnceLock::new();
         *OF_ZEROS.get_or_init(|| PieceDigest::of(&[]))
@@ -41,7 +41,6 @@ impl PieceDigest {
 mod tests {
     use super::*;
 
-    /// What follows the end of the chunk counts as zeros, and nothing else is taken for them.
     #[test]
     fn equal_bytes_have_equal_digests() {
         let mut bytes = vec![7; 10_000];

@@ -1,8 +1,8 @@
-//! Records of the index, byte for byte.
+//! The byte layout of the index's records.
 //!
 //! ```text
 //! key of a header   'h' | inode u64 BE | index u64 BE
-//!   and once more   'c' | chain u32 BE | inode u64 BE | index u64 BE: a chain is listed without reading the others
+//!   second copy     'c' | chain u32 BE | inode u64 BE | index u64 BE: lists one chain without reading the others
 //! key of a group    'g' | inode u64 BE | index u64 BE | group u32 BE
 //! header            1 | flags u8 (1: a writer) | chain u32 | version u64 | length u32
 //!                     | blocks u32 | digest u64 | delta i32 | session u64 | call u64
@@ -42,7 +42,7 @@ pub const HEADER_BYTES: usize = 50;
 const IS_RUN: u8 = 1;
 const HAS_HASH: u8 = 2;
 const HAS_SHARED: u8 = 4;
-/// Key of the mark.
+/// The key of the mark: the number of the last journal record in the index.
 pub const MARK_KEY: &[u8] = b"m";
 
 /// A record that can't be read.
@@ -58,7 +58,7 @@ pub enum RecordError {
         /// The newest this program reads.
         known: u8,
     },
-    /// Its bytes make no sense.
+    /// Its bytes are invalid.
     #[error("a {what} that is not one")]
     Malformed {
         /// Which kind of record.
@@ -66,31 +66,31 @@ pub enum RecordError {
     },
 }
 
-/// What the index says of a chunk as a whole.
+/// The metadata of a whole chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// The chain it is written through.
+    /// The chain that stores it.
     pub chain: ChainId,
-    /// Its version; 0 is no chunk.
+    /// Its version. Version 0 stands for a chunk that does not exist.
     pub version: ChunkVersion,
-    /// End of its furthest byte, in bytes.
+    /// Its length, in bytes.
     pub len: u32,
     /// Blocks allocated.
     pub blocks: u32,
-    /// Of its content: [`digest_of`] summed up over its blocks.
+    /// The sum of [`digest_of`] over its blocks.
     pub digest: u64,
-    /// What the last change did to `blocks`.
+    /// The change of `blocks` by the last write.
     pub delta_blocks: i32,
-    /// Who made the last change, so that a retry is known again.
+    /// The request that made the last write. It identifies a retry.
     pub writer: Option<WriterId>,
 }
 
-/// Where one block lies, if it lies anywhere, and its checksum.
+/// The position and checksum of one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slot {
     /// Its number on the disk.
     pub position: u64,
-    /// Of its 4 KiB, see [`checksum`].
+    /// The [`checksum`] of its 4 KiB.
     pub checksum: u32,
 }
 
@@ -101,7 +101,7 @@ pub struct Group {
     pub slots: [Option<Slot>; GROUP_BLOCKS as usize],
     /// A bit for each block that another chunk may have, too.
     pub shared: u16,
-    /// BLAKE3 of the 64 KiB, if somebody computed it since they changed.
+    /// The BLAKE3 hash of the 64 KiB, if it was computed after their last write.
     pub hash: Option<[u8; 32]>,
 }
 
@@ -123,8 +123,7 @@ impl Group {
     }
 }
 
-/// What block `block` of a chunk with this checksum adds to the chunk's digest. A block of
-/// zeros adds as much as a hole does: nothing.
+/// The term of one block in its chunk's digest. A block of zeros adds nothing, like a hole.
 pub fn digest_of(block: u32, checksum: u32) -> u64 {
     if checksum == checksum::OF_ZEROS {
         return 0;
@@ -144,7 +143,7 @@ pub fn header_key(key: ChunkKey) -> [u8; 17] {
     out
 }
 
-/// Key of the same among those of its chain.
+/// The key of the header's copy in the listing by chain.
 pub fn chain_key(chain: ChainId, key: ChunkKey) -> [u8; 21] {
     let mut out = [b'c'; 21];
     out[1..5].copy_from_slice(&chain.0.to_be_bytes());
@@ -198,7 +197,7 @@ fn check_version(what: &'static str, known: u8, bytes: &[u8]) -> Result<(), Reco
 }
 
 impl Header {
-    /// Whether it is of this chain; of none stands for any.
+    /// Whether the chunk belongs to `chain`. `None` matches any chain.
     pub fn is_of(&self, chain: Option<ChainId>) -> bool {
         chain.is_none_or(|chain| self.chain == chain)
     }
@@ -347,7 +346,7 @@ mod tests {
         writer: Some(WriterId { session: SessionId(0x51), seq: CallSeq(0x61) }),
     };
 
-    /// The bytes of version 1, for good.
+    /// Pins the stored bytes.
     #[test]
     fn the_records_are_golden() {
         let golden = [
@@ -380,9 +379,9 @@ mod tests {
         assert_eq!(parse_group_key(&group_key(key, 4)), Some((key, 4)));
     }
 
-    /// Records of a later version are refused as such, not taken for damage.
+    /// A record of a later version is reported as such, and not as damage.
     #[test]
-    fn newer_records_are_told_apart() {
+    fn newer_record_version_is_reported() {
         let mut bytes = HEADER.encode();
         bytes[0] = 2;
         assert_eq!(
@@ -404,9 +403,9 @@ mod tests {
     }
 
     proptest! {
-        /// No bytes make the decoders panic, and what they accept they would have written.
+        /// The decoders never panic, and accept only canonical encodings.
         #[test]
-        fn any_bytes_are_decoded_or_refused(
+        fn decoders_never_panic(
             flags in 0u8..8, present: [u8; 2], tail in prop::collection::vec(any::<u8>(), 0..200)
         ) {
             let mut bytes = vec![2, flags, present[0], present[1]];
@@ -420,7 +419,7 @@ mod tests {
 
         /// Every group is read as it was written.
         #[test]
-        fn groups_come_back(
+        fn groups_round_trip(
             first in 0u64..1 << 40,
             slots in prop::collection::vec(prop::option::of((0u64..3, any::<u32>())), 16),
             hash in prop::option::of(any::<[u8; 32]>()),

@@ -1,15 +1,18 @@
-//! The index in RocksDB, without a write-ahead log: the store's journal is that. Each batch becomes a table at once, with the mark in it.
+//! The index in RocksDB. It has no write-ahead log, because the store's journal serves as one. Each batch is flushed to
+//! a table at once, together with the mark.
 //!
-//! RocksDB does not get over a write that found no room, and writes even to be opened, unless that is for reading only:
+//! RocksDB does not recover from `ENOSPC`, and it writes even when it opens, unless it opens read-only. The index
+//! therefore adapts to the free space:
 //!
-//! | room | |
+//! | free space | behaviour |
 //! |---|---|
-//! | ample | batches are written, and tables are merged |
-//! | little | no merging, which takes room before it gives some back |
-//! | none | batches are refused; at a start, or when RocksDB has met the end of the disk, it is opened for reading only |
+//! | ample | It writes batches and compacts tables. |
+//! | little | It does not compact, because a compaction needs space before it frees any. |
+//! | none | It rejects batches. At startup, or after `ENOSPC`, it opens RocksDB read-only. |
 //!
-//! 1. It is opened and read without a byte of room, and with room everything goes on at once (`an_index_goes_on_when_there_is_room_again`).
-//! 2. The same if somebody takes the room from under a write (`room_taken_away_is_no_failure`).
+//! 1. The index opens and serves reads on a full disk, and resumes writing as soon as there is space
+//!    (`index_resumes_when_space_returns`).
+//! 2. The same holds if another program fills the disk during a write (`disk_filled_during_write_is_no_failure`).
 
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
@@ -29,44 +32,44 @@ use super::record::{
 };
 use super::{Index, IndexChange, IndexError};
 use crate::disk::file::space_at;
-use crate::disk::watchdog::Silence;
+use crate::disk::watchdog::Watchdog;
 
 /// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
 const TABLE_FORMAT: i32 = 7;
 /// Cache of index blocks shared by all bricks of a process, in bytes.
 const CACHE_BYTES: usize = 32 << 20;
-/// More bytes than a batch takes in memory: it is never flushed by itself.
+/// Larger than any batch, so that RocksDB never flushes by itself.
 const MEMTABLE_BYTES: usize = 256 << 20;
-/// Bytes that must be free beyond a batch: for a new table's index, and the lists of tables and of options.
+/// The free bytes needed beyond a batch: for the new table's index, the manifest and the options file.
 const SLACK_BYTES: u64 = 2 << 20;
-/// Merging takes at most about so many bytes at a time.
-const MERGING_BYTES: u64 = 128 << 20;
-/// More tables than are ever flushed without a merge.
+/// Roughly the most space that one compaction needs, in bytes.
+const COMPACTION_BYTES: u64 = 128 << 20;
+/// More tables than ever accumulate without a compaction.
 const MOST_TABLES: i32 = 1 << 20;
-/// Open table files a brick.
+/// The most open table files for each brick.
 const OPEN_FILES: i32 = 128;
-/// Its option that says whether tables are merged.
+/// The RocksDB option that turns compaction off.
 const NO_COMPACTIONS: &str = "disable_auto_compactions";
-/// Bytes of its tables.
+/// The RocksDB property with the total size of the tables.
 const TABLES_PROPERTY: &str = "rocksdb.live-sst-files-size";
 
-/// See the module's head.
+/// An [`Index`] in RocksDB.
 pub struct RocksIndex {
     path: PathBuf,
     options: Options,
-    /// None only after it could not be reopened.
+    /// `None` only after a failed reopening.
     open: RwLock<Option<Open>>,
-    silence: Silence,
+    watchdog: Watchdog,
 }
 
 struct Open {
     db: DB,
     is_writable: bool,
-    /// Whether tables are merged now.
-    merges: AtomicBool,
+    /// Whether compaction is on.
+    compacts: AtomicBool,
 }
 
-/// One of the ways to an [`Open`].
+/// A way to open the database.
 type Opening = fn(&Options, &Path) -> Result<Open, IndexError>;
 
 impl std::fmt::Debug for RocksIndex {
@@ -89,8 +92,8 @@ fn not_written(error: &rocksdb::Error) -> IndexError {
     }
 }
 
-/// Bytes that are left on the disk of an index when so many are written to it; the refusal if they can't be.
-fn room_after(path: &Path, bytes: u64) -> Result<u64, IndexError> {
+/// The free bytes that remain after writing `bytes` to the index, or [`IndexError::NoSpace`].
+fn free_after(path: &Path, bytes: u64) -> Result<u64, IndexError> {
     let disk = path.parent().unwrap_or(path);
     let free = space_at(disk).map_err(|e| IndexError::Failed(format!("its room: {e}")))?.available_bytes;
     free.checked_sub(bytes + SLACK_BYTES)
@@ -108,17 +111,18 @@ fn options() -> Options {
     table.set_block_cache(CACHE.get_or_init(|| Cache::new_lru_cache(CACHE_BYTES)));
     table.set_cache_index_and_filter_blocks(true);
     table.set_bloom_filter(10.0, false);
-    // In parts: filter and index of a large file fit into no shard of the cache, and would be read again for each key.
+    // Partitioned: the filter and index of a large table fit no shard of the cache, and would be read again for each
+    // key.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(MEMTABLE_BYTES);
-    // Tables pile up while there is no room to merge them, and nobody is to wait for that when there is again.
+    // Tables accumulate while there is no space to compact them. Writes must not stall for that when space returns.
     options.set_level_zero_slowdown_writes_trigger(MOST_TABLES);
     options.set_level_zero_stop_writes_trigger(MOST_TABLES);
-    // It would take more than the slack.
+    // Preallocation would exceed `SLACK_BYTES`.
     options.set_manifest_preallocation_size(0);
     options.set_max_write_buffer_number(2);
     options.enable_statistics();
@@ -135,11 +139,12 @@ fn options() -> Options {
 impl Open {
     fn for_reading(options: &Options, path: &Path) -> Result<Open, IndexError> {
         let db = DB::open_for_read_only(options, path, false).map_err(|e| failed(&e))?;
-        Ok(Open { db, is_writable: false, merges: false.into() })
+        Ok(Open { db, is_writable: false, compacts: false.into() })
     }
 
-    /// For reading, by somebody who builds on what is found: who wrote the list of tables may have ended before it was durable.
-    fn without_room(options: &Options, path: &Path) -> Result<Open, IndexError> {
+    /// Opens read-only for a running store. It first syncs the manifest, whose writer may have been killed before doing
+    /// so.
+    fn for_full_disk(options: &Options, path: &Path) -> Result<Open, IndexError> {
         let sync = || {
             let list = std::fs::read_to_string(path.join("CURRENT"))?;
             std::fs::File::open(path.join(list.trim_end()))?.sync_all()?;
@@ -150,16 +155,16 @@ impl Open {
     }
 
     fn for_writing(options: &Options, path: &Path) -> Result<Open, IndexError> {
-        let merges = room_after(path, 0)? >= MERGING_BYTES;
+        let compacts = free_after(path, 0)? >= COMPACTION_BYTES;
         let mut options = options.clone();
-        options.set_disable_auto_compactions(!merges);
+        options.set_disable_auto_compactions(!compacts);
         let db = DB::open(&options, path).map_err(|e| not_written(&e))?;
-        Ok(Open { db, is_writable: true, merges: merges.into() })
+        Ok(Open { db, is_writable: true, compacts: compacts.into() })
     }
 
-    fn as_room_allows(options: &Options, path: &Path) -> Result<Open, IndexError> {
+    fn as_space_allows(options: &Options, path: &Path) -> Result<Open, IndexError> {
         match Open::for_writing(options, path) {
-            Err(IndexError::NoSpace(_)) => Open::without_room(options, path),
+            Err(IndexError::NoSpace(_)) => Open::for_full_disk(options, path),
             opened => opened,
         }
     }
@@ -180,11 +185,11 @@ impl RocksIndex {
     ///
     /// # Errors
     /// [`IndexError::Failed`].
-    pub fn open(path: &Path, silence: Silence) -> Result<RocksIndex, IndexError> {
-        Ok(RocksIndex { silence, ..RocksIndex::with(options(), path, Open::as_room_allows)? })
+    pub fn open(path: &Path, watchdog: Watchdog) -> Result<RocksIndex, IndexError> {
+        Ok(RocksIndex { watchdog, ..RocksIndex::with(options(), path, Open::as_space_allows)? })
     }
 
-    /// Opens one for reading, which changes nothing in it; what RocksDB has to tell goes to `log_dir`.
+    /// Opens an index without changing it. RocksDB writes its log to `log_dir`.
     ///
     /// # Errors
     /// [`IndexError::Failed`].
@@ -196,10 +201,10 @@ impl RocksIndex {
 
     fn with(options: Options, path: &Path, how: Opening) -> Result<RocksIndex, IndexError> {
         let open = RwLock::new(Some(how(&options, path)?));
-        Ok(RocksIndex { path: path.to_owned(), options, open, silence: Silence::default() })
+        Ok(RocksIndex { path: path.to_owned(), options, open, watchdog: Watchdog::default() })
     }
 
-    /// Closes it and reopens it; readers wait.
+    /// Closes and reopens the database. Readers wait meanwhile.
     fn reopen(&self, how: Opening) -> Result<(), IndexError> {
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
         *open = None;
@@ -207,17 +212,17 @@ impl RocksIndex {
         Ok(())
     }
 
-    fn use_it<T>(&self, work: impl FnOnce(&Open) -> Result<T, IndexError>) -> Result<T, IndexError> {
+    fn with_open<T>(&self, work: impl FnOnce(&Open) -> Result<T, IndexError>) -> Result<T, IndexError> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         work(open.as_ref().ok_or_else(|| IndexError::Failed("it could not be reopened".to_owned()))?)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
-        let _asked = self.silence.read();
-        self.use_it(|open| open.db.get(key).map_err(|e| failed(&e)))
+        let _pending = self.watchdog.read();
+        self.with_open(|open| open.db.get(key).map_err(|e| failed(&e)))
     }
 
-    /// Shows the entries with keys in a range, in order, until `see` says that it has enough.
+    /// Calls `see` for the entries of a key range, in order, until it breaks.
     fn scan(
         &self,
         keys: Range<&[u8]>,
@@ -227,7 +232,7 @@ impl RocksIndex {
         let mut read = ReadOptions::default();
         read.set_iterate_upper_bound(keys.end);
         read.fill_cache(fill_cache);
-        self.use_it(|open| {
+        self.with_open(|open| {
             for entry in open.db.iterator_opt(IteratorMode::From(keys.start, Direction::Forward), read) {
                 let (key, value) = entry.map_err(|e| failed(&e))?;
                 if see(&key, &value).map_err(unreadable)?.is_break() {
@@ -256,7 +261,7 @@ impl RocksIndex {
         let mut batch = WriteBatch::default();
         for change in changes {
             match *change {
-                // One by one: tombstones of ranges slow down every later read near them.
+                // Delete one by one: range tombstones slow down every later read near them.
                 IndexChange::Wipe(key) => {
                     let forget = &mut |key, number, _: &Group| batch.delete(group_key(key, number));
                     self.scan_groups(&group_key(key, 0)[..]..&beyond_groups(key), false, forget)?;
@@ -287,15 +292,15 @@ impl RocksIndex {
         Ok(batch)
     }
 
-    /// Makes a table of a batch, and merges tables from now on if `left_bytes` are enough for that.
+    /// Flushes a batch to a table. It turns compaction on if `left_bytes` suffice, and off otherwise.
     fn write_table(&self, batch: WriteBatch, left_bytes: u64) -> Result<(), IndexError> {
         let mut no_log = WriteOptions::default();
         no_log.disable_wal(true);
-        let written = self.use_it(|Open { db, merges, .. }| {
+        let written = self.with_open(|Open { db, compacts, .. }| {
             let write = || {
-                let tables = db.property_int_value(TABLES_PROPERTY)?.unwrap_or(MERGING_BYTES);
-                let wanted = left_bytes >= tables.min(MERGING_BYTES);
-                if merges.swap(wanted, Ordering::Relaxed) != wanted {
+                let tables = db.property_int_value(TABLES_PROPERTY)?.unwrap_or(COMPACTION_BYTES);
+                let wanted = left_bytes >= tables.min(COMPACTION_BYTES);
+                if compacts.swap(wanted, Ordering::Relaxed) != wanted {
                     db.set_options(&[(NO_COMPACTIONS, if wanted { "false" } else { "true" })])?;
                 }
                 db.write_opt(batch, &no_log)?;
@@ -304,7 +309,7 @@ impl RocksIndex {
             write().map_err(|e| not_written(&e))
         });
         if matches!(written, Err(IndexError::NoSpace(_))) {
-            self.reopen(Open::without_room)?;
+            self.reopen(Open::for_full_disk)?;
         }
         written
     }
@@ -337,7 +342,7 @@ impl Index for RocksIndex {
     }
 
     fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {
-        let _asked = self.silence.read();
+        let _pending = self.watchdog.read();
         let mut out = Vec::new();
         let keep = &mut |_, number, group: &Group| out.push((number, *group));
         self.scan_groups(&group_key(key, 0)[..]..&beyond_groups(key), true, keep)?;
@@ -350,7 +355,7 @@ impl Index for RocksIndex {
         after: Option<ChunkKey>,
         max: usize,
     ) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
-        let _asked = self.silence.read();
+        let _pending = self.watchdog.read();
         let key_of =
             |key| chain.map_or_else(|| header_key(key).to_vec(), |chain| chain_key(chain, key).to_vec());
         let behind = |key| [key_of(key), vec![0]].concat();
@@ -371,14 +376,14 @@ impl Index for RocksIndex {
     }
 
     fn write(&self, changes: &[IndexChange], applied: u64) -> Result<(), IndexError> {
-        room_after(&self.path, 0)?;
+        free_after(&self.path, 0)?;
         let batch = self.batch(changes, applied)?;
-        let left_bytes = room_after(&self.path, batch.size_in_bytes() as u64)?;
-        let _asked = self.silence.write();
-        if !self.use_it(|open| Ok(open.is_writable))? {
-            self.reopen(Open::as_room_allows)?;
+        let left_bytes = free_after(&self.path, batch.size_in_bytes() as u64)?;
+        let _pending = self.watchdog.write();
+        if !self.with_open(|open| Ok(open.is_writable))? {
+            self.reopen(Open::as_space_allows)?;
         }
-        if !self.use_it(|open| Ok(open.is_writable))? {
+        if !self.with_open(|open| Ok(open.is_writable))? {
             return Err(IndexError::NoSpace("it could not be opened for writing".to_owned()));
         }
         self.write_table(batch, left_bytes)
@@ -391,7 +396,7 @@ impl Index for RocksIndex {
     }
 
     fn progress(&self) -> Result<u64, IndexError> {
-        self.use_it(|open| Ok(open.db.latest_sequence_number()))
+        self.with_open(|open| Ok(open.db.latest_sequence_number()))
     }
 
     fn written_bytes(&self) -> u64 {
@@ -406,7 +411,7 @@ mod tests {
     use wire::id::ChunkVersion;
 
     use super::*;
-    use crate::disk::small_fs::Small;
+    use crate::disk::small_fs::SmallFs;
 
     fn header() -> Header {
         Header {
@@ -420,7 +425,7 @@ mod tests {
         }
     }
 
-    /// The next batch: so many headers that do not compress well.
+    /// The next batch, with `count` headers that compress badly.
     fn next(index: &RocksIndex, count: u64) -> (Vec<IndexChange>, u64) {
         let number = index.applied().unwrap() + 1;
         let change = |index: u64| {
@@ -435,13 +440,13 @@ mod tests {
         index.write(&changes, number)
     }
 
-    /// It has so many batches of a thousand.
+    /// Asserts that the index has `batches` batches of a thousand headers.
     fn has(index: &RocksIndex, batches: u64) {
         assert_eq!((index.applied().unwrap(), index.progress().unwrap()), (batches, batches * 2001));
         assert_eq!(index.headers(None, None, usize::MAX).unwrap().len() as u64, batches * 1000);
     }
 
-    /// Also when a chunk is gone, or of another chain now.
+    /// This includes chunks that were removed or moved to another chain.
     #[test]
     fn a_chain_is_listed_by_itself() {
         let dir = tempfile::tempdir().unwrap();
@@ -465,30 +470,30 @@ mod tests {
 
     /// Rule 1.
     #[test]
-    fn an_index_goes_on_when_there_is_room_again() {
-        let Some(disk) = Small::new(64) else { return };
+    fn index_resumes_when_space_returns() {
+        let Some(disk) = SmallFs::new(64) else { return };
         let path = disk.path().join("index");
         let mut index = RocksIndex::create(&path).unwrap();
         for round in 1..=3 {
             write(&index, 1000).unwrap();
             disk.fill();
-            for _life in 0..2 {
+            for _restart in 0..2 {
                 assert!(matches!(write(&index, 1000), Err(IndexError::NoSpace(_))));
                 has(&index, round);
                 drop(index);
                 disk.fill();
-                index = RocksIndex::open(&path, Silence::default()).unwrap();
+                index = RocksIndex::open(&path, Watchdog::default()).unwrap();
             }
             disk.empty();
         }
         write(&index, 1000).unwrap();
-        assert!(index.use_it(|open| Ok(open.merges.load(Ordering::Relaxed))).unwrap());
+        assert!(index.with_open(|open| Ok(open.compacts.load(Ordering::Relaxed))).unwrap());
     }
 
     /// Rule 2.
     #[test]
-    fn room_taken_away_is_no_failure() {
-        let Some(disk) = Small::new(64) else { return };
+    fn disk_filled_during_write_is_no_failure() {
+        let Some(disk) = SmallFs::new(64) else { return };
         let index = RocksIndex::create(&disk.path().join("index")).unwrap();
         for round in 1..=3 {
             write(&index, 1000).unwrap();

@@ -1,13 +1,11 @@
-//! The journal on its two segments, of which one is in use.
+//! The journal's two segments, of which one is active.
 //!
-//! A record is written and flushed before the next one begins. When a segment is full, everything
-//! in it is brought to where it belongs (see `checkpoint`), and the other one is begun; so only
-//! the newest segment ever counts.
+//! Each record is written and flushed before the next one begins. When the active segment is full, a checkpoint writes
+//! its content back and the log switches to the other segment. Only the newest segment therefore matters.
 //!
-//! 1. What ends the journal is a record that was cut off by a crash, or nothing. If a later record
-//!    is found behind it, a part was lost and the journal is refused
-//!    (`a_hole_is_refused`, `crashes_keep_what_was_committed`).
-//! 2. The index and the journal fit together or are refused (`an_index_that_does_not_fit_is_refused`).
+//! 1. Only the last record may be torn. If a later record follows an unreadable one, a part is lost and the store
+//!    rejects the journal (`journal_with_gap_is_rejected`, `crashes_keep_what_was_committed`).
+//! 2. The store rejects an index that does not match the journal (`mismatched_index_is_rejected`).
 
 use std::io;
 
@@ -18,8 +16,8 @@ use crate::checksum;
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk};
 
-/// In its first lap a segment is filled with zeros this far ahead, in bytes: ext4 commits its own
-/// journal for each flush after a write into space that was only reserved.
+/// On a segment's first use, the log writes this many bytes of zeros ahead. Otherwise ext4 commits its own journal at
+/// each flush of a write into preallocated space.
 const ZEROS_AHEAD: u64 = 1 << 20;
 /// How much is read at a time when a segment is searched.
 const SEARCH_BYTES: usize = 1 << 20;
@@ -27,13 +25,13 @@ const SEARCH_BYTES: usize = 1 << 20;
 /// Why a journal can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk says no.
+    /// An I/O error.
     #[error("the journal: {0}")]
     Io(#[from] io::Error),
-    /// Its bytes say no.
+    /// A record is invalid or of a newer version.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// A part of it is gone or wrong: going on would lose what was committed.
+    /// A part of the journal is missing or wrong. Continuing would lose committed data.
     #[error(
         "the journal is damaged: {0}; recreate the brick from its copies (`brickyard brick --replace` in an empty \
          directory), or get the files off with `brickyard salvage`"
@@ -41,7 +39,7 @@ pub enum LogError {
     Damaged(String),
 }
 
-/// See the module's head.
+/// The open journal.
 #[derive(Debug)]
 pub struct Log<D> {
     segments: [D; 2],
@@ -63,14 +61,14 @@ pub enum Appended {
         /// What was written, in bytes.
         bytes: u64,
     },
-    /// The segment has no room for it: everything must be trimmed first.
+    /// The segment is full. The caller must run a checkpoint first.
     Full,
 }
 
-/// Makes two empty segments of `bytes` each a journal.
+/// Formats two empty segments of `bytes` each.
 ///
 /// # Errors
-/// What the disk says.
+/// Any I/O error.
 pub fn format<D: Disk>(segments: &[D; 2], store: u64, bytes: u64) -> io::Result<()> {
     for segment in segments {
         segment.allocate(bytes)?;
@@ -78,7 +76,7 @@ pub fn format<D: Disk>(segments: &[D; 2], store: u64, bytes: u64) -> io::Result<
     write_head(&segments[0], SegmentHead { lap: 0, store, first: 1 })
 }
 
-/// Whether a file that begins so is a segment.
+/// Whether these bytes begin a segment.
 pub fn is_segment(head: &[u8]) -> bool {
     head.starts_with(SEGMENT_MAGIC)
 }
@@ -102,7 +100,7 @@ fn read_head<D: Disk>(segment: &D) -> Result<Option<SegmentHead>, LogError> {
     })
 }
 
-/// The record at `at`, if it is whole.
+/// The record at `at`, if it is intact.
 ///
 /// # Errors
 /// See [`LogError`].
@@ -128,7 +126,7 @@ pub fn read_record<D: Disk>(
     Ok((checksum::of(&body) == head.body_checksum).then_some((head, body)))
 }
 
-/// The first record with a number of at least `from` that begins behind `after`.
+/// The first record after offset `after` with a sequence number of at least `from`.
 fn search<D: Disk>(segment: &D, store: u64, after: u64, from: u64) -> Result<Option<u64>, LogError> {
     let align = segment.align() as u64;
     let mut at = after / align * align;
@@ -147,7 +145,7 @@ fn search<D: Disk>(segment: &D, store: u64, after: u64, from: u64) -> Result<Opt
     Ok(None)
 }
 
-/// Which of two segments is the newest, and their heads.
+/// The index and the head of the newest segment.
 fn newest<D: Disk>(segments: &[D; 2], store: u64) -> Result<(usize, SegmentHead), LogError> {
     let heads = [read_head(&segments[0])?, read_head(&segments[1])?];
     if heads.iter().flatten().any(|head| head.store != store) {
@@ -162,11 +160,11 @@ fn newest<D: Disk>(segments: &[D; 2], store: u64) -> Result<(usize, SegmentHead)
     }
 }
 
-/// Shows every whole record of the newest segment. Returns which segment it is, its head, where
-/// the records end and the number of the next one.
+/// Calls `see` for every intact record of the newest segment. Returns the segment's index, its head, the offset after
+/// the records and the next sequence number.
 ///
 /// # Errors
-/// [`LogError`]; it has shown all that can be read then.
+/// [`LogError`]. `see` has then had all readable records.
 pub fn replay<D: Disk>(
     segments: &[D; 2],
     store: u64,
@@ -193,7 +191,7 @@ pub fn replay<D: Disk>(
 }
 
 impl<D: Disk> Log<D> {
-    /// Opens it and shows every record. `applied` is the last one that is in the index.
+    /// Opens the journal and calls `see` for every record. `applied` is the last record in the index.
     ///
     /// # Errors
     /// See [`LogError`].
@@ -221,12 +219,12 @@ impl<D: Disk> Log<D> {
         Ok(Log { segments, store, active, at, next, lap: head.lap, zeroed: at })
     }
 
-    /// Number of the last record; 0: none.
+    /// The sequence number of the last record, or 0.
     pub fn last(&self) -> u64 {
         self.next - 1
     }
 
-    /// Most bytes a body can have.
+    /// The largest size of a record's body, in bytes.
     pub fn most_bytes(&self) -> usize {
         (self.segments[self.active].len() - FIRST_RECORD) as usize - HEAD_BYTES - BLOCK
     }
@@ -234,7 +232,7 @@ impl<D: Disk> Log<D> {
     /// Writes a record and flushes it.
     ///
     /// # Errors
-    /// What the disk says; nobody knows what is in the journal then.
+    /// Any I/O error. The journal's content is then unknown.
     pub fn append(&mut self, body: &[u8]) -> io::Result<Appended> {
         let segment = &self.segments[self.active];
         let head = RecordHead::of(self.store, self.next, body, segment.align());
@@ -259,10 +257,10 @@ impl<D: Disk> Log<D> {
         Ok(Appended::Done { seq, bytes: bytes.len() as u64 })
     }
 
-    /// Begins the other segment. Nothing in this one is needed any more.
+    /// Switches to the other segment. The caller must have checkpointed this one.
     ///
     /// # Errors
-    /// What the disk says.
+    /// Any I/O error.
     pub fn switch(&mut self) -> io::Result<()> {
         let other = 1 - self.active;
         let lap = match read_head(&self.segments[other]) {

@@ -1,4 +1,4 @@
-//! Records of the journal, byte for byte.
+//! The byte layout of the journal.
 //!
 //! ```text
 //! head of a segment   "BYJS" | version u16 | lap u16 | store u64 | first sequence number u64
@@ -7,21 +7,21 @@
 //!                     | bytes of the body u32 | bytes to the next record u32
 //!                     | checksum u32 of the body (see `checksum`) | crc32c u32 of this head
 //! body                any number of
-//!   1  header         | inode u64 | index u64 | header (see `record`)
+//!   1  header         | inode u64 | index u64 | header (see `index::record`)
 //!   2  no header      | inode u64 | index u64
 //!   3  no groups      | inode u64 | index u64
-//!   4  group          | inode u64 | index u64 | group u32 | length u16 | group (see `record`)
+//!   4  group          | inode u64 | index u64 | group u32 | length u16 | group (see `index::record`)
 //!   5  no group       | inode u64 | index u64 | group u32
 //!   6  data           | position u48 | 4096 bytes
 //! ```
-//! Numbers are little endian. The first record of a segment is at 8192; each begins at a multiple
-//! of 512, and no sector ever holds parts of two. `store` is drawn when the brick is formatted, so
-//! that a journal of another brick is told apart.
+//! Numbers are little endian. The first record of a segment is at offset 8192. Each record begins at a multiple of 512,
+//! so no sector holds parts of two. `store` is a random id from the brick's formatting, which identifies another
+//! brick's journal.
 //!
 //! | version | since | why |
 //! |---|---|---|
 //! | 1 | 0.2.0 | the first; not read any more, and in no release |
-//! | 2 | 0.2.0 | the checksum of the body is no CRC32C, for the data in it |
+//! | 2 | 0.2.0 | the body holds user data, so its checksum is XXH3 and not CRC32C |
 //!
 //! The bytes of version 2 never change (`the_records_are_golden`).
 
@@ -36,14 +36,14 @@ use crate::index::record::{Group, HEADER_BYTES, Header};
 
 /// Version of the journal.
 const VERSION: u16 = 2;
-/// What a segment begins with.
+/// The first bytes of a segment.
 pub const SEGMENT_MAGIC: &[u8; 4] = b"BYJS";
 const RECORD_MAGIC: &[u8; 4] = b"BYJR";
 /// Bytes of a record's head.
 pub const HEAD_BYTES: usize = 40;
 /// Where the first record of a segment is.
 pub const FIRST_RECORD: u64 = 2 * BLOCK as u64;
-/// What records begin at multiples of.
+/// The alignment of records, in bytes.
 pub const SECTOR: usize = 512;
 /// Bytes a block of data takes in a body.
 pub const DATA_BYTES: usize = 7 + BLOCK;
@@ -55,13 +55,13 @@ const SET_GROUP: u8 = 4;
 const NO_GROUP: u8 = 5;
 const DATA: u8 = 6;
 
-/// Bytes of the journal that can't be used.
+/// An unusable journal record or segment head.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JournalError {
     /// Written by a newer version.
     #[error("the journal has version {0}, this program knows {VERSION}")]
     Newer(u16),
-    /// A body whose checksum is right and whose content is not.
+    /// The body matches its checksum but cannot be parsed.
     #[error("record {0} of the journal makes no sense")]
     Malformed(u64),
 }
@@ -69,9 +69,9 @@ pub enum JournalError {
 /// Head of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHead {
-    /// Times the segment was begun before; stays at its most.
+    /// How often the segment was used before. It saturates.
     pub lap: u16,
-    /// Drawn when the brick was formatted.
+    /// The store's id.
     pub store: u64,
     /// Sequence number of its first record.
     pub first: u64,
@@ -80,7 +80,7 @@ pub struct SegmentHead {
 /// Head of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordHead {
-    /// Drawn when the brick was formatted.
+    /// The store's id.
     pub store: u64,
     /// Sequence number.
     pub seq: u64,
@@ -99,7 +99,7 @@ pub struct RecordHead {
 pub enum Step {
     /// The index changes.
     Change(IndexChange),
-    /// A block holds this, if the index still says so in the end.
+    /// The bytes of a block. Recovery uses them only if the index still expects them there.
     Data(u64, Bytes),
 }
 
@@ -113,7 +113,7 @@ fn checked_version(bytes: &[u8]) -> Option<Result<(), JournalError>> {
 }
 
 impl SegmentHead {
-    /// The bytes that are stored, a block of them.
+    /// The stored bytes, padded to one block.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(BLOCK);
         out.extend_from_slice(SEGMENT_MAGIC);
@@ -126,7 +126,7 @@ impl SegmentHead {
         out
     }
 
-    /// Reads what [`SegmentHead::encode`] made; `None` if it is none, or damaged.
+    /// Decodes a head. Returns `None` if the bytes are not an intact head.
     ///
     /// # Errors
     /// [`JournalError::Newer`].
@@ -179,8 +179,8 @@ impl RecordHead {
         out
     }
 
-    /// Reads what [`RecordHead::encode`] made; `None` if it is none of this store, or damaged. Behind the journal's end lies data of
-    /// users, which may look like anything (`data_that_looks_like_a_record_is_none`).
+    /// Decodes a head. Returns `None` if the bytes are not an intact head of this store. Old user data lies after the
+    /// journal's end and may look like a head (`data_that_resembles_a_record_is_ignored`).
     ///
     /// # Errors
     /// [`JournalError::Newer`].
@@ -313,7 +313,7 @@ mod tests {
 
     const KEY: ChunkKey = ChunkKey { ino: Ino(0x0102), index: 3 };
 
-    /// The bytes of version 2, for good.
+    /// Pins the bytes of version 2.
     #[test]
     fn the_records_are_golden() {
         let head = SegmentHead { lap: 2, store: 0x0807_0605_0403_0201, first: 9 };
@@ -378,9 +378,9 @@ mod tests {
         assert_eq!(steps(9, &Bytes::from(body)).unwrap(), steps_of);
     }
 
-    /// A later version is refused as such; a changed bit makes a head none.
+    /// A later version is reported as such. A head with a flipped bit is ignored.
     #[test]
-    fn newer_journals_are_told_apart() {
+    fn newer_journal_version_is_reported() {
         let mut bytes = RecordHead::of(1, 9, b"body", 4096).encode();
         bytes[4] = 3;
         assert_eq!(RecordHead::decode(&bytes, 1), Ok(None));
@@ -399,7 +399,7 @@ mod tests {
     proptest! {
         /// No bytes make the decoders panic.
         #[test]
-        fn any_bytes_are_decoded_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..5000)) {
+        fn decoders_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..5000)) {
             let _ = SegmentHead::decode(&bytes);
             let _ = RecordHead::decode(&bytes, 1);
             let _ = steps(1, &Bytes::from(bytes));

@@ -1,16 +1,18 @@
-//! What the journal tells and the index does not have yet: in memory, in front of the index.
+//! The index's write buffer: committed changes that the index does not have yet.
 //!
-//! It is handed over when it has grown, and before the journal is restarted. On a disk that somebody else has filled the index can't
-//! take it. Then it stays, and a [summary](super::spill) of it stands in for the journal that is given up.
+//! The engine flushes the buffer when it has grown, and at each checkpoint. If another program has filled the disk, the
+//! index rejects the flush. The changes then stay here, and a [spill](super::spill) replaces the journal segment.
 //!
-//! 1. Together with the index it answers as an index would that had every change (`backlog_and_index_are_one`).
-//! 2. It holds only the last word on each header and group: writing over the same data does not make it grow
-//!    (`a_store_needs_no_room_on_its_disk`).
-//! 3. It is handed over in slices, so that no commit waits for long and any room that is made helps. The mark goes with the last one: after a
-//!    crash, the changes since the mark cover whichever slices the index has (`backlog_and_index_are_one`, `crashes_keep_what_was_committed`).
-//! 4. A summary counts only on top of the slices that left before it was made (`a_summary_needs_the_slices_before_it`).
+//! 1. Buffer and index together answer like an index that has every change (`buffer_and_index_act_as_one`).
+//! 2. The buffer holds only the latest value of each header and group, so overwrites do not make it grow
+//!    (`store_works_without_free_disk_space`).
+//! 3. It is flushed in slices, so that no commit waits long and any freed space helps. The mark moves with the last
+//!    slice. After a crash, the changes since the mark cover whichever slices the index has
+//!    (`buffer_and_index_act_as_one`, `crashes_keep_what_was_committed`).
+//! 4. A spill applies only to an index that has all slices flushed before it (`spill_needs_the_earlier_slices`).
 //!
-//! There is one writer. Readers look here first and hold no lock while they ask the index: what leaves in between is found there.
+//! There is one writer. Readers check the buffer first and hold no lock while they query the index. A change that
+//! leaves the buffer in between is found in the index.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -20,16 +22,16 @@ use wire::chunk::ChunkKey;
 use wire::id::ChainId;
 
 use super::record::{change_at, push_change};
-use super::spill::Summary;
+use super::spill::Spill;
 use crate::index::record::{Group, Header};
 use crate::index::{Index, IndexChange, IndexError};
 
-/// Forgetting the groups of a chunk is as much work for the index as so many bytes of changes.
+/// The cost to the index of removing a chunk's groups, expressed in bytes of changes.
 const WIPE_BYTES: u64 = 2 << 10;
-/// Headers that are listed at a time where few are wanted and the next ones are gone.
+/// The page size up to which a listing grows while it skips removed chunks.
 const PAGE: usize = 4096;
 
-/// What a change is about, in the order in which those of a chunk are carried out.
+/// The record that a change affects. The changes of one chunk are applied in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Wipe,
@@ -41,12 +43,12 @@ impl Part {
     const LAST: Part = Part::Group(u32::MAX);
 }
 
-/// How much some changes are.
+/// The size of a set of changes.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Size {
-    /// In a summary.
+    /// Their bytes in a spill.
     bytes: u64,
-    /// The work they are for the index, in bytes.
+    /// Their cost to the index, expressed in bytes.
     weight: u64,
 }
 
@@ -67,11 +69,11 @@ impl Size {
 
 #[derive(Debug, Default)]
 struct Changes {
-    /// As in the journal: a [`Group`] takes four times as much.
+    /// The changes in the journal's encoding. A decoded [`Group`] takes four times the memory.
     encoded: BTreeMap<(ChunkKey, Part), Box<[u8]>>,
     size: Size,
-    /// Their weight when the index last had no room; 0: it took some since.
-    refused_at: u64,
+    /// Their weight when the index last rejected a flush, or 0 if it has accepted one since.
+    rejected_at: u64,
     /// The index's [progress](Index::progress) that they build on.
     base: u64,
     /// The index has all of the journal's records up to this one.
@@ -80,7 +82,7 @@ struct Changes {
     upto: u64,
 }
 
-/// The first of the changes.
+/// The changes of one flush.
 struct Slice {
     changes: Vec<IndexChange>,
     size: Size,
@@ -124,7 +126,8 @@ impl Changes {
         }
     }
 
-    /// Of about this weight. The changes of one chunk stay together: what the index has of it is one version.
+    /// The first changes up to about `weight`. A chunk's changes stay together, so that the index has one version of
+    /// it.
     fn slice(&self, weight: u64) -> Result<Slice, IndexError> {
         let (mut slice, mut last) = (Slice { changes: Vec::new(), size: Size::default(), rest: None }, None);
         for (&(key, part), encoded) in &self.encoded {
@@ -146,7 +149,7 @@ impl Changes {
         self.encoded.contains_key(&(key, part))
     }
 
-    /// Up to `max` headers after `after`; `None` is a chunk that is gone.
+    /// Up to `max` headers after `after`. `None` marks a removed chunk.
     fn headers(
         &self,
         after: Option<ChunkKey>,
@@ -167,32 +170,31 @@ impl Changes {
 
 /// An index, and the changes that it lacks. Every method that can fail gives the index's [`IndexError`].
 #[derive(Debug)]
-pub struct Backlog<I> {
+pub struct WriteBuffer<I> {
     index: I,
     changes: RwLock<Changes>,
 }
 
-impl<I: Index> Backlog<I> {
-    /// In front of an index, with the newest of the summaries that go on from what that has.
-    pub fn open(index: I, summaries: &[Option<Summary>]) -> Result<Backlog<I>, IndexError> {
+impl<I: Index> WriteBuffer<I> {
+    /// Wraps an index, and loads the newest spill that applies to it.
+    pub fn open(index: I, spills: &[Option<Spill>]) -> Result<WriteBuffer<I>, IndexError> {
         let (applied, base) = (index.applied()?, index.progress()?);
         let mut changes = Changes { base, after: applied, upto: applied, ..Changes::default() };
-        let fitting =
-            summaries.iter().flatten().filter(|summary| summary.base <= base && summary.upto > applied);
-        if let Some(summary) = fitting.max_by_key(|summary| summary.upto) {
+        let fitting = spills.iter().flatten().filter(|spill| spill.base <= base && spill.upto > applied);
+        if let Some(spill) = fitting.max_by_key(|spill| spill.upto) {
             let (mut at, mut scratch) = (0, Vec::new());
-            while at < summary.changes.len() {
-                let senseless = || IndexError::Failed("the summary of the journal makes no sense".to_owned());
-                let (change, end) = change_at(&summary.changes, at).ok_or_else(senseless)?;
+            while at < spill.changes.len() {
+                let malformed = || IndexError::Failed("the summary of the journal makes no sense".to_owned());
+                let (change, end) = change_at(&spill.changes, at).ok_or_else(malformed)?;
                 changes.put(&change, &mut scratch);
                 at = end;
             }
-            changes.upto = summary.upto;
+            changes.upto = spill.upto;
         }
-        Ok(Backlog { index, changes: RwLock::new(changes) })
+        Ok(WriteBuffer { index, changes: RwLock::new(changes) })
     }
 
-    fn look(&self) -> RwLockReadGuard<'_, Changes> {
+    fn read_changes(&self) -> RwLockReadGuard<'_, Changes> {
         self.changes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -202,7 +204,7 @@ impl<I: Index> Backlog<I> {
 
     /// See [`Index::header`].
     pub fn header(&self, key: ChunkKey) -> Result<Option<Header>, IndexError> {
-        let known = self.look().get(key, Part::Header)?;
+        let known = self.read_changes().get(key, Part::Header)?;
         match known {
             Some(IndexChange::Header(_, header)) => Ok(header),
             _ => self.index.header(key),
@@ -211,7 +213,7 @@ impl<I: Index> Backlog<I> {
 
     /// See [`Index::group`].
     pub fn group(&self, key: ChunkKey, number: u32) -> Result<Option<Group>, IndexError> {
-        let changes = self.look();
+        let changes = self.read_changes();
         let (known, is_wiped) = (changes.get(key, Part::Group(number))?, changes.has(key, Part::Wipe));
         drop(changes);
         match known {
@@ -235,7 +237,7 @@ impl<I: Index> Backlog<I> {
     /// See [`Index::groups`].
     pub fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {
         let (mut known, mut is_wiped) = (BTreeMap::new(), false);
-        for (_, encoded) in self.look().of(key, Part::Wipe) {
+        for (_, encoded) in self.read_changes().of(key, Part::Wipe) {
             match decode(encoded)? {
                 IndexChange::Wipe(_) => is_wiped = true,
                 IndexChange::Header(..) => {}
@@ -263,12 +265,12 @@ impl<I: Index> Backlog<I> {
     ) -> Result<Vec<(ChunkKey, Header)>, IndexError> {
         let (mut out, mut step) = (Vec::new(), max);
         while out.len() < max {
-            let mut page = self.look().headers(after, step)?;
+            let mut page = self.read_changes().headers(after, step)?;
             for (key, header) in self.index.headers(chain, after, step)? {
                 page.entry(key).or_insert(Some(header));
             }
             let is_last = page.len() < step;
-            // Neither has left out one of the first so many.
+            // Both pages are complete up to the first `step` keys.
             for (key, header) in page.into_iter().take(step) {
                 out.extend(header.filter(|header| header.is_of(chain)).map(|header| (key, header)));
                 after = Some(key);
@@ -276,7 +278,7 @@ impl<I: Index> Backlog<I> {
             if is_last {
                 break;
             }
-            // Many may be gone in a row.
+            // Many consecutive chunks may have been removed.
             step = step.saturating_mul(2).min(max.max(PAGE));
         }
         out.truncate(max);
@@ -285,7 +287,7 @@ impl<I: Index> Backlog<I> {
 
     /// See [`Index::each_group`]; in no order.
     pub fn each_group(&self, see: &mut dyn FnMut(ChunkKey, u32, &Group)) -> Result<(), IndexError> {
-        let changes = self.look();
+        let changes = self.read_changes();
         self.index.each_group(&mut |key, number, group| {
             if !changes.has(key, Part::Wipe) && !changes.has(key, Part::Group(number)) {
                 see(key, number, group);
@@ -300,43 +302,43 @@ impl<I: Index> Backlog<I> {
         Ok(())
     }
 
-    /// The journal's last record that is known here; 0: none.
+    /// The last journal record in the buffer or the index, or 0.
     pub fn applied(&self) -> u64 {
-        self.look().upto
+        self.read_changes().upto
     }
 
-    /// Takes the changes of the journal's next record.
+    /// Adds the changes of the next journal record.
     pub fn note(&self, record: &[IndexChange], seq: u64) {
         let (mut changes, mut scratch) = (self.change(), Vec::new());
         record.iter().for_each(|change| changes.put(change, &mut scratch));
         changes.upto = seq;
     }
 
-    /// Whether it weighs so many bytes, or so many more than when the index had no room.
+    /// Whether the weight has reached `bytes`, or has grown by `bytes` since the index rejected a flush.
     pub fn has_grown(&self, bytes: u64) -> bool {
-        let changes = self.look();
-        changes.size.weight >= changes.refused_at + bytes
+        let changes = self.read_changes();
+        changes.size.weight >= changes.rejected_at + bytes
     }
 
-    /// Bytes of the changes in a summary; none if the index lacks nothing.
-    pub fn lacking_bytes(&self) -> Option<u64> {
-        let changes = self.look();
+    /// The size of the changes in a spill, or `None` if the index is up to date.
+    pub fn pending_bytes(&self) -> Option<u64> {
+        let changes = self.read_changes();
         (changes.after != changes.upto).then_some(changes.size.bytes)
     }
 
-    /// Has the index take a slice that weighs about so many bytes. Where that fails it stays here.
-    pub fn hand_over(&self, bytes: u64) -> Result<(), IndexError> {
-        if self.lacking_bytes().is_none() {
+    /// Writes a slice with a weight of about `bytes` to the index. If that fails, the slice stays in the buffer.
+    pub fn flush_to_index(&self, bytes: u64) -> Result<(), IndexError> {
+        if self.pending_bytes().is_none() {
             return Ok(());
         }
-        let changes = self.look();
+        let changes = self.read_changes();
         let slice = changes.slice(bytes)?;
         let mark = if slice.rest.is_some() { changes.after } else { changes.upto };
         drop(changes);
         let written = self.index.write(&slice.changes, mark).and_then(|()| self.index.progress());
         let mut changes = self.change();
-        changes.refused_at = changes.size.weight;
-        (changes.base, changes.after, changes.refused_at) = (written?, mark, 0);
+        changes.rejected_at = changes.size.weight;
+        (changes.base, changes.after, changes.rejected_at) = (written?, mark, 0);
         changes.size.take(slice.size);
         let rest = slice.rest.map(|rest| changes.encoded.split_off(&rest)).unwrap_or_default();
         let taken = std::mem::replace(&mut changes.encoded, rest);
@@ -346,11 +348,11 @@ impl<I: Index> Backlog<I> {
         Ok(())
     }
 
-    /// All of it, to be written down.
-    pub fn summary(&self) -> Summary {
-        let changes = self.look();
+    /// All changes, as a spill.
+    pub fn spill(&self) -> Spill {
+        let changes = self.read_changes();
         let encoded: Vec<&[u8]> = changes.encoded.values().map(|encoded| &**encoded).collect();
-        Summary { base: changes.base, upto: changes.upto, changes: encoded.concat().into() }
+        Spill { base: changes.base, upto: changes.upto, changes: encoded.concat().into() }
     }
 
     /// See [`Index::written_bytes`].
@@ -375,9 +377,10 @@ mod tests {
     #[derive(Debug, Clone)]
     enum Step {
         Note(Vec<IndexChange>),
-        /// A slice of so many bytes; without room, whether it gets there all the same.
-        HandOver(u64, Option<bool>),
-        /// Only the index and a summary are left.
+        /// Flushes a slice of this weight. `Some`: the index is full, and the flag says whether it still applies the
+        /// slice.
+        Flush(u64, Option<bool>),
+        /// Only the index and the spills survive.
         Restart,
     }
 
@@ -406,81 +409,81 @@ mod tests {
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
             4 => prop::collection::vec(change(), 0..6).prop_map(Step::Note),
-            3 => (0..4000u64, any::<Option<bool>>()).prop_map(|(bytes, refusal)| Step::HandOver(bytes, refusal)),
+            3 => (0..4000u64, any::<Option<bool>>()).prop_map(|(bytes, rejection)| Step::Flush(bytes, rejection)),
             1 => Just(Step::Restart),
         ]
     }
 
-    fn compare(backlog: &Backlog<MemIndex>, model: &MemIndex) {
-        assert_eq!(backlog.applied(), model.applied().unwrap());
+    fn compare(buffer: &WriteBuffer<MemIndex>, model: &MemIndex) {
+        assert_eq!(buffer.applied(), model.applied().unwrap());
         for key in (0..CHUNKS).map(key) {
-            assert_eq!(backlog.header(key).unwrap(), model.header(key).unwrap());
-            assert_eq!(backlog.groups(key).unwrap(), model.groups(key).unwrap());
+            assert_eq!(buffer.header(key).unwrap(), model.header(key).unwrap());
+            assert_eq!(buffer.groups(key).unwrap(), model.groups(key).unwrap());
             for number in 0..GROUPS {
-                assert_eq!(backlog.group(key, number).unwrap(), model.group(key, number).unwrap());
+                assert_eq!(buffer.group(key, number).unwrap(), model.group(key, number).unwrap());
             }
             for (after, max) in [(None, key.index as usize), (Some(key), 1), (Some(key), 3)] {
                 for chain in [None, Some(ChainId(1))] {
                     assert_eq!(
-                        backlog.headers(chain, after, max).unwrap(),
+                        buffer.headers(chain, after, max).unwrap(),
                         model.headers(chain, after, max).unwrap()
                     );
                 }
             }
         }
         let (mut found, mut wanted) = (Vec::new(), Vec::new());
-        backlog.each_group(&mut |key, number, group| found.push((key, number, *group))).unwrap();
+        buffer.each_group(&mut |key, number, group| found.push((key, number, *group))).unwrap();
         model.each_group(&mut |key, number, group| wanted.push((key, number, *group))).unwrap();
         found.sort_by_key(|(key, number, _)| (*key, *number));
         assert_eq!(found, wanted);
-        let (changes, mut size) = (backlog.look(), Size::default());
+        let (changes, mut size) = (buffer.read_changes(), Size::default());
         changes.encoded.iter().for_each(|((_, part), encoded)| size.add(Size::of(*part, encoded)));
         assert_eq!(changes.size, size);
     }
 
     /// Rule 4.
     #[test]
-    fn a_summary_needs_the_slices_before_it() {
+    fn spill_needs_the_earlier_slices() {
         let index = MemIndex::default();
-        let (backlog, older) = (Backlog::open(index.clone(), &[]).unwrap(), index.crash());
-        backlog.note(&[IndexChange::Wipe(key(0)), IndexChange::Wipe(key(1))], 1);
-        backlog.hand_over(1).unwrap();
-        assert_eq!((index.applied().unwrap(), backlog.lacking_bytes()), (0, Some(17)));
-        let summaries = [Some(backlog.summary())];
-        assert_eq!([index, older].map(|index| Backlog::open(index, &summaries).unwrap().applied()), [1, 0]);
+        let (buffer, older) = (WriteBuffer::open(index.clone(), &[]).unwrap(), index.crash());
+        buffer.note(&[IndexChange::Wipe(key(0)), IndexChange::Wipe(key(1))], 1);
+        buffer.flush_to_index(1).unwrap();
+        assert_eq!((index.applied().unwrap(), buffer.pending_bytes()), (0, Some(17)));
+        let spills = [Some(buffer.spill())];
+        assert_eq!([index, older].map(|index| WriteBuffer::open(index, &spills).unwrap().applied()), [1, 0]);
     }
 
     proptest! {
         /// Rules 1 and 3.
         #[test]
-        fn backlog_and_index_are_one(steps in prop::collection::vec(step(), 0..40)) {
+        fn buffer_and_index_act_as_one(steps in prop::collection::vec(step(), 0..40)) {
             let (index, model) = (MemIndex::default(), MemIndex::default());
-            let mut backlog = Backlog::open(index.clone(), &[]).unwrap();
-            let mut summaries = Vec::new();
+            let mut buffer = WriteBuffer::open(index.clone(), &[]).unwrap();
+            let mut spills = Vec::new();
             for step in steps {
                 match step {
                     Step::Note(record) => {
-                        let seq = backlog.applied() + 1;
-                        backlog.note(&record, seq);
+                        let seq = buffer.applied() + 1;
+                        buffer.note(&record, seq);
                         model.write(&record, seq).unwrap();
                     }
-                    Step::HandOver(bytes, None) => {
-                        index.refuse_nothing();
-                        backlog.hand_over(bytes).unwrap();
-                        let is_level = index.applied().unwrap() == backlog.applied();
-                        prop_assert_eq!(backlog.lacking_bytes().is_none(), is_level);
+                    Step::Flush(bytes, None) => {
+                        index.accept_all();
+                        buffer.flush_to_index(bytes).unwrap();
+                        let is_level = index.applied().unwrap() == buffer.applied();
+                        prop_assert_eq!(buffer.pending_bytes().is_none(), is_level);
                     }
-                    Step::HandOver(bytes, Some(is_false)) => {
-                        index.refuse_after(0, IndexError::NoSpace("full".to_owned()), is_false);
-                        prop_assert_eq!(backlog.hand_over(bytes).is_err(), backlog.lacking_bytes().is_some());
-                        prop_assert!(!backlog.has_grown(1));
+                    Step::Flush(bytes, Some(is_applied)) => {
+                        index.reject_after(0, IndexError::NoSpace("full".to_owned()), is_applied);
+                        prop_assert_eq!(buffer.flush_to_index(bytes).is_err(), buffer.pending_bytes().is_some());
+                        prop_assert!(!buffer.has_grown(1));
                     }
                     Step::Restart => {
-                        summaries.push(Some(backlog.summary()));
-                        backlog = Backlog::open(index.clone(), &summaries).unwrap();
+                        spills.push(Some(buffer.spill()));
+                        buffer = WriteBuffer::open(index.clone(), &spills).unwrap();
                     }
                 }
-                compare(&backlog, &model);
+                compare(&buffer, &model);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What is known of chunks: from the index, the journal, the table of owners.
+//! Finds a brick's chunks in the index, the journal and the owner table.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,22 @@ use wire::chunk::ChunkKey;
 use super::journal_scan::{Lost, Scan};
 use crate::checksum;
 use crate::disk::file::FileDisk;
-use crate::engine::checkpoint::Described;
-use crate::engine::open::describe_changes;
+use crate::engine::checkpoint::PendingOwners;
+use crate::engine::open::collect_owners;
 use crate::engine::overlay::{DirtyChunk, Generation};
 use crate::index::IndexChange;
 use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot, digest_of};
 use crate::journal::record::{self, Step};
 use crate::owners::{self, Owner};
 
-/// A chunk that was found: where its blocks may be, the best place first.
+/// A chunk, with the candidate positions of each block, best first.
 #[derive(Debug, Default)]
 pub struct Chunk {
     pub len: u32,
     pub blocks: BTreeMap<u32, Vec<Slot>>,
-    /// Its header, if that is known and all blocks are those it speaks of.
+    /// Its header, if that is known and the blocks match its digest.
     pub header: Option<Header>,
-    /// A part of the journal is lost that may have spoken of it.
+    /// Whether a lost part of the journal may have changed it.
     pub older: bool,
 }
 
@@ -35,7 +35,7 @@ impl Chunk {
     }
 }
 
-/// What the journal tells.
+/// The readable content of the journal.
 #[derive(Debug, Default)]
 pub struct Journal {
     scan: Scan,
@@ -44,7 +44,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Reads as much as there is.
+    /// Reads all intact records.
     pub fn read(segments: &[FileDisk; 2], store: u64) -> Journal {
         let mut this = Journal { scan: Scan::read(segments, store), ..Journal::default() };
         for (seq, body) in std::mem::take(&mut this.scan.records) {
@@ -67,22 +67,22 @@ impl Journal {
         this
     }
 
-    /// Nothing of it is known, for this reason.
+    /// A journal that is unusable for this reason.
     pub fn none(why: String) -> Journal {
         Journal { scan: Scan::none(why), ..Journal::default() }
     }
 
-    /// The last record that is known to the table of owners, too.
+    /// The last record that the owner table covers.
     pub fn before(&self) -> u64 {
         self.scan.first().saturating_sub(1)
     }
 
-    /// What is missing behind this record, if anything.
+    /// The records after `applied` that are lost, if any.
     pub fn lost(&self, applied: u64) -> Option<Lost> {
         self.scan.lost(applied)
     }
 
-    /// The last record behind this one that speaks of each chunk.
+    /// For each chunk, the last record after `applied` that changes it.
     pub fn touched(&self, applied: u64) -> BTreeMap<ChunkKey, u64> {
         let mut out = BTreeMap::new();
         for (seq, changes) in self.records.iter().filter(|(seq, _)| *seq > applied) {
@@ -100,7 +100,7 @@ impl Journal {
         self.data.get(&slot.position).filter(|bytes| checksum::of(bytes) == slot.checksum)
     }
 
-    /// What records after this one say.
+    /// The changes of the records after `applied`.
     pub fn after(&self, applied: u64) -> Generation {
         let mut all = Generation::default();
         for (_, changes) in self.records.iter().filter(|(seq, _)| *seq > applied) {
@@ -122,16 +122,16 @@ impl Journal {
         all
     }
 
-    /// Owners of the blocks that records after this one speak of.
-    pub fn described(&self, applied: u64) -> Described {
-        let mut out = Described::new();
+    /// The block owners from the records after `applied`.
+    pub fn pending_owners(&self, applied: u64) -> PendingOwners {
+        let mut out = PendingOwners::new();
         let records = self.records.iter().filter(|(seq, _)| *seq > applied);
-        records.for_each(|(_, changes)| describe_changes(changes, &mut out));
+        records.for_each(|(_, changes)| collect_owners(changes, &mut out));
         out
     }
 }
 
-/// A chunk as the index knows it, with what the journal says on top. `None`: it is gone.
+/// A chunk from the index with the journal's changes applied, or `None` if it was removed.
 pub fn over(newer: Option<&DirtyChunk>, stored: Option<(Header, Vec<(u32, Group)>)>) -> Option<Chunk> {
     let (mut header, groups) = stored.map_or((None, Vec::new()), |(header, groups)| (Some(header), groups));
     let mut groups: BTreeMap<u32, Group> = groups.into_iter().collect();
@@ -148,19 +148,19 @@ pub fn over(newer: Option<&DirtyChunk>, stored: Option<(Header, Vec<(u32, Group)
         let blocks = (number * GROUP_BLOCKS..).zip(group.slots);
         chunk.blocks.extend(blocks.filter_map(|(block, slot)| Some((block, vec![slot?]))));
     }
-    // Behind a gap a record may speak of a part of what had changed.
+    // After a gap, the records may hold only a part of the chunk's changes.
     chunk.header = (chunk.digest() == header.digest).then_some(header);
     chunk.older = chunk.header.is_none();
     Some(chunk)
 }
 
-/// What the table of owners tells. It takes about 60 bytes of memory a block.
+/// The content of the owner table. It takes about 60 bytes of memory for each block.
 #[derive(Debug, Default)]
-pub struct Owned {
+pub struct OwnerTable {
     all: BTreeMap<u64, Owner>,
 }
 
-impl Owned {
+impl OwnerTable {
     /// Reads the whole table.
     pub fn read(&mut self, table: &FileDisk, notes: &mut Vec<String>) {
         let read = owners::each(table, &mut |position, owner| {
@@ -171,12 +171,12 @@ impl Owned {
         }
     }
 
-    /// Later owners.
-    pub fn add(&mut self, later: Described) {
+    /// Adds newer owners.
+    pub fn add(&mut self, later: PendingOwners) {
         self.all.extend(later);
     }
 
-    /// The chunks, the latest version of every block first; without those the journal says are gone.
+    /// The chunks, with the latest version of each block first. It omits chunks that the journal has removed.
     pub fn chunks(self, journal: &Journal) -> BTreeMap<ChunkKey, Chunk> {
         let newer = journal.after(journal.before());
         let mut versions: BTreeMap<ChunkKey, (u64, u32)> = BTreeMap::new();
@@ -197,7 +197,7 @@ impl Owned {
             }
             out.insert(key, chunk);
         }
-        // The journal knows better, where it knows anything.
+        // The journal overrides the table.
         for (key, header) in newer.after(None) {
             let Some(header) = header else {
                 out.remove(&key);
@@ -217,7 +217,7 @@ impl Owned {
                     };
                 }
             }
-            // The digest tells whether what others know of its blocks is the same.
+            // The digest shows whether the blocks from the table belong to this version.
             chunk.header = (chunk.digest() == header.digest).then_some(header);
             chunk.older = chunk.header.is_none();
         }

@@ -1,13 +1,12 @@
-//! What is left of a journal that may be damaged.
+//! Reads the intact parts of a damaged journal.
 //!
-//! A brick refuses a journal with a gap in it. Salvage goes on behind the gap, since there is nothing else to
-//! go back to, and says what may be older for it.
+//! A brick rejects a journal with a gap. Salvage has no other source, so it continues after the gap and reports the
+//! chunks that may be stale.
 //!
-//! 1. A record counts only when it is whole: magic, store, both checksums. Its place in the order is its number,
-//!    not where it was found (`records_behind_a_gap_count`).
-//! 2. A record that was there and is not whole, or whose number is missing, is lost; whether more came after
-//!    the last one that is known is said, too, when anything hints at it (`what_is_lost_is_said`). A last
-//!    record of which nothing at all is left can't be told from one that never was.
+//! 1. A record counts only if its magic, its store id and both checksums match. Its sequence number orders it, not its
+//!    offset (`records_after_a_gap_count`).
+//! 2. The scan reports a damaged or missing record as lost, and reports any trace of records after the last known one
+//!    (`every_detectable_loss_is_reported`). A last record that has left no trace is undetectable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,28 +22,28 @@ use crate::journal::record::{FIRST_RECORD, HEAD_BYTES, RecordHead, SECTOR, Segme
 const READ_BYTES: usize = 1 << 20;
 /// Where magic and store are in a record's head.
 const MARKS: [Range<usize>; 2] = [0..4, 8..16];
-/// So many bytes of these are right in a head that is damaged and still one.
+/// A damaged head counts as a trace of a record if this many of those bytes match.
 const LIKE: usize = 6;
 
-/// See the module's head.
+/// The result of scanning both segments.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// Whole records.
+    /// The intact records.
     pub records: BTreeMap<u64, Bytes>,
-    /// Records of which the head is left.
+    /// The records that have an intact head but are unusable.
     broken: BTreeSet<u64>,
     /// Number of the first record of the newest segment, if it is known.
     first: Option<u64>,
-    /// Why there may be records behind the last one that is known.
+    /// The reason why records may have followed the last known one.
     open: Option<String>,
 }
 
-/// What is lost behind a record.
+/// The lost records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lost {
     /// The last one that may be lost.
     pub upto: u64,
-    /// Which, in words.
+    /// A description for the report.
     pub what: String,
 }
 
@@ -53,12 +52,12 @@ struct Image {
     bytes: Bytes,
     unreadable: Vec<Range<u64>>,
     head: Option<SegmentHead>,
-    /// Where records end that were seen, by number.
+    /// The end offset of each record found, by sequence number.
     ends: BTreeMap<u64, u64>,
 }
 
 impl Image {
-    /// Reads a segment; what can't be read is zeros.
+    /// Reads a segment, with zeros for unreadable blocks.
     fn read<D: Disk>(segment: &D) -> Image {
         let len = segment.len() / BLOCK as u64 * BLOCK as u64;
         let (mut bytes, mut unreadable) = (Vec::with_capacity(len as usize), Vec::new());
@@ -87,22 +86,22 @@ impl Image {
         self.bytes.get(at as usize..at as usize + SECTOR)
     }
 
-    /// Whether the head of the segment says nothing because none was ever written.
+    /// Whether the segment's head was never written.
     fn is_blank(&self) -> bool {
         self.bytes.len() as u64 >= FIRST_RECORD
             && self.bytes.iter().take(FIRST_RECORD as usize).all(|byte| *byte == 0)
             && self.unreadable.first().is_none_or(|range| range.start >= FIRST_RECORD)
     }
 
-    /// Whether something of a record of this journal is at `at`, or may be.
-    fn hints(&self, store: u64, at: u64) -> bool {
+    /// Whether offset `at` is unreadable or holds a trace of a record.
+    fn has_trace(&self, store: u64, at: u64) -> bool {
         let Some(sector) = self.sector(at) else { return false };
         if self.unreadable.iter().any(|range| range.contains(&at)) {
             return true;
         }
         let wanted = RecordHead::of(store, 0, &[], SECTOR).encode();
         let right = MARKS.into_iter().flatten().filter(|byte| sector[*byte] == wanted[*byte]).count();
-        // A whole head is one of an earlier lap.
+        // An intact head here is from the segment's previous use.
         right >= LIKE && !matches!(RecordHead::decode(sector, store), Ok(Some(_)))
     }
 }
@@ -121,22 +120,22 @@ impl Scan {
             this.find_records(image, store);
         }
         this.first = images.iter().filter_map(|image| image.head).map(|head| head.first).max();
-        this.look_behind(&images, store);
+        this.find_traces_after_end(&images, store);
         this
     }
 
-    /// Nothing of it is known, for this reason.
+    /// A scan of a journal that is unusable for this reason.
     pub fn none(why: String) -> Scan {
         Scan { open: Some(why), ..Scan::default() }
     }
 
-    /// A record that makes no sense.
+    /// Marks a record as unusable.
     pub fn reject(&mut self, seq: u64) {
         self.records.remove(&seq);
         self.broken.insert(seq);
     }
 
-    /// `false`: the journal is not this store's.
+    /// Reads the segment's head. Returns `false` if the journal belongs to another store.
     fn find_head(&mut self, image: &mut Image, store: u64) -> bool {
         for at in [0, BLOCK] {
             match image.bytes.get(at..at + BLOCK).map(SegmentHead::decode) {
@@ -175,7 +174,7 @@ impl Scan {
             if checksum::of(&body) != head.body_checksum {
                 self.broken.insert(head.seq);
             } else if self.records.insert(head.seq, body.clone()).is_some_and(|other| other != body) {
-                // Two of one number: nobody knows which.
+                // Two different records have this number, so neither can be trusted.
                 self.reject(head.seq);
             }
             image.ends.insert(head.seq, end);
@@ -190,8 +189,8 @@ impl Scan {
         seen.max(self.first.map_or(0, |first| first.saturating_sub(1)))
     }
 
-    /// Looks for hints that there was more.
-    fn look_behind(&mut self, images: &[Image; 2], store: u64) {
+    /// Looks for traces of records after the last known one.
+    fn find_traces_after_end(&mut self, images: &[Image; 2], store: u64) {
         if self.open.is_some() {
             return;
         }
@@ -222,17 +221,17 @@ impl Scan {
                 (image, image.ends[&last])
             }
         };
-        if image.hints(store, at) {
+        if image.has_trace(store, at) {
             self.open = Some(format!("record {} was begun and is not whole", last + 1));
         }
     }
 
-    /// Number of the record from which on everything should be here, whatever the index has.
+    /// The first record that the journal should hold, whatever the index has.
     pub fn first(&self) -> u64 {
         self.first.unwrap_or(1)
     }
 
-    /// What of the records behind `applied` is lost. `None`: nothing.
+    /// The records after `applied` that are lost, if any.
     pub fn lost(&self, applied: u64) -> Option<Lost> {
         if let Some(why) = &self.open {
             return Some(Lost { upto: u64::MAX, what: why.clone() });
@@ -269,10 +268,10 @@ mod tests {
     use crate::journal::log::{self, Appended, Log};
 
     const STORE: u64 = 0x0706_0504_0302_0100;
-    /// Each record takes so much.
+    /// The size of each record.
     const STRIDE: u64 = 1024;
 
-    /// A journal of records 1 to `count`, with the other segment begun every `lap` ones.
+    /// A journal of records 1 to `count`, which switches segments after every `lap` records.
     fn journal(count: u64, lap: u64) -> [FaultyDisk; 2] {
         let segments = [FaultyDisk::new(1 << 30), FaultyDisk::new(1 << 30)];
         log::format(&segments, STORE, 64 << 10).unwrap();
@@ -295,12 +294,12 @@ mod tests {
         Scan::read(segments, STORE).lost(applied)
     }
 
-    /// Whole records are found behind damaged heads and bodies, in both files, and in order.
+    /// The scan finds intact records after damaged heads and bodies, in both segments.
     #[test]
-    fn records_behind_a_gap_count() {
+    fn records_after_a_gap_count() {
         let segments = journal(25, 10);
         let scan = Scan::read(&segments, STORE);
-        // The first five of the first file gave way to the last ones.
+        // The last five records have overwritten the first five.
         assert_eq!(scan.records.keys().copied().collect::<Vec<u64>>(), (6..=25).collect::<Vec<u64>>());
         assert_eq!((scan.first(), scan.lost(20), scan.lost(25)), (21, None, None));
         segments[0].poke(at(2) + 3, b"x");
@@ -316,9 +315,9 @@ mod tests {
         assert_eq!(scan.lost(24), None);
     }
 
-    /// Every loss that can be known of is told, and none that is none.
+    /// An intact journal reports no loss.
     #[test]
-    fn what_is_lost_is_said() {
+    fn every_detectable_loss_is_reported() {
         let upto = |segments: &[FaultyDisk; 2], applied| lost(segments, applied).map(|lost| lost.upto);
         for (count, lap) in [(0, 10), (1, 10), (5, 10), (10, 10), (11, 10), (20, 10), (25, 10)] {
             let whole = journal(count, lap);

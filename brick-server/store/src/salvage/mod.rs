@@ -1,17 +1,16 @@
-//! Plain files off one brick directory, with no cluster and no other brick.
+//! Salvage extracts plain files from one brick directory, without a cluster or another brick.
 //!
-//! What is known of chunks comes from the index and the journal, and where the index can't be read,
-//! from the table of owners and the journal. Nothing in the brick's directory is changed, so it can be
-//! on a disk that is mounted read-only.
+//! It finds the chunks through the index and the journal. If the index is unreadable, it uses the owner table and the
+//! journal. It changes nothing in the brick directory, which may be on a read-only mount.
 //!
-//! 1. What lands in a file was checked against its checksum (`damage_is_told_and_left_out`).
-//! 2. The source is not written to (`a_pulled_disk_gives_its_files`).
-//! 3. Content that is older than what was acknowledged, because a part of the journal is lost, is named
-//!    (`a_damaged_journal_never_hides_what_is_older`).
-//! 4. What is in the output does not depend on the order of the bricks: the newest of each chunk, and where that can't be
-//!    told, both (`the_order_of_bricks_does_not_matter`, `a_stale_brick_changes_nothing`).
-//! 5. Without the index the files are the same, but for what only the index knew: clones, holes and
-//!    deletions (`without_the_index_owners_tell`).
+//! 1. Salvage verifies every block that it writes (`corrupt_blocks_are_reported_and_skipped`).
+//! 2. It never writes to the source (`files_are_extracted_from_a_pulled_disk`).
+//! 3. It reports content that may be stale because a part of the journal is lost
+//!    (`damaged_journal_never_hides_stale_data`).
+//! 4. The output does not depend on the order of the bricks. It has the newest copy of each chunk, or all copies that
+//!    cannot be ordered (`order_of_bricks_does_not_matter`, `stale_brick_changes_nothing`).
+//! 5. Without the index the files are the same, except for clones, holes and deletions
+//!    (`owner_table_replaces_a_lost_index`).
 
 mod catalog;
 mod copies;
@@ -28,33 +27,33 @@ use wire::chunk::ChunkKey;
 use wire::id::Ino;
 
 use crate::dir::{
-    self, DATA_NAME, DirError, IDENTITY_FILE, INDEX_DIR, JOURNAL_FILES, OWNERS_NAME, SUMMARY_FILES,
+    self, DATA_NAME, DirError, IDENTITY_FILE, INDEX_DIR, JOURNAL_FILES, OWNERS_NAME, SPILL_FILES,
 };
 use crate::disk::file::{FileDisk, file_name};
 use crate::index::rocks::RocksIndex;
-use crate::journal::spill::{self, Summary};
-use crate::journal::write_buffer::Backlog;
+use crate::journal::spill::{self, Spill};
+use crate::journal::write_buffer::WriteBuffer;
 use crate::owners::{self, Owner};
 use crate::state::path_hints::{self, HINTS_FILE};
-use catalog::{Chunk, Journal, Owned};
-use extract::Files;
-use state::{KEPT_DIR, Kept};
+use catalog::{Chunk, Journal, OwnerTable};
+use extract::Output;
+use state::{STATE_DIR, State};
 
-/// Where RocksDB tells what it did, beside what is kept; removed in the end.
+/// The directory for RocksDB's log, inside the state directory. It is removed at the end.
 const LOG_DIR: &str = "index-log";
 
 /// Why nothing can be salvaged.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
-    /// The operating system says no.
+    /// An I/O error.
     #[error("{path}: {why}", path = path.display())]
     Io {
-        /// Where.
+        /// The file or directory.
         path: PathBuf,
-        /// What it says.
+        /// The cause.
         why: io::Error,
     },
-    /// There is nothing of a brick there.
+    /// The directory is not a brick.
     #[error(
         "{dir} is no brick (no {IDENTITY_FILE}, no {}): give the directory of one, as `brickyard brick --dir` was given, or \
          bricks/N in that of `brickyard up`; look whether its disk is mounted",
@@ -64,10 +63,10 @@ pub enum SalvageError {
         /// The directory.
         dir: PathBuf,
     },
-    /// It is of another format: its blocks would all be taken for damaged.
+    /// The brick has another format, so all its blocks would appear corrupt.
     #[error(transparent)]
     Format(DirError),
-    /// A chunk is longer than chunks were said to be.
+    /// A chunk is longer than the given chunk size.
     #[error(
         "file {ino} has a chunk of {len} bytes, more than the chunk size of {chunk_bytes}: say the one it was made with"
     )]
@@ -76,22 +75,22 @@ pub enum SalvageError {
         ino: Ino,
         /// Length of its chunk.
         len: u32,
-        /// What was said.
+        /// The given chunk size.
         chunk_bytes: u32,
     },
-    /// What is in the output is not from here.
+    /// The output has files that salvage did not write.
     #[error(
-        "{out} is not empty, and salvage has not filled it ({KEPT_DIR} is not there): give an empty directory, and salvage \
+        "{out} is not empty, and salvage has not filled it ({STATE_DIR} is not there): give an empty directory, and salvage \
          every brick into it", out = .0.display()
     )]
-    Strange(PathBuf),
-    /// What is in the output is not whole.
+    ForeignOutput(PathBuf),
+    /// An earlier run into this output was interrupted.
     #[error(
         "a brick was being salvaged into {out}, and that did not end: what is there can't be relied on; give an empty \
          directory, and salvage every brick into it", out = .0.display()
     )]
     Interrupted(PathBuf),
-    /// What is kept in the output can't be used.
+    /// The state file in the output is unusable.
     #[error("{file}: {why}; give an empty directory, and salvage every brick into it", file = file.display())]
     State {
         /// The file.
@@ -99,18 +98,18 @@ pub enum SalvageError {
         /// What is wrong with it.
         why: String,
     },
-    /// Another chunk size was said for other bricks.
+    /// Earlier runs into this output used another chunk size.
     #[error(
-        "the bricks before were salvaged into {out} with chunks of {found} MiB, and now {said} MiB are said: say the same \
+        "the bricks before were salvaged into {out} with chunks of {found} MiB, and now {given} MiB are said: say the same \
          (--chunk-mib), or give an empty directory", out = out.display()
     )]
     OtherChunks {
         /// The output.
         out: PathBuf,
-        /// In MiB.
+        /// The earlier chunk size, in MiB.
         found: u32,
-        /// In MiB.
-        said: u32,
+        /// The given chunk size, in MiB.
+        given: u32,
     },
     /// The output is of another cluster.
     #[error("{out} holds files of cluster {found}, and this brick is of cluster {ours}: give another directory", out = out.display())]
@@ -127,7 +126,7 @@ pub enum SalvageError {
     Inside(PathBuf),
 }
 
-/// How far it is.
+/// The progress of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
     /// Chunks written.
@@ -136,19 +135,19 @@ pub struct Progress {
     pub bytes: u64,
 }
 
-/// A file that is not whole.
+/// The defects of a salvaged file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Partial {
-    /// Blocks of 4 KiB whose bytes are lost; they are zeros in the file. Offsets, in bytes.
+    /// The byte offsets of lost 4 KiB blocks. The file has zeros there.
     pub bad_blocks: Vec<u64>,
     /// Chunks that are not on this brick: they are on others, or are holes.
     pub absent_chunks: u64,
-    /// A part of the journal is lost that may have told of something newer.
+    /// Whether a lost part of the journal may have held newer content.
     pub older: bool,
-    /// Files beside it, below the output, with what other bricks have in its place: nobody can tell which is newer.
+    /// Files beside this one with other bricks' copies, which may be newer. The paths are relative to the output.
     pub kept: Vec<PathBuf>,
-    /// Bricks that had a part of it and have it no more: the file was removed or shortened, or it was before it was
-    /// rewritten.
+    /// The bricks that have removed a chunk of the file. The file was deleted or truncated, and perhaps rewritten
+    /// later.
     pub removed_on: BTreeSet<String>,
 }
 
@@ -159,15 +158,15 @@ pub struct Report {
     pub bricks: u64,
     /// Files of this brick.
     pub files: u64,
-    /// Those of them of which nothing is to be said.
+    /// Those of them without a defect.
     pub whole: u64,
     /// Chunks and bytes of them.
     pub done: Progress,
-    /// Whether the index told where everything is.
+    /// Whether the index was intact.
     pub by_index: bool,
-    /// Files of which something is to be said, by path below the output; also of bricks before.
+    /// The files with defects, including those of earlier runs, by path relative to the output.
     pub partial: BTreeMap<PathBuf, Partial>,
-    /// What else went wrong, in words.
+    /// Messages about other damage.
     pub notes: Vec<String>,
 }
 
@@ -182,12 +181,11 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> SalvageError + '_ {
     move |why| SalvageError::Io { path: path.to_owned(), why }
 }
 
-/// Writes the files of the brick in `dir` to `out`. `chunk_bytes` is the size of chunks the files were
-/// made with. Several bricks are salvaged into one output, one after the other, in any order; `out` is empty
-/// before the first one.
+/// Writes the files of the brick in `dir` to `out`. `chunk_bytes` is the files' chunk size. Several bricks can be
+/// salvaged into one output, one after another and in any order. `out` must be empty before the first.
 ///
 /// # Errors
-/// See [`SalvageError`]. Damage of the brick is no error; the report tells of it.
+/// See [`SalvageError`]. Damage to the brick is not an error: the report lists it.
 pub fn salvage(
     dir: &Path,
     out: &Path,
@@ -195,7 +193,7 @@ pub fn salvage(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Report, SalvageError> {
     let dir = &dir.canonicalize().map_err(at(dir))?;
-    // Before anything is made: where would it be?
+    // Check the output's location before creating anything.
     let absolute = std::path::absolute(out).map_err(at(out))?;
     let above = absolute.ancestors().find_map(|path| path.canonicalize().ok());
     if above.is_some_and(|above| above.starts_with(dir)) {
@@ -207,28 +205,28 @@ pub fn salvage(
         Err(other @ (DirError::OlderFormat { .. } | DirError::NewerFormat { .. })) => {
             return Err(SalvageError::Format(other));
         }
-        // Who it is may be lost; without data there is nothing to salvage.
+        // Salvage can do without the identity, but not without the data.
         Err(DirError::NoBrick { .. }) if !data_file.exists() => {
             return Err(SalvageError::NoBrick { dir: dir.to_owned() });
         }
         Err(_) => ((u32::MAX, crc32c::crc32c(dir.as_os_str().as_encoded_bytes()).into()), None),
     };
     let data = FileDisk::open_read_only(dir, DATA_NAME, false).map_err(at(&data_file))?;
-    let mut kept = Kept::open(out, cluster, chunk_bytes)?;
-    kept.busy = true;
-    kept.sources.insert(source);
-    kept.save(out)?;
+    let mut state = State::open(out, cluster, chunk_bytes)?;
+    state.busy = true;
+    state.sources.insert(source);
+    state.save(out)?;
     let mut report = Report::default();
     let names = path_hints::read(&dir.join(HINTS_FILE)).unwrap_or_else(|error| {
         report.notes.push(format!("no names of files: {error}"));
         BTreeMap::new()
     });
     let journal = read_journal(dir);
-    let mut files = Files::new(out.to_owned(), kept, source, data);
-    let log_dir = out.join(KEPT_DIR).join(LOG_DIR);
+    let mut files = Output::new(out.to_owned(), state, source, data);
+    let log_dir = out.join(STATE_DIR).join(LOG_DIR);
     std::fs::create_dir_all(&log_dir).map_err(at(&log_dir))?;
     let index = RocksIndex::open_read_only(&dir.join(INDEX_DIR), &log_dir)
-        .and_then(|index| Backlog::open(index, &read_summaries(dir)));
+        .and_then(|index| WriteBuffer::open(index, &read_spills(dir)));
     report.by_index = match index {
         Ok(index) => write_by_index(&index, &journal, &mut files, &mut report, progress)?,
         Err(error) => {
@@ -239,25 +237,25 @@ pub fn salvage(
     let table = FileDisk::open_read_only(dir, OWNERS_NAME, false)
         .inspect_err(|error| report.notes.push(format!("the table of owners can't be read: {error}")));
     if report.by_index {
-        note_gone(&mut files, &journal, table.ok().as_ref(), &mut report);
+        note_removed(&mut files, &journal, table.ok().as_ref(), &mut report);
     } else {
-        let mut owned = Owned::default();
+        let mut owned = OwnerTable::default();
         if let Ok(table) = table {
             owned.read(&table, &mut report.notes);
         }
-        owned.add(journal.described(journal.before()));
-        let ages = Ages::of(&journal, journal.before(), &mut report);
+        owned.add(journal.pending_owners(journal.before()));
+        let staleness = Staleness::of(&journal, journal.before(), &mut report);
         for (key, mut chunk) in owned.chunks(&journal) {
-            // What the index told before it was found to be damaged is as good as it gets.
+            // Keep the chunks that the index gave before its damage showed.
             if !files.seen.contains(&(key.ino.0, key.index)) {
-                chunk.older |= ages.may_be_older(key);
+                chunk.older |= staleness.may_be_older(key);
                 write_one(&mut files, key, &chunk, &journal, &mut report, progress)?;
             }
         }
     }
     for ino in files.seen.iter().map(|(ino, _)| *ino).collect::<BTreeSet<u64>>() {
         if let Some(name) = names.get(&Ino(ino)) {
-            files.kept.names.entry(ino).or_default().insert(source, name.clone());
+            files.state.names.entry(ino).or_default().insert(source, name.clone());
         }
     }
     std::fs::remove_dir_all(&log_dir).map_err(at(&log_dir))?;
@@ -265,11 +263,11 @@ pub fn salvage(
     Ok(report)
 }
 
-/// Notes which chunks the brick had and has no more: another one may be out of date and have them still. What is
-/// lost of the brick says nothing.
-fn note_gone(files: &mut Files, journal: &Journal, table: Option<&FileDisk>, report: &mut Report) {
+/// Records the chunks that this brick has removed, because a stale brick may still have them. It skips a damaged brick,
+/// where a missing chunk proves nothing.
+fn note_removed(files: &mut Output, journal: &Journal, table: Option<&FileDisk>, report: &mut Report) {
     for key in &files.seen {
-        if let Some(gone) = files.kept.gone.get_mut(key) {
+        if let Some(gone) = files.state.gone.get_mut(key) {
             gone.remove(&files.source);
         }
     }
@@ -282,12 +280,12 @@ fn note_gone(files: &mut Files, journal: &Journal, table: Option<&FileDisk>, rep
             *version = (*version).max(owner.version);
         }
     };
-    journal.described(0).into_values().for_each(&mut see);
+    journal.pending_owners(0).into_values().for_each(&mut see);
     if let Err(error) = owners::each(table, &mut |_, owner| see(owner)) {
         report.notes.push(format!("the table of owners: {error}"));
     }
     for (key, version) in had {
-        files.kept.gone.entry(key).or_default().insert(files.source, version);
+        files.state.gone.entry(key).or_default().insert(files.source, version);
     }
 }
 
@@ -302,24 +300,24 @@ fn read_journal(dir: &Path) -> Journal {
     }
 }
 
-/// One that can't be read is none: if it was needed, the records that it sums up are told to be lost.
-fn read_summaries(dir: &Path) -> [Option<Summary>; 2] {
-    SUMMARY_FILES.map(|name| {
+/// An unreadable spill counts as absent. If it was needed, its journal records are reported as lost.
+fn read_spills(dir: &Path) -> [Option<Spill>; 2] {
+    SPILL_FILES.map(|name| {
         let store = dir::store_number(dir::identify(dir).ok()?.store);
         spill::read(&FileDisk::open_read_only(dir, name, true).ok()?, store).ok()?
     })
 }
 
 /// Which chunks may be older than what was acknowledged.
-struct Ages {
+struct Staleness {
     upto: u64,
     touched: BTreeMap<ChunkKey, u64>,
 }
 
-impl Ages {
-    /// `known`: the last record that is known otherwise.
-    fn of(journal: &Journal, known: u64, report: &mut Report) -> Ages {
-        let Some(lost) = journal.lost(known) else { return Ages { upto: 0, touched: BTreeMap::new() } };
+impl Staleness {
+    /// `known` is the last record that the index or the owner table covers.
+    fn of(journal: &Journal, known: u64, report: &mut Report) -> Staleness {
+        let Some(lost) = journal.lost(known) else { return Staleness { upto: 0, touched: BTreeMap::new() } };
         let note = format!(
             "a part of the journal is lost: {}; the last changes of this brick may be missing: files they may concern are \
              named as possibly older, files that were new are not there",
@@ -328,7 +326,7 @@ impl Ages {
         if !report.notes.contains(&note) {
             report.notes.push(note);
         }
-        Ages { upto: lost.upto, touched: journal.touched(known) }
+        Staleness { upto: lost.upto, touched: journal.touched(known) }
     }
 
     fn may_be_older(&self, key: ChunkKey) -> bool {
@@ -336,17 +334,17 @@ impl Ages {
     }
 }
 
-/// Writes everything the index knows of. `false`: it is damaged somewhere.
+/// Writes every chunk that the index and the journal know. Returns `false` if the index is damaged.
 fn write_by_index(
-    index: &Backlog<RocksIndex>,
+    index: &WriteBuffer<RocksIndex>,
     journal: &Journal,
-    files: &mut Files,
+    files: &mut Output,
     report: &mut Report,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<bool, SalvageError> {
     let applied = index.applied();
     let newer = journal.after(applied);
-    let ages = Ages::of(journal, applied, report);
+    let staleness = Staleness::of(journal, applied, report);
     let mut after = None;
     loop {
         let page = match index.headers(None, after, 1024) {
@@ -367,7 +365,7 @@ fn write_by_index(
                 }
             };
             if let Some(mut chunk) = catalog::over(newer.get(key), Some((header, groups))) {
-                chunk.older |= ages.may_be_older(key);
+                chunk.older |= staleness.may_be_older(key);
                 write_one(files, key, &chunk, journal, report, progress)?;
             }
         }
@@ -377,7 +375,7 @@ fn write_by_index(
         if matches!(known, Ok(None))
             && let Some(mut chunk) = catalog::over(newer.get(key), None)
         {
-            chunk.older |= ages.may_be_older(key);
+            chunk.older |= staleness.may_be_older(key);
             write_one(files, key, &chunk, journal, report, progress)?;
         }
     }
@@ -385,7 +383,7 @@ fn write_by_index(
 }
 
 fn write_one(
-    files: &mut Files,
+    files: &mut Output,
     key: ChunkKey,
     chunk: &Chunk,
     journal: &Journal,

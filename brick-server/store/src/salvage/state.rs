@@ -1,12 +1,12 @@
-//! What is kept in the output between the bricks: whose copies of which chunks are in it.
+//! The state that salvage keeps in the output between runs: which bricks' copies of which chunks the output holds.
 //!
 //! ```text
-//! OUT/.brickyard-salvage/state   "BYSALV" | version u16 | postcard of [`Kept`] | crc32c u32 of all before
-//! OUT/.brickyard-salvage/...     contents of which it can't be told whether they are the newest, a chunk each
+//! OUT/.brickyard-salvage/state   "BYSALV" | version u16 | postcard of [`State`] | crc32c u32 of all before
+//! OUT/.brickyard-salvage/...     side files: variants of a chunk that may be the newest
 //! ```
-//! It is of no use any more when every brick was salvaged, and may be removed then.
+//! The directory can be removed after the last brick is salvaged.
 //!
-//! 1. What was not written by salvage is not written over (`a_strange_output_is_refused`).
+//! 1. Salvage never overwrites files that it did not write (`foreign_output_is_rejected`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,54 +15,54 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::copies::{Class, Source};
+use super::copies::{Source, Variant};
 use super::{SalvageError, at};
 
-/// Where it is, in the output.
-pub const KEPT_DIR: &str = ".brickyard-salvage";
+/// The state directory, inside the output.
+pub const STATE_DIR: &str = ".brickyard-salvage";
 const STATE_FILE: &str = "state";
 const MAGIC: &[u8; 6] = b"BYSALV";
 const VERSION: u16 = 1;
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
-/// See the module's head. Keys of chunks are inode and index.
+/// The state. The key of a chunk is its inode and its index.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct State {
     /// The cluster's id, if one of the bricks knew it.
     pub cluster: Option<String>,
     pub chunk_bytes: u32,
     /// A brick is being salvaged.
     pub busy: bool,
     pub sources: BTreeSet<Source>,
-    pub chunks: BTreeMap<(u64, u64), Vec<Class>>,
-    /// Where the file of an inode is, as bytes, below the output.
+    pub chunks: BTreeMap<(u64, u64), Vec<Variant>>,
+    /// The path of each inode's file, relative to the output.
     pub paths: BTreeMap<u64, Vec<u8>>,
-    /// What bricks call it.
+    /// The path that each brick has recorded for an inode.
     pub names: BTreeMap<u64, BTreeMap<Source, Vec<u8>>>,
-    /// Files with what could not be told.
-    pub asides: BTreeSet<Vec<u8>>,
-    /// Chunks that a brick had, at least at this version, and has no more.
+    /// The paths of the alternative files.
+    pub alternatives: BTreeSet<Vec<u8>>,
+    /// The chunks that a brick has removed, with the highest version that it is known to have had.
     pub gone: BTreeMap<(u64, u64), BTreeMap<Source, u64>>,
     /// Chains of which a brick has chunks.
     pub chains: BTreeSet<(Source, u32)>,
 }
 
-impl Kept {
-    /// Opens the output, which is made if it is not there.
-    pub fn open(out: &Path, cluster: Option<String>, chunk_bytes: u32) -> Result<Kept, SalvageError> {
+impl State {
+    /// Reads the state of an output, and creates the output if it is missing.
+    pub fn open(out: &Path, cluster: Option<String>, chunk_bytes: u32) -> Result<State, SalvageError> {
         fs::create_dir_all(out).map_err(at(out))?;
-        let dir = out.join(KEPT_DIR);
+        let dir = out.join(STATE_DIR);
         let file = dir.join(STATE_FILE);
         let mut this = match fs::read(&file) {
-            Ok(bytes) => Kept::decode(&bytes).map_err(|why| SalvageError::State { file, why })?,
+            Ok(bytes) => State::decode(&bytes).map_err(|why| SalvageError::State { file, why })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 for entry in fs::read_dir(out).map_err(at(out))? {
                     let name = entry.map_err(at(out))?.file_name();
-                    if name != "lost+found" && name != KEPT_DIR {
-                        return Err(SalvageError::Strange(out.to_owned()));
+                    if name != "lost+found" && name != STATE_DIR {
+                        return Err(SalvageError::ForeignOutput(out.to_owned()));
                     }
                 }
-                Kept { chunk_bytes, ..Kept::default() }
+                State { chunk_bytes, ..State::default() }
             }
             Err(error) => return Err(at(&file)(error)),
         };
@@ -70,8 +70,8 @@ impl Kept {
             return Err(SalvageError::Interrupted(out.to_owned()));
         }
         if this.chunk_bytes != chunk_bytes {
-            let (found, said) = (this.chunk_bytes >> 20, chunk_bytes >> 20);
-            return Err(SalvageError::OtherChunks { out: out.to_owned(), found, said });
+            let (found, given) = (this.chunk_bytes >> 20, chunk_bytes >> 20);
+            return Err(SalvageError::OtherChunks { out: out.to_owned(), found, given });
         }
         if let (Some(found), Some(ours)) = (&this.cluster, &cluster)
             && found != ours
@@ -84,7 +84,7 @@ impl Kept {
         Ok(this)
     }
 
-    fn decode(bytes: &[u8]) -> Result<Kept, String> {
+    fn decode(bytes: &[u8]) -> Result<State, String> {
         let (body, sum) = bytes.split_at_checked(bytes.len().saturating_sub(4)).ok_or("it is too short")?;
         if body.len() < HEAD_BYTES || !body.starts_with(MAGIC) || crc32c::crc32c(body).to_le_bytes() != *sum {
             return Err("it is damaged".to_owned());
@@ -96,9 +96,9 @@ impl Kept {
         postcard::from_bytes(&body[HEAD_BYTES..]).map_err(|error| error.to_string())
     }
 
-    /// Writes it.
+    /// Replaces the state file.
     pub fn save(&self, out: &Path) -> Result<(), SalvageError> {
-        let dir = out.join(KEPT_DIR);
+        let dir = out.join(STATE_DIR);
         let (new, file) = (dir.join("state.new"), dir.join(STATE_FILE));
         let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
         let body = postcard::to_stdvec(self).map_err(|e| at(&file)(io::Error::other(e)))?;
@@ -113,7 +113,7 @@ impl Kept {
         write().map_err(at(&file))
     }
 
-    /// What a brick is called: its number, and that of its disk if there are several of that brick.
+    /// The label of a brick: its number, and its store id if several disks have that number.
     pub fn label(&self, source: Source) -> String {
         let alone = self.sources.iter().filter(|other| other.0 == source.0).count() < 2;
         match (source.0, alone) {
@@ -123,16 +123,16 @@ impl Kept {
         }
     }
 
-    /// Where the bytes of a content are that is kept beside.
-    pub fn side(&self, out: &Path, key: (u64, u64), class: &Class) -> PathBuf {
-        let name = format!("{}-{}-{:016x}-{}", key.0, key.1, class.digest, class.len);
-        out.join(KEPT_DIR).join(name)
+    /// The path of a variant's side file.
+    pub fn side(&self, out: &Path, key: (u64, u64), variant: &Variant) -> PathBuf {
+        let name = format!("{}-{}-{:016x}-{}", key.0, key.1, variant.digest, variant.len);
+        out.join(STATE_DIR).join(name)
     }
 
-    /// Bricks that had this chunk, are members of its chain still, and have it no more, with the version they had.
+    /// The bricks that have removed this chunk but still hold chunks of its chain, with the version that they had.
     pub fn removed(&self, key: (u64, u64)) -> Vec<(Source, u64)> {
         let Some(gone) = self.gone.get(&key) else { return Vec::new() };
-        let copies = || self.chunks.get(&key).into_iter().flatten().flat_map(|class| &class.copies);
+        let copies = || self.chunks.get(&key).into_iter().flatten().flat_map(|variant| &variant.copies);
         let is_member = |source| {
             copies().filter_map(|c| c.known).any(|known| self.chains.contains(&(source, known.chain)))
         };

@@ -1,13 +1,15 @@
-//! What was written while a member was away, on the disk: it may come back after this brick has restarted.
+//! The files of the dirty-range log, which records the writes that a replica misses while it is down. They let the log
+//! survive a restart of this brick.
 //!
 //! ```text
 //! DIR/trails      batches, each:  "BYT1" | length of the body u32 | crc32c of the body u32 | body: steps, in postcard
-//! DIR/trails.old  the same, and older: what `trails` was when it was full
+//! DIR/trails.old  the previous `trails`, renamed when it was full
 //! ```
-//! Numbers are little endian. Nothing that is right depends on these files, so they are not flushed.
+//! Numbers are little endian. Correctness does not depend on these files, so they are not flushed.
 //!
-//! 1. A batch that is damaged or of another version is passed over (`damage_costs_only_its_batch`).
-//! 2. Both are bounded (`the_oldest_file_gives_way`), and take no room that the store may need (`a_disk_that_fills_gets_their_room`).
+//! 1. The reader skips a batch that is damaged or of another version (`damage_costs_only_its_batch`).
+//! 2. The files are bounded (`oldest_file_is_dropped`), and are removed when the disk is nearly full
+//!    (`nearly_full_disk_drops_the_files`).
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -18,18 +20,18 @@ use serde::de::DeserializeOwned;
 
 use crate::disk::file::space_at;
 
-/// The older one, and the one that is written to.
+/// The older file and the current one.
 const FILES: [&str; 2] = ["trails.old", "trails"];
 const MAGIC: &[u8] = b"BYT1";
-/// A file is full with so many bytes: some half a million steps.
+/// The size of a full file, which holds about half a million steps.
 const FULL_BYTES: u64 = 32 << 20;
-/// On a disk with fewer bytes free there are none.
+/// The files are removed when the disk has less free space than this.
 const LEAST_FREE_BYTES: u64 = 4 * FULL_BYTES;
 
-/// Adds a batch to those in a brick's directory.
+/// Appends a batch.
 ///
 /// # Errors
-/// What the disk says; [`io::ErrorKind::StorageFull`] if it is nearly full, and all were removed.
+/// Any I/O error. [`io::ErrorKind::StorageFull`] if the disk is nearly full and the files were removed.
 pub fn append<T: Serialize>(dir: &Path, steps: &[T]) -> io::Result<()> {
     if space_at(dir)?.available_bytes < LEAST_FREE_BYTES {
         remove(dir)?;
@@ -43,10 +45,10 @@ pub fn append<T: Serialize>(dir: &Path, steps: &[T]) -> io::Result<()> {
     if file.metadata()?.len() >= FULL_BYTES { fs::rename(newer, older) } else { Ok(()) }
 }
 
-/// Shows all steps, the oldest first.
+/// Calls `see` for each step, oldest first.
 ///
 /// # Errors
-/// What the disk says.
+/// Any I/O error.
 pub fn each<T: DeserializeOwned>(dir: &Path, mut see: impl FnMut(T)) -> io::Result<()> {
     for name in FILES {
         let mut bytes = Vec::new();
@@ -63,15 +65,15 @@ pub fn each<T: DeserializeOwned>(dir: &Path, mut see: impl FnMut(T)) -> io::Resu
     Ok(())
 }
 
-/// Removes all.
+/// Removes both files.
 ///
 /// # Errors
-/// What the disk says.
+/// Any I/O error.
 pub fn remove(dir: &Path) -> io::Result<()> {
     FILES.into_iter().try_for_each(|name| if_there(fs::remove_file(dir.join(name))))
 }
 
-/// The batch with which these bytes begin, and what is behind it.
+/// The batch at the start of `bytes`, and the bytes after it.
 fn batch<T: DeserializeOwned>(bytes: &[u8]) -> Option<(Vec<T>, &[u8])> {
     let (len, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
     let (crc, rest) = rest.split_first_chunk()?;
@@ -88,7 +90,7 @@ fn if_there(done: io::Result<()>) -> io::Result<()> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::disk::small_fs::Small;
+    use crate::disk::small_fs::SmallFs;
 
     fn all(dir: &Path) -> Vec<u8> {
         let mut steps = Vec::new();
@@ -96,7 +98,7 @@ mod tests {
         steps
     }
 
-    /// Rule 1: a wrong byte anywhere, or the end that a crash has left; and the bytes of version 1.
+    /// Rule 1, for a flipped bit or a torn end at every offset. It also pins the bytes of version 1.
     #[test]
     fn damage_costs_only_its_batch() {
         let dir = tempfile::tempdir().unwrap();
@@ -108,9 +110,9 @@ mod tests {
             [&b"BYT1\x03\0\0\0"[..], &crc32c::crc32c(&[2, 7, 8]).to_le_bytes(), &[2, 7, 8]].concat()
         );
         for at in 0..good.len() {
-            let mut rotten = good.clone();
-            rotten[at] ^= 4;
-            for bad in [&rotten, &good[..at]] {
+            let mut corrupt = good.clone();
+            corrupt[at] ^= 4;
+            for bad in [&corrupt, &good[..at]] {
                 fs::write(&file, [&good, bad].concat()).unwrap();
                 append(dir, &[9u8]).unwrap();
                 assert_eq!(all(dir), [7, 8, 9], "byte {at}");
@@ -120,7 +122,7 @@ mod tests {
 
     /// Rule 2.
     #[test]
-    fn the_oldest_file_gives_way() {
+    fn oldest_file_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         (1..=5u8).for_each(|step| append(dir.path(), &vec![step; FULL_BYTES as usize / 2]).unwrap());
         let mut steps = all(dir.path());
@@ -132,8 +134,8 @@ mod tests {
 
     /// Rule 2.
     #[test]
-    fn a_disk_that_fills_gets_their_room() {
-        let Some(disk) = Small::new(130) else { return };
+    fn nearly_full_disk_drops_the_files() {
+        let Some(disk) = SmallFs::new(130) else { return };
         append(disk.path(), &vec![1u8; 3 << 20]).unwrap();
         assert_eq!(append(disk.path(), &[2u8]).unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert!(all(disk.path()).is_empty());

@@ -1,13 +1,13 @@
-//! Names of files, for `salvage` only: a brick knows inodes and no names.
+//! The paths of files. Only salvage uses them: a brick otherwise knows only inodes.
 //!
 //! ```text
-//! DIR/hints   a line a name: crc32c of the rest as 8 hexadecimal digits | inode, decimal | path
+//! DIR/hints   one line for each path: crc32c of the rest as 8 hexadecimal digits | inode, decimal | path
 //! ```
-//! In a path, backslash and line feed are written `\\` and `\n`; other bytes are as they are. The last line of
-//! an inode counts; a line whose checksum is wrong does not.
+//! In a path, backslash and line feed are escaped as `\\` and `\n`. The last line for an inode wins. A line with a
+//! wrong checksum is ignored.
 //!
-//! 1. What is rewritten beside the file (`hints.new`) takes its place when all of it is durable, with what was
-//!    noted meanwhile (`names_noted_while_all_are_renewed_stay`).
+//! 1. A rewrite goes to `hints.new`, which replaces the file once it is durable. It includes the paths that were
+//!    recorded meanwhile (`paths_recorded_during_a_rewrite_stay`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -19,42 +19,42 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use wire::id::Ino;
 
-use crate::disk::watchdog::Silence;
+use crate::disk::watchdog::Watchdog;
 use crate::mutex::lock;
 
 /// Name of the file.
 pub const HINTS_FILE: &str = "hints";
-/// What is to become it.
+/// The file that a rewrite fills.
 const NEW_FILE: &str = "hints.new";
-/// Files that are remembered to have come; more are found when all names are noted again.
-const NAMELESS: usize = 65_536;
+/// The most new inodes to remember. The next rewrite finds any others.
+const MAX_NEW_INODES: usize = 65_536;
 
-/// See [`crate::ChunkStore::renew_names`].
+/// See [`crate::ChunkStore::rewrite_paths`].
 #[derive(Debug, Clone, Copy)]
-pub enum Renewal<'a> {
-    /// Nothing is noted yet. What an earlier attempt left is dropped.
+pub enum PathRewrite<'a> {
+    /// Starts a rewrite, and discards an unfinished one.
     Begin,
-    /// These are.
+    /// Adds these paths to it.
     Add(&'a [(Ino, Bytes)]),
-    /// That was all.
+    /// Completes it.
     End,
 }
 
-/// See the module's head.
+/// The file of paths, and the new inodes whose paths it may lack.
 #[derive(Debug, Default)]
-pub struct Hints {
+pub struct PathHints {
     files: Option<Mutex<Files>>,
     dirty: AtomicBool,
-    silence: Silence,
-    nameless: Mutex<BTreeSet<Ino>>,
+    watchdog: Watchdog,
+    new_inodes: Mutex<BTreeSet<Ino>>,
 }
 
 #[derive(Debug)]
 struct Files {
     dir: PathBuf,
     now: File,
-    /// Its last line may have been cut off by a crash.
-    is_cut: bool,
+    /// Whether a crash may have torn the last line.
+    is_torn: bool,
     next: Option<File>,
 }
 
@@ -95,10 +95,10 @@ fn parse(line: &[u8]) -> Option<(Ino, Vec<u8>)> {
     Some((Ino(ino.parse().ok()?), out))
 }
 
-/// All names in a file; none if there is no such file.
+/// All paths in a file. A missing file has none.
 ///
 /// # Errors
-/// What the operating system says.
+/// Any I/O error.
 pub fn read(path: &Path) -> io::Result<BTreeMap<Ino, Vec<u8>>> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -112,72 +112,72 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Ino, Vec<u8>>> {
     Ok(out)
 }
 
-impl Hints {
-    /// The names in a directory.
+impl PathHints {
+    /// Opens or creates the file in a brick directory.
     ///
     /// # Errors
-    /// What the operating system says.
-    pub fn open(dir: &Path, silence: Silence) -> io::Result<Hints> {
+    /// Any I/O error.
+    pub fn open(dir: &Path, watchdog: Watchdog) -> io::Result<PathHints> {
         let now = OpenOptions::new().append(true).create(true).open(dir.join(HINTS_FILE))?;
-        let files = Files { dir: dir.to_owned(), now, is_cut: true, next: None };
-        Ok(Hints { files: Some(Mutex::new(files)), silence, ..Hints::default() })
+        let files = Files { dir: dir.to_owned(), now, is_torn: true, next: None };
+        Ok(PathHints { files: Some(Mutex::new(files)), watchdog, ..PathHints::default() })
     }
 
-    /// A file has got a chunk.
-    pub fn came(&self, ino: Ino) {
-        let mut nameless = lock(&self.nameless);
-        if nameless.len() < NAMELESS {
-            nameless.insert(ino);
+    /// Records that an inode has a new chunk.
+    pub fn mark_new(&self, ino: Ino) {
+        let mut new_inodes = lock(&self.new_inodes);
+        if new_inodes.len() < MAX_NEW_INODES {
+            new_inodes.insert(ino);
         }
     }
 
-    /// Takes files that have come.
-    pub fn nameless(&self, max: usize) -> Vec<Ino> {
-        let mut nameless = lock(&self.nameless);
-        let rest = nameless.iter().nth(max).copied().map(|first| nameless.split_off(&first));
-        std::mem::replace(&mut *nameless, rest.unwrap_or_default()).into_iter().collect()
+    /// Takes up to `max` of the new inodes.
+    pub fn new_inodes(&self, max: usize) -> Vec<Ino> {
+        let mut new_inodes = lock(&self.new_inodes);
+        let rest = new_inodes.iter().nth(max).copied().map(|first| new_inodes.split_off(&first));
+        std::mem::replace(&mut *new_inodes, rest.unwrap_or_default()).into_iter().collect()
     }
 
-    /// Notes names; durable with the next commit.
+    /// Appends paths. They become durable with the next commit.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Any I/O error.
     pub fn note(&self, names: &[(Ino, Bytes)]) -> io::Result<()> {
         let Some(files) = self.files.as_ref().filter(|_| !names.is_empty()) else { return Ok(()) };
         let text: Vec<u8> = names.iter().flat_map(|(ino, path)| line(*ino, path)).collect();
-        let _asked = self.silence.write();
+        let _pending = self.watchdog.write();
         let mut files = lock(files);
         self.dirty.store(true, Ordering::Release);
-        if files.is_cut {
-            // It ends here, so that nothing is lost of what follows.
+        if files.is_torn {
+            // End a torn line, so that it does not spoil the next one.
             files.now.write_all(b"\n")?;
-            files.is_cut = false;
+            files.is_torn = false;
         }
         append(&mut files.now, &text)?;
         files.next.as_mut().map_or(Ok(()), |next| append(next, &text))
     }
 
-    /// A step of noting all names again.
+    /// Performs one step of a rewrite.
     ///
     /// # Errors
-    /// What the operating system says; the names of before stay.
-    pub fn renew(&self, step: Renewal<'_>) -> io::Result<()> {
+    /// Any I/O error. The earlier paths stay.
+    pub fn rewrite(&self, step: PathRewrite<'_>) -> io::Result<()> {
         let Some(files) = &self.files else { return Ok(()) };
         let mut files = lock(files);
         match step {
-            Renewal::Begin => files.next = Some(File::create(files.dir.join(NEW_FILE))?),
-            Renewal::Add(names) => {
+            PathRewrite::Begin => files.next = Some(File::create(files.dir.join(NEW_FILE))?),
+            PathRewrite::Add(names) => {
                 let text: Vec<u8> = names.iter().flat_map(|(ino, path)| line(*ino, path)).collect();
                 if let Some(next) = &mut files.next {
                     append(next, &text)?;
                 }
             }
-            Renewal::End => {
+            PathRewrite::End => {
                 if let Some(next) = files.next.take() {
                     next.sync_all()?;
                     fs::rename(files.dir.join(NEW_FILE), files.dir.join(HINTS_FILE))?;
                     files.now = next;
-                    files.is_cut = false;
+                    files.is_torn = false;
                     File::open(&files.dir)?.sync_all()?;
                 }
             }
@@ -185,14 +185,14 @@ impl Hints {
         Ok(())
     }
 
-    /// Makes them durable.
+    /// Makes the appended paths durable.
     ///
     /// # Errors
-    /// What the operating system says.
+    /// Any I/O error.
     pub fn sync(&self) -> io::Result<()> {
         match &self.files {
             Some(files) if self.dirty.swap(false, Ordering::AcqRel) => {
-                let _asked = self.silence.write();
+                let _pending = self.watchdog.write();
                 lock(files).now.sync_data()
             }
             _ => Ok(()),
@@ -200,10 +200,10 @@ impl Hints {
     }
 }
 
-/// Writes whole lines; where that fails half-way, what comes next is a line of its own.
+/// Writes whole lines. After a partial write, it ends the torn line.
 fn append(file: &mut File, text: &[u8]) -> io::Result<()> {
     file.write_all(text).inspect_err(|_| {
-        // If there is no room for this either, the next line is lost with the one that was cut.
+        // If this fails too, the next line is lost with the torn one.
         let _ = file.write_all(b"\n");
     })
 }
@@ -217,11 +217,11 @@ mod tests {
         names.iter().map(|(ino, path)| (Ino(*ino), Bytes::copy_from_slice(path))).collect()
     }
 
-    /// The last name of a file is found again, whatever is in it; damaged lines are skipped.
+    /// The last path of an inode is read back, whatever its bytes. Damaged lines are skipped.
     #[test]
-    fn names_come_back() {
+    fn paths_round_trip() {
         let dir = tempfile::tempdir().unwrap();
-        let hints = Hints::open(dir.path(), Silence::default()).unwrap();
+        let hints = PathHints::open(dir.path(), Watchdog::default()).unwrap();
         let odd = b"/a b/c\\n\nd \xfc\xff";
         hints.note(&named(&[(7, b"old")])).unwrap();
         hints.note(&named(&[(7, odd), (8, b"rotten")])).unwrap();
@@ -231,10 +231,10 @@ mod tests {
         assert!(text.starts_with(format!("\n{:08x} 7 old\n", crc32c::crc32c(b"7 old")).as_bytes()));
         let at = text.windows(6).position(|bytes| bytes == b"rotten").unwrap();
         text[at + 1] = b'0';
-        // A line that a crash has cut, and one that was written after it.
+        // A torn line, and one that is written after it.
         text.extend(b"12345678 9 /cut");
         fs::write(&path, text).unwrap();
-        Hints::open(dir.path(), Silence::default()).unwrap().note(&named(&[(9, b"/whole")])).unwrap();
+        PathHints::open(dir.path(), Watchdog::default()).unwrap().note(&named(&[(9, b"/whole")])).unwrap();
         assert_eq!(
             read(&path).unwrap(),
             BTreeMap::from([(Ino(7), odd.to_vec()), (Ino(9), b"/whole".to_vec())])
@@ -242,38 +242,38 @@ mod tests {
         assert_eq!(read(&dir.path().join("none")).unwrap(), BTreeMap::new());
     }
 
-    /// All names again: those of before are gone in the end and not earlier, those that came meanwhile stay.
+    /// The old paths stay until the rewrite ends.
     #[test]
-    fn names_noted_while_all_are_renewed_stay() {
+    fn paths_recorded_during_a_rewrite_stay() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(HINTS_FILE);
         let known = || read(&path).unwrap().keys().map(|ino| ino.0).collect::<Vec<_>>();
-        let hints = Hints::open(dir.path(), Silence::default()).unwrap();
+        let hints = PathHints::open(dir.path(), Watchdog::default()).unwrap();
         hints.note(&named(&[(1, b"/1"), (2, b"/2")])).unwrap();
-        hints.renew(Renewal::Begin).unwrap();
-        hints.renew(Renewal::Add(&named(&[(9, b"/9")]))).unwrap();
-        hints.renew(Renewal::Begin).unwrap();
-        hints.renew(Renewal::Add(&named(&[(2, b"/2")]))).unwrap();
+        hints.rewrite(PathRewrite::Begin).unwrap();
+        hints.rewrite(PathRewrite::Add(&named(&[(9, b"/9")]))).unwrap();
+        hints.rewrite(PathRewrite::Begin).unwrap();
+        hints.rewrite(PathRewrite::Add(&named(&[(2, b"/2")]))).unwrap();
         hints.note(&named(&[(3, b"/3")])).unwrap();
         assert_eq!(known(), [1, 2, 3]);
-        hints.renew(Renewal::End).unwrap();
+        hints.rewrite(PathRewrite::End).unwrap();
         assert_eq!(known(), [2, 3]);
         hints.note(&named(&[(4, b"/4")])).unwrap();
         assert_eq!(known(), [2, 3, 4]);
         drop(hints);
-        Hints::open(dir.path(), Silence::default()).unwrap().note(&named(&[(5, b"/5")])).unwrap();
+        PathHints::open(dir.path(), Watchdog::default()).unwrap().note(&named(&[(5, b"/5")])).unwrap();
         assert_eq!(known(), [2, 3, 4, 5]);
     }
 
-    /// Files that come are told once, the lowest first.
+    /// The lowest inodes come first.
     #[test]
-    fn who_came_is_told_once() {
-        let hints = Hints::default();
+    fn new_inode_is_returned_once() {
+        let hints = PathHints::default();
         for ino in [3, 1, 2, 3] {
-            hints.came(Ino(ino));
+            hints.mark_new(Ino(ino));
         }
-        assert_eq!(hints.nameless(2), [Ino(1), Ino(2)]);
-        assert_eq!(hints.nameless(2), [Ino(3)]);
-        assert_eq!(hints.nameless(2), []);
+        assert_eq!(hints.new_inodes(2), [Ino(1), Ino(2)]);
+        assert_eq!(hints.new_inodes(2), [Ino(3)]);
+        assert_eq!(hints.new_inodes(2), []);
     }
 }

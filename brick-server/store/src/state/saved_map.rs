@@ -1,5 +1,5 @@
-//! The newest map a brick has seen, on its disk: a namespace whose state was set back does not know what was done since, and the
-//! bricks do.
+//! The newest cluster map that a brick has seen, for rollback detection. A rolled-back namespace does not know the
+//! later maps, but the bricks do.
 //!
 //! ```text
 //! DIR/map   magic, 8 bytes | version, u32 | crc32c of the rest, u32 | the map, postcard | zeros
@@ -9,15 +9,15 @@
 //! | version | since | why |
 //! |---|---|---|
 //! | 1 | 0.1.0 | the first |
-//! | 2 | 0.1.0 | how far numbers of inodes go, and the last reign; version 1 ends before that |
-//! | 3 | 0.1.0 | zeros behind it: room to grow in on a full disk |
-//! | 4 | 0.2.0 | compact tables and revoked credentials; versions 2 and 3 end before those |
+//! | 2 | 0.1.0 | adds the inode limit and the last leader nonce |
+//! | 3 | 0.1.0 | adds zero padding, so that the map can grow on a full disk |
+//! | 4 | 0.2.0 | adds compact tables and revoked credentials |
 //!
-//! 1. It is written whole beside the old one and changes places with it when it is durable, so a crash leaves one of the two
-//!    (`the_newest_map_is_there_after_a_crash`).
-//! 2. One that is damaged says nothing, as one that is missing; one of a later version is refused, since it may say more than
-//!    this program knows (`what_cannot_be_read_is_told_apart`).
-//! 3. Both files keep their room, so it is noted on a full disk, too (`a_map_is_noted_without_room`).
+//! 1. A new map goes to a second file, and the two are exchanged once it is durable. A crash leaves one of them
+//!    (`newest_map_survives_a_crash`).
+//! 2. A damaged file counts as missing. A file of a later version is an error, because it may hold facts that this
+//!    program cannot read (`damage_differs_from_a_newer_version`).
+//! 3. Both files keep their space, so a map can be saved on a full disk (`map_is_saved_on_a_full_disk`).
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -30,15 +30,15 @@ use wire::map::ClusterMap;
 
 /// The file in a brick's directory.
 pub const MAP_FILE: &str = "map";
-/// The one before, and what is to become it.
+/// The second file. It holds the previous map, and receives the next one.
 const NEW_FILE: &str = "map.new";
 const MAGIC: &[u8; 8] = b"BYSEENMP";
 const VERSION: u32 = 4;
 const HEAD_BYTES: usize = 16;
-/// A file has room for a map that is a quarter longer, in steps of so many bytes.
-const ROOM_STEP: usize = 16 << 10;
+/// A file has space for a map that is a quarter longer, rounded up to this many bytes.
+const SIZE_STEP: usize = 16 << 10;
 
-/// The bytes of a file of at least `len` with this map in it.
+/// The content of a file with this map, padded to at least `len` bytes.
 fn encode(map: &[u8], len: usize) -> Vec<u8> {
     let mut body = map.to_vec();
     body.resize(map.len().max(len.saturating_sub(HEAD_BYTES)), 0);
@@ -49,7 +49,7 @@ fn number(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// The map of a file's bytes; nothing if they are damaged, a number if they are of that later version.
+/// Decodes a file. Returns `None` if it is damaged, and its version as the error if that is too new.
 fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
     if !bytes.starts_with(MAGIC) {
         return Ok(None);
@@ -72,10 +72,10 @@ fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
     }
 }
 
-/// The map noted last in a brick's directory, if there is one that can be read.
+/// The saved map in a brick directory, if there is a readable one.
 ///
 /// # Errors
-/// What the disk says; a file of a later version.
+/// Any I/O error, or a file of a later version.
 pub fn read(dir: &Path) -> io::Result<Option<ClusterMap>> {
     let path = dir.join(MAP_FILE);
     let bytes = match fs::read(&path) {
@@ -98,31 +98,31 @@ pub fn read(dir: &Path) -> io::Result<Option<ClusterMap>> {
     }
 }
 
-/// Notes a map in place of the one before: it is on stable storage when this returns.
+/// Durably replaces the saved map.
 ///
 /// # Errors
-/// What the disk says; the one before is as it was.
+/// Any I/O error. The previous map stays intact.
 pub fn write(dir: &Path, map: &ClusterMap) -> io::Result<()> {
     let map = postcard::to_allocvec(map).map_err(io::Error::other)?;
     let (new, file) = (dir.join(NEW_FILE), dir.join(MAP_FILE));
-    let written = with_room(&new, map.len())?;
+    let written = open_preallocated(&new, map.len())?;
     written.write_all_at(&encode(&map, written.metadata()?.len() as usize), 0)?;
     written.sync_all()?;
     match renameat_with(CWD, &new, CWD, &file, RenameFlags::EXCHANGE) {
-        // It is the first, or the filesystem can't do that.
+        // This is the first map, or the filesystem cannot exchange files.
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => fs::rename(&new, &file)?,
         exchanged => exchanged?,
     }
     File::open(dir)?.sync_all()?;
-    // It is noted; what keeps the next one from getting its room shows when that is written.
-    let _ = with_room(&new, map.len());
+    // The map is saved. If preallocation fails, the next save reports that.
+    let _ = open_preallocated(&new, map.len());
     Ok(())
 }
 
-/// Opens a file for a map of so many bytes, and gives it room for a longer one if it can.
-fn with_room(path: &Path, bytes: usize) -> io::Result<File> {
+/// Opens a file for a map of `bytes`, and preallocates space for a longer one if possible.
+fn open_preallocated(path: &Path, bytes: usize) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    let room = (HEAD_BYTES + bytes + bytes / 4).next_multiple_of(ROOM_STEP);
+    let room = (HEAD_BYTES + bytes + bytes / 4).next_multiple_of(SIZE_STEP);
     match fallocate(&file, FallocateFlags::empty(), 0, room as u64) {
         Ok(()) | Err(Errno::NOSPC | Errno::DQUOT | Errno::OPNOTSUPP) => Ok(file),
         Err(error) => Err(error.into()),
@@ -133,7 +133,7 @@ fn with_room(path: &Path, bytes: usize) -> io::Result<File> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::disk::small_fs::Small;
+    use crate::disk::small_fs::SmallFs;
     use wire::id::{ClusterId, MapEpoch};
 
     fn map(epoch: u64) -> ClusterMap {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_map_is_there_after_a_crash() {
+    fn newest_map_survives_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
         for epoch in [3, 300] {
@@ -156,8 +156,8 @@ mod tests {
     }
 
     #[test]
-    fn a_map_is_noted_without_room() {
-        let Some(disk) = Small::new(1) else { return };
+    fn map_is_saved_on_a_full_disk() {
+        let Some(disk) = SmallFs::new(1) else { return };
         for epoch in [3, 300, 30_000, 5] {
             write(disk.path(), &map(epoch)).unwrap();
             assert_eq!(read(disk.path()).unwrap(), Some(map(epoch)));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_told_apart() {
+    fn damage_differs_from_a_newer_version() {
         let dir = tempfile::tempdir().unwrap();
         let good = encode(&postcard::to_allocvec(&map(7)).unwrap(), 64);
         let read_as = |bytes: &[u8]| {
@@ -186,9 +186,8 @@ mod tests {
         }
     }
 
-    /// Bytes on disk, for good.
     #[test]
-    fn a_noted_map_is_what_it_always_was() {
+    fn saved_map_is_golden() {
         let golden = |version: u8, ends: &[u8]| {
             let body = [&[1; 16][..], &[0xac, 2, 2, 0, 0, 0, 0, 0], ends].concat();
             let head = [&b"BYSEENMP"[..], &[version, 0, 0, 0], &crc32c::crc32c(&body).to_le_bytes()].concat();

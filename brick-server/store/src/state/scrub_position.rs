@@ -1,7 +1,7 @@
-//! Where the scrubber is, on the disk: a round takes days, and bricks are restarted more often than that.
+//! The scrubber's position. A round takes days, so it must survive restarts.
 //!
-//! `DIR/scrub` is JSON. Nothing that is right depends on it, so it is not flushed, and one that can't be read is none
-//! (`a_bookmark_is_found_again_or_is_none`).
+//! `DIR/scrub` is JSON. Correctness does not depend on it, so it is not flushed. An unreadable file counts as missing
+//! (`position_is_read_back_or_absent`).
 
 use std::fs;
 use std::io;
@@ -13,32 +13,32 @@ use wire::chunk::ChunkKey;
 const FILE: &str = "scrub";
 const NEW_FILE: &str = "scrub.new";
 
-/// Of a round by the clock.
+/// The progress of a scheduled round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Bookmark {
-    /// When it is to begin, or was, in milliseconds since 1970.
+pub struct ScrubPosition {
+    /// The round's start time, past or future, in milliseconds since 1970.
     pub due_ms: u64,
     /// The last chunk that it has read.
     pub after: Option<ChunkKey>,
-    /// Bytes up to there.
+    /// The bytes read so far.
     pub done_bytes: u64,
-    /// Chunks up to there of which a block was bad.
+    /// The chunks so far that had a corrupt block.
     pub bad_chunks: u64,
-    /// Blocks of those that nobody could put right.
+    /// Their blocks that could not be repaired.
     pub lost_blocks: u64,
 }
 
-/// The one in a brick's directory.
-pub fn read(dir: &Path) -> Option<Bookmark> {
+/// The saved position in a brick directory.
+pub fn read(dir: &Path) -> Option<ScrubPosition> {
     serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()
 }
 
-/// Puts it there.
+/// Saves the position.
 ///
 /// # Errors
-/// What the disk says; the one before is as it was.
-pub fn write(dir: &Path, bookmark: &Bookmark) -> io::Result<()> {
-    fs::write(dir.join(NEW_FILE), serde_json::to_vec(bookmark)?)?;
+/// Any I/O error. The previous position stays intact.
+pub fn write(dir: &Path, position: &ScrubPosition) -> io::Result<()> {
+    fs::write(dir.join(NEW_FILE), serde_json::to_vec(position)?)?;
     fs::rename(dir.join(NEW_FILE), dir.join(FILE))
 }
 
@@ -50,18 +50,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bookmark_is_found_again_or_is_none() {
+    fn position_is_read_back_or_absent() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()), None);
-        let bookmark = Bookmark {
+        let position = ScrubPosition {
             due_ms: 1,
             after: Some(ChunkKey { ino: Ino(2), index: 3 }),
             done_bytes: 4,
             bad_chunks: 5,
             lost_blocks: 6,
         };
-        write(dir.path(), &bookmark).unwrap();
-        assert_eq!(read(dir.path()), Some(bookmark));
+        write(dir.path(), &position).unwrap();
+        assert_eq!(read(dir.path()), Some(position));
         let golden =
             r#"{"due_ms":1,"after":{"ino":2,"index":3},"done_bytes":4,"bad_chunks":5,"lost_blocks":6}"#;
         assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), golden);

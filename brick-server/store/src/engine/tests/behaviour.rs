@@ -1,13 +1,12 @@
-//! What a store does, call by call.
+//! The behaviour of single calls.
 
 use super::*;
 
-/// A bit that rots is found by reads, by changes that build on it and by verification; the
-/// right bytes put it right, others do not.
+/// Reads, partial overwrites and verification detect a flipped bit. Only the original bytes repair it.
 #[test]
 fn flipped_bits_are_found() {
     for seed in seeds(0, 50) {
-        let told = Told(seed);
+        let guard = SeedGuard(seed);
         let mut random = Random(seed);
         let machine = machine();
         let disk = &machine.data;
@@ -32,12 +31,12 @@ fn flipped_bits_are_found() {
         assert_eq!(content(&store, key(0)).unwrap().unwrap(), (version.0, bytes));
         store.commit().unwrap();
         nothing_leaks(&store);
-        drop(told);
+        drop(guard);
     }
 }
 
-/// A block that nobody can read goes to another store as its checksum: the copy has the digest of the original,
-/// reads fail there as they do here, all other bytes are right, and the right bytes put it right.
+/// A lost block is copied as its checksum. The copy has the same digest and the same readable bytes, fails the same
+/// reads and can be repaired.
 #[test]
 fn a_lost_block_is_copied_as_lost() {
     let (machine, other) = (machine(), machine());
@@ -47,7 +46,7 @@ fn a_lost_block_is_copied_as_lost() {
     from.commit().unwrap();
     let bad = 3;
     machine.data.flip(positions(&from)[bad as usize], 5);
-    let (found, lost) = from.read_what_is_left(key(0), 0, 100_000).unwrap();
+    let (found, lost) = from.read_lossy(key(0), 0, 100_000).unwrap();
     assert_eq!(found.version, header.version);
     assert_eq!(lost.iter().map(|lost| lost.block).collect::<Vec<_>>(), [bad]);
     let hole = (bad * BLOCK_BYTES) as usize..((bad + 1) * BLOCK_BYTES) as usize;
@@ -76,8 +75,7 @@ fn a_lost_block_is_copied_as_lost() {
     nothing_leaks(&to);
 }
 
-/// A disk that fails to write, flush or read is not used any more, and what was committed before
-/// is there after a restart.
+/// The store stops using a disk after a failed write, flush or read. Committed data survives the restart.
 #[test]
 fn a_failed_disk_is_not_used_any_more() {
     let large = vec![1; 100_000];
@@ -130,8 +128,7 @@ fn a_failed_disk_is_not_used_any_more() {
     }
 }
 
-/// A change that was prepared on another version is refused; what was prepared and dropped
-/// leaves no block behind.
+/// A write that was prepared on another version is rejected. A dropped one leaks no block.
 #[test]
 fn prepared_changes_leave_nothing_behind() {
     let machine = machine();
@@ -158,9 +155,9 @@ fn prepared_changes_leave_nothing_behind() {
     assert_eq!((header.writer, header.len, header.blocks), (None, 9010, 3));
 }
 
-/// Pages join up to the whole list, whatever is durable, changed or removed since.
+/// The pages form the whole list, with committed, uncommitted and removed chunks.
 #[test]
-fn listings_join_up() {
+fn pages_form_the_whole_listing() {
     let machine = machine();
 
     let store = open(&machine);
@@ -196,8 +193,7 @@ fn listings_join_up() {
     }
 }
 
-/// Readers and writers of the same chunks in many threads: every read is one of the written
-/// contents, whole.
+/// A concurrent read never mixes two writes.
 #[test]
 fn readers_see_whole_versions() {
     let machine = machine();

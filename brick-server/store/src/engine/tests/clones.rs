@@ -2,10 +2,10 @@
 
 use super::*;
 
-/// A clone holds what its source held, takes no space, and goes its own way from then on; the
-/// blocks of both are free when the last of them is gone, also over restarts.
+/// A clone has its source's bytes, takes no space and changes independently. Shared blocks become free with their last
+/// owner, also after a restart.
 #[test]
-fn clones_share_and_part() {
+fn clones_share_blocks_until_written() {
     let machine = machine();
     let store = open(&machine);
     let mut random = Random(3);

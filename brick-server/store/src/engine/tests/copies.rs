@@ -1,10 +1,10 @@
-//! Copies that are made of what a chunk has, and of what it is given.
+//! Staged replacements that mix new and existing blocks.
 
 use super::*;
 
 const LEN: u32 = 4 << 20;
 
-/// A copy of a chunk of `len` bytes in which these blocks are twos.
+/// Stages a replacement of `len` bytes in which these blocks are filled with twos.
 fn with_twos(
     store: &TestStore,
     len: u32,
@@ -12,17 +12,17 @@ fn with_twos(
 ) -> Result<Staged, StoreError> {
     let (mut staged, mut offset) = (Staged::of(key(0)), 0);
     for at in blocks.into_iter().map(|block| block * BLOCK_BYTES) {
-        store.stage_kept(&mut staged, Extent { offset, len: at - offset })?;
+        store.stage_existing(&mut staged, Extent { offset, len: at - offset })?;
         store.stage(&mut staged, at, &vec![2; BLOCK].into())?;
         offset = at + BLOCK_BYTES;
     }
-    store.stage_kept(&mut staged, Extent { offset, len: len - offset })?;
+    store.stage_existing(&mut staged, Extent { offset, len: len - offset })?;
     Ok(staged)
 }
 
-/// A few blocks, and more than are held in memory.
+/// This covers a few blocks, and more than can be deferred.
 #[test]
-fn a_copy_costs_the_disk_what_differs() {
+fn replacement_writes_only_new_blocks() {
     for every in [400, 3] {
         let (machine, mut bytes) = (machine(), vec![1; LEN as usize]);
         let store = open(&machine);
@@ -41,9 +41,9 @@ fn a_copy_costs_the_disk_what_differs() {
     }
 }
 
-/// It is removed, or recreated with the same version.
+/// The chunk is removed, or recreated with the same version.
 #[test]
-fn nothing_is_kept_of_a_chunk_that_has_changed() {
+fn switch_fails_if_the_chunk_has_changed() {
     for version in [0, 1].map(ChunkVersion) {
         let store = open(&machine());
         write(&store, key(0), 0, &[1; 20_000]).unwrap();
@@ -61,16 +61,18 @@ fn nothing_is_kept_of_a_chunk_that_has_changed() {
     }
 }
 
-/// Also of a chunk that is larger than the room for overwrites; but no hole is filled from that room.
+/// The chunk may be larger than the overwrite reserve. The reserve never fills a hole.
 #[test]
-fn a_full_store_needs_room_only_for_what_differs() {
+fn full_store_needs_space_only_for_new_blocks() {
     let store = open(&Machine::new(8 << 20, SEGMENT));
     write(&store, key(0), BLOCK_BYTES, &vec![1; LEN as usize - BLOCK]).unwrap();
     assert_eq!((1..).find_map(|n| write(&store, key(n), 0, &[1; BLOCK]).err()), Some(StoreError::NoSpace));
     assert_eq!(with_twos(&store, LEN, [0]).unwrap_err(), StoreError::NoSpace);
     let mut staged = Staged::of(key(0));
     store.stage(&mut staged, BLOCK_BYTES, &vec![2; BLOCK].into()).unwrap();
-    store.stage_kept(&mut staged, Extent { offset: 2 * BLOCK_BYTES, len: LEN - 2 * BLOCK_BYTES }).unwrap();
+    store
+        .stage_existing(&mut staged, Extent { offset: 2 * BLOCK_BYTES, len: LEN - 2 * BLOCK_BYTES })
+        .unwrap();
     store.switch(key(0), CHAIN, ChunkVersion(2), LEN, staged).unwrap();
     store.commit().unwrap();
     nothing_leaks(&store);

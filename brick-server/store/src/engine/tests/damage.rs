@@ -1,14 +1,13 @@
-//! A disk that lies: blocks that rot or are written to the wrong place.
+//! Silent corruption: flipped bits and misdirected writes.
 
 use super::*;
 
-/// Whatever rots or goes astray in the data files, a read returns the right bytes or says that
-/// they are corrupt, and so do changes that build on them, pieces and verification.
+/// After any such damage, reads, writes, piece digests and verification see the right bytes or report corruption.
 #[test]
-fn rotten_and_stray_blocks_are_detected() {
-    let mut met = [0u32; 3];
+fn corrupt_and_misdirected_blocks_are_detected() {
+    let mut coverage = [0u32; 3];
     for seed in seeds(0, 10_000) {
-        let told = Told(seed);
+        let guard = SeedGuard(seed);
         let mut random = Random(seed);
         let mut machine = machine();
         let limits = Limits { small_bytes: 0, grow_bytes: 1 << 18, ..LIMITS };
@@ -19,7 +18,7 @@ fn rotten_and_stray_blocks_are_detected() {
             if random.one_in(6) {
                 machine.data.misdirect(random.below(12));
                 damaged = true;
-                met[0] += 1;
+                coverage[0] += 1;
             }
             if random.one_in(6) {
                 let positions = positions(&store);
@@ -34,7 +33,7 @@ fn rotten_and_stray_blocks_are_detected() {
                 Ok(()) => {}
                 Err(StoreError::Corrupt { .. }) => {
                     assert!(damaged);
-                    met[1] += 1;
+                    coverage[1] += 1;
                 }
                 Err(other) => panic!("{other}"),
             }
@@ -54,7 +53,7 @@ fn rotten_and_stray_blocks_are_detected() {
                 Ok(found) => assert!(found == Some((*version, bytes.clone())), "wrong bytes of {key}"),
                 Err(StoreError::Corrupt { blocks, .. }) => {
                     assert!(damaged);
-                    met[2] += 1;
+                    coverage[2] += 1;
                     assert_eq!(store.verify(*key).unwrap().1, blocks.len() as u32);
                     let whole = store.pieces(*key);
                     assert!(whole.is_err() || whole == Ok((store.chunk(*key).unwrap(), pieces)));
@@ -64,20 +63,19 @@ fn rotten_and_stray_blocks_are_detected() {
             }
             assert!(store.pieces(*key).unwrap().1 == pieces);
         }
-        drop(told);
+        drop(guard);
     }
     if !is_chosen() {
-        assert!(met.iter().all(|n| *n > 500), "the seeds no longer meet every case: {met:?}");
+        assert!(coverage.iter().all(|n| *n > 500), "the seeds no longer meet every case: {coverage:?}");
     }
 }
 
-/// A journal whose disk writes a record to the wrong place, or lets one rot, is refused, unless it
-/// did not matter any more.
+/// The store rejects a journal with a misdirected or corrupt record, unless the damage is harmless.
 #[test]
 fn damaged_journals_are_detected() {
     let mut refused = 0;
     for seed in seeds(0, 10_000) {
-        let told = Told(seed);
+        let guard = SeedGuard(seed);
         let mut random = Random(seed);
         let machine = machine();
         let store = open(&machine);
@@ -94,7 +92,7 @@ fn damaged_journals_are_detected() {
         }
         drop(store);
         if seed % 2 == 1 {
-            // The first records; the last one can't be told from one that a crash cut off.
+            // Damage an early record. A damaged last record looks like one that a crash has torn.
             machine.journal[0].poke(8192 + random.below(3000), &[random.next() as u8 | 1, 0x55]);
         }
         let machine = machine.crash(&mut random);
@@ -110,7 +108,7 @@ fn damaged_journals_are_detected() {
                 }
             }
         }
-        drop(told);
+        drop(guard);
     }
     assert!(is_chosen() || refused > 6_000, "{refused}");
 }

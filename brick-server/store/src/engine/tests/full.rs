@@ -1,13 +1,12 @@
-//! No room: because the store's own data has taken it, or somebody else.
+//! A disk that is filled by the store's own data or by another program.
 
 use super::*;
 use crate::Pressure;
 use crate::index::Index;
 
-/// A full disk takes no new data, and everything else: reads, deletes, holes, commits. What
-/// was freed can be used again.
+/// Reads, deletions, hole punches and commits still work, and freed space can be reused.
 #[test]
-fn a_full_disk_refuses_new_data_only() {
+fn full_disk_rejects_only_new_data() {
     let machine = Machine::new(4 << 20, SEGMENT);
     let store = open(&machine);
     let mut written = 0u64;
@@ -27,9 +26,9 @@ fn a_full_disk_refuses_new_data_only() {
     }
     let first = ChunkKey { ino: Ino(1), index: 0 };
     apply(&store, first, Change::Punch { offset: 100, len: 5000 }, &[]).unwrap();
-    assert!(store.cut(first, 50_001).unwrap().is_some());
+    assert!(store.truncate(first, 50_001).unwrap().is_some());
     store.remove(ChunkKey { ino: Ino(1), index: 1 }, ChunkVersion(9)).unwrap().unwrap();
-    // Not before it is durable that nobody needs the old blocks.
+    // The old blocks become free only with the commit.
     assert_eq!(write(&store, key(0), 0, &piece), Err(StoreError::NoSpace));
     store.commit().unwrap();
     write(&store, key(0), 0, &piece).unwrap();
@@ -37,9 +36,9 @@ fn a_full_disk_refuses_new_data_only() {
     nothing_leaks(&store);
 }
 
-/// Room for overwrites comes back with each commit, and neither new data nor the filling of a hole takes it.
+/// Each commit restores the overwrite reserve. Neither new data nor the filling of a hole uses it.
 #[test]
-fn a_full_store_is_written_over() {
+fn full_store_accepts_overwrites() {
     let machine = Machine::new(4 << 20, SEGMENT);
     let store = open(&machine);
     let chunk = |index| ChunkKey { ino: Ino(1), index };
@@ -55,7 +54,7 @@ fn a_full_store_is_written_over() {
     let mut waits = 0;
     for (round, index) in (2..5).flat_map(|round| (0..chunks).map(move |index| (round, index))) {
         if let Err(error) = write(&store, chunk(index), 0, &[round; 100_000]) {
-            assert_eq!(error, StoreError::Crowded);
+            assert_eq!(error, StoreError::ReserveBusy);
             waits += 1;
             store.commit().unwrap();
             assert_eq!(write(&store, chunk(chunks), 4096, &[1; 4096]), Err(StoreError::NoSpace));
@@ -68,26 +67,29 @@ fn a_full_store_is_written_over() {
     nothing_leaks(&store);
 }
 
-/// A full store says that it is full, though its disk has room left: less than what it grows by.
+/// Free space that is smaller than one growth step is not reported.
 #[test]
-fn room_that_cannot_be_taken_is_not_told() {
+fn unusable_space_is_not_reported() {
     let machine = Machine::new((4 << 20) + LIMITS.grow_bytes / 2, SEGMENT);
     let store = open(&machine);
     let piece = vec![7; 100_000];
-    let told = store.usage().free_bytes;
+    let reported = store.usage().free_bytes;
     let mut written = 0u64;
     while write(&store, ChunkKey { ino: Ino(1), index: written }, 0, &piece).is_ok() {
         written += 1;
     }
     let left = store.usage().free_bytes;
-    assert!(left < 102_400, "{left} bytes are told to be free, and 100,000 are refused");
-    let taken = told - left;
-    assert!(taken <= written * 102_400 + (256 << 10), "{told} were told, {written} times 100,000 taken");
+    assert!(left < 102_400, "{left} bytes are reported as free, and 100,000 are refused");
+    let taken = reported - left;
+    assert!(
+        taken <= written * 102_400 + (256 << 10),
+        "{reported} were reported, {written} times 100,000 taken"
+    );
 }
 
-/// Chunk after chunk is replaced by a copy, more in all than is kept for overwrites; a copy that is larger is new data.
+/// The replacements together exceed the overwrite reserve. A larger replacement counts as new data.
 #[test]
-fn a_full_store_takes_copies_of_what_it_has() {
+fn full_store_accepts_replacements() {
     let store = open(&Machine::new(4 << 20, SEGMENT));
     let mut chunks = 0;
     while write(&store, key(chunks), 0, &[1; 100_000]).is_ok() {
@@ -109,18 +111,18 @@ fn a_full_store_takes_copies_of_what_it_has() {
     nothing_leaks(&store);
 }
 
-/// A machine with a short journal, whose index has no room from the start.
-fn cramped() -> Machine {
+/// A machine with a short journal and an index that has no space.
+fn with_full_index() -> Machine {
     let machine = Machine::new(1 << 30, 64 << 10);
-    machine.index.refuse_after(0, no_room(), false);
+    machine.index.reject_after(0, no_space(), false);
     machine
 }
 
-/// The index never has room. Through many laps of the journal and crashes nothing is refused; with room, it gets all that it lacks.
+/// The index has no space through many checkpoints and crashes, and no call fails. It catches up when space returns.
 #[test]
-fn a_store_needs_no_room_on_its_disk() {
-    let (mut machine, mut model, mut random) = (cramped(), Model::new(), Random(5));
-    for _life in 0..10 {
+fn store_works_without_free_disk_space() {
+    let (mut machine, mut model, mut random) = (with_full_index(), Model::new(), Random(5));
+    for _restart in 0..10 {
         let store = open(&machine);
         compare(&store, &model);
         while store.counters().checkpoints < 10 {
@@ -129,33 +131,30 @@ fn a_store_needs_no_room_on_its_disk() {
         }
         store.close().unwrap();
         machine = machine.crash(&mut random);
-        machine.index.refuse_after(0, no_room(), false);
+        machine.index.reject_after(0, no_space(), false);
     }
     assert_eq!(machine.index.applied().unwrap(), 0);
-    machine.index.refuse_nothing();
+    machine.index.accept_all();
     let store = open(&machine);
-    while store.index.lacking_bytes().is_some() {
+    while store.index.pending_bytes().is_some() {
         store.close().unwrap();
     }
-    machine.summaries.iter().for_each(|file| file.fail_reads(true));
+    machine.spills.iter().for_each(|file| file.fail_reads(true));
     compare(&open(&machine), &model);
 }
 
-/// Power is lost while a summary is written, the first of its life or a later one.
+/// Power is lost during the first spill after a start, or during a later one.
 #[test]
-fn a_torn_summary_loses_nothing() {
+fn torn_spill_loses_nothing() {
     for seed in seeds(0, 40) {
-        let _told = Told(seed);
-        let (mut machine, mut random, mut committed) = (cramped(), Random(seed), None);
-        for _life in 0..4 {
+        let _guard = SeedGuard(seed);
+        let (mut machine, mut random, mut committed) = (with_full_index(), Random(seed), None);
+        for _restart in 0..4 {
             let store = open(&machine);
             assert!(content(&store, key(0)).unwrap() == committed);
             let laps = random.below(3);
             loop {
-                machine
-                    .summaries
-                    .iter()
-                    .for_each(|file| file.fail_sync(store.counters().checkpoints == laps));
+                machine.spills.iter().for_each(|file| file.fail_sync(store.counters().checkpoints == laps));
                 write(&store, key(0), 0, &random.bytes(9000)).unwrap();
                 if store.commit().is_err() {
                     break;
@@ -163,33 +162,33 @@ fn a_torn_summary_loses_nothing() {
                 committed = content(&store, key(0)).unwrap();
             }
             machine = machine.crash(&mut random);
-            machine.index.refuse_after(0, no_room(), false);
+            machine.index.reject_after(0, no_space(), false);
         }
     }
 }
 
-/// Without the newest summary, what it sums up is lost: that is never taken for an older state.
+/// Without the newest spill, the store fails to open. It never shows an older state.
 #[test]
-fn a_lost_summary_is_refused() {
+fn lost_spill_is_detected() {
     for laps in 1..=3 {
-        let machine = cramped();
+        let machine = with_full_index();
         let store = open(&machine);
         while store.counters().checkpoints < laps {
             write(&store, key(0), 0, &[1; 5000]).unwrap();
             store.commit().unwrap();
         }
         drop(store);
-        machine.summaries[(laps as usize - 1) % 2].flip(0, 50 * 8);
+        machine.spills[(laps as usize - 1) % 2].flip(0, 50 * 8);
         let refused = try_open(&machine, LIMITS).unwrap_err().to_string();
         assert!(refused.contains("and the index ends with record"), "{refused}");
     }
 }
 
-/// More has changed than a summary holds: commits are refused, and nothing is lost. The first one with room carries it out,
-/// together with what came after.
+/// The changes exceed a spill file, so commits fail but lose nothing. The first commit with space includes the later
+/// writes.
 #[test]
-fn a_commit_without_room_is_made_up_for() {
-    let machine = cramped();
+fn failed_commit_is_completed_later() {
+    let machine = with_full_index();
     let store = open(&machine);
     let commit = |n| write(&store, key(n), 0, b"first").and_then(|_| store.commit());
     let (last, refused) = (0..).find_map(|n| Some((key(n), commit(n).err()?))).unwrap();
@@ -198,10 +197,10 @@ fn a_commit_without_room_is_made_up_for() {
     assert_eq!(store.commit(), Err(StoreError::NoSpace));
     assert_eq!(content(&store, last).unwrap().unwrap(), (2, b"firsecond".to_vec()));
     assert!(store.pressure() > Pressure::Clean);
-    // Room for one slice is enough.
-    machine.index.refuse_after(1, no_room(), false);
+    // Space for one slice is enough.
+    machine.index.reject_after(1, no_space(), false);
     store.commit().unwrap();
-    assert!(store.index.lacking_bytes() > Some(4096));
+    assert!(store.index.pending_bytes() > Some(4096));
     assert_eq!(store.pressure(), Pressure::Clean);
     nothing_leaks(&store);
     let store = open(&machine.crash(&mut Random(1)));

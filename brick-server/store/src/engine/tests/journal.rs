@@ -1,4 +1,4 @@
-//! The journal and what it has to do with the rest.
+//! The journal, and its consistency with the index and the owner table.
 
 use super::medium::STORE;
 use super::*;
@@ -6,9 +6,8 @@ use crate::journal::log::{self, Appended, Log};
 use crate::journal::record::RecordHead;
 use crate::owners;
 
-/// Records in the middle that can't be read, with later ones behind them: refused.
 #[test]
-fn a_hole_is_refused() {
+fn journal_with_gap_is_rejected() {
     let machine = machine();
     let store = open(&machine);
     for n in 0..5 {
@@ -37,9 +36,9 @@ fn a_hole_is_refused() {
     assert!(refused.contains("neither of its files begins as it should"), "{refused}");
 }
 
-/// As a user may have written it, and the lap before has left it: at the journal's end, and behind it.
+/// The previous use of a segment can leave user data at and after the journal's end.
 #[test]
-fn data_that_looks_like_a_record_is_none() {
+fn data_that_resembles_a_record_is_ignored() {
     let machine = machine();
     let mut head = RecordHead::of(STORE + 1, 7, b"", 512).encode();
     head[4] = 99;
@@ -51,7 +50,7 @@ fn data_that_looks_like_a_record_is_none() {
     assert_eq!(open(&machine).usage().chunks, 0);
 }
 
-/// A record that was cut off is no record; the next one takes its place.
+/// The next record overwrites the torn one.
 #[test]
 fn a_torn_tail_is_no_record() {
     let machine = machine();
@@ -72,10 +71,9 @@ fn a_torn_tail_is_no_record() {
     assert_eq!(content(&store, key(0)).unwrap().unwrap(), (2, b"other".to_vec()));
 }
 
-/// An index that is newer than the journal, or older than where it begins, and a journal of
-/// another brick are refused.
+/// The store rejects an index that is newer than the journal or older than its start, and another brick's journal.
 #[test]
-fn an_index_that_does_not_fit_is_refused() {
+fn mismatched_index_is_rejected() {
     let machine = machine();
     let store = open(&machine);
     for _ in 0..3 {
@@ -91,7 +89,7 @@ fn an_index_that_does_not_fit_is_refused() {
     assert!(log::format(&other, 99, SEGMENT).is_ok());
     let refused = try_open(&machine, LIMITS).unwrap_err().to_string();
     assert!(refused.contains("it belongs to another brick"), "{refused}");
-    // A journal that was trimmed, and an index from before that.
+    // A journal after a checkpoint, with an index from before it.
     let machine = Machine::new(1 << 30, 64 << 10);
     let store = open(&machine);
     while store.counters().checkpoints == 0 {
@@ -104,9 +102,8 @@ fn an_index_that_does_not_fit_is_refused() {
     assert!(refused.contains("and the index ends with record 0"), "{refused}");
 }
 
-/// The segments take turns; what is in neither is trimmed.
 #[test]
-fn segments_take_turns() {
+fn segments_alternate() {
     let disks = [FaultyDisk::new(64 << 10), FaultyDisk::new(64 << 10)];
     log::format(&disks, 7, 64 << 10).unwrap();
     let mut log = Log::open(disks.clone(), 7, 0, &mut |_, _| panic!("nothing there yet")).unwrap();
@@ -138,9 +135,9 @@ fn segments_take_turns() {
     assert!(switched > 5);
 }
 
-/// After the journal was trimmed, the table of owners tells of every block whose it is.
+/// After a checkpoint, the owner table has the owner of every block.
 #[test]
-fn owners_are_there_after_a_trim() {
+fn owners_survive_a_checkpoint() {
     let machine = Machine::new(1 << 30, 64 << 10);
     let store = open(&machine);
     let mut random = Random(4);
@@ -149,7 +146,7 @@ fn owners_are_there_after_a_trim() {
         step(&store, &mut model, &mut random, 60_000).unwrap();
         store.commit().unwrap();
     }
-    // One more, which empties it.
+    // One more checkpoint empties the journal.
     let before = store.counters().checkpoints;
     let mut known = BTreeMap::new();
     while store.counters().checkpoints == before {

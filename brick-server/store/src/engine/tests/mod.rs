@@ -41,10 +41,10 @@ const LIMITS: Limits = Limits {
     overlay_entries: 1 << 20,
     overlay_bytes: 1 << 40,
     small_bytes: 64 << 10,
-    held_bytes: 1 << 40,
+    unstable_deferred_bytes: 1 << 40,
     journal_data_bytes: 64 << 10,
     deferred_bytes: 128 << 10,
-    backlog_bytes: 4 << 10,
+    write_buffer_bytes: 4 << 10,
     io: Io::Auto,
 };
 
@@ -87,7 +87,7 @@ fn content(store: &TestStore, key: ChunkKey) -> Result<Option<(u64, Vec<u8>)>, S
     Ok(Some((header.version.0, read.data.to_vec())))
 }
 
-/// What chunks are to be: a version and bytes.
+/// The expected version and bytes of each chunk.
 type Model = BTreeMap<ChunkKey, (u64, Vec<u8>)>;
 
 /// One random step on both store and model.
@@ -125,7 +125,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
         }
         8 => {
             let len = random.below(size) as usize;
-            let done = store.cut(key, len as u32)?;
+            let done = store.truncate(key, len as u32)?;
             assert_eq!(done.is_some(), bytes.len() > len);
             if done.is_some() {
                 bytes.truncate(len);
@@ -167,7 +167,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
             for (offset, part) in (0..).step_by(part_bytes).zip(bytes.chunks_mut(part_bytes)) {
                 match random.below(5) {
                     0 => part.fill(0),
-                    1 | 2 => store.stage_kept(&mut staged, Extent { offset, len: part.len() as u32 })?,
+                    1 | 2 => store.stage_existing(&mut staged, Extent { offset, len: part.len() as u32 })?,
                     _ => {
                         part.copy_from_slice(&random.sealed_blocks(part.len()));
                         store.stage(&mut staged, offset, &Bytes::copy_from_slice(part))?;
@@ -183,7 +183,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
     Ok(())
 }
 
-/// Everything a store says must be what the model says.
+/// Asserts that the store matches the model.
 fn compare(store: &TestStore, model: &Model) {
     for n in 0..6 {
         let key = key(n);
@@ -235,13 +235,13 @@ fn slots(store: &TestStore) -> BTreeMap<(ChunkKey, u32), Slot> {
     out
 }
 
-/// Where those are; a place that several have comes several times.
+/// The positions of the committed blocks. A shared block appears once for each owner.
 fn positions(store: &TestStore) -> Vec<u64> {
     slots(store).into_values().map(|slot| slot.position).collect()
 }
 
-/// What an index on a full disk says.
-fn no_room() -> IndexError {
+/// The error of an index on a full disk.
+fn no_space() -> IndexError {
     IndexError::NoSpace("full".to_owned())
 }
 
@@ -257,8 +257,8 @@ fn nothing_leaks(store: &TestStore) {
     assert_eq!(blocks, positions.len() as u64);
 }
 
-/// The seeds to run: `BRICKYARD_SEED` alone, or as many from `first` on as is said; with
-/// `BRICKYARD_CRASH_RUNS` as many as that instead of `normally`.
+/// The seeds to run: `normally` of them from `first` on. `BRICKYARD_CRASH_RUNS` overrides the count, and
+/// `BRICKYARD_SEED` selects one seed.
 fn seeds(first: u64, normally: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("BRICKYARD_SEED") {
@@ -267,15 +267,15 @@ fn seeds(first: u64, normally: u64) -> std::ops::Range<u64> {
     }
 }
 
-/// Whether somebody chose the seeds: then they need not meet every case.
+/// Whether the environment selects the seeds. They need not cover every case then.
 fn is_chosen() -> bool {
     std::env::var("BRICKYARD_SEED").is_ok() || std::env::var("BRICKYARD_CRASH_RUNS").is_ok()
 }
 
-/// Says which seed it was when a test fails.
-struct Told(u64);
+/// Prints the seed when a test fails.
+struct SeedGuard(u64);
 
-impl Drop for Told {
+impl Drop for SeedGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("failed with BRICKYARD_SEED={}", self.0);
