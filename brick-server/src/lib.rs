@@ -51,6 +51,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use store::dir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -120,20 +121,28 @@ struct Supervised {
     openings: BTreeMap<BrickId, Opening>,
 }
 
-/// Opens a brick and serves it.
+/// Opens a brick and serves it. The future is boxed so that the server is compiled here, and not in each caller.
 ///
 /// # Errors
 /// See [`Error`]; the directory is untouched if it is refused.
-pub async fn start(config: Config, net: Net) -> Result<Running, Error> {
-    let (running, _) = start_all(vec![config], net).await?;
-    Ok(running)
+#[inline(never)]
+pub fn start(config: Config, net: Net) -> BoxFuture<'static, Result<Running, Error>> {
+    Box::pin(async { Ok(start_all(vec![config], net).await?.0) })
 }
+
+/// A running server, and the bricks that it could not open, each with its error.
+pub type Started = (Running, Vec<(Config, Error)>);
 
 /// Opens several bricks and serves them at one endpoint: those that can be, with what is wrong with each of the others.
 ///
 /// # Errors
 /// See [`Error`]; no brick can be served then.
-pub async fn start_all(configs: Vec<Config>, net: Net) -> Result<(Running, Vec<(Config, Error)>), Error> {
+#[inline(never)]
+pub fn start_all(configs: Vec<Config>, net: Net) -> BoxFuture<'static, Result<Started, Error>> {
+    Box::pin(open_and_serve(configs, net))
+}
+
+async fn open_and_serve(configs: Vec<Config>, net: Net) -> Result<Started, Error> {
     let (listen, cluster) = configs.first().map(|c| (c.listen, c.cluster)).ok_or(Error::Config)?;
     if configs.iter().any(|c| c.listen != listen || c.cluster != cluster) {
         return Err(Error::Config);
@@ -190,7 +199,12 @@ impl Running {
     ///
     /// # Errors
     /// See [`Error`]; the others are served as before.
-    pub async fn add(&self, config: Config) -> Result<(), Error> {
+    #[inline(never)]
+    pub fn add(&self, config: Config) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.open_and_supervise(config))
+    }
+
+    async fn open_and_supervise(&self, config: Config) -> Result<(), Error> {
         if config.listen != self.listen || config.cluster != self.cluster {
             return Err(Error::Config);
         }

@@ -35,6 +35,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -91,6 +92,26 @@ impl Mount {
     /// # Errors
     /// As [`Mount::start`].
     pub async fn start_with_contexts(
+        client: Client,
+        mountpoint: &Path,
+        config: MountConfig,
+        contexts: Vec<String>,
+    ) -> Result<Mount, Error> {
+        Mount::start_boxed(client, mountpoint, config, contexts).await
+    }
+
+    /// The future is boxed so that the FUSE adapter is compiled here, and not in each caller.
+    #[inline(never)]
+    fn start_boxed(
+        client: Client,
+        mountpoint: &Path,
+        config: MountConfig,
+        contexts: Vec<String>,
+    ) -> BoxFuture<'_, Result<Mount, Error>> {
+        Box::pin(Mount::attach_and_serve(client, mountpoint, config, contexts))
+    }
+
+    async fn attach_and_serve(
         client: Client,
         mountpoint: &Path,
         config: MountConfig,

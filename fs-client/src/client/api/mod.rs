@@ -24,6 +24,7 @@ mod xattrs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use wire::id::{Ino, SessionId};
@@ -71,8 +72,16 @@ impl Client {
     /// # Errors
     /// [`Error::Deadline`] if nobody answers, [`Error::Net`] if somebody refuses.
     pub async fn connect(config: ClientConfig, net: Net) -> Result<Client, Error> {
-        let files = Files::start(Rpc::connect(config, net).await?);
-        Ok(Client { files, watches: Arc::new(Semaphore::new(watch::WAITS)) })
+        Client::connect_boxed(config, net).await
+    }
+
+    /// The future is boxed so that the client's background tasks are compiled here, and not in each caller.
+    #[inline(never)]
+    fn connect_boxed(config: ClientConfig, net: Net) -> BoxFuture<'static, Result<Client, Error>> {
+        Box::pin(async {
+            let files = Files::start(Rpc::connect(config, net).await?);
+            Ok(Client { files, watches: Arc::new(Semaphore::new(watch::WAITS)) })
+        })
     }
 
     /// Who else changes the files.
