@@ -13,9 +13,9 @@ use super::table::{self, FS_TYPE, Listed, mounted_at};
 use super::{SharedPath, kernel, unprivileged};
 use crate::error::{Error, MountProblem};
 
-/// A mount of ours.
+/// The mount point of a Brickyard mount.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct MountPoint {
     pub(crate) path: SharedPath,
     /// `major:minor`, as the kernel's directories name it.
     device: String,
@@ -123,7 +123,7 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
 
 /// See [`Mount::mark_if_dead`](super::Mount::mark_if_dead).
 pub(crate) fn mark_if_dead(path: &Path) -> io::Result<bool> {
-    if Place::of_mount(path).is_none() {
+    if MountPoint::of_mount(path).is_none() {
         return Ok(false);
     }
     // The descriptor keeps naming this mount, even if a new one takes its place meanwhile.
@@ -145,7 +145,7 @@ fn unmount(path: &Path, flags: UnmountFlags) -> io::Result<()> {
     Ok(rustix::mount::unmount(path, flags | UnmountFlags::NOFOLLOW)?)
 }
 
-impl Place {
+impl MountPoint {
     /// The mount of ours at a path.
     pub(crate) fn of_mount(path: &Path) -> Option<Self> {
         let listed = mounted_at(path).filter(|listed| listed.fs_type == FS_TYPE)?;

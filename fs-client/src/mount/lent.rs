@@ -30,9 +30,9 @@ const MARGIN: Duration = Duration::from_millis(120);
 /// Directories that can be lent at a time; where two share a place, the kernel asks for one of them.
 const PLACES: usize = 1024;
 
-/// How the kernel has asked.
+/// How the kernel has asked for an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum LookupKind {
     /// For a name: it may not have the inode yet, or keep old access lists.
     ByName,
     /// For the attributes of an inode that it has.
@@ -73,7 +73,7 @@ impl Loans {
     }
 
     /// Notes what the kernel is about to be told under a lease that lasts `until` then. Whether it is lent.
-    fn tell(&mut self, dir: &Attr, asked: Asked, until: Instant, now: Instant) -> bool {
+    fn tell(&mut self, dir: &Attr, asked: LookupKind, until: Instant, now: Instant) -> bool {
         let told = Told { ino: dir.ino, rights: Rights::of(dir), at: now, lent: None };
         let place = &mut self.0[dir.ino.0 as usize % PLACES];
         match place.filter(|before| now < before.at + LEASE) {
@@ -84,7 +84,7 @@ impl Loans {
             }
             Some(before) if before.rights == told.rights => false,
             _ => {
-                if asked == Asked::ByNumber {
+                if asked == LookupKind::ByNumber {
                     *place = Some(told);
                 }
                 false
@@ -115,7 +115,13 @@ impl Lent {
     }
 
     /// Has the kernel told these attributes by `answer`, which is given how long it may keep them.
-    pub(super) fn tell(&self, client: &Client, attr: &Attr, asked: Asked, answer: impl FnOnce(Duration)) {
+    pub(super) fn tell(
+        &self,
+        client: &Client,
+        attr: &Attr,
+        asked: LookupKind,
+        answer: impl FnOnce(Duration),
+    ) {
         let begun = Instant::now();
         let is_lent = attr.kind == FileKind::Directory
             && client.lend(attr, |until| locked(&self.loans).tell(attr, asked, until, begun));
@@ -137,14 +143,14 @@ impl Borrower for Lent {
 
 #[cfg(test)]
 mod tests {
-    use super::Asked::{ByName, ByNumber};
+    use super::LookupKind::{ByName, ByNumber};
     use super::*;
     use crate::client::blank_attr;
 
     const DIR: Ino = Ino(7);
 
     /// Under a new lease.
-    fn lends(loans: &mut Loans, dir: &Attr, asked: Asked, now: Instant) -> bool {
+    fn lends(loans: &mut Loans, dir: &Attr, asked: LookupKind, now: Instant) -> bool {
         loans.tell(dir, asked, now + LEASE, now)
     }
 

@@ -44,7 +44,7 @@ use wire::id::Ino;
 use wire::meta::FileKind;
 use wire::status::FsError;
 
-use self::check::Place;
+use self::check::MountPoint;
 pub use self::check::mount_that_has;
 pub use self::kernel::{watch_from, watch_position};
 pub use self::xattrs::SYNC_XATTR;
@@ -59,7 +59,7 @@ const HANDSHAKE: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub struct Mount {
     client: Client,
-    place: Place,
+    point: MountPoint,
     stop_timeout: Duration,
     /// Is to become true before it ends.
     ending: watch::Sender<bool>,
@@ -127,12 +127,12 @@ impl Mount {
         let watcher = Watcher(client.runtime().spawn(adapter.interrupts().clone().watch()).abort_handle());
         let path = checked.clone();
         let (stop_timeout, readahead) = (config.stop_timeout, config.kernel_readahead_kib);
-        let place = blocking(mountpoint, move || begin(adapter, &path, &config, &contexts, done)).await??;
-        place.set_readahead(readahead);
-        let watched = place.clone();
+        let point = blocking(mountpoint, move || begin(adapter, &path, &config, &contexts, done)).await??;
+        point.set_readahead(readahead);
+        let watched = point.clone();
         client.follow_mount(move || !watched.is_attached());
-        tracing::info!(mountpoint = %place.path.display(), device = place.device(), "mounted");
-        Ok(Mount { client, place, stop_timeout, ending, ended, _watcher: watcher })
+        tracing::info!(mountpoint = %point.path.display(), device = point.device(), "mounted");
+        Ok(Mount { client, point, stop_timeout, ending, ended, _watcher: watcher })
     }
 
     /// Whether something could be mounted here: what [`Mount::start`] looks at first, for whoever
@@ -172,7 +172,7 @@ impl Mount {
 
     /// Where it is mounted.
     pub fn path(&self) -> &Path {
-        &self.place.path
+        &self.point.path
     }
 
     /// Waits until it is unmounted, by whomever.
@@ -214,8 +214,8 @@ impl Mount {
 
     async fn unmount(&self) {
         for flags in [UnmountFlags::empty(), UnmountFlags::DETACH] {
-            let place = self.place.clone();
-            let work = tokio::task::spawn_blocking(move || place.unmount(flags));
+            let point = self.point.clone();
+            let work = tokio::task::spawn_blocking(move || point.unmount(flags));
             match timeout(self.stop_timeout, work).await {
                 Ok(Ok(Ok(()))) => break,
                 Ok(Ok(Err(error))) => tracing::debug!(?flags, %error, "could not unmount"),
@@ -226,7 +226,7 @@ impl Mount {
             return;
         }
         // Somebody still has a file open, or another mount namespace holds a copy.
-        match self.place.abort() {
+        match self.point.abort() {
             Ok(()) => tracing::warn!("cut off a mount that was still in use"),
             Err(error) => {
                 tracing::warn!(%error, "the mount is still in use, and cannot be cut off through /sys/fs/fuse")
@@ -241,7 +241,7 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         if !*self.ended.borrow()
-            && let Err(error) = self.place.unmount(UnmountFlags::DETACH)
+            && let Err(error) = self.point.unmount(UnmountFlags::DETACH)
         {
             tracing::debug!(%error, "could not detach a mount that was dropped");
         }
@@ -298,24 +298,25 @@ fn begin(
     config: &MountConfig,
     contexts: &[String],
     done: watch::Sender<bool>,
-) -> Result<Place, Error> {
+) -> Result<MountPoint, Error> {
     let failed =
         |detail: String| Error::MountPoint { path: path.to_owned(), problem: MountProblem::System(detail) };
-    let wanted = adapter.wanted(config.threads, config.max_background);
+    let wanted = adapter.init_options(config.threads, config.max_background);
     let connection = kernel::attach(path, kernel::Options { contexts, ..options(config) }, wanted)
         .map_err(|e| failed(refusal(&e)))?;
-    let place = Place::of_mount(path).ok_or_else(|| failed("it is not in the list of mounts".to_owned()))?;
+    let point =
+        MountPoint::of_mount(path).ok_or_else(|| failed("it is not in the list of mounts".to_owned()))?;
     let interrupts = adapter.interrupts().clone();
     let done = move || {
         done.send_replace(true);
     };
     kernel::serve(connection, Arc::new(adapter), &interrupts, done).map_err(|error| {
-        if let Err(error) = place.unmount(UnmountFlags::DETACH) {
+        if let Err(error) = point.unmount(UnmountFlags::DETACH) {
             tracing::warn!(%error, "what could not be served could not be unmounted either");
         }
         failed(error.to_string())
     })?;
-    Ok(place)
+    Ok(point)
 }
 
 /// Explains a failed mount. Root is denied only inside a container.

@@ -30,37 +30,37 @@ pub(super) fn is_one(attribute: &[u8]) -> bool {
     attribute == USAGE || attribute.starts_with(QUOTA)
 }
 
-/// What is asked for.
+/// The quota attribute that a request names.
 #[derive(Debug, PartialEq, Eq)]
-enum Asked {
+enum QuotaAttribute {
     Usage,
     Limits,
     User(QuotaOf),
     List(usize),
 }
 
-fn asked(attribute: &[u8], uid: u32) -> Option<Asked> {
+fn asked(attribute: &[u8], uid: u32) -> Option<QuotaAttribute> {
     let number = |rest: &[u8]| {
         let digits = !rest.is_empty() && rest.iter().all(u8::is_ascii_digit);
         std::str::from_utf8(rest).ok().filter(|_| digits)?.parse::<u32>().ok()
     };
     if let Some(rest) = attribute.strip_prefix(USER) {
         return match rest {
-            b"" => Some(Asked::User(QuotaOf::User(uid))),
-            b".each" => Some(Asked::User(QuotaOf::EachUser)),
-            _ => Some(Asked::User(QuotaOf::User(number(rest.strip_prefix(b".")?)?))),
+            b"" => Some(QuotaAttribute::User(QuotaOf::User(uid))),
+            b".each" => Some(QuotaAttribute::User(QuotaOf::EachUser)),
+            _ => Some(QuotaAttribute::User(QuotaOf::User(number(rest.strip_prefix(b".")?)?))),
         };
     }
     if let Some(rest) = attribute.strip_prefix(LIST) {
-        return Some(Asked::List(if rest.is_empty() {
+        return Some(QuotaAttribute::List(if rest.is_empty() {
             0
         } else {
             number(rest.strip_prefix(b".")?)? as usize
         }));
     }
     match attribute {
-        USAGE => Some(Asked::Usage),
-        QUOTA => Some(Asked::Limits),
+        USAGE => Some(QuotaAttribute::Usage),
+        QUOTA => Some(QuotaAttribute::Limits),
         _ => None,
     }
 }
@@ -68,13 +68,15 @@ fn asked(attribute: &[u8], uid: u32) -> Option<Asked> {
 /// Its value, for a user.
 pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], uid: u32) -> Result<Bytes, Error> {
     let text = match asked(attribute, uid).ok_or(FsError::NoAttribute)? {
-        Asked::Usage => line(&Quota { limits: Limits::NONE, ..of_dir(client, ino).await? }, Shown::Usage),
-        Asked::Limits => line(&of_dir(client, ino).await?, Shown::Limits),
-        Asked::User(of) if uid == 0 || of == QuotaOf::User(uid) || of == QuotaOf::EachUser => {
+        QuotaAttribute::Usage => {
+            line(&Quota { limits: Limits::NONE, ..of_dir(client, ino).await? }, Shown::Usage)
+        }
+        QuotaAttribute::Limits => line(&of_dir(client, ino).await?, Shown::Limits),
+        QuotaAttribute::User(of) if uid == 0 || of == QuotaOf::User(uid) || of == QuotaOf::EachUser => {
             line(&client.quota(of).await?, Shown::Both)
         }
-        Asked::List(after) if uid == 0 => lines(&client.quotas().await?, after),
-        Asked::User(_) | Asked::List(_) => return Err(FsError::NotPermitted.into()),
+        QuotaAttribute::List(after) if uid == 0 => lines(&client.quotas().await?, after),
+        QuotaAttribute::User(_) | QuotaAttribute::List(_) => return Err(FsError::NotPermitted.into()),
     };
     Ok(text.into())
 }
@@ -96,9 +98,9 @@ pub(super) async fn set(
     uid: u32,
 ) -> Result<(), Error> {
     let of = match asked(attribute, uid).ok_or(FsError::NotPermitted)? {
-        Asked::Limits => QuotaOf::Dir(ino),
-        Asked::User(of) => of,
-        Asked::Usage | Asked::List(_) => return Err(FsError::NotPermitted.into()),
+        QuotaAttribute::Limits => QuotaOf::Dir(ino),
+        QuotaAttribute::User(of) => of,
+        QuotaAttribute::Usage | QuotaAttribute::List(_) => return Err(FsError::NotPermitted.into()),
     };
     if uid != 0 {
         return Err(FsError::NotPermitted.into());
@@ -245,12 +247,12 @@ mod tests {
     #[test]
     fn names_are_understood() {
         let of = |name: &str| asked(format!("user.brickyard.{name}").as_bytes(), 5);
-        assert_eq!(of("usage"), Some(Asked::Usage));
-        assert_eq!(of("quota"), Some(Asked::Limits));
-        assert_eq!(of("quota.user"), Some(Asked::User(QuotaOf::User(5))));
-        assert_eq!(of("quota.user.7"), Some(Asked::User(QuotaOf::User(7))));
-        assert_eq!(of("quota.user.each"), Some(Asked::User(QuotaOf::EachUser)));
-        assert_eq!(of("quota.list.9"), Some(Asked::List(9)));
+        assert_eq!(of("usage"), Some(QuotaAttribute::Usage));
+        assert_eq!(of("quota"), Some(QuotaAttribute::Limits));
+        assert_eq!(of("quota.user"), Some(QuotaAttribute::User(QuotaOf::User(5))));
+        assert_eq!(of("quota.user.7"), Some(QuotaAttribute::User(QuotaOf::User(7))));
+        assert_eq!(of("quota.user.each"), Some(QuotaAttribute::User(QuotaOf::EachUser)));
+        assert_eq!(of("quota.list.9"), Some(QuotaAttribute::List(9)));
         for none in ["quotas", "quota.user.", "quota.user.x", "quota.user7", "quota.list.-1", "usages"] {
             assert_eq!(of(none), None, "{none}");
         }

@@ -30,7 +30,7 @@ pub(crate) use chunks::{ChunkListing, Fill};
 pub(crate) use leaderless::reads_file;
 pub(crate) use namespace::Answer;
 pub(crate) use retry::Retry;
-pub(crate) use session::{Asked, slept};
+pub(crate) use session::{RequestTime, slept};
 
 use crate::config::ClientConfig;
 use crate::error::Error;

@@ -13,7 +13,7 @@ use wire::status::{Advice, Status};
 
 use super::Rpc;
 use super::retry::Retry;
-use super::session::{self, Asked};
+use super::session::{self, RequestTime};
 use crate::error::Error;
 use crate::metrics::add;
 
@@ -229,7 +229,7 @@ impl Rpc {
             // First: what is in the list is closed by a later call.
             let number = tell.then(|| self.session.take_number());
             let open = self.listener().filter(|_| tell).map(|listener| listener.open_files());
-            let asked = Asked::now();
+            let asked = RequestTime::now();
             let deadline = asked.at + self.renewal_limit();
             let call = MetaCall {
                 session: Some(session),

@@ -37,15 +37,15 @@ struct Numbers {
     awaited: BTreeSet<u64>,
 }
 
-/// When something was asked for.
+/// The time at which a request was sent.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asked {
+pub(crate) struct RequestTime {
     pub(super) at: Instant,
     /// How long the machine had slept by then.
     slept: Duration,
 }
 
-impl Asked {
+impl RequestTime {
     pub(crate) fn now() -> Self {
         // First: what it sleeps in between counts.
         let slept = slept();
@@ -64,9 +64,9 @@ pub(crate) struct Session {
     current: Mutex<(SessionId, Duration)>,
     numbers: Mutex<Numbers>,
     /// How long it lives without being heard, and when the last call was made that kept it alive.
-    trust: Mutex<(Duration, Asked)>,
+    trust: Mutex<(Duration, RequestTime)>,
     /// When steps in estates were told last that were taken: who is at work there is heard by that, though it does not keep the session alive.
-    told: Mutex<Asked>,
+    told: Mutex<RequestTime>,
     is_revoked: AtomicBool,
     /// It was heard, or another one has taken its place.
     pub(crate) renewed: Notify,
@@ -81,7 +81,7 @@ pub(crate) struct Session {
 
 impl Session {
     /// One that was `asked` for then.
-    pub(crate) fn new((grant, asked): (SessionGrant, Asked)) -> Self {
+    pub(crate) fn new((grant, asked): (SessionGrant, RequestTime)) -> Self {
         Self {
             trust: Mutex::new((ttl_of(&grant), asked)),
             told: Mutex::new(asked),
@@ -101,7 +101,7 @@ impl Session {
     }
 
     /// A new session takes the place of this one.
-    pub(super) fn replace(&self, grant: &SessionGrant, asked: Asked) {
+    pub(super) fn replace(&self, grant: &SessionGrant, asked: RequestTime) {
         *locked(&self.trust) = (ttl_of(grant), asked);
         *locked(&self.current) = (grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))));
     }
@@ -119,7 +119,7 @@ impl Session {
     }
 
     /// The namespace has answered a call that keeps the session alive and was made then.
-    pub(super) fn note_heard(&self, asked: Asked) {
+    pub(super) fn note_heard(&self, asked: RequestTime) {
         let mut trust = locked(&self.trust);
         if asked.at > trust.1.at {
             trust.1 = asked;
@@ -129,7 +129,7 @@ impl Session {
     }
 
     /// The namespace has taken steps that it was told then.
-    pub(crate) fn note_told(&self, asked: Asked) {
+    pub(crate) fn note_told(&self, asked: RequestTime) {
         *locked(&self.told) = asked;
         self.renewed.notify_waiters();
     }
@@ -218,7 +218,7 @@ pub(super) async fn open(
     (config, metrics): (&ClientConfig, &Metrics),
     (members, net): (&Members, &Net),
     deadline: Instant,
-) -> Result<(SessionGrant, Asked), Error> {
+) -> Result<(SessionGrant, RequestTime), Error> {
     let call = || MetaCall {
         session: None,
         seq: CallSeq(0),
@@ -239,7 +239,7 @@ pub(super) async fn open(
         }
         add(&metrics.meta_calls, 1);
         let attempt = retry.attempt(config.attempt_timeout);
-        let asked = Asked::now();
+        let asked = RequestTime::now();
         match members.ask(net, &call(), Bytes::new(), attempt).await {
             Ok((MetaReply::Cluster(ClusterReply::Session(grant)), _)) => {
                 add(&metrics.sessions, 1);
@@ -270,11 +270,11 @@ mod tests {
     async fn whoever_tells_steps_is_heard() {
         let map = ClusterMap::new(ClusterId([1; 16]), 1);
         let grant = SessionGrant { session: SessionId(1), ttl_ms: 12_000, renew_ms: 3_000, map };
-        let session = Session::new((grant, Asked::now()));
+        let session = Session::new((grant, RequestTime::now()));
         let long = Duration::from_secs(9);
         tokio::time::advance(long).await;
         assert!(session.silent_for() >= long);
-        session.note_told(Asked::now());
+        session.note_told(RequestTime::now());
         assert!(session.silent_for() < long && session.unheard_for() >= long && session.is_in_jeopardy());
     }
 
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn time_asleep_counts() {
         let hour = Duration::from_secs(3600);
-        let asked = Asked { at: Instant::now(), slept: hour };
+        let asked = RequestTime { at: Instant::now(), slept: hour };
         assert!(asked.ago(hour) < hour);
         assert!(asked.ago(hour * 2) >= hour);
     }

@@ -17,7 +17,7 @@ use super::convert::{self, errno, name};
 use super::dir::DirHandle;
 use super::guards::{self, ProcessTrees};
 use super::handles::Handles;
-use super::kernel::{Handler, Interrupts, Notifier, Operation, Reply, Request, Wanted};
+use super::kernel::{Handler, InitOptions, Interrupts, Notifier, Operation, Reply, Request};
 use super::lent::Lent;
 use super::pages;
 use super::removed::Removed;
@@ -156,8 +156,8 @@ impl Adapter {
     }
 
     /// What is wanted of the kernel.
-    pub(crate) fn wanted(&self, threads: usize, max_background: u16) -> Wanted {
-        Wanted {
+    pub(crate) fn init_options(&self, threads: usize, max_background: u16) -> InitOptions {
+        InitOptions {
             max_write: MAX_WRITE_BYTES,
             max_background: max_background.max(64),
             // On a sole mount this would only drop what the kernel itself has just written, and a

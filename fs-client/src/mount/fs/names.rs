@@ -14,12 +14,12 @@ use crate::error::Error;
 use crate::mount::caching::Validity;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, SetAttr};
-use crate::mount::lent::Asked;
+use crate::mount::lent::LookupKind;
 use crate::mount::{changes, pages, sqlite};
 
 impl Adapter {
     /// Has the kernel told attributes that are known here without asking, by `answer`.
-    fn tell_known(&self, attr: &Attr, asked: Asked, answer: impl FnOnce(Validity)) {
+    fn tell_known(&self, attr: &Attr, asked: LookupKind, answer: impl FnOnce(Validity)) {
         let Some(lent) = self.lent.get() else { return answer(self.valid(attr.ino)) };
         lent.tell(&self.client, attr, asked, |directories| answer(Validity { directories, ..self.valid }));
     }
@@ -63,8 +63,9 @@ impl Adapter {
                 match self.client.known_name(parent, &entry) {
                     Some(Some(attr)) if !is_watch => {
                         note(attr.ino);
-                        return self
-                            .tell_known(&attr, Asked::ByName, |valid| valid.entry(self.root, reply, &attr));
+                        return self.tell_known(&attr, LookupKind::ByName, |valid| {
+                            valid.entry(self.root, reply, &attr)
+                        });
                     }
                     Some(None) if !is_watch => return reply.error(Errno::NOENT),
                     _ => {}
@@ -96,8 +97,9 @@ impl Adapter {
         let is_stale = |attr: &Attr| pages.as_ref().is_some_and(|pages| pages.are_stale(attr));
         let known = self.client.known_inode(ino);
         if let Some(attr) = known.as_ref().filter(|attr| !is_stale(attr)) {
-            return self
-                .tell_known(attr, Asked::ByNumber, |valid| answer(&self.client, valid, reply, attr.clone()));
+            return self.tell_known(attr, LookupKind::ByNumber, |valid| {
+                answer(&self.client, valid, reply, attr.clone())
+            });
         }
         let removed = self.removed.clone();
         self.spawn(reply, |client, reply| async move {

@@ -53,7 +53,7 @@ pub(in crate::mount) struct Options<'a> {
 
 /// The features and limits to request from the kernel.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::mount) struct Wanted {
+pub(in crate::mount) struct InitOptions {
     /// Largest payload of one request, in bytes.
     pub(in crate::mount) max_write: u32,
     /// Most background requests in flight.
@@ -68,7 +68,7 @@ pub(in crate::mount) struct Wanted {
     pub(in crate::mount) threads: usize,
 }
 
-impl Wanted {
+impl InitOptions {
     fn flags(self) -> InitFlags {
         // Without ATOMIC_O_TRUNC the kernel truncates in a request of its own, and clears the set-user-ID bit
         // as on other filesystems.
@@ -119,7 +119,7 @@ pub(super) struct Agreed {
 /// A `fuser` filesystem that handles `INIT` and nothing else.
 #[derive(Debug)]
 pub(super) struct Handshake {
-    wanted: Wanted,
+    wanted: InitOptions,
     outcome: mpsc::Sender<Agreed>,
 }
 
@@ -133,7 +133,7 @@ impl fuser::Filesystem for Handshake {
 #[derive(Debug)]
 pub(in crate::mount) struct Connection {
     pub(super) device: Device,
-    pub(super) wanted: Wanted,
+    pub(super) wanted: InitOptions,
     pub(super) agreed: Agreed,
     /// Must outlive the request loop: dropping it removes a live mount that `fusermount3` made.
     pub(super) session: Session<Handshake>,
@@ -143,7 +143,11 @@ pub(in crate::mount) struct Connection {
 ///
 /// # Errors
 /// The system refuses the mount, or the kernel is too old. Nothing stays mounted then.
-pub(in crate::mount) fn attach(path: &Path, options: Options<'_>, wanted: Wanted) -> io::Result<Connection> {
+pub(in crate::mount) fn attach(
+    path: &Path,
+    options: Options<'_>,
+    wanted: InitOptions,
+) -> io::Result<Connection> {
     let (outcome, agreed) = mpsc::channel();
     let handshake = Handshake { wanted, outcome };
     let session = if rustix::process::geteuid().is_root() {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use tokio::sync::Notify;
 
-use super::reply::Asked;
+use super::reply::PendingRequest;
 use crate::locked;
 
 /// Wait between two looks at processes that were sent a signal.
@@ -44,7 +44,7 @@ struct State {
 struct Waiting {
     /// The thread that waits.
     pid: u32,
-    asked: Arc<Asked>,
+    asked: Arc<PendingRequest>,
     signalled: bool,
     /// What it does ends at any signal, and it answers then.
     cancel: Option<Arc<Notify>>,
@@ -62,7 +62,13 @@ impl Waiting {
 impl Interrupts {
     /// A request is not answered at once. `cancel` is notified at any signal: what programs expect to be interrupted
     /// is given up.
-    pub(super) fn waits(&self, unique: u64, pid: u32, asked: Arc<Asked>, cancel: Option<Arc<Notify>>) {
+    pub(super) fn waits(
+        &self,
+        unique: u64,
+        pid: u32,
+        asked: Arc<PendingRequest>,
+        cancel: Option<Arc<Notify>>,
+    ) {
         let mut state = locked(&self.state);
         let early = state.early.iter().position(|other| *other == unique);
         let signalled = early.and_then(|at| state.early.remove(at)).is_some();
@@ -106,7 +112,7 @@ impl Interrupts {
 
     /// One look; whether some who were sent a signal still wait.
     fn answer_the_dying(&self) -> bool {
-        let signalled: Vec<(u32, Arc<Asked>)> = {
+        let signalled: Vec<(u32, Arc<PendingRequest>)> = {
             let state = locked(&self.state);
             let signalled = state.waiting.values().filter(|waiting| waiting.signalled);
             signalled.map(|waiting| (waiting.pid, waiting.asked.clone())).collect()

@@ -21,7 +21,7 @@ pub(super) use abi::{
     OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, WATCH_FROM,
     WATCH_POSITION,
 };
-pub(super) use attach::{Options, Wanted, attach, attach_dead};
+pub(super) use attach::{InitOptions, Options, attach, attach_dead};
 pub(super) use device::open as open_device;
 pub use device::{watch_from, watch_position};
 pub(super) use interrupts::Interrupts;

@@ -14,15 +14,15 @@ use super::device::Device;
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
 
-/// Something the kernel waits for: answered once.
+/// A request that the kernel waits for. It gets exactly one reply.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct PendingRequest {
     unique: u64,
     device: Arc<Device>,
     answered: AtomicBool,
 }
 
-impl Asked {
+impl PendingRequest {
     /// Answers, unless that was done; whether anybody heard it.
     fn send(&self, error: i32, parts: &[&[u8]]) -> bool {
         if self.answered.swap(true, Ordering::AcqRel) {
@@ -47,7 +47,7 @@ impl Asked {
 /// What is owed to one request. One that is forgotten is answered with `EIO`.
 #[derive(Debug)]
 pub(in crate::mount) struct Reply {
-    asked: Arc<Asked>,
+    asked: Arc<PendingRequest>,
     pid: u32,
     /// Where it is known as one that waits.
     waits: Option<Arc<Interrupts>>,
@@ -55,7 +55,7 @@ pub(in crate::mount) struct Reply {
 
 impl Reply {
     pub(super) fn new(unique: u64, pid: u32, device: &Arc<Device>) -> Reply {
-        let asked = Asked { unique, device: device.clone(), answered: AtomicBool::new(false) };
+        let asked = PendingRequest { unique, device: device.clone(), answered: AtomicBool::new(false) };
         Reply { asked: Arc::new(asked), pid, waits: None }
     }
 
@@ -276,9 +276,9 @@ pub(super) mod tests {
     }
 
     /// Something that is waited for, and what hears the answer.
-    pub(in super::super) fn asked() -> (Arc<Asked>, PipeReader) {
+    pub(in super::super) fn asked() -> (Arc<PendingRequest>, PipeReader) {
         let (device, reader) = device();
-        (Arc::new(Asked { unique: 2, device, answered: AtomicBool::new(false) }), reader)
+        (Arc::new(PendingRequest { unique: 2, device, answered: AtomicBool::new(false) }), reader)
     }
 
     /// What the kernel hears of it: the error, and what follows the head.

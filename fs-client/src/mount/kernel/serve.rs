@@ -7,7 +7,7 @@ use fuser::InitFlags;
 use rustix::io::Errno;
 
 use super::abi;
-use super::attach::{Connection, Wanted};
+use super::attach::{Connection, InitOptions};
 use super::device::Device;
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
@@ -67,7 +67,7 @@ pub(in crate::mount) fn serve(
 /// Listens until the mount is over.
 fn listen(
     device: &Arc<Device>,
-    (wanted, agreed): (Wanted, InitFlags),
+    (wanted, agreed): (InitOptions, InitFlags),
     handler: &impl Handler,
     interrupts: &Interrupts,
 ) -> io::Result<()> {

@@ -23,7 +23,7 @@ use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
 use crate::stuck::part_of_operation;
-use plan::{Plan, Wanted};
+use plan::{MissingPiece, Plan};
 
 /// The pieces that a stream reads ahead even if the client's window is full. The kernel reads nothing ahead for it.
 const STREAM_PIECES: u64 = 4;
@@ -81,7 +81,7 @@ impl Client {
             return None;
         }
         let plan = Plan::new(&file.inode.state(), offset, len as u64);
-        let in_memory = |wanted: &Wanted| {
+        let in_memory = |wanted: &MissingPiece| {
             let bytes = kept(file, wanted, reader).or_else(|| {
                 let outcome = locked(&file.readahead).find(&wanted.range(), wanted.file.version)?;
                 let Some(Ok(whole)) = &*outcome.borrow() else { return None };
@@ -174,7 +174,7 @@ impl Client {
     }
 
     /// One piece, from what was read before or from the bricks.
-    async fn piece(&self, file: &File, wanted: &Wanted, reader: Reader) -> Result<Bytes, Error> {
+    async fn piece(&self, file: &File, wanted: &MissingPiece, reader: Reader) -> Result<Bytes, Error> {
         let known = match kept(file, wanted, reader) {
             None => wait_for_ahead(file, wanted).await,
             kept => kept,
@@ -191,7 +191,12 @@ impl Client {
     }
 
     /// Reads a piece for a stream, together with what the stream will likely want next.
-    async fn read_and_keep(&self, file: &File, stream: &Stream, wanted: &Wanted) -> Result<Bytes, Error> {
+    async fn read_and_keep(
+        &self,
+        file: &File,
+        stream: &Stream,
+        wanted: &MissingPiece,
+    ) -> Result<Bytes, Error> {
         let (ino, range, layout) = (file.ino(), wanted.range(), &wanted.file.layout);
         let wider = self.files.streams.widen((ino, stream), &range, wanted.file.size);
         // Both ranges are within one piece.
@@ -249,12 +254,12 @@ impl Client {
 }
 
 /// The bytes of a piece, if the reader's stream has kept them.
-fn kept(file: &File, wanted: &Wanted, reader: Reader) -> Option<Bytes> {
+fn kept(file: &File, wanted: &MissingPiece, reader: Reader) -> Option<Bytes> {
     reader.stream(file)?.find(wanted.file.version, &wanted.range())
 }
 
 /// The bytes of a piece that is being read ahead or was, unless that fails.
-async fn wait_for_ahead(file: &File, wanted: &Wanted) -> Option<Bytes> {
+async fn wait_for_ahead(file: &File, wanted: &MissingPiece) -> Option<Bytes> {
     let mut outcome = locked(&file.readahead).find(&wanted.range(), wanted.file.version)?;
     let done = outcome.wait_for(Option::is_some).await.ok()?;
     let Some(Ok(whole)) = &*done else { return None };

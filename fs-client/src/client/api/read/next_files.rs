@@ -17,7 +17,7 @@ use crate::metrics::add;
 const _: () = assert!(MAX_WINDOW <= MAX_INLINE_BATCH);
 
 /// A file to read ahead, and where its bytes go.
-type Wanted = (Attr, watch::Sender<Outcome>);
+type Prefetch = (Attr, watch::Sender<Outcome>);
 
 /// The bytes that were read for a file, with the zeros that follow them.
 fn padded(attr: &Attr, bytes: Bytes) -> Bytes {
@@ -76,7 +76,7 @@ impl Client {
         let mut next = self.namespace().files_after(ino, MAX_WINDOW);
         // The bricks may lack what this client has written under its lease.
         next.retain(|(attr, _)| attr.size > 0 && attr.layout.is_valid() && !self.has_write_lease(attr.ino));
-        let (inline, on_bricks): (Vec<Wanted>, Vec<Wanted>) = {
+        let (inline, on_bricks): (Vec<Prefetch>, Vec<Prefetch>) = {
             let mut files = locked(&self.files.next_files);
             let added = next.into_iter().filter_map(|(attr, versions)| {
                 files.add(attr.ino, (attr.ctime, versions)).map(|done| (attr, done))
@@ -104,7 +104,7 @@ impl Client {
 }
 
 /// Gets the data of inline files with one request. The reader of a file that gets none asks for it as usual.
-async fn read_inline(namespace: Arc<Namespace>, files: Vec<Wanted>) {
+async fn read_inline(namespace: Arc<Namespace>, files: Vec<Prefetch>) {
     let request = FsRequest::GetInline(files.iter().map(|(attr, _)| attr.ino).collect());
     let found = match namespace.fs(request).await {
         Ok(FsReply::Inline(found)) => found,

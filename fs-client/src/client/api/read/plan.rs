@@ -25,14 +25,14 @@ pub(super) struct Moment {
 
 /// A piece that memory does not have.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wanted {
+pub(super) struct MissingPiece {
     /// Its offset in the file.
     pub(super) at: u64,
     pub(super) piece: Piece,
     pub(super) file: Moment,
 }
 
-impl Wanted {
+impl MissingPiece {
     pub(super) fn range(&self) -> Range<u64> {
         self.at..self.at + u64::from(self.piece.len)
     }
@@ -46,7 +46,7 @@ impl Wanted {
 pub(super) struct Plan {
     pub(super) range: Range<u64>,
     pub(super) file: Moment,
-    pub(super) wanted: Vec<Wanted>,
+    pub(super) wanted: Vec<MissingPiece>,
     /// The data from memory, oldest first.
     overlay: Vec<(u64, Bytes)>,
 }
@@ -67,7 +67,7 @@ impl Plan {
         let overlay: Vec<_> = inline.chain(writeback.overlay(&range)).collect();
         let pieces = |gap: Range<u64>| {
             let pieces = file.layout.pieces(gap.start, gap.end - gap.start, PIECE_BYTES as u32);
-            pieces.map(move |piece| Wanted { at: gap.start + piece.at, piece, file })
+            pieces.map(move |piece| MissingPiece { at: gap.start + piece.at, piece, file })
         };
         let wanted = if has_chunks {
             gaps(&range, &overlay).into_iter().flat_map(pieces).collect()

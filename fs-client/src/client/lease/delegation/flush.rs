@@ -9,7 +9,7 @@ use wire::id::Ino;
 use wire::meta::{Deed, FsReply, FsRequest, MAX_STEPS, Step};
 
 use super::{Namespace, SeenLosses};
-use crate::client::rpc::Asked;
+use crate::client::rpc::RequestTime;
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
@@ -113,7 +113,7 @@ impl Namespace {
         let (life, first) = (self.delegations.life, upto + 1 - steps.len() as u64);
         let answer = loop {
             let request = FsRequest::FollowOnce { life, first, steps: steps.clone(), numbers };
-            let (asked, until) = (Asked::now(), self.rpc.deadline());
+            let (asked, until) = (RequestTime::now(), self.rpc.deadline());
             let sent = async {
                 if steps.iter().any(|step| may_free_a_file(&step.deed)) {
                     self.send_opens().await?;

@@ -41,8 +41,8 @@ use scans::Scans;
 
 /// Longer than a call can be under way.
 const DOUBT: Duration = Duration::from_secs(120);
-/// Inodes share places by their number: those that do seem to change together.
-const PLACES: usize = 1 << 16;
+/// The number of hash buckets. A change of one inode counts as a change of all inodes in its bucket.
+const BUCKETS: usize = 1 << 16;
 /// Most inodes and names that are known; then all are forgotten.
 const MOST: usize = 50_000;
 /// What is in use is known on: a lease that is over within this time is renewed.
@@ -61,7 +61,7 @@ pub(crate) trait Borrower: Send + Sync {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Place {
+struct Bucket {
     /// When something there was forgotten last, as [`State::forgets`] counts.
     forgotten: u64,
     /// Changes from here that are under way.
@@ -108,7 +108,7 @@ struct State {
     /// Nothing is kept before.
     doubt_until: Instant,
     forgets: u64,
-    places: Vec<Place>,
+    buckets: Vec<Bucket>,
     inodes: HashMap<Ino, Known>,
     names: HashMap<Ino, Names>,
     /// Names in directories that are being changed from here, as they were before: of use again if nobody else has changed anything there.
@@ -119,8 +119,8 @@ struct State {
 }
 
 impl State {
-    fn place(&mut self, ino: Ino) -> &mut Place {
-        &mut self.places[ino.0 as usize % PLACES]
+    fn bucket(&mut self, ino: Ino) -> &mut Bucket {
+        &mut self.buckets[ino.0 as usize % BUCKETS]
     }
 
     fn forget_all(&mut self) {
@@ -133,7 +133,7 @@ impl State {
     fn forget(&mut self, inodes: &[Ino]) {
         self.forgets += 1;
         for ino in inodes {
-            self.place(*ino).forgotten = self.forgets;
+            self.bucket(*ino).forgotten = self.forgets;
             self.before.remove(ino);
             self.take_names(*ino);
             self.count -= self.inodes.remove(ino).map_or(0, |known| known.weight());
@@ -147,8 +147,8 @@ impl State {
 
     /// Whether what was asked then may be kept.
     fn may_keep(&mut self, ino: Ino, asked: u64, own_changes: u32) -> bool {
-        let place = self.place(ino);
-        place.changing == own_changes && place.forgotten <= asked
+        let bucket = self.bucket(ino);
+        bucket.changing == own_changes && bucket.forgotten <= asked
     }
 
     fn keep(&mut self, attr: &Attr, versions: Option<FileVersions>) -> &mut Known {
@@ -228,7 +228,7 @@ impl Default for Leases {
             slept: Duration::ZERO,
             doubt_until: now,
             forgets: 0,
-            places: vec![Place::default(); PLACES],
+            buckets: vec![Bucket::default(); BUCKETS],
             inodes: HashMap::new(),
             names: HashMap::new(),
             before: HashMap::new(),
@@ -291,14 +291,14 @@ impl Leases {
             let is_valid = state.is_valid();
             let mut before = Vec::new();
             for dir in changes.iter().copied().filter(|_| is_valid) {
-                if state.place(dir).changing == 0 {
+                if state.bucket(dir).changing == 0 {
                     before.extend(state.take_names(dir).map(|names| (dir, names)));
                 }
             }
             state.forget(&changes);
             state.before.extend(before);
             for ino in &changes {
-                state.place(*ino).changing += 1;
+                state.bucket(*ino).changing += 1;
             }
         }
         Some(Asking { leases: self, at, asked: state.forgets, changes, is_over: false })
@@ -363,7 +363,7 @@ impl Leases {
         let mut state = locked(&self.state);
         state.forgets += 1;
         let forgets = state.forgets;
-        state.places.iter_mut().for_each(|place| place.forgotten = forgets);
+        state.buckets.iter_mut().for_each(|bucket| bucket.forgotten = forgets);
         state.forget_all();
     }
 
@@ -451,9 +451,9 @@ impl Asking<'_> {
         let forgets = state.forgets;
         for ino in &self.changes {
             state.before.remove(ino);
-            let place = state.place(*ino);
-            place.changing = place.changing.saturating_sub(1);
-            place.forgotten = forgets;
+            let bucket = state.bucket(*ino);
+            bucket.changing = bucket.changing.saturating_sub(1);
+            bucket.forgotten = forgets;
         }
     }
 }
