@@ -10,22 +10,22 @@ use wire::status::{FsError, Status};
 
 use crate::config::SILENT_FOR;
 
-/// Why a brick could not be started or stopped cleanly. One line each, for people.
+/// Why a brick could not start, or could not stop cleanly. Each message is one line.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its directory is not what it should be.
+    /// The brick directory is unusable.
     #[error(transparent)]
     Dir(#[from] DirError),
-    /// It could not listen.
+    /// The server could not listen.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// Its threads could not be started.
+    /// A thread could not be started.
     #[error("can't start a thread: {0}")]
     Thread(std::io::Error),
-    /// No brick was named, or bricks that can't share a server.
+    /// No brick was given, or the bricks cannot share a server.
     #[error("bricks of one server must be of one cluster and listen at one endpoint")]
     Config,
-    /// Another directory of the same server is this brick.
+    /// The server has this brick in another directory too.
     #[error(
         "{dir} is brick {brick}, which this server has in another directory: one of them is a copy, leave its --dir away",
         dir = dir.display()
@@ -36,7 +36,7 @@ pub enum Error {
         /// The directory that is not served.
         dir: PathBuf,
     },
-    /// It takes long to open it.
+    /// The brick takes long to open.
     #[error(
         "{dir} is not open after {} s: its disk is slow or does not answer, look at it and at its cable; it is waited for",
         SILENT_FOR.as_secs(), dir = dir.display()
@@ -45,7 +45,7 @@ pub enum Error {
         /// Its directory.
         dir: PathBuf,
     },
-    /// What was acknowledged could not be made durable when stopping.
+    /// The final commit failed, so acknowledged writes may not be durable.
     #[error("the last commit failed: {0}")]
     Commit(StoreError),
     /// An abandoned request still runs. The directory is released when it ends.

@@ -73,18 +73,18 @@ use server::{BrickState, Server};
 pub use supervisor::Pauses;
 use supervisor::Supervisor;
 
-/// How long calls under way may take to end when a server stops.
+/// How long a stopping server waits for running requests.
 const DRAIN: Duration = Duration::from_secs(3);
 
-/// Makes an empty brick directory.
+/// Formats an empty brick directory.
 ///
 /// # Errors
-/// [`Error::Dir`]: there is something in it, or it can't be written.
+/// [`Error::Dir`] if the directory is not empty or not writable.
 pub fn format(dir: &Path, cluster: ClusterId, brick: BrickId) -> Result<StoreId, Error> {
     Ok(dir::format(dir, cluster, brick)?)
 }
 
-/// The same with a store id that was drawn before the brick had a number.
+/// Like [`format()`], with a store id that was chosen before the brick had a number.
 ///
 /// # Errors
 /// See [`format()`].
@@ -92,15 +92,15 @@ pub fn format_as(dir: &Path, cluster: ClusterId, brick: BrickId, store: StoreId)
     Ok(dir::format_as(dir, cluster, brick, store)?)
 }
 
-/// Whose directory it is, read from its identity alone.
+/// Reads the identity of a brick directory.
 ///
 /// # Errors
-/// [`Error::Dir`]: it is no brick, damaged, or of a newer format.
+/// [`Error::Dir`] if it is not a brick, is damaged or has another format.
 pub fn identify(dir: &Path) -> Result<dir::Identity, Error> {
     Ok(dir::identify(dir)?)
 }
 
-/// Bricks that are served. To be stopped: dropping it leaves its tasks running.
+/// A running brick server. Call [`Running::stop`]: dropping it leaves its tasks running.
 pub struct Running {
     serving: Serving,
     server: Arc<Server>,
@@ -114,17 +114,17 @@ pub struct Running {
 #[derive(Default)]
 struct Supervised {
     metrics: Vec<(BrickId, Arc<Metrics>)>,
-    /// One for each supervisor.
+    /// The stop signal of each supervisor.
     stops: BTreeMap<BrickId, watch::Sender<bool>>,
     supervisors: JoinSet<Result<(), Error>>,
-    /// Those that were not open in time when the server started.
+    /// The bricks that were still opening when the server started.
     openings: BTreeMap<BrickId, Opening>,
 }
 
 /// Opens a brick and serves it. The future is boxed so that the server is compiled here, and not in each caller.
 ///
 /// # Errors
-/// See [`Error`]; the directory is untouched if it is refused.
+/// See [`Error`]. A rejected directory stays unchanged.
 #[inline(never)]
 pub fn start(config: Config, net: Net) -> BoxFuture<'static, Result<Running, Error>> {
     Box::pin(async { Ok(start_all(vec![config], net).await?.0) })
@@ -133,10 +133,10 @@ pub fn start(config: Config, net: Net) -> BoxFuture<'static, Result<Running, Err
 /// A running server, and the bricks that it could not open, each with its error.
 pub type Started = (Running, Vec<(Config, Error)>);
 
-/// Opens several bricks and serves them at one endpoint: those that can be, with what is wrong with each of the others.
+/// Opens several bricks and serves them at one endpoint. It succeeds if at least one of them opens.
 ///
 /// # Errors
-/// See [`Error`]; no brick can be served then.
+/// See [`Error`]. No brick is served then.
 #[inline(never)]
 pub fn start_all(configs: Vec<Config>, net: Net) -> BoxFuture<'static, Result<Started, Error>> {
     Box::pin(open_and_serve(configs, net))
@@ -148,7 +148,7 @@ async fn open_and_serve(configs: Vec<Config>, net: Net) -> Result<Started, Error
         return Err(Error::Config);
     }
     let server = Arc::new(Server::new(configs.iter().map(|config| config.brick)));
-    // All are opened before anybody is served: where all are refused, nothing has happened.
+    // Open all bricks before listening, so that a start in which all fail has no effect.
     let mut taken = BTreeSet::new();
     let (configs, twice): (Vec<Config>, Vec<Config>) =
         configs.into_iter().partition(|config| taken.insert(config.brick));
@@ -172,7 +172,7 @@ async fn open_and_serve(configs: Vec<Config>, net: Net) -> Result<Started, Error
         }
         return Err(first);
     }
-    // Bricks must know where they answer before they exist, so the listener comes first.
+    // A brick registers with its endpoint, so the listener comes first.
     let handler = Typed::<BrickProtocol, _>::handler(server.clone());
     let serving = net.serve(&listen, Service::Brick, handler).await?;
     let running = Running { serving, server, net, listen, cluster, supervised: Mutex::default() };
@@ -198,7 +198,7 @@ impl Running {
     /// Opens one more brick and serves it beside the others.
     ///
     /// # Errors
-    /// See [`Error`]; the others are served as before.
+    /// See [`Error`]. The other bricks keep serving.
     #[inline(never)]
     pub fn add(&self, config: Config) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(self.open_and_supervise(config))
@@ -233,17 +233,17 @@ impl Running {
         Ok(())
     }
 
-    /// Where they answer.
+    /// The endpoint at which the server listens.
     pub fn endpoint(&self) -> Endpoint {
         self.serving.endpoint()
     }
 
-    /// What each that is open says of itself to the namespace.
+    /// The registration that each open brick sends to the namespace.
     pub fn registrations(&self) -> Vec<BrickRegistration> {
         self.server.open().iter().map(|brick| brick.cluster.registration.clone()).collect()
     }
 
-    /// How each is.
+    /// The report of each open or failed brick.
     pub fn reports(&self) -> Vec<(BrickId, BrickReport)> {
         let report = |(id, state)| match state {
             BrickState::Open(brick) => Some((id, brick.report())),
@@ -253,12 +253,12 @@ impl Running {
         self.server.states().into_iter().filter_map(report).collect()
     }
 
-    /// What each has counted.
+    /// The counters of each brick.
     pub fn metrics(&self) -> Vec<(BrickId, Snapshot)> {
         lock(&self.supervised).metrics.iter().map(|(brick, metrics)| (*brick, metrics.snapshot())).collect()
     }
 
-    /// The newest map any of them has.
+    /// The newest cluster map that any of the bricks has.
     pub fn map(&self) -> Option<Arc<ClusterMap>> {
         self.server.open().iter().map(|brick| brick.cluster.map()).max_by_key(|map| map.epoch)
     }
@@ -270,33 +270,32 @@ impl Running {
         self.server.open().iter().filter_map(refused).collect()
     }
 
-    /// Serves a brick no more, for good, and gives its directory free; the others go on. What becomes of it is told by
-    /// [`Running::stop`].
+    /// Permanently closes one brick and unlocks its directory. [`Running::stop`] returns any error from that.
     pub async fn close(&self, brick: BrickId) {
         let stop = lock(&self.supervised).stops.remove(&brick);
         if let Some(stop) = stop {
-            // The receiver may be gone.
+            // The supervisor may have ended already.
             let _ = stop.send(true);
             stop.closed().await;
         }
         self.server.leave(brick);
     }
 
-    /// Ends calls under way, makes everything durable and gives the directories free. A brick whose
-    /// disk had failed before is only given free: it said so then, and has acknowledged nothing since.
+    /// Ends running requests, makes everything durable and unlocks the directories. A brick whose disk has failed is
+    /// only unlocked: it has reported the failure and has acknowledged nothing since.
     ///
     /// # Errors
-    /// [`Error::Commit`] if something acknowledged could not be made durable,
-    /// [`Error::Lingering`] if something still holds a brick.
+    /// [`Error::Commit`] if an acknowledged write could not be made durable, [`Error::Lingering`] if a request still
+    /// uses a brick.
     pub async fn stop(self) -> Result<(), Error> {
         self.end(DRAIN, false).await
     }
 
-    /// Ends without a commit or a farewell, as a crash would: what was not committed is lost.
-    /// For tests.
+    /// Simulates a crash, for tests. The server neither commits nor notifies the namespace, so uncommitted writes are
+    /// lost.
     ///
     /// # Errors
-    /// [`Error::Lingering`] if something still holds a brick.
+    /// [`Error::Lingering`] if a request still uses a brick.
     pub async fn crash(self) -> Result<(), Error> {
         self.end(Duration::ZERO, true).await
     }
@@ -313,7 +312,7 @@ impl Running {
         self.serving.stop(patience).await;
         let mut supervised = self.supervised.into_inner().unwrap_or_else(PoisonError::into_inner);
         for stop in supervised.stops.values() {
-            // The receiver may be gone.
+            // The supervisor may have ended already.
             let _ = stop.send(true);
         }
         let mut done = Ok(());

@@ -1,5 +1,4 @@
-//! Everything that can go wrong here. What number a program sees is decided in
-//! [`crate::errno`].
+//! The errors of the client and the mount. [`crate::errno`] maps them to error numbers.
 
 use std::path::PathBuf;
 
@@ -7,29 +6,29 @@ use wire::chunk::ChunkKey;
 use wire::net::typed::CallError;
 use wire::status::{FsError, Status};
 
-/// What went wrong. Cheap to clone: an error of writing behind is told to every handle.
+/// An error of the client. It is cheap to clone, because every handle of a file gets its write-behind errors.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// A rule of the filesystem said no.
+    /// A filesystem error.
     #[error(transparent)]
     Fs(#[from] FsError),
-    /// A service refused for good.
+    /// A server has rejected the request, and a retry cannot help.
     #[error("{who} refused: {status}")]
     Refused {
-        /// Who.
+        /// The server.
         who: String,
-        /// What it said.
+        /// Its reply.
         status: Status,
     },
-    /// The net can't carry it, and trying again is no use.
+    /// A network error that a retry cannot fix.
     #[error(transparent)]
     Net(CallError),
-    /// Tried until the deadline.
+    /// The retries have timed out.
     #[error("gave up after {waited_ms} ms waiting for {what}: {last}")]
     Deadline {
-        /// What was waited for.
+        /// The event that the operation waited for.
         what: String,
-        /// For how long, in milliseconds.
+        /// The time waited, in milliseconds.
         waited_ms: u64,
         /// The last failure.
         last: String,
@@ -41,39 +40,38 @@ pub enum Error {
         bytes: u64,
         /// Files they belong to.
         files: usize,
-        /// Changes of names and attributes that the namespace may not know of.
+        /// The number of metadata operations that the namespace may not have received.
         changes: usize,
-        /// What was waited for last.
+        /// The last cause of delay.
         why: String,
     },
-    /// Every copy of a chunk fails its checksum.
+    /// Every replica of a chunk fails its checksum.
     #[error("every copy of chunk {key} is damaged")]
     Corrupt {
         /// The chunk.
         key: ChunkKey,
     },
-    /// An answer that makes no sense.
+    /// A server has sent an invalid reply.
     #[error("{who} answered what makes no sense: {detail}")]
     Protocol {
-        /// Who.
+        /// The server.
         who: String,
-        /// Why not.
+        /// The defect of the reply.
         detail: String,
     },
-    /// The handle is not open for this.
+    /// The handle is not open for this kind of access.
     #[error("the handle is not open for {0}")]
     BadHandle(&'static str),
     /// There is no data (or hole) at or after the offset.
     #[error("no data from this offset on")]
     NoData,
-    /// Somebody else has a lock that is in the way, and it is not waited for.
+    /// Another owner holds a conflicting lock, and the request does not wait.
     #[error("another one holds a lock that is in the way")]
     Locked,
-    /// The handle held a lock that was lost with its session: others may have it, so nothing goes through the handle
-    /// any more.
+    /// A lock of the handle was lost with its session. Another client may hold it now, so the handle rejects all I/O.
     #[error("a lock was lost while the namespace could not be reached; open the file and take it again")]
     LockLost,
-    /// The session in which something was to be told is over: it is looked at anew in the next one.
+    /// The session ended before a request could be sent in it. The client reconsiders the request in the next session.
     #[error("the session with the namespace is over")]
     SessionOver,
     /// No operation returns this any more.
@@ -84,10 +82,11 @@ pub enum Error {
         "another machine has changed the file, and data written here was discarded; compare the file with what you have"
     )]
     Overtaken,
-    /// A change was not answered, and may be done or not. It is not tried again: that could undo what others have done since.
+    /// An operation got no reply and may have been applied. The client does not retry it, because that could undo later
+    /// changes by other clients.
     #[error("the namespace did not say whether a change was made; look at what is there")]
     InDoubt,
-    /// Too many symbolic links on the way.
+    /// A path has too many symbolic links.
     #[error("too many levels of symbolic links")]
     Loop,
     /// The client is shutting down.
@@ -103,13 +102,13 @@ pub enum Error {
     },
 }
 
-/// Why a directory can't be mounted on.
+/// Why a mount fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MountProblem {
     /// It does not exist.
     #[error("the mount point does not exist; create it with mkdir")]
     Missing,
-    /// It is something else.
+    /// It is not a directory.
     #[error("the mount point is not a directory; give an empty one")]
     NotDirectory,
     /// It has entries.
@@ -118,19 +117,19 @@ pub enum MountProblem {
     /// A live mount is there.
     #[error("Brickyard is already mounted here; unmount it first with umount")]
     AlreadyMounted,
-    /// Nothing of ours is mounted there.
+    /// No Brickyard filesystem is mounted there.
     #[error("no Brickyard is mounted here that could be mounted anew; leave 'remount' out to mount it")]
     NotMounted,
     /// Files there are open for writing.
     #[error("files are open for writing here; close them, and try again")]
     Busy,
-    /// Something is mounted there that does not answer.
+    /// The filesystem that is mounted there does not answer.
     #[error("what is mounted here does not answer ({0}); unmount it first with umount -l")]
     DeadForeign(String),
     /// The directory of the filesystem that was to be mounted does not exist.
     #[error("there is no such directory in the filesystem; make it on a mount of the whole, or mount that")]
     RootMissing,
-    /// It is something else.
+    /// The path to mount is not a directory.
     #[error("this is no directory of the filesystem; mount the one it is in")]
     RootNotDirectory,
     /// There is no FUSE.
@@ -142,18 +141,18 @@ pub enum MountProblem {
     /// The caller is not root, and `fusermount3` is not installed.
     #[error("mounting needs root or fusermount3; install the package fuse3, or run this with sudo")]
     NotRoot,
-    /// The system said no.
+    /// Another error of the operating system.
     #[error("can't mount: {0}")]
     System(String),
 }
 
 impl Error {
-    /// Whether the inode (or name) is simply not there any more.
+    /// Whether the inode or the directory entry no longer exists.
     pub fn is_gone(&self) -> bool {
         matches!(self, Error::Fs(FsError::NotFound | FsError::Stale))
     }
 
-    /// The final error of a call that nobody should repeat.
+    /// Converts the error of a request that must not be retried.
     pub(crate) fn of_call(who: impl Into<String>, error: CallError) -> Error {
         match error {
             CallError::Status(Status::Fs(rule)) => Error::Fs(rule),
@@ -162,7 +161,7 @@ impl Error {
         }
     }
 
-    /// An answer of another kind than the question asks for.
+    /// The error for a reply of the wrong kind.
     pub(crate) fn unexpected(who: impl Into<String>, wanted: &str) -> Error {
         Error::Protocol { who: who.into(), detail: format!("another answer than {wanted}") }
     }

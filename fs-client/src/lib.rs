@@ -1,14 +1,15 @@
-//! The client library and, on top of it, the FUSE mount.
+//! The client library, and the FUSE mount that is built on it.
 //!
-//! - [`Client`]: an async, POSIX-like interface by inode and by path. It keeps a session with
-//!   the namespace, writes behind, reads ahead, and tries again through failures of others.
-//! - [`Mount`]: what the kernel asks, translated to the library.
-//! - [`watch_from`], [`watch_position`]: what is asked of an open `.brickyard.watch` beside reading
-//! - [`Error`], and [`Error::errno`] in the one file that knows numbers of the system
-//! - [`Metrics`], [`Stuck`]: what it does and why it hangs
+//! | Item | Purpose |
+//! |---|---|
+//! | [`Client`] | an async, POSIX-like interface by inode and by path, with write-behind, read-ahead and retries |
+//! | [`Mount`] | translates the kernel's requests to calls of the library |
+//! | [`watch_from`], [`watch_position`] | the ioctls of an open `.brickyard.watch` |
+//! | [`Error`] | all errors; [`Error::errno`] maps them to error numbers |
+//! | [`Metrics`], [`Stuck`] | counters, and the reasons why operations hang |
 //!
-//! Not here: any decision about names (the namespace's) or about copies of data (the
-//! bricks'). Permissions are the kernel's (`default_permissions`).
+//! The namespace decides about metadata, and the bricks decide about replicas. The kernel checks permissions
+//! (`default_permissions`).
 
 mod client;
 mod config;
@@ -27,8 +28,7 @@ pub use stuck::Stuck;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex whose content stays whole even when a thread panicked with it: every
-/// critical section of this crate either finishes or changes nothing.
+/// Locks a mutex and ignores poisoning. Every critical section of this crate either finishes or changes nothing.
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
