@@ -23,11 +23,11 @@ pub enum Error {
     #[error("can't start a thread: {0}")]
     Thread(std::io::Error),
     /// No brick was given, or the bricks cannot share a server.
-    #[error("bricks of one server must be of one cluster and listen at one endpoint")]
+    #[error("the bricks of one server must belong to one cluster and listen at one endpoint")]
     Config,
     /// The server has this brick in another directory too.
     #[error(
-        "{dir} is brick {brick}, which this server has in another directory: one of them is a copy, leave its --dir away",
+        "{dir} is brick {brick}, which this server has in another directory: one of them is a copy; remove its --dir",
         dir = dir.display()
     )]
     Twice {
@@ -38,7 +38,8 @@ pub enum Error {
     },
     /// The brick takes long to open.
     #[error(
-        "{dir} is not open after {} s: its disk is slow or does not answer, look at it and at its cable; it is waited for",
+        "{dir} is not open after {} s: its disk is slow or hung; check the disk and its cable; the server keeps \
+         waiting",
         SILENT_FOR.as_secs(), dir = dir.display()
     )]
     Slow {
@@ -49,7 +50,7 @@ pub enum Error {
     #[error("the last commit failed: {0}")]
     Commit(StoreError),
     /// An abandoned request still runs. The directory is released when it ends.
-    #[error("brick {0} is still held by a call that does not end")]
+    #[error("brick {0} is still in use by a request that does not finish")]
     Lingering(BrickId),
 }
 

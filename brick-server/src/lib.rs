@@ -168,7 +168,7 @@ async fn open_and_serve(configs: Vec<Config>, net: Net) -> Result<Started, Error
         let mut refused = refused.into_iter();
         let first = refused.next().map_or(Error::Config, |(_, error)| error);
         for (config, error) in refused {
-            tracing::error!(brick = %config.brick, %error, "a brick can't be served");
+            tracing::error!(brick = %config.brick, %error, "cannot serve a brick");
         }
         return Err(first);
     }

@@ -81,7 +81,7 @@ impl Server {
         }
         let role = peer.identity.role;
         if !permitted(role, &call.request) {
-            tracing::info!(brick = %call.brick, %role, from = peer.address, "refused a call of this role");
+            tracing::info!(brick = %call.brick, %role, from = peer.address, "rejected a request that this role may not send");
             return Err(Status::Forbidden);
         }
         Ok(brick)

@@ -242,9 +242,9 @@ impl Supervisor {
                 Err(error) => {
                     let error = error.to_string();
                     if error != logged {
-                        tracing::warn!(brick = %self.config.brick, error, "could not be opened again yet");
+                        tracing::warn!(brick = %self.config.brick, error, "could not reopen the brick yet");
                     }
-                    report.failed = Some(format!("{why}; not opened again: {error}"));
+                    report.failed = Some(format!("{why}; reopening failed: {error}"));
                     self.server.set_state(self.config.brick, BrickState::Failed(report.clone()));
                     self.report_failure(boot, &report).await;
                     logged = error;
@@ -259,7 +259,7 @@ impl Supervisor {
         let (brick, map, report) = (self.config.brick, wire::id::MapEpoch(0), report.clone());
         let heartbeat = ClusterRequest::Heartbeat { brick, boot, map, mark: None, report };
         if let Err(error) = namespaces.ask(heartbeat).await {
-            tracing::info!(brick = %self.config.brick, %error, "the namespace could not be told: the brick will be missed");
+            tracing::info!(brick = %self.config.brick, %error, "could not report the failure; the namespace will notice the missing heartbeats");
         }
     }
 }

@@ -13,7 +13,7 @@ pub enum Error {
     #[error(transparent)]
     Fs(#[from] FsError),
     /// A server has rejected the request, and a retry cannot help.
-    #[error("{who} refused: {status}")]
+    #[error("{who} rejected the request: {status}")]
     Refused {
         /// The server.
         who: String,
@@ -24,7 +24,7 @@ pub enum Error {
     #[error(transparent)]
     Net(CallError),
     /// The retries have timed out.
-    #[error("gave up after {waited_ms} ms waiting for {what}: {last}")]
+    #[error("timed out after {waited_ms} ms waiting for {what}: {last}")]
     Deadline {
         /// The event that the operation waited for.
         what: String,
@@ -34,7 +34,7 @@ pub enum Error {
         last: String,
     },
     /// The client ended before everything was written.
-    #[error("{bytes} bytes of {files} file(s) and {changes} change(s) of names are not written: {why}")]
+    #[error("{bytes} bytes of {files} file(s) and {changes} metadata operation(s) are not written: {why}")]
     Unwritten {
         /// Bytes that are not known to be durable.
         bytes: u64,
@@ -46,13 +46,13 @@ pub enum Error {
         why: String,
     },
     /// Every replica of a chunk fails its checksum.
-    #[error("every copy of chunk {key} is damaged")]
+    #[error("every replica of chunk {key} is corrupt")]
     Corrupt {
         /// The chunk.
         key: ChunkKey,
     },
     /// A server has sent an invalid reply.
-    #[error("{who} answered what makes no sense: {detail}")]
+    #[error("{who} sent an invalid reply: {detail}")]
     Protocol {
         /// The server.
         who: String,
@@ -66,25 +66,25 @@ pub enum Error {
     #[error("no data from this offset on")]
     NoData,
     /// Another owner holds a conflicting lock, and the request does not wait.
-    #[error("another one holds a lock that is in the way")]
+    #[error("another owner holds a conflicting lock")]
     Locked,
     /// A lock of the handle was lost with its session. Another client may hold it now, so the handle rejects all I/O.
     #[error("a lock was lost while the namespace could not be reached; open the file and take it again")]
     LockLost,
     /// The session ended before a request could be sent in it. The client reconsiders the request in the next session.
-    #[error("the session with the namespace is over")]
+    #[error("the session with the namespace has ended")]
     SessionOver,
     /// No operation returns this any more.
     #[error("the chain has changed since the namespace was asked")]
     ChainChanged,
     /// Another client has written to the file, so this client has discarded writes that it could not make in order.
-    #[error(
-        "another machine has changed the file, and data written here was discarded; compare the file with what you have"
-    )]
+    #[error("another machine has changed the file, and data written here was discarded; verify the file")]
     Overtaken,
     /// An operation got no reply and may have been applied. The client does not retry it, because that could undo later
     /// changes by other clients.
-    #[error("the namespace did not say whether a change was made; look at what is there")]
+    #[error(
+        "the namespace did not confirm the operation, which may or may not have been applied; check the result"
+    )]
     InDoubt,
     /// A path has too many symbolic links.
     #[error("too many levels of symbolic links")]
@@ -109,7 +109,7 @@ pub enum MountProblem {
     #[error("the mount point does not exist; create it with mkdir")]
     Missing,
     /// It is not a directory.
-    #[error("the mount point is not a directory; give an empty one")]
+    #[error("the mount point is not a directory; choose an empty directory")]
     NotDirectory,
     /// It has entries.
     #[error("the mount point is not empty; choose an empty directory")]
@@ -118,19 +118,19 @@ pub enum MountProblem {
     #[error("Brickyard is already mounted here; unmount it first with umount")]
     AlreadyMounted,
     /// No Brickyard filesystem is mounted there.
-    #[error("no Brickyard is mounted here that could be mounted anew; leave 'remount' out to mount it")]
+    #[error("no Brickyard is mounted here; omit 'remount' to mount it")]
     NotMounted,
     /// Files there are open for writing.
     #[error("files are open for writing here; close them, and try again")]
     Busy,
     /// The filesystem that is mounted there does not answer.
-    #[error("what is mounted here does not answer ({0}); unmount it first with umount -l")]
+    #[error("the filesystem mounted here does not answer ({0}); unmount it first with umount -l")]
     DeadForeign(String),
     /// The directory of the filesystem that was to be mounted does not exist.
-    #[error("there is no such directory in the filesystem; make it on a mount of the whole, or mount that")]
+    #[error("there is no such directory in the filesystem; mount the whole filesystem, and create it there")]
     RootMissing,
     /// The path to mount is not a directory.
-    #[error("this is no directory of the filesystem; mount the one it is in")]
+    #[error("this is not a directory in the filesystem; mount its parent")]
     RootNotDirectory,
     /// There is no FUSE.
     #[error(
@@ -163,6 +163,6 @@ impl Error {
 
     /// The error for a reply of the wrong kind.
     pub(crate) fn unexpected(who: impl Into<String>, wanted: &str) -> Error {
-        Error::Protocol { who: who.into(), detail: format!("another answer than {wanted}") }
+        Error::Protocol { who: who.into(), detail: format!("expected {wanted}") }
     }
 }

@@ -15,7 +15,8 @@ use wire::id::Ino;
 use crate::locked;
 
 /// What the log says of an operation that has not noted what it waits for.
-const UNANSWERED: &str = "a first answer, or an operation before it; `brickyard status` shows who is away";
+const UNANSWERED: &str =
+    "a first reply, or an earlier operation; `brickyard status` shows which servers are down";
 
 tokio::task_local! {
     static CURRENT: Arc<Operation>;

@@ -25,7 +25,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// What only says that the machine was too busy to run us in time: no fault of the product.
 const BUSY_MACHINE: &str = "this process stood still";
 /// What a start after kill -9 may say: the mount was dead, clients and bricks come again.
-const AFTER_CRASH: [&str; 2] = ["taking away a mount whose process has died", "unclean"];
+const AFTER_CRASH: [&str; 2] = ["unmounting a mount whose process has died", "unclean"];
 /// What master and agent may say in the moment by which they outlive their mount: that they will try later, and nothing else,
 const WITHOUT_MOUNT: [&str; 3] = ["the master starts again", "the agent tries again", "left where it is"];
 /// and only for these reasons: `ECONNABORTED`, `ENOTCONN`.

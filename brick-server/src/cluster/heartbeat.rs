@@ -93,7 +93,7 @@ async fn beat_on(
                 if beats.is_multiple_of(LEARN_EVERY)
                     && let Err(error) = cluster.namespace.learn().await
                 {
-                    tracing::debug!(brick = %cluster.id, %error, "could not ask for the namespace's members");
+                    tracing::debug!(brick = %cluster.id, %error, "could not fetch the list of namespace servers");
                 }
                 beats = beats.wrapping_add(1);
             }
@@ -122,11 +122,11 @@ impl Outage {
         }
         match error {
             CallError::Status(Status::Busy) if !registered => {
-                tracing::info!(brick = %cluster.id, "waits to be let in by the namespace");
+                tracing::info!(brick = %cluster.id, "waiting for the namespace to admit the brick");
             }
             CallError::Status(Status::Forbidden) if !registered => tracing::warn!(
                 brick = %cluster.id,
-                "is not let in: it was removed from the cluster; its directory can be emptied and joined again"
+                "registration rejected: the brick was removed from the cluster; empty its directory to join again"
             ),
             CallError::Status(
                 status @ (Status::Rival
@@ -135,10 +135,10 @@ impl Outage {
                 | Status::OnlyDisk
                 | Status::Unreached),
             ) if !registered => {
-                tracing::warn!(brick = %cluster.id, dir = %cluster.dir.display(), "is not let in: {status}");
+                tracing::warn!(brick = %cluster.id, dir = %cluster.dir.display(), "registration rejected: {status}");
             }
             CallError::Status(status @ (Status::NamespaceBehind | Status::Revoked)) => {
-                tracing::warn!(brick = %cluster.id, "is not let in: {status}");
+                tracing::warn!(brick = %cluster.id, "registration rejected: {status}");
             }
             error => tracing::info!(brick = %cluster.id, %error, "the namespace does not answer"),
         }
@@ -146,7 +146,7 @@ impl Outage {
 
     fn end(&mut self, cluster: &Cluster) {
         if !std::mem::take(&mut self.logged).is_empty() {
-            tracing::info!(brick = %cluster.id, "is in touch with the namespace");
+            tracing::info!(brick = %cluster.id, "connected to the namespace");
         }
     }
 }
@@ -183,7 +183,7 @@ async fn register(cluster: &Arc<Cluster>) -> Result<(), CallError> {
             Ok(())
         }
         ClusterReply::OtherCluster(theirs) => {
-            tracing::error!(brick = %cluster.id, %theirs, "the namespace is of another cluster");
+            tracing::error!(brick = %cluster.id, %theirs, "the namespace belongs to another cluster");
             Err(CallError::Status(Status::Forbidden))
         }
         _ => Err(CallError::Status(Status::Malformed)),
@@ -246,6 +246,6 @@ async fn run_command(
     let answer = service.execute(map, call).await;
     if let Err(error) = cluster.namespace.ask(ClusterRequest::Carried { number, answer }).await {
         // The namespace repeats the command.
-        tracing::debug!(brick = %cluster.id, %error, "could not tell what came of a call");
+        tracing::debug!(brick = %cluster.id, %error, "could not report the result of a piggybacked request");
     }
 }

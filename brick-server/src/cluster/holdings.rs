@@ -40,12 +40,12 @@ async fn report(cluster: &Cluster) {
     let bytes = match cluster.disk.bytes_by_chain().await {
         Ok(bytes) => bytes.into_iter().collect(),
         Err(status) => {
-            tracing::debug!(brick = %cluster.id, %status, "could not count what it holds");
+            tracing::debug!(brick = %cluster.id, %status, "could not count the bytes stored for each chain");
             return;
         }
     };
     let request = ClusterRequest::Holdings { brick: cluster.id, boot: cluster.boot, bytes };
     if let Err(error) = cluster.namespace.ask(request).await {
-        tracing::debug!(brick = %cluster.id, %error, "could not tell what it holds");
+        tracing::debug!(brick = %cluster.id, %error, "could not report the bytes stored for each chain");
     }
 }

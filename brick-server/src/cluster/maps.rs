@@ -100,7 +100,7 @@ impl Maps {
             maps.replace(map);
         });
         if let Err(error) = waiting.await {
-            tracing::error!(brick = %self.brick, %error, "could not take a map");
+            tracing::error!(brick = %self.brick, %error, "could not install a cluster map");
         }
     }
 
@@ -126,7 +126,7 @@ impl Maps {
         view.mark = Some(MapMark::of(&map));
         view.map = Arc::new(map);
         drop(view);
-        tracing::debug!(brick = %self.brick, %epoch, "took a map");
+        tracing::debug!(brick = %self.brick, %epoch, "installed a cluster map");
         self.epoch.send_replace(epoch);
         self.changed.notify_waiters();
         self.wake.notify_waiters();

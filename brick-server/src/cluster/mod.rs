@@ -159,9 +159,9 @@ impl Cluster {
     /// Installs a map if it is valid and newer.
     pub async fn install(&self, map: ClusterMap) {
         if map.cluster != self.cluster {
-            tracing::error!(brick = %self.id, theirs = %map.cluster, "refused another cluster's map");
+            tracing::error!(brick = %self.id, theirs = %map.cluster, "rejected another cluster's map");
         } else if let Err(wrong) = map.verify() {
-            tracing::error!(brick = %self.id, wrong, "refused a map that breaks its own rules");
+            tracing::error!(brick = %self.id, wrong, "rejected an inconsistent cluster map");
         } else if map.epoch >= self.saved_map.least() {
             self.maps.take(map).await;
         }
@@ -179,7 +179,9 @@ impl Cluster {
         if self.map().epoch < at_least {
             match self.namespace.map_after(self.id, self.newest_map().as_deref()).await {
                 Ok(map) => self.install(map).await,
-                Err(error) => tracing::debug!(brick = %self.id, %error, "no newer map"),
+                Err(error) => {
+                    tracing::debug!(brick = %self.id, %error, "could not fetch a newer cluster map")
+                }
             }
         }
         if self.map().epoch >= at_least { Ok(()) } else { Err(Status::MapBehind) }
@@ -287,7 +289,7 @@ impl Cluster {
         self.fence.leave();
         let farewell = ClusterRequest::Farewell { brick: self.id, boot: self.boot };
         if let Err(error) = self.namespace.ask(farewell).await {
-            tracing::info!(brick = %self.id, %error, "stops without a goodbye: it will be missed");
+            tracing::info!(brick = %self.id, %error, "could not announce the shutdown; the namespace will notice the missing heartbeats");
         }
     }
 
@@ -367,7 +369,7 @@ impl Cluster {
         }
         let set_rejection = self.namespace.ask(ClusterRequest::Suspect { brick, boot });
         if tokio::time::timeout(SUSPECT_AGAIN, set_rejection).await.is_err() {
-            tracing::debug!(brick = %self.id, suspected = %brick, "the namespace was not told in time");
+            tracing::debug!(brick = %self.id, suspected = %brick, "reporting a suspect brick timed out");
         }
     }
 }

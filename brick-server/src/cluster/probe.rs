@@ -121,7 +121,7 @@ async fn answers(net: &Net, map: &ClusterMap, other: BrickId) -> bool {
     match ping(net, (other, endpoint), map.epoch, Instant::now() + PING_DEADLINE).await {
         Ok(()) | Err(CallError::Status(_)) => true,
         Err(error) => {
-            tracing::debug!(%other, %error, "no sign of life");
+            tracing::debug!(%other, %error, "ping failed");
             false
         }
     }
@@ -131,6 +131,6 @@ async fn report(cluster: &Cluster, map: &ClusterMap, other: BrickId) {
     let Some(info) = map.bricks.get(&other) else { return };
     let request = ClusterRequest::Unreachable { by: (cluster.id, cluster.boot), brick: (other, info.boot) };
     if let Err(error) = cluster.namespace.ask(request).await {
-        tracing::debug!(brick = %cluster.id, %other, %error, "could not tell the namespace of a brick out of reach");
+        tracing::debug!(brick = %cluster.id, %other, %error, "could not report an unreachable brick to the namespace");
     }
 }

@@ -56,7 +56,7 @@ pub async fn relay(
         Ok(answer) => Ok(answer),
         Err(CallError::Status(status)) => Err(status),
         Err(error) => {
-            tracing::debug!(brick = %cluster.id, %to, %error, "could not hand a call on");
+            tracing::debug!(brick = %cluster.id, %to, %error, "could not relay a request");
             Err(Status::Busy)
         }
     }

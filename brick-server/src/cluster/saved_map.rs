@@ -98,17 +98,17 @@ async fn save(cluster: &Arc<Cluster>, logged: &mut bool) -> bool {
             let is_news = !std::mem::replace(logged, true);
             if is_news && error.kind() == std::io::ErrorKind::StorageFull {
                 // The full disk itself is logged elsewhere.
-                tracing::info!(brick = %cluster.id, "no room to note the cluster map: nothing is freed by it before there is");
+                tracing::info!(brick = %cluster.id, "no space to save the cluster map; no chunks are freed under it until it is saved");
             } else if is_news {
                 tracing::warn!(
                     brick = %cluster.id, %error,
-                    "could not note the cluster map on the brick's disk; tried again, and nothing is freed by it before"
+                    "could not save the cluster map; retrying, and no chunks are freed under it until it is saved"
                 );
             }
             false
         }
         Err(error) => {
-            tracing::debug!(brick = %cluster.id, ?error, "too busy to note the cluster map");
+            tracing::debug!(brick = %cluster.id, ?error, "too busy to save the cluster map");
             false
         }
     }

@@ -187,11 +187,14 @@ fn note(shared: &Shared, refused: bool) {
     let mut since = shared.refused_since.lock().unwrap_or_else(PoisonError::into_inner);
     match (refused, *since) {
         (true, None) => {
-            tracing::warn!("the disk is full: there is no room to commit what was written; make room on it");
+            tracing::warn!("the disk is full: writes cannot be committed; free some space");
             *since = Some(Instant::now());
         }
         (false, Some(begun)) => {
-            tracing::info!(refused_ms = begun.elapsed().as_millis() as u64, "there is room to commit again");
+            tracing::info!(
+                refused_ms = begun.elapsed().as_millis() as u64,
+                "the disk has space to commit again"
+            );
             *since = None;
         }
         _ => {}

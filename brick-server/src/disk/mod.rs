@@ -161,8 +161,8 @@ impl Disk {
         let path = &self.directory.as_ref().filter(|directory| !directory.held.is_present())?.path;
         let dir = path.display();
         Some(match identify(path) {
-            Ok(_) => format!("something else is in {dir} now"),
-            Err(DirError::NoBrick { .. }) => format!("{IDENTITY_FILE} is gone from {dir}"),
+            Ok(_) => format!("{dir} now holds another brick"),
+            Err(DirError::NoBrick { .. }) => format!("{IDENTITY_FILE} is missing from {dir}"),
             Err(error) => error.to_string(),
         })
     }

@@ -180,7 +180,7 @@ fn work(shared: &Shared) {
         };
         drop(queue);
         if catch_unwind(AssertUnwindSafe(job)).is_err() {
-            tracing::error!("a job of a brick panicked");
+            tracing::error!("a job on a disk thread panicked");
         }
         queue = shared.lock();
         queue.bulk_threads += usize::from(cost == Cost::Bulk);

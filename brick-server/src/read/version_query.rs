@@ -150,7 +150,7 @@ pub async fn run(reads: Arc<Reads>, mut stop: watch::Receiver<bool>) {
                 done = sweep(&reads, chain) => done,
             };
             if let Err(status) = done {
-                tracing::debug!(brick = %reads.cluster.id, %chain, %status, "marks stay");
+                tracing::debug!(brick = %reads.cluster.id, %chain, %status, "could not resolve pending versions");
             }
         }
     }

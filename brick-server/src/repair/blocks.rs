@@ -100,7 +100,7 @@ impl Fetch<'_> {
                 Ok((BrickReply::Read { version: theirs }, data)) if theirs == version || !serves => data,
                 Ok(_) | Err(CallError::Status(Status::Corrupt)) => continue,
                 Err(error) => {
-                    tracing::debug!(brick = %repair.cluster.id, chunk = %key, %from, %error, "no copy for a repair");
+                    tracing::debug!(brick = %repair.cluster.id, chunk = %key, %from, %error, "could not fetch a block for repair");
                     self.silent.extend(matches!(error, CallError::Net(_)).then_some(from));
                     fate = Fate::Open;
                     continue;
@@ -125,8 +125,8 @@ impl Fetch<'_> {
         }
         if count == 1 && !lock(&repair.lost).unknown(key, version, &[first]).is_empty() {
             tracing::error!(brick = %repair.cluster.id, chunk = %key, block = first,
-                "a block is corrupt, and no member that answers has a good copy: it can't be read until one does, or it is \
-                 written again");
+                "a block is corrupt, and no reachable replica has a good copy: it is unreadable until one has, or \
+                 until it is overwritten");
             lock(&repair.lost).note(key, version, [first]);
         }
         Ok(fate)

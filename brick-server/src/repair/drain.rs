@@ -46,7 +46,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
             };
             if let Err(status) = passed {
                 if pause < LONGEST_PAUSE && pause * 2 >= LONGEST_PAUSE {
-                    tracing::info!(brick = %repair.cluster.id, %status, "keeps chunks of chains it has left until their members are known to need none");
+                    tracing::info!(brick = %repair.cluster.id, %status, "keeping the chunks of former chains until the handoff to their replicas succeeds");
                 }
                 pause = LONGEST_PAUSE.min(pause * 2);
                 tokio::select! {
@@ -93,7 +93,7 @@ async fn pass(repair: &Arc<Repair>) -> Result<(), Status> {
                     freed += u64::from(one(repair, key).await?);
                 }
                 Err(status) => {
-                    tracing::debug!(brick = %repair.cluster.id, chunk = %key, %status, "the members may lack something of it");
+                    tracing::debug!(brick = %repair.cluster.id, chunk = %key, %status, "the handoff of a chunk failed");
                     // A full replica may need no block of the next chunk, so only `Busy` skips the chain.
                     unasked.extend(Some(header.chain).filter(|_| status == Status::Busy));
                     outcome = Err(status);
@@ -110,7 +110,7 @@ async fn pass(repair: &Arc<Repair>) -> Result<(), Status> {
         }
     }
     if freed > 0 {
-        tracing::info!(brick = %repair.cluster.id, chunks = freed, "freed chunks of chains it is not in any more");
+        tracing::info!(brick = %repair.cluster.id, chunks = freed, "freed the chunks of former chains");
     }
     outcome
 }

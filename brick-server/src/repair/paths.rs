@@ -48,7 +48,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
             done = done => done,
         };
         if let Err(status) = done {
-            tracing::debug!(brick = %repair.cluster.id, %status, "names of files could not be noted now");
+            tracing::debug!(brick = %repair.cluster.id, %status, "could not record file paths for salvage");
             next_round = next_round.max(Instant::now() + repair.names_period.min(FIRST_ROUND));
         } else if is_round {
             next_round = Instant::now() + repair.names_period;
@@ -93,7 +93,7 @@ async fn round(repair: &Repair) -> Result<(), Status> {
     }
     repair.disk.run(|store| store.rewrite_paths(PathRewrite::End)).await?;
     let took_s = begun.elapsed().as_secs();
-    tracing::debug!(brick = %repair.cluster.id, names = noted, took_s, "noted the names of all files");
+    tracing::debug!(brick = %repair.cluster.id, names = noted, took_s, "recorded the paths of all files");
     Ok(())
 }
 

@@ -110,7 +110,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
                 pause
             }
             Err(status) => {
-                tracing::warn!(brick = %repair.cluster.id, %status, "scrubbing was broken off and will be taken up again");
+                tracing::warn!(brick = %repair.cluster.id, %status, "the scrub was interrupted and will resume");
                 lock(&repair.scrubber.report).running = false;
                 AGAIN.min(period)
             }
@@ -127,7 +127,7 @@ fn ms_in(time: Duration) -> u64 {
 
 async fn note(repair: &Arc<Repair>, bookmark: ScrubPosition) {
     if let Err(error) = repair.disk.in_directory(move |dir| scrub_position::write(dir, &bookmark)).await {
-        tracing::debug!(brick = %repair.cluster.id, %error, "after a restart the scrubber will go on from an earlier place");
+        tracing::debug!(brick = %repair.cluster.id, %error, "could not save the scrub position; a restart will resume from an earlier one");
     }
 }
 
@@ -219,7 +219,7 @@ async fn chunk(
                         Err(Status::Corrupt) => lost += left(repair, key, offset, piece).await?,
                         Err(status) => {
                             tracing::warn!(brick = %repair.cluster.id, chunk = %key, ?blocks, %status,
-                                "bad blocks could not be put right now");
+                                "could not repair corrupt blocks yet");
                             lost += blocks.len() as u64;
                         }
                     }

@@ -143,7 +143,7 @@ async fn reconcile_concurrently(
         let answers = join_all(some.iter().copied().map(one)).await;
         for (pair, answer) in some.into_iter().zip(&answers) {
             if let Err(status) = answer {
-                tracing::debug!(brick = %resync.cluster.id, chunk = %pair.key, %status, "is tried alone");
+                tracing::debug!(brick = %resync.cluster.id, chunk = %pair.key, %status, "retrying the chunk outside a batch");
             }
             if *answer == Ok(true) { reconciled.push(pair) } else { left.push(pair) }
         }

@@ -31,7 +31,7 @@ pub fn load(held: &LockedDir) -> DirtyRangeLog {
     if let Err(error) =
         held.path().and_then(|dir| range_log::each(dir, |step| dirty_ranges.append(step, now)))
     {
-        tracing::info!(brick = %held.identity.brick, %error, "what others have missed will be found by comparing");
+        tracing::info!(brick = %held.identity.brick, %error, "could not load the dirty-range log; resync will compare chunks instead");
     }
     dirty_ranges
 }
@@ -54,7 +54,7 @@ pub fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) -> impl Future<
                 if unwritten.take().is_some()
                     && let Err(error) = resync.disk.in_directory(range_log::remove).await
                 {
-                    tracing::debug!(brick = %resync.cluster.id, %error, "trails of no use stay on the disk");
+                    tracing::debug!(brick = %resync.cluster.id, %error, "could not remove the obsolete dirty-range log");
                 }
             }
         }
@@ -67,7 +67,7 @@ async fn write(resync: &Arc<Resync>, mut from: u64) -> u64 {
     while from < end {
         let (steps, next) = lock(&resync.dirty_ranges).since(from, BATCH_STEPS);
         if let Err(error) = resync.disk.in_directory(move |dir| range_log::append(dir, &steps)).await {
-            tracing::debug!(brick = %resync.cluster.id, %error, "some trails will not outlast a restart");
+            tracing::debug!(brick = %resync.cluster.id, %error, "could not save the dirty-range log; a restart will lose a part of it");
         }
         from = next;
     }

@@ -35,7 +35,7 @@ pub async fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) {
             match heal(&resync, key, &note).await {
                 Ok(()) => resync.reads.divergent.done(key, &note),
                 Err(status) => {
-                    tracing::debug!(brick = %resync.cluster.id, chunk = %key, %status, "not levelled yet")
+                    tracing::debug!(brick = %resync.cluster.id, chunk = %key, %status, "could not reconcile a chunk yet")
                 }
             }
         }

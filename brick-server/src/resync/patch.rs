@@ -166,7 +166,7 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
         return Ok(());
     }
     if !copy.assembly.is_right() {
-        tracing::warn!(brick = %resync.cluster.id, chunk = %key, "a copy did not become what it was to be");
+        tracing::warn!(brick = %resync.cluster.id, chunk = %key, "a patched chunk does not match the head's copy");
         return Err(Status::Corrupt);
     }
     (resync.forget_replies)(key);

@@ -53,7 +53,7 @@ pub async fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) {
             chains.spawn(async move {
                 let Ok(_permit) = limit.acquire().await else { return };
                 if let Err(status) = peer(&resync, chain).await {
-                    tracing::debug!(brick = %resync.cluster.id, chain = %chain.id, %status, "not compared yet");
+                    tracing::debug!(brick = %resync.cluster.id, chain = %chain.id, %status, "peering is not complete yet");
                 }
             });
         }
@@ -91,7 +91,7 @@ async fn peer(resync: &Resync, chain: ChainRef) -> Result<(), Status> {
         try_join(resync.disk.commit(), there).await?;
     }
     resync.cluster.maps.set_peered(chain);
-    tracing::debug!(brick = %resync.cluster.id, chain = %chain.id, "copies are those of the chain");
+    tracing::debug!(brick = %resync.cluster.id, chain = %chain.id, "peering is complete");
     Ok(())
 }
 
@@ -103,7 +103,7 @@ async fn pass(resync: &Resync, view: &ChainView, others: &[BrickId], rule: Rule)
         if done.different > 0 {
             differed = true;
             tracing::info!(brick = %resync.cluster.id, chain = %view.chain.id, %other, chunks = done.chunks,
-                different = done.different, "levelled copies");
+                different = done.different, "reconciled chunks with a replica");
         }
     }
     Ok(differed)

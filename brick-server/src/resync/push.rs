@@ -149,7 +149,7 @@ async fn ask(
 
 /// The status for a patch that the replica has not applied.
 fn rejection(resync: &Resync, to: BrickId, error: CallError) -> Status {
-    tracing::debug!(brick = %resync.cluster.id, %to, %error, "a copy was not taken");
+    tracing::debug!(brick = %resync.cluster.id, %to, %error, "a replica rejected a patch");
     match error {
         CallError::Status(status @ (Status::Behind(_) | Status::Corrupt)) => status,
         error => status_of_call(&error),

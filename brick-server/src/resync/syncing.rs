@@ -64,7 +64,7 @@ async fn poll(resync: &Resync, seen: Option<MapEpoch>) -> (MapEpoch, BTreeSet<Ta
     let map = resync.cluster.map();
     let copies = wanted(resync, &map);
     if let Err(status) = measure(resync, &copies).await {
-        tracing::debug!(brick = %resync.cluster.id, %status, "how much is to be copied is not known yet");
+        tracing::debug!(brick = %resync.cluster.id, %status, "the size of the resync is not known yet");
     }
     (map.epoch, copies)
 }
@@ -95,10 +95,10 @@ async fn repeat_passes(resync: &Resync, copy: Target) -> Target {
             Err(status) if failing_since.get_or_insert_with(Instant::now).elapsed() >= WARN_EVERY => {
                 failing_since = None;
                 tracing::warn!(brick = %resync.cluster.id, chain = %id, %replica, %status,
-                    "a member can't be brought up to date: look at `brickyard status`, its log, and the link to it");
+                    "cannot resync a replica; check `brickyard status`, the replica's log and the link to it");
             }
             Err(status) => {
-                tracing::debug!(brick = %resync.cluster.id, chain = %id, %replica, %status, "not in sync yet")
+                tracing::debug!(brick = %resync.cluster.id, chain = %id, %replica, %status, "the resync is not complete yet")
             }
         }
         tokio::time::sleep(pause).await;
@@ -156,6 +156,6 @@ async fn pass(resync: &Resync, chain: ChainRef, replica: BrickId) -> Result<(), 
     }
     resync.progress.finished(copy);
     tracing::info!(brick = %resync.cluster.id, chain = %chain.id, %replica, chunks = done.chunks,
-        different = done.different, "brought a member up to date");
+        different = done.different, "resynced a replica");
     Ok(())
 }

@@ -65,12 +65,12 @@ fn ack_of(
         // The replica has a corrupt block that it cannot repair, so it needs the head's copy.
         Err(CallError::Status(Status::Corrupt)) => Ack::Behind(ChunkVersion(0)),
         Err(CallError::Status(status)) => {
-            tracing::debug!(brick = %cluster.id, %from, chain = %view.chain.id, %status, "a member refused");
+            tracing::debug!(brick = %cluster.id, %from, chain = %view.chain.id, %status, "a replica rejected a write");
             // `Busy` also means that the chain changed during the wait.
             if status == Status::Busy { Ack::Unknown } else { Ack::Refused(status) }
         }
         Err(error) => {
-            tracing::debug!(brick = %cluster.id, %from, chain = %view.chain.id, %error, "a member is away");
+            tracing::debug!(brick = %cluster.id, %from, chain = %view.chain.id, %error, "a replica is unreachable");
             match error.delivery() {
                 Delivery::NotSent => Ack::Refused(Status::Busy),
                 Delivery::Sent => Ack::Unknown,

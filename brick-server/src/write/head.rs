@@ -321,7 +321,7 @@ async fn complete(
         return Ok((header, done.collect()));
     }
     if ahead {
-        tracing::info!(brick = %writes.cluster.id, chunk = %request.key, version = %header.version, "a member held a change nobody acknowledged");
+        tracing::info!(brick = %writes.cluster.id, chunk = %request.key, version = %header.version, "a replica had an unacknowledged write");
     }
     let reconciled = reconcile_all(&writes.resync, view, request.key).await;
     let note = || writes.reads.divergent.add(request.key, view.chain.id, request.writer.session);

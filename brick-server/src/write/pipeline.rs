@@ -204,7 +204,7 @@ async fn pass(
     match answer {
         Ok((BrickReply::Fed { members }, _)) => Some(members),
         other => {
-            tracing::debug!(brick = %writes.cluster.id, %next, error = ?other.err(), "could not feed a member");
+            tracing::debug!(brick = %writes.cluster.id, %next, error = ?other.err(), "could not pipeline a payload to a replica");
             None
         }
     }

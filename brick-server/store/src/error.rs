@@ -10,7 +10,7 @@ pub enum StoreError {
     #[error("no space left on the brick")]
     NoSpace,
     /// Other overwrites use up the reserve of a full store until the next commit. Nothing has changed.
-    #[error("the brick is full, and overwrites wait for each other")]
+    #[error("the brick is full, and its reserve for overwrites is in use until the next commit")]
     ReserveBusy,
     /// These blocks of the chunk fail their checksum. Nothing has changed.
     #[error("blocks {blocks:?} of chunk {key} fail their checksum")]
@@ -26,7 +26,7 @@ pub enum StoreError {
     #[error("the chunk is at version {0}")]
     Version(ChunkVersion),
     /// The range is not valid for a chunk.
-    #[error("a range no chunk has")]
+    #[error("invalid range for a chunk")]
     Range,
     /// The disk or the index failed. The store rejects all further calls.
     #[error("the brick's disk failed: {0}")]

@@ -216,7 +216,7 @@ fn written_back_data_needs_no_journal() {
         let report = run(&dir, &out);
         assert!(tree(&out) == files, "{:?}", tree(&out).keys());
         assert_eq!((report.by_index, report.bad_blocks()), (!loses_index, 0));
-        assert!(report.partial.values().all(|file| file.older), "nobody knows what came later");
+        assert!(report.partial.values().all(|file| file.older), "later writes are unknown");
     }
 }
 
@@ -582,12 +582,12 @@ fn foreign_output_is_rejected() {
     let file = out.join("ino-8");
     std::fs::write(&file, "mine").unwrap();
     let refused = |chunk| salvage(&dir, &out, chunk, &mut |_| {}).unwrap_err().to_string();
-    assert!(refused(CHUNK).contains("is not empty, and salvage has not filled it"));
+    assert!(refused(CHUNK).contains("is not empty, and is not the output of an earlier salvage"));
     assert_eq!(std::fs::read(&file).unwrap(), b"mine");
     assert_eq!(std::fs::read_dir(&out).unwrap().count(), 1);
     std::fs::remove_file(&file).unwrap();
     run(&dir, &out);
-    assert!(refused(2 * CHUNK).contains("say the same (--chunk-mib)"));
+    assert!(refused(2 * CHUNK).contains("give the same size (--chunk-mib)"));
     run(&dir, &out);
     let state = out.join(".brickyard-salvage/state");
     let mut bytes = std::fs::read(&state).unwrap();
@@ -597,7 +597,7 @@ fn foreign_output_is_rejected() {
     std::fs::remove_dir_all(&out).unwrap();
     // A run that fails midway, because a chunk exceeds the given size.
     assert!(refused(CHUNK / 2).contains("more than the chunk size"));
-    assert!(refused(CHUNK / 2).contains("that did not end"));
+    assert!(refused(CHUNK / 2).contains("was interrupted"));
 }
 
 /// Its files would come out as zeros.

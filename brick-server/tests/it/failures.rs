@@ -219,7 +219,9 @@ async fn a_disk_that_comes_back_is_served_again() {
     let namespace = cluster.namespace.clone();
     until("the brick has tried to open its directory again", || {
         let report = namespace.report(0).unwrap();
-        async move { report.failed.is_some_and(|why| why.contains("is gone") && why.contains("not opened again")) }
+        async move {
+            report.failed.is_some_and(|why| why.contains("is missing") && why.contains("reopening failed"))
+        }
     })
     .await;
     assert_eq!(status(cluster.try_read(0, key(1, 0), 0, 4).await), Status::DiskFailed);

@@ -39,7 +39,7 @@ fn other_directories_are_refused() {
     drop(LockedDir::acquire(&dir, CLUSTER, Some(BrickId(3))).unwrap().open(Limits::default()).unwrap());
     let other = LockedDir::acquire(&dir, ClusterId([8; 16]), Some(BrickId(3))).unwrap_err();
     let says = format!(
-        "{} belongs to cluster {CLUSTER}, this is cluster {}; put",
+        "{} belongs to cluster {CLUSTER}, this is cluster {}; use",
         dir.display(),
         ClusterId([8; 16])
     );
@@ -62,7 +62,7 @@ fn other_directories_are_refused() {
         std::fs::rename(dir.join(part), &aside).unwrap();
         let refused = refusal(&dir);
         assert!(
-            refused.starts_with(&format!("DIR is incomplete: {part} is missing; put it back")),
+            refused.starts_with(&format!("DIR is incomplete: {part} is missing; restore it")),
             "{refused}"
         );
         std::fs::rename(&aside, dir.join(part)).unwrap();
@@ -74,7 +74,8 @@ fn other_directories_are_refused() {
 /// system or the index says.
 #[test]
 fn every_refusal_of_a_directory_says_what_to_do() {
-    const STEPS: [&str; 5] = ["brickyard salvage", "put its backup back", "put it back", "away", "mounted"];
+    const STEPS: [&str; 5] =
+        ["brickyard salvage", "restore it from a backup", "restore it", "away", "mounted"];
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("brick");
     brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
@@ -143,7 +144,7 @@ fn a_short_data_file_is_refused() {
     drop(store);
     std::fs::OpenOptions::new().write(true).open(dir.join("data.0")).unwrap().set_len(8192).unwrap();
     let refused = held.open(Limits::default()).unwrap_err();
-    let refused_as = "beyond the end of the data files: recreate the brick from its copies";
+    let refused_as = "beyond the end of the data files: recreate the brick from its replicas";
     assert!(refused.to_string().contains(refused_as), "{refused}");
     // Who prints an error with its causes says nothing twice.
     assert!(std::error::Error::source(&refused).is_none());
@@ -164,7 +165,7 @@ fn a_foreign_journal_is_refused() {
     assert!(refused.contains("the journal is damaged: it belongs to another brick"), "{refused}");
     std::fs::write(dir.join("journal.0"), b"").unwrap();
     let refused = held.open(Limits::default()).unwrap_err().to_string();
-    assert!(refused.contains("neither of its files begins as it should"), "{refused}");
+    assert!(refused.contains("neither segment has a valid header"), "{refused}");
     std::fs::write(dir.join("journal.0"), good).unwrap();
     held.open(Limits::default()).unwrap();
 }

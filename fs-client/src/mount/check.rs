@@ -90,7 +90,7 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
             Ok(_) => return Err(failed(MountProblem::AlreadyMounted)),
             Err(Errno::NOTCONN | Errno::CONNABORTED) => {
                 tracing::warn!(mountpoint = %path.display(), device = listed.device,
-                    "taking away a mount whose process has died");
+                    "unmounting a mount whose process has died");
                 unmount(&path, UnmountFlags::DETACH).map_err(system)?;
             }
             Err(error) => return Err(failed(MountProblem::DeadForeign(error.to_string()))),

@@ -227,13 +227,13 @@ impl Mount {
         }
         // Somebody still has a file open, or another mount namespace holds a copy.
         match self.point.abort() {
-            Ok(()) => tracing::warn!("cut off a mount that was still in use"),
+            Ok(()) => tracing::warn!("aborted a mount that was still in use"),
             Err(error) => {
-                tracing::warn!(%error, "the mount is still in use, and cannot be cut off through /sys/fs/fuse")
+                tracing::warn!(%error, "the mount is still in use, and cannot be aborted through /sys/fs/fuse")
             }
         }
         if timeout(Duration::from_secs(2), self.wait()).await.is_err() {
-            tracing::warn!("the kernel has not let go of the mount; it ends with this process");
+            tracing::warn!("the kernel has not released the mount; it ends with this process");
         }
     }
 }
@@ -268,7 +268,7 @@ async fn blocking<T: Send + 'static>(
         Ok(Ok(done)) => Ok(done),
         Ok(Err(_)) | Err(_) => Err(Error::MountPoint {
             path: mountpoint.to_owned(),
-            problem: MountProblem::DeadForeign(format!("nothing for {} s", HANDSHAKE.as_secs())),
+            problem: MountProblem::DeadForeign(format!("no reply for {} s", HANDSHAKE.as_secs())),
         }),
     }
 }
@@ -305,14 +305,14 @@ fn begin(
     let connection = kernel::attach(path, kernel::Options { contexts, ..options(config) }, wanted)
         .map_err(|e| failed(refusal(&e)))?;
     let point =
-        MountPoint::of_mount(path).ok_or_else(|| failed("it is not in the list of mounts".to_owned()))?;
+        MountPoint::of_mount(path).ok_or_else(|| failed("it is not in the mount table".to_owned()))?;
     let interrupts = adapter.interrupts().clone();
     let done = move || {
         done.send_replace(true);
     };
     kernel::serve(connection, Arc::new(adapter), &interrupts, done).map_err(|error| {
         if let Err(error) = point.unmount(UnmountFlags::DETACH) {
-            tracing::warn!(%error, "what could not be served could not be unmounted either");
+            tracing::warn!(%error, "could not unmount after failing to serve the mount");
         }
         failed(error.to_string())
     })?;
@@ -323,7 +323,7 @@ fn begin(
 fn refusal(error: &std::io::Error) -> String {
     if error.kind() == std::io::ErrorKind::PermissionDenied && rustix::process::geteuid().is_root() {
         return format!(
-            "{error}; in a container it takes --device /dev/fuse --cap-add SYS_ADMIN, and nothing that forbids mount(2)"
+            "{error}; a container needs --device /dev/fuse --cap-add SYS_ADMIN, and no policy that forbids mount(2)"
         );
     }
     error.to_string().trim_end().to_owned()

@@ -132,7 +132,7 @@ async fn a_name_that_is_lost_is_told_once() {
 
 /// Returns when a program waits since it is far ahead of a namespace that takes in nothing, which it does then: how much was `done` by then.
 async fn until_far_ahead(m: &Mounted, done: &AtomicU64) -> u64 {
-    let waits = || m.client.stuck().iter().any(|call| call.waiting_for.contains("changes of names"));
+    let waits = || m.client.stuck().iter().any(|call| call.waiting_for.contains("to apply"));
     until("the program waits", waits).await;
     let done = done.load(Ordering::SeqCst);
     m.cluster.namespace.no_steps.store(false, Ordering::SeqCst);
@@ -346,7 +346,7 @@ async fn content_comes_after_the_names_before_it() {
     let list = m.client.open(ino, read_write()).await.unwrap();
     m.client.write_at(&list, 0, b"new").await.unwrap();
     let outage = async {
-        let waits = |call: &Stuck| call.ino == ino && call.waiting_for.contains("changes of names");
+        let waits = |call: &Stuck| call.ino == ino && call.waiting_for.contains("to apply");
         until("it waits", || namespace.size_of(ino) > 0 || m.client.stuck().iter().any(waits)).await;
         assert_eq!(namespace.size_of(ino), 0, "others see the list, and not the file in it");
         namespace.no_steps.store(false, Ordering::SeqCst);
@@ -464,7 +464,8 @@ async fn who_is_cut_off_makes_no_names() {
         }
     });
     let outage = async {
-        let waits = || m.client.stuck().iter().any(|call| call.waiting_for.contains("hears this machine"));
+        let waits =
+            || m.client.stuck().iter().any(|call| call.waiting_for.contains("to answer a session renewal"));
         until("the program waits", waits).await;
         is_over.store(true, Ordering::SeqCst);
         namespace.deaf.store(0, Ordering::SeqCst);

@@ -179,7 +179,7 @@ fn what_is_no_directory_and_no_brick_is_told() -> Result<()> {
         (&["init", "--dir", "FILE", "--listen", "127.0.0.1:1"], is_file),
         (&["up", "--data", "FILE", "--mount", "EMPTY"], is_file),
         (&["salvage", "FILE", "--out", "OUT"], is_file),
-        (&["salvage", "OTHER", "--out", "OUT"], "is no brick"),
+        (&["salvage", "OTHER", "--out", "OUT"], "is not a brick directory"),
         (&["salvage", "OTHER", "--out", "FILE"], is_file),
     ] {
         let place = |arg: &&str| match *arg {

@@ -36,7 +36,7 @@ fn a_restart_continues_with_all_data() -> Result<()> {
 fn a_stop_does_not_wait_for_users() -> Result<()> {
     let mut cluster = Cluster::start(Options::default())?;
     cluster.allow_log("mount.*still in use");
-    cluster.allow_log("has not let go of the mount");
+    cluster.allow_log("has not released the mount");
     cluster.allow_log("unmounting takes too long");
     let path = cluster.mount().join("file");
     let mut file = std::fs::File::create(&path)?;

@@ -153,9 +153,13 @@ fn a_check_tells_what_it_put_right() -> Result<()> {
 #[test]
 fn a_bad_block_on_the_last_copy_stops_nothing_else() -> Result<()> {
     let mut cluster = Cluster::start(Options { bricks: Some(2), ..Options::default() })?;
-    for words in
-        ["corrupt", "brick's directory is missing", "chain", "not heard in time", "reading from another copy"]
-    {
+    for words in [
+        "corrupt",
+        "brick's directory is missing",
+        "chain",
+        "not heard in time",
+        "reading from another replica",
+    ] {
         cluster.allow_log(words);
     }
     let dir = cluster.dir("files")?;
@@ -196,7 +200,7 @@ fn a_bad_block_on_the_last_copy_stops_nothing_else() -> Result<()> {
     ensure!(said.matches("problem: corrupt: chunk").count() == 2, "{said}");
     let told = |cluster: &Cluster| {
         let lines = cluster.log().lines();
-        lines.iter().filter(|line| line.contains("a block is corrupt, and no member")).count()
+        lines.iter().filter(|line| line.contains("a block is corrupt, and no reachable replica")).count()
     };
     ensure!(told(&cluster) == 2, "the lost block is told {} times, not once a brick", told(&cluster));
 

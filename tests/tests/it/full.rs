@@ -53,7 +53,7 @@ fn a_full_disk_starts() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::with_scheduler(1))?;
     let disk = SmallDisk::at(&cluster.workshop().dir("disk")?, 1500)?;
     cluster.move_data(&disk.0.join("data"));
-    for words in ["full", "room", "NoSpace", "written data is lost"] {
+    for words in ["full", "room", "space", "NoSpace", "written data is lost"] {
         cluster.allow_log(words);
     }
     cluster.up()?;

@@ -107,7 +107,7 @@ fn waits_for(cluster: &HostCluster, bricks: &[u64]) -> Result<()> {
 /// How often bricks freed what was of chains they had left.
 fn freed(cluster: &HostCluster, bricks: &[usize]) -> usize {
     let lines = bricks.iter().flat_map(|at| cluster.bricks[*at].log().lines());
-    lines.filter(|line| line.contains("freed chunks of chains it is not in any more")).count()
+    lines.filter(|line| line.contains("freed the chunks of former chains")).count()
 }
 
 /// Power fails everywhere, and the first member of the namespace, which was stopped, is all that is left of it.

@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 #[test]
 fn a_brick_that_is_over_leaves_the_others_of_its_server() -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
-    for words in ["other bricks continue", "not let in"] {
+    for words in ["other bricks continue", "not let in", "registration rejected"] {
         cluster.allow_log(words);
     }
     let host = cluster.new_host()?;
@@ -359,7 +359,7 @@ fn a_disk_that_hangs_at_the_start_keeps_no_other_from_it() -> Result<()> {
         let frozen = Frozen::freeze(&cluster, 0)?;
         let ready = server.spawn()?;
         wait::until_true("it is told what is waited for", LIMIT, || {
-            Ok(server.log().tail(20).contains("its disk is slow or does not answer"))
+            Ok(server.log().tail(20).contains("its disk is slow or hung"))
         })?;
         if dirs.len() == 2 {
             wait::until_true("the other one is served", LIMIT, || {
@@ -367,7 +367,7 @@ fn a_disk_that_hangs_at_the_start_keeps_no_other_from_it() -> Result<()> {
             })?;
             wait::until_true("status says why", LIMIT, || {
                 let note = brick(&cluster, 0)?["note"].as_str().unwrap_or_default().to_owned();
-                Ok(note.contains("its disk is slow or does not answer"))
+                Ok(note.contains("its disk is slow or hung"))
             })?;
         }
         drop(frozen);

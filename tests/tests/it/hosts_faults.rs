@@ -105,12 +105,12 @@ fn a_brick_out_of_reach_is_written_through_another() -> Result<()> {
     // Somebody has to wait for it for three seconds: until then both may have gone on elsewhere.
     wait::until_true("it is told", LIMIT, || {
         steady.advance(10, LIMIT)?;
-        Ok(cluster.mount.log().warned("can't be reached from here"))
+        Ok(cluster.mount.log().warned("is unreachable from this client"))
     })?;
     client.meet(&one)?;
     wait::until_true("it is reached again", LIMIT, || {
         steady.advance(10, LIMIT)?;
-        Ok(cluster.mount.log().tail(50).contains("can be reached from here again"))
+        Ok(cluster.mount.log().tail(50).contains("is reachable again"))
     })?;
     steady.advance(100, LIMIT)?;
     // A second until it is looked at, three until others are asked, and what calls under way take.
@@ -415,7 +415,7 @@ fn two_on_disks() -> Result<(HostCluster, Churned)> {
 /// disk and catches up, and `salvage` finds the last write there. Nothing is warned of but the disk.
 #[test]
 fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
-    const FULL: &str = "changes of the index wait in the room set aside";
+    const FULL: &str = "index updates go to the spill files";
     let (mut cluster, mut file) = two_on_disks()?;
     let out = cluster.workshop().path().join("salvaged");
     Filler::fill(&cluster.brick_dir(1))?.relentlessly(|| {
@@ -424,7 +424,11 @@ fn a_full_disk_stops_nothing_but_new_space_there() -> Result<()> {
             let log = cluster.bricks[1].log();
             let told = log.lines().iter().filter(|line| line.contains(FULL)).count();
             ensure!(told == life, "{}", log.tail(20));
-            ensure!(!log.warned("no room to commit") && !log.warned("serves no more"), "{}", log.tail(20));
+            ensure!(
+                !log.warned("writes cannot be committed") && !log.warned("stops serving"),
+                "{}",
+                log.tail(20)
+            );
             if life == 2 {
                 cluster.bricks[1].stop()?;
             } else {
@@ -465,7 +469,7 @@ fn a_brick_that_cannot_commit_leaves_its_chains() -> Result<()> {
     wait::until_true("the full brick leaves its chains to the other", LIMIT, || {
         filler.take_the_rest()?;
         file.churn()?;
-        Ok(cluster.bricks[1].log().warned("the disk is full: there is no room to commit"))
+        Ok(cluster.bricks[1].log().warned("the disk is full: writes cannot be committed"))
     })?;
     steady.advance(300, LIMIT)?;
     filler.remove()?;
@@ -497,7 +501,7 @@ fn a_disk_that_turned_read_only_is_left_and_taken_back() -> Result<()> {
     };
     wait::until_true("status says why", LIMIT, || says("Read-only file system"))?;
     // Whatever is still open on it is about to be closed.
-    wait::until_true("the brick tried to open it again", LIMIT, || says("not opened again"))?;
+    wait::until_true("the brick tried to open it again", LIMIT, || says("reopening failed"))?;
     steady.advance(300, LIMIT)?;
     disks::mend(&cluster, 1)?;
     cluster.wait_whole(LIMIT)?;

@@ -61,7 +61,7 @@ fn locks_exclude_between_mounts() -> Result<()> {
 #[test]
 fn a_detached_mount_leaves_its_successor_alone() -> Result<()> {
     let (mut cluster, here, there) = two_mounts()?;
-    cluster.allow_log("the session is gone");
+    cluster.allow_log("the session has ended");
     let old_dir = File::open(&here)?;
     Run::new("umount").arg("-l").arg(&here).ok()?;
     let binary = brickyard_tests::cluster::binary()?;

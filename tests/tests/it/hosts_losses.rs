@@ -99,7 +99,7 @@ fn a_brick_that_knows_no_life_is_not_let_in() -> Result<()> {
         damage()?;
         let _ready = cluster.bricks[0].spawn()?;
         status_tells(&cluster, 0, &["the disk", "--replace 0", "take-back 0"])?;
-        cluster.bricks[0].log().until_told(30, "is gone or damaged")?;
+        cluster.bricks[0].log().until_told(30, "list of incarnations is missing or damaged")?;
         cluster.bricks[0].kill9()?;
         fs::write(&file, before)?;
         cluster.bricks[0].start()?;

@@ -373,7 +373,7 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
         cluster.admin(&["namespace", "lead", leads])?.ok()?;
         let said = |cluster: &HostCluster| {
             let lines = cluster.mount.log().lines();
-            lines.iter().filter(|line| line.contains("READ-ONLY: most members")).count()
+            lines.iter().filter(|line| line.contains("READ-ONLY: most namespace servers")).count()
         };
         let before = said(&cluster);
         cluster.members.iter_mut().try_for_each(Process::kill9)?;
@@ -406,7 +406,7 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
         if round == 0 {
             wait::until_true("the other mount only reads", LIMIT, || {
                 let lines = cluster.mounts[0].log().lines();
-                Ok(lines.iter().any(|line| line.contains("READ-ONLY: most members")))
+                Ok(lines.iter().any(|line| line.contains("READ-ONLY: most namespace servers")))
             })?;
             let begun = Instant::now();
             if let Some(made) = made {

@@ -206,6 +206,7 @@ fn a_replaced_empty_disk_is_not_taken_for_the_old_one() -> Result<()> {
 
     // The old disk is no brick any more, wherever it is put, also while the new one is away.
     cluster.allow_log("not let in");
+    cluster.allow_log("registration rejected");
     let old = cluster.workshop().path().join("old");
     replaced_disk_ends(&mut cluster, &old)?;
     status_tells(&cluster, 1, &["a disk at ", "another one has replaced it", "start the right one"])?;
@@ -245,7 +246,7 @@ fn a_full_disk_gets_no_brick() -> Result<()> {
     let dir = cluster.brick_dir(0).join("brick");
     let mut args = cluster.join_args(&host, &cluster.token("brick", &[])?);
     args.push("--prepare".into());
-    let words = ["too little room for a brick", "MiB are free", "40 MiB", "make room"];
+    let words = ["not enough space for a brick", "MiB are free", "40 MiB", "free some space"];
     refused("a full disk", &brick(&host, &dir, args.clone())?.run()?, &words)?;
     ensure!(!dir.exists(), "something was made");
     ensure!(cluster.status()?["bricks"].as_array().is_some_and(Vec::is_empty), "a number was given");
@@ -351,6 +352,7 @@ fn a_brick_that_nobody_reaches_is_not_let_in() -> Result<()> {
 fn a_copy_of_a_brick_is_not_let_in() -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     cluster.allow_log("not let in");
+    cluster.allow_log("registration rejected");
     let file = cluster.mountpoint().join("file");
     let write = |n: u64| -> Result<Vec<u8>> {
         let bytes = seed::bytes(n, 0, 3_000_000);

@@ -175,10 +175,10 @@ fn a_disk_that_is_gone_is_told_with_what_to_do() -> Result<()> {
     disks::take_away(&cluster, 0)?;
     let dir = cluster.brick_dir(0).display().to_string();
     let words = [
-        "brick.json is gone from ",
+        "brick.json is missing from ",
         &dir,
-        "not opened again",
-        "look whether its disk is mounted",
+        "reopening failed",
+        "check that its disk is mounted",
         "serves again by itself",
     ];
     let note = until_noted(&cluster, 0, &words)?;

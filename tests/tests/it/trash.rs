@@ -213,7 +213,7 @@ fn a_full_trash_is_in_nobodys_way() -> Result<()> {
     let mut cluster = Cluster::prepare(Options { bricks: Some(2), ..Options::default() })?;
     let disk = SmallDisk::at(&cluster.workshop().dir("disk")?, 700)?;
     cluster.move_data(&disk.0.join("data"));
-    for words in ["full", "room", "NoSpace", "written data is lost"] {
+    for words in ["full", "room", "space", "NoSpace", "written data is lost"] {
         cluster.allow_log(words);
     }
     cluster.up()?;

@@ -14,8 +14,8 @@ use crate::index::IndexError;
 pub enum DirError {
     /// There is no brick in it.
     #[error(
-        "{dir} holds no brick (no {IDENTITY_FILE}): look whether its disk is mounted; only a new or replaced disk is to be \
-         formatted", dir = dir.display()
+        "{dir} holds no brick (no {IDENTITY_FILE}): check that its disk is mounted; format only a new or replaced \
+         disk", dir = dir.display()
     )]
     NoBrick {
         /// The directory.
@@ -23,8 +23,8 @@ pub enum DirError {
     },
     /// `brick.json` is invalid.
     #[error(
-        "{file} is damaged, and there is no good copy of it: {detail}; put its backup back, or get the files off the \
-         directory with `brickyard salvage`", file = file.display()
+        "{file} is damaged, and there is no good copy of it: {detail}; restore it from a backup, or extract the files \
+         with `brickyard salvage`", file = file.display()
     )]
     Damaged {
         /// The file.
@@ -50,8 +50,8 @@ pub enum DirError {
     },
     /// It belongs to another cluster.
     #[error(
-        "{dir} belongs to cluster {found}, this is cluster {ours}; put this cluster's brick there, or an empty directory, \
-         which is filled from the copies",
+        "{dir} belongs to cluster {found}, this is cluster {ours}; use this cluster's brick, or an empty directory, \
+         which is filled from the replicas",
         dir = dir.display()
     )]
     OtherCluster {
@@ -63,7 +63,7 @@ pub enum DirError {
         ours: ClusterId,
     },
     /// It is another brick.
-    #[error("{dir} is brick {found}, not brick {wanted}; put each brick into its own place", dir = dir.display())]
+    #[error("{dir} is brick {found}, not brick {wanted}; put each brick into its own directory", dir = dir.display())]
     OtherBrick {
         /// The directory.
         dir: PathBuf,
@@ -74,8 +74,8 @@ pub enum DirError {
     },
     /// A part of it is missing.
     #[error(
-        "{dir} is incomplete: {part} is missing; put it back, recreate the brick from its copies (`brickyard brick \
-         --replace` in an empty directory), or get the files off with `brickyard salvage`",
+        "{dir} is incomplete: {part} is missing; restore it, recreate the brick from its replicas (`brickyard brick \
+         --replace` in an empty directory), or extract the files with `brickyard salvage`",
         dir = dir.display()
     )]
     Missing {
@@ -94,8 +94,8 @@ pub enum DirError {
     },
     /// Its disk is too full for a new brick. Nothing was created.
     #[error(
-        "there is too little room for a brick in {dir}: {} MiB are free, and a new one takes {} MiB at once; make room, or \
-         give another disk, and do the same again", free >> 20, NEW_BYTES >> 20, dir = dir.display()
+        "not enough space for a brick in {dir}: {} MiB are free, and a new brick needs {} MiB; free some space or use \
+         another disk, and try again", free >> 20, NEW_BYTES >> 20, dir = dir.display()
     )]
     NoSpace {
         /// The directory.
@@ -104,7 +104,7 @@ pub enum DirError {
         free: u64,
     },
     /// The directory to format is not empty.
-    #[error("{dir} can't be formatted: it holds {what}; give an empty or new directory", dir = dir.display())]
+    #[error("{dir} can't be formatted: it holds {what}; use an empty or new directory", dir = dir.display())]
     NotEmpty {
         /// The directory.
         dir: PathBuf,
@@ -140,27 +140,28 @@ pub enum DirError {
 /// The advice for an index that does not open. The journal has only recent changes, so it cannot rebuild the index.
 fn index_advice(why: &IndexError) -> &'static str {
     match why {
-        IndexError::NoSpace(_) => "make room on its disk",
+        IndexError::NoSpace(_) => "free some space on its disk",
         IndexError::Failed(_) => {
-            "if it is damaged, nothing here replaces it: recreate the brick from its copies (`brickyard brick --replace` in \
-             an empty directory), or get the files off with `brickyard salvage`, which needs no index"
+            "a damaged index cannot be rebuilt: recreate the brick from its replicas (`brickyard brick --replace` in \
+             an empty directory), or extract the files with `brickyard salvage`, which needs no index"
         }
     }
 }
 
 /// The advice for a damaged brick.
-const DAMAGE_ADVICE: &str = "if it is damaged, recreate the brick from its copies (`brickyard brick --replace` in an empty directory), or get the \
-                    files off with `brickyard salvage`";
+const DAMAGE_ADVICE: &str = "if it is damaged, recreate the brick from its replicas (`brickyard brick --replace` in an empty directory), or \
+    extract the files with `brickyard salvage`";
 
 /// The advice for an I/O error.
 fn io_advice(why: &io::Error) -> &'static str {
     match why.kind() {
-        io::ErrorKind::PermissionDenied => "run it as the user whom the directory belongs to, or as root",
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "make room on its disk",
+        io::ErrorKind::PermissionDenied => "run it as the directory's owner, or as root",
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free some space on its disk",
         io::ErrorKind::ReadOnlyFilesystem => {
-            "the kernel has turned its disk read-only, or it was mounted so: look at the kernel's log, check the disk, and mount it again"
+            "its disk is read-only, by a mount option or after an error: read the kernel's log, check the disk, and \
+             mount it again"
         }
-        io::ErrorKind::NotFound => "look whether its disk is mounted",
+        io::ErrorKind::NotFound => "check that its disk is mounted",
         _ => DAMAGE_ADVICE,
     }
 }
@@ -168,7 +169,7 @@ fn io_advice(why: &io::Error) -> &'static str {
 /// The advice for an error of the store, unless its message has some already.
 fn store_advice(why: &StoreError) -> String {
     match why {
-        StoreError::NoSpace => "; make room on its disk".to_owned(),
+        StoreError::NoSpace => "; free some space on its disk".to_owned(),
         StoreError::Failed(text) if text.contains("brickyard salvage") => String::new(),
         _ => format!("; {DAMAGE_ADVICE}"),
     }

@@ -218,7 +218,7 @@ fn repair_identity(dir: &Path) -> Result<(), DirError> {
             let text = fs::read_to_string(dir.join(other)).map_err(at(&dir.join(other)))?;
             write_identity(dir, name, &text)?;
             if name == IDENTITY_FILE {
-                tracing::warn!(file = %dir.join(name).display(), "was missing or damaged: rewritten from its copy");
+                tracing::warn!(file = %dir.join(name).display(), "the identity file was missing or damaged, and was restored from its copy");
             }
         }
     }
@@ -281,7 +281,7 @@ fn read_identity(dir: &Path, name: &str) -> Result<Identity, DirError> {
     // Check the format first: a newer one may change every other field.
     let any: serde_json::Value = serde_json::from_str(&text).map_err(|e| damaged(e.to_string()))?;
     if any.get("magic").and_then(|m| m.as_str()) != Some(MAGIC) {
-        return Err(damaged("it is no brick's identity".to_owned()));
+        return Err(damaged("it is not a brick's identity file".to_owned()));
     }
     match any.get("format").and_then(serde_json::Value::as_u64) {
         Some(found) if found > u64::from(FORMAT_VERSION) => {
@@ -294,7 +294,7 @@ fn read_identity(dir: &Path, name: &str) -> Result<Identity, DirError> {
             return Err(DirError::OlderFormat { dir: dir.to_owned(), found: found as u32 });
         }
         Some(found) if found == u64::from(FORMAT_VERSION) => {}
-        _ => return Err(damaged("it has no format this program knows".to_owned())),
+        _ => return Err(damaged("its format is unknown".to_owned())),
     }
     let parsed: IdentityFile = serde_json::from_value(any).map_err(|e| damaged(e.to_string()))?;
     Ok(Identity {

@@ -38,7 +38,7 @@ impl IoBackend {
         let rings = match mode {
             Io::Buffered | Io::Threads => None,
             Io::Auto => Rings::new()
-                .inspect_err(|error| tracing::info!(%error, "no io_uring here: threads do the work"))
+                .inspect_err(|error| tracing::info!(%error, "io_uring is unavailable; using threads"))
                 .ok(),
         };
         IoBackend { rings: rings.map(Arc::new), direct: mode != Io::Buffered, watchdog: Watchdog::default() }
@@ -134,7 +134,7 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<OpenFile> {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
             Err(error) => return Err(error),
         }
-        tracing::info!(file = %path.display(), "no O_DIRECT here: through the page cache");
+        tracing::info!(file = %path.display(), "O_DIRECT is unavailable; using the page cache");
     }
     let file = options.open(path)?;
     let len = file.metadata()?.len();
@@ -256,9 +256,7 @@ impl FileDisk {
                         })
                         .collect();
                     threads.into_iter().try_for_each(|thread| {
-                        thread
-                            .join()
-                            .unwrap_or_else(|_| Err(io::Error::other("a thread of the disk panicked")))
+                        thread.join().unwrap_or_else(|_| Err(io::Error::other("an I/O thread panicked")))
                     })
                 })
             }

@@ -162,7 +162,7 @@ fn wait(ring: &mut IoUring, many: usize) {
             Some(EAGAIN | EBUSY) if attempts < 10_000 => std::thread::yield_now(),
             _ => {
                 // The kernel may still hold entries that point into the caller's memory, so returning would be unsound.
-                tracing::error!(%error, "io_uring does not answer");
+                tracing::error!(%error, "io_uring failed; aborting");
                 std::process::abort();
             }
         }

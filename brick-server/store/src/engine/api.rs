@@ -262,7 +262,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
 
     fn record_paths(&self, names: &[(Ino, Bytes)]) -> Result<(), StoreError> {
         self.check()?;
-        self.hints.note(names).map_err(|e| self.disk_failed("noting names", &e))
+        self.hints.note(names).map_err(|e| self.disk_failed("recording file paths", &e))
     }
 
     fn new_inodes(&self, max: usize) -> Vec<Ino> {
@@ -271,7 +271,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
 
     fn rewrite_paths(&self, step: PathRewrite<'_>) -> Result<(), StoreError> {
         self.check()?;
-        self.hints.rewrite(step).map_err(|e| self.disk_failed("noting names again", &e))
+        self.hints.rewrite(step).map_err(|e| self.disk_failed("rewriting the file paths", &e))
     }
 
     fn records(&self) -> u64 {

@@ -31,7 +31,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 let written = journal.spills.write(&self.index.spill());
                 add(
                     &self.counters.journal_bytes,
-                    written.map_err(|e| self.disk_failed("summing up the journal", &e))?,
+                    written.map_err(|e| self.disk_failed("writing a spill file", &e))?,
                 );
                 break;
             }
@@ -59,7 +59,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         add(&self.counters.flushes, 2);
         self.disk.sync().map_err(|e| self.fail(format!("flushing: {e}")))?;
         self.write_owners(0)?;
-        self.owners.sync().map_err(|e| self.fail(format!("the table of owners: {e}")))?;
+        self.owners.sync().map_err(|e| self.fail(format!("the owner table: {e}")))?;
         self.flush_to_index(journal)?;
         if self.index.pending_bytes().is_none() {
             journal.written_back = journal.log.last();
@@ -72,16 +72,19 @@ impl<D: Disk, I: Index> Engine<D, I> {
         match self.index.flush_to_index(2 * self.limits.write_buffer_bytes) {
             Ok(()) => {
                 if std::mem::take(&mut journal.is_index_full) {
-                    tracing::info!("there is room for the index again");
+                    tracing::info!("the index has free space again");
                 }
-                journal.spills.preallocate().map_err(|e| self.fail(format!("setting room aside: {e}")))
+                journal
+                    .spills
+                    .preallocate()
+                    .map_err(|e| self.fail(format!("preallocating the spill files: {e}")))
             }
             Err(IndexError::NoSpace(why)) => {
                 if !std::mem::replace(&mut journal.is_index_full, true) {
                     tracing::warn!(
                         why,
                         capacity_bytes = journal.spills.capacity_bytes(),
-                        "the disk is full: changes of the index wait in the room set aside for that; make room"
+                        "the disk is full: index updates go to the spill files; free some space"
                     );
                 }
                 Ok(())
@@ -100,7 +103,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             std::mem::take(&mut *pending_owners)
         };
         let entered = owners::write(&self.owners, &pending_owners);
-        add(&self.counters.owner_bytes, entered.map_err(|e| self.fail(format!("the table of owners: {e}")))?);
+        add(&self.counters.owner_bytes, entered.map_err(|e| self.fail(format!("the owner table: {e}")))?);
         Ok(())
     }
 }

@@ -45,7 +45,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     pub(super) fn commit_all(&self) -> Result<(), StoreError> {
         let mut journal = lock(&self.journal);
         self.check()?;
-        self.hints.sync().map_err(|e| self.disk_failed("flushing the hints", &e))?;
+        self.hints.sync().map_err(|e| self.disk_failed("flushing the file paths", &e))?;
         // A generation that could not be made durable last time goes first.
         let rounds = if lock(&self.overlay).frozen.is_some() { 2 } else { 1 };
         for _ in 0..rounds {
@@ -121,7 +121,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                     add(&self.counters.journal_bytes, bytes);
                     self.records.store(seq, Ordering::Release);
                     if let Some(Err(error)) = self.reached.get().map(|reached| reached.note(seq)) {
-                        return Err(self.fail(format!("noting how far the journal has come: {error}")));
+                        return Err(self.fail(format!("recording the journal's high-water mark: {error}")));
                     }
                     break seq;
                 }

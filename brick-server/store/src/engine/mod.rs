@@ -216,7 +216,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     fn fail(&self, why: String) -> StoreError {
         if self.failure.set(why.clone()).is_ok() {
-            tracing::error!(why, "the brick's disk failed, it serves no more");
+            tracing::error!(why, "the brick's disk failed; the brick stops serving");
         }
         StoreError::Failed(why)
     }

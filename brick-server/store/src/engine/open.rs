@@ -161,9 +161,9 @@ fn restore<D: Disk, I: Index>(
     each.map_err(|e: IndexError| failed(e))?;
     if let Some((key, position)) = wrong {
         return Err(StoreError::Failed(format!(
-            "the index places a block of chunk {key} at {position}, which {}: recreate the brick from its copies (`brickyard brick \
-             --replace` in an empty directory), or get the files off with `brickyard salvage`",
-            if position < end { "another block has" } else { "is beyond the end of the data files" }
+            "the index places a block of chunk {key} at {position}, which {}: recreate the brick from its replicas \
+             (`brickyard brick --replace` in an empty directory), or extract the files with `brickyard salvage`",
+            if position < end { "another block uses" } else { "is beyond the end of the data files" }
         )));
     }
     for batch in needed.into_iter().collect::<Vec<_>>().chunks(256) {

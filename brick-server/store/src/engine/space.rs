@@ -75,7 +75,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// Grows the data files and the owner table, if the filesystem has space.
     fn grow(&self, free: &mut Allocator, blocks: u64) -> Result<(), StoreError> {
-        let space = self.disk.space().map_err(|e| self.fail(format!("asking for free space: {e}")))?;
+        let space = self.disk.space().map_err(|e| self.fail(format!("querying free space: {e}")))?;
         let min_free = space.total_bytes / 100 * self.limits.min_free_percent;
         let bytes = blocks * BLOCK as u64;
         if space.available_bytes < min_free.saturating_add(bytes) {

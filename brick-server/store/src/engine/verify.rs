@@ -63,7 +63,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             corrupt += seen.bad.len() as u32;
             let hash = seen.group.hash.filter(|_| seen.bad.is_empty());
             if hash.is_some_and(|hash| hash != PieceDigest::of(seen.bytes).0) {
-                tracing::error!(chunk = %key, piece = seen.number, "blocks fit their checksums, and the piece not its hash");
+                tracing::error!(chunk = %key, piece = seen.number, "a piece fails its hash although its blocks match their checksums");
                 corrupt += 1;
             }
             let take = left.min(seen.bytes.len());

@@ -18,7 +18,7 @@ use record::{Group, Header};
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum IndexError {
     /// The disk is full. The index is still readable, and a retry may succeed.
-    #[error("no room for the index: {0}")]
+    #[error("no space for the index: {0}")]
     NoSpace(String),
     /// Any other error. It fails the store.
     #[error("the index failed: {0}")]

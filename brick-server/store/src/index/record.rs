@@ -59,7 +59,7 @@ pub enum RecordError {
         known: u8,
     },
     /// Its bytes are invalid.
-    #[error("a {what} that is not one")]
+    #[error("malformed {what}")]
     Malformed {
         /// Which kind of record.
         what: &'static str,

@@ -95,7 +95,9 @@ fn not_written(error: &rocksdb::Error) -> IndexError {
 /// The free bytes that remain after writing `bytes` to the index, or [`IndexError::NoSpace`].
 fn free_after(path: &Path, bytes: u64) -> Result<u64, IndexError> {
     let disk = path.parent().unwrap_or(path);
-    let free = space_at(disk).map_err(|e| IndexError::Failed(format!("its room: {e}")))?.available_bytes;
+    let free = space_at(disk)
+        .map_err(|e| IndexError::Failed(format!("querying its free space: {e}")))?
+        .available_bytes;
     free.checked_sub(bytes + SLACK_BYTES)
         .ok_or_else(|| IndexError::NoSpace(format!("{} KiB are free in {}", free >> 10, disk.display())))
 }
@@ -150,7 +152,7 @@ impl Open {
             std::fs::File::open(path.join(list.trim_end()))?.sync_all()?;
             std::fs::File::open(path)?.sync_all()
         };
-        sync().map_err(|e| IndexError::Failed(format!("its list of tables: {e}")))?;
+        sync().map_err(|e| IndexError::Failed(format!("syncing its manifest: {e}")))?;
         Open::for_reading(options, path)
     }
 

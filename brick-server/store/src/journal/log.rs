@@ -33,8 +33,8 @@ pub enum LogError {
     Journal(#[from] JournalError),
     /// A part of the journal is missing or wrong. Continuing would lose committed data.
     #[error(
-        "the journal is damaged: {0}; recreate the brick from its copies (`brickyard brick --replace` in an empty \
-         directory), or get the files off with `brickyard salvage`"
+        "the journal is damaged: {0}; recreate the brick from its replicas (`brickyard brick --replace` in an empty \
+         directory), or extract the files with `brickyard salvage`"
     )]
     Damaged(String),
 }
@@ -152,7 +152,7 @@ fn newest<D: Disk>(segments: &[D; 2], store: u64) -> Result<(usize, SegmentHead)
         return Err(LogError::Damaged("it belongs to another brick".to_owned()));
     }
     match heads {
-        [None, None] => Err(LogError::Damaged("neither of its files begins as it should".to_owned())),
+        [None, None] => Err(LogError::Damaged("neither segment has a valid header".to_owned())),
         [Some(head), None] => Ok((0, head)),
         [None, Some(head)] => Ok((1, head)),
         [Some(a), Some(b)] if a.first >= b.first => Ok((0, a)),
@@ -179,13 +179,13 @@ pub fn replay<D: Disk>(
         next += 1;
     }
     if let Some(later) = search(&segments[active], store, at, next)? {
-        return Err(LogError::Damaged(format!("record {next} is gone, record {later} is there")));
+        return Err(LogError::Damaged(format!("record {next} is missing, but record {later} exists")));
     }
     let other = &segments[1 - active];
     if read_head(other)?.is_none()
         && let Some(later) = search(other, store, 0, next)?
     {
-        return Err(LogError::Damaged(format!("the beginning of the file with record {later} is gone")));
+        return Err(LogError::Damaged(format!("the segment with record {later} has no valid header")));
     }
     Ok((active, head, at, next))
 }
@@ -204,8 +204,8 @@ impl<D: Disk> Log<D> {
         let (_, head) = newest(&segments, store)?;
         if applied + 1 < head.first {
             return Err(LogError::Damaged(format!(
-                "it begins with record {}, and the index ends with record {applied}; those between were in the index or, if the disk \
-                 was full, in summary.0 or summary.1: put back what was removed",
+                "it begins with record {}, and the index ends with record {applied}; the records between were in the \
+                 index or, if the disk was full, in summary.0 or summary.1: restore any files that were removed",
                 head.first
             )));
         }

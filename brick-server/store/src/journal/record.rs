@@ -62,7 +62,7 @@ pub enum JournalError {
     #[error("the journal has version {0}, this program knows {VERSION}")]
     Newer(u16),
     /// The body matches its checksum but cannot be parsed.
-    #[error("record {0} of the journal makes no sense")]
+    #[error("record {0} of the journal is malformed")]
     Malformed(u64),
 }
 

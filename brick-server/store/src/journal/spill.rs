@@ -57,7 +57,7 @@ pub fn read<D: Disk>(file: &D, store: u64) -> Result<Option<Spill>, JournalError
         Ok(None) => return Ok(None),
         Err(LogError::Journal(error)) => return Err(error),
         Err(error) => {
-            tracing::warn!(%error, "a summary of the journal can't be read: look at the disk");
+            tracing::warn!(%error, "cannot read a spill file; check the disk");
             return Ok(None);
         }
     };

@@ -92,7 +92,7 @@ struct Slice {
 
 fn decode(encoded: &[u8]) -> Result<IndexChange, IndexError> {
     let found = change_at(encoded, 0).map(|(change, _)| change);
-    found.ok_or_else(|| IndexError::Failed("a change in memory makes no sense".to_owned()))
+    found.ok_or_else(|| IndexError::Failed("a change in the write buffer is malformed".to_owned()))
 }
 
 impl Changes {
@@ -184,7 +184,7 @@ impl<I: Index> WriteBuffer<I> {
         if let Some(spill) = fitting.max_by_key(|spill| spill.upto) {
             let (mut at, mut scratch) = (0, Vec::new());
             while at < spill.changes.len() {
-                let malformed = || IndexError::Failed("the summary of the journal makes no sense".to_owned());
+                let malformed = || IndexError::Failed("the spill file is malformed".to_owned());
                 let (change, end) = change_at(&spill.changes, at).ok_or_else(malformed)?;
                 changes.put(&change, &mut scratch);
                 at = end;

@@ -167,7 +167,7 @@ impl OwnerTable {
             self.all.insert(position, owner);
         });
         if let Err(error) = read {
-            notes.push(format!("the table of owners: {error}"));
+            notes.push(format!("the owner table: {error}"));
         }
     }
 

@@ -198,7 +198,7 @@ impl Scan {
         for (n, image) in images.iter().enumerate() {
             let other = &images[1 - n];
             if image.bytes.len() < other.bytes.len() || (image.bytes.len() as u64) < FIRST_RECORD {
-                self.open = Some(format!("journal.{n} is not as long as it was"));
+                self.open = Some(format!("journal.{n} is truncated"));
                 return;
             }
             if image.head.is_some() {
@@ -208,7 +208,7 @@ impl Scan {
             let older = other.head.is_some_and(|head| image.ends.contains_key(&(head.first - 1)));
             let newer = image.ends.keys().next_back().is_some_and(|seq| *seq == last);
             if !(unused || older || newer) {
-                self.open = Some(format!("the beginning of journal.{n} is gone"));
+                self.open = Some(format!("the header of journal.{n} is missing"));
                 return;
             }
         }
@@ -222,7 +222,7 @@ impl Scan {
             }
         };
         if image.has_trace(store, at) {
-            self.open = Some(format!("record {} was begun and is not whole", last + 1));
+            self.open = Some(format!("record {} is incomplete", last + 1));
         }
     }
 
@@ -251,7 +251,9 @@ impl Scan {
         let first = (applied + 1..).zip(have.iter().chain([&0])).find(|(wanted, seq)| wanted != *seq)?.0;
         let what = match (count, upto == last) {
             (1, true) => {
-                format!("its last record, {last}, was cut off by a crash before it counted, or is damaged")
+                format!(
+                    "its last record, {last}, was torn by a crash before it was acknowledged, or is damaged"
+                )
             }
             (1, false) => format!("record {first} is lost, {last} is the last one"),
             _ => format!("{count} records are lost, the first is {first}, {last} is the last one"),
@@ -345,6 +347,6 @@ mod tests {
         assert!(Scan::read(&foreign, STORE + 1).lost(9).unwrap().what.contains("belongs to another brick"));
         let blank = journal(5, 10);
         blank[0].poke(0, &[0; 40_000]);
-        assert_eq!(lost(&blank, 0).unwrap().what, "the beginning of journal.0 is gone");
+        assert_eq!(lost(&blank, 0).unwrap().what, "the header of journal.0 is missing");
     }
 }

@@ -55,8 +55,8 @@ pub enum SalvageError {
     },
     /// The directory is not a brick.
     #[error(
-        "{dir} is no brick (no {IDENTITY_FILE}, no {}): give the directory of one, as `brickyard brick --dir` was given, or \
-         bricks/N in that of `brickyard up`; look whether its disk is mounted",
+        "{dir} is not a brick directory (no {IDENTITY_FILE}, no {}): give the --dir of `brickyard brick`, or bricks/N \
+         in the directory of `brickyard up`; check that its disk is mounted",
         file_name(0), dir = dir.display()
     )]
     NoBrick {
@@ -68,7 +68,8 @@ pub enum SalvageError {
     Format(DirError),
     /// A chunk is longer than the given chunk size.
     #[error(
-        "file {ino} has a chunk of {len} bytes, more than the chunk size of {chunk_bytes}: say the one it was made with"
+        "file {ino} has a chunk of {len} bytes, more than the chunk size of {chunk_bytes}: give the chunk size that \
+         the file was created with"
     )]
     ChunkSize {
         /// The file.
@@ -80,14 +81,14 @@ pub enum SalvageError {
     },
     /// The output has files that salvage did not write.
     #[error(
-        "{out} is not empty, and salvage has not filled it ({STATE_DIR} is not there): give an empty directory, and salvage \
-         every brick into it", out = .0.display()
+        "{out} is not empty, and is not the output of an earlier salvage ({STATE_DIR} is missing): give an empty \
+         directory, and salvage every brick into it", out = .0.display()
     )]
     ForeignOutput(PathBuf),
     /// An earlier run into this output was interrupted.
     #[error(
-        "a brick was being salvaged into {out}, and that did not end: what is there can't be relied on; give an empty \
-         directory, and salvage every brick into it", out = .0.display()
+        "an earlier salvage into {out} was interrupted, so its files are unreliable; give an empty directory, and \
+         salvage every brick into it", out = .0.display()
     )]
     Interrupted(PathBuf),
     /// The state file in the output is unusable.
@@ -100,8 +101,8 @@ pub enum SalvageError {
     },
     /// Earlier runs into this output used another chunk size.
     #[error(
-        "the bricks before were salvaged into {out} with chunks of {found} MiB, and now {given} MiB are said: say the same \
-         (--chunk-mib), or give an empty directory", out = out.display()
+        "earlier bricks were salvaged into {out} with chunks of {found} MiB, not {given} MiB: give the same size \
+         (--chunk-mib), or an empty directory", out = out.display()
     )]
     OtherChunks {
         /// The output.
@@ -218,7 +219,7 @@ pub fn salvage(
     state.save(out)?;
     let mut report = Report::default();
     let names = path_hints::read(&dir.join(HINTS_FILE)).unwrap_or_else(|error| {
-        report.notes.push(format!("no names of files: {error}"));
+        report.notes.push(format!("the file paths cannot be read: {error}"));
         BTreeMap::new()
     });
     let journal = read_journal(dir);
@@ -230,12 +231,12 @@ pub fn salvage(
     report.by_index = match index {
         Ok(index) => write_by_index(&index, &journal, &mut files, &mut report, progress)?,
         Err(error) => {
-            report.notes.push(format!("the index can't be read: {error}"));
+            report.notes.push(format!("the index cannot be read: {error}"));
             false
         }
     };
     let table = FileDisk::open_read_only(dir, OWNERS_NAME, false)
-        .inspect_err(|error| report.notes.push(format!("the table of owners can't be read: {error}")));
+        .inspect_err(|error| report.notes.push(format!("the owner table cannot be read: {error}")));
     if report.by_index {
         note_removed(&mut files, &journal, table.ok().as_ref(), &mut report);
     } else {
@@ -282,7 +283,7 @@ fn note_removed(files: &mut Output, journal: &Journal, table: Option<&FileDisk>,
     };
     journal.pending_owners(0).into_values().for_each(&mut see);
     if let Err(error) = owners::each(table, &mut |_, owner| see(owner)) {
-        report.notes.push(format!("the table of owners: {error}"));
+        report.notes.push(format!("the owner table: {error}"));
     }
     for (key, version) in had {
         files.state.gone.entry(key).or_default().insert(files.source, version);
@@ -296,7 +297,7 @@ fn read_journal(dir: &Path) -> Journal {
     match (store, segments) {
         (Ok(store), Ok(segments)) => Journal::read(&segments, store),
         (Err(error), _) => Journal::none(error.to_string()),
-        (_, Err(error)) => Journal::none(format!("it can't be read: {error}")),
+        (_, Err(error)) => Journal::none(format!("it cannot be read: {error}")),
     }
 }
 
@@ -319,8 +320,8 @@ impl Staleness {
     fn of(journal: &Journal, known: u64, report: &mut Report) -> Staleness {
         let Some(lost) = journal.lost(known) else { return Staleness { upto: 0, touched: BTreeMap::new() } };
         let note = format!(
-            "a part of the journal is lost: {}; the last changes of this brick may be missing: files they may concern are \
-             named as possibly older, files that were new are not there",
+            "a part of the journal is lost: {}; this brick's last writes may be missing: affected files are listed as \
+             possibly older, and new files may be absent",
             lost.what
         );
         if !report.notes.contains(&note) {

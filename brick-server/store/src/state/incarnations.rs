@@ -125,10 +125,10 @@ impl Incarnations {
         let lost_end = reached.filter(|reached| *reached > records);
         if let Some(reached) = lost_end {
             tracing::error!(dir = %dir.display(), ends = records, had = reached,
-                "the journal has lost its end: what was committed last is gone from this disk, and it counts as one that was set back");
+                "the journal has lost its end: the latest commits are missing, so the disk counts as rolled back");
         } else if found.is_none() {
             tracing::error!(file = %path.display(),
-                "is gone or damaged: whether this disk has all that it had can't be known, and it counts as one that was set back");
+                "the list of incarnations is missing or damaged, so the disk counts as rolled back");
         }
         let (number, mut incarnations) = found.unwrap_or_default();
         if lost_end.is_some() {
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(boots(&begin(dir.path(), 1)), [1]);
         assert_eq!(boots(&begin(dir.path(), 2)), [1, 2]);
         std::fs::write(dir.path().join(INCARNATIONS_FILE), new).unwrap();
-        assert_eq!(boots(&begin(dir.path(), 3)), [3], "it was set back");
+        assert_eq!(boots(&begin(dir.path(), 3)), [3], "it was rolled back");
     }
 
     #[test]

@@ -88,12 +88,13 @@ pub fn read(dir: &Path) -> io::Result<Option<ClusterMap>> {
         Ok(None) => {
             tracing::warn!(
                 file = %path.display(),
-                "can't be read: whether the namespace was set back is not known here until it has been heard"
+                "the saved cluster map is damaged; this brick cannot detect a rollback of the namespace until it has \
+                 a new map"
             );
             Ok(None)
         }
         Err(later) => Err(io::Error::other(format!(
-            "it is of version {later}, this program knows {VERSION}; use the newer brickyard that wrote it"
+            "it has version {later}, this program knows {VERSION}; use the newer brickyard that wrote it"
         ))),
     }
 }

@@ -174,7 +174,7 @@ impl Client {
                 }
                 match self.open_existing((parent, &name), options).await {
                     Err(error) if error.is_gone() => {
-                        retry.pause("the file", "others create and remove it").await?
+                        retry.pause("the file", "other clients keep creating and removing it").await?
                     }
                     opened => return opened,
                 }

@@ -32,7 +32,7 @@ impl Client {
             let mut sent = self.files.table.unclean();
             sent.retain(|inode| inode.state().writeback.window_bytes() == 0);
             if let Ok(Err(error)) = timeout(patience / 4, self.files.sync(sent)).await {
-                tracing::warn!(%error, "a file that the bricks have could not be brought to its end");
+                tracing::warn!(%error, "could not sync a file whose data the bricks have received");
             }
         }
         if !rpc.begin_stopping() {
@@ -44,7 +44,7 @@ impl Client {
         }
         let bytes = rpc.metrics.lost_bytes.load(Ordering::Relaxed) - lost_before;
         if synced.is_ok() && bytes > 0 {
-            let why = "it was given up while the rest was written".to_owned();
+            let why = "the data was discarded during the final flush".to_owned();
             synced = Err(Error::Unwritten { bytes, files: 1, changes: 0, why });
         }
         let until = Instant::now() + patience.min(rpc.config.attempt_timeout);
@@ -54,7 +54,7 @@ impl Client {
             tracing::debug!("could not release the write leases before the session ends");
         }
         if let Err(error) = rpc.close_session(until).await {
-            tracing::warn!(%error, "could not end the session: others get what it holds when it has run out");
+            tracing::warn!(%error, "could not end the session; its locks and leases are released when it expires");
         }
         rpc.join_tasks().await;
         synced

@@ -84,7 +84,9 @@ impl Client {
             if !are_away && self.map().epoch == map.epoch {
                 return Err(FsError::NoSpace.into());
             }
-            self.rpc().pause_for_map(&mut retry, map.epoch, "room for the file", "no brick is alive").await?;
+            self.rpc()
+                .pause_for_map(&mut retry, map.epoch, "space for the file", "no brick is alive")
+                .await?;
         }
     }
 

@@ -92,7 +92,7 @@ impl Files {
                 Round::Durable => return Ok(()),
                 Round::Again if Instant::now() < retry.deadline() => is_full = false,
                 Round::Again => {
-                    return Err(retry.give_up("the bricks to commit", "they restart again and again"));
+                    return Err(retry.give_up("the bricks to commit", "they keep restarting"));
                 }
                 Round::InDoubt(why, rule) => {
                     is_full |= rule == Some(FsError::NoSpace);

@@ -51,7 +51,7 @@ impl Files {
             guard.end(ending).await;
             for inode in self.written_under(&guard) {
                 if let Err(error) = self.write_back(&inode).await {
-                    tracing::warn!(inode = %inode.ino, %error, "guarded data could not be written before its lock ends");
+                    tracing::warn!(inode = %inode.ino, %error, "guarded data could not be written before its lock expires");
                     self.discard_guarded(&inode);
                 }
             }

@@ -270,7 +270,7 @@ impl Files {
                 return Err(Error::Refused { who: "the namespace".into(), status: Status::Revoked });
             }
             let what = match self.depends_on_lock(file) {
-                true => "the namespace to say that a lock is still held",
+                true => "the namespace to confirm that a lock is still held",
                 false => "the namespace to renew the session",
             };
             waiting_for(|| what.to_owned());

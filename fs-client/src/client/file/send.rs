@@ -73,7 +73,7 @@ impl Files {
     pub(super) fn discard(&self, state: &mut State, error: Error) {
         if !state.writeback.is_clean() && !error.is_gone() {
             let (inode, bytes) = (state.stored.attr.ino, state.writeback.undurable_bytes());
-            tracing::error!(%inode, bytes, %error, "written data is lost; its writers will be told");
+            tracing::error!(%inode, bytes, %error, "written data is lost; its writers will get an error");
             self.rpc.metrics.lost(bytes);
         }
         state.writeback.discard();
@@ -144,7 +144,7 @@ impl Files {
         self.update(inode, |state| {
             state.version += 1;
             if let (true, Err(error)) = (state.writeback.landed(offset, outcome), result) {
-                tracing::error!(inode = %inode.ino, offset, bytes, %error, "written data is lost; its writers will be told");
+                tracing::error!(inode = %inode.ino, offset, bytes, %error, "written data is lost; its writers will get an error");
                 rpc.metrics.lost(bytes);
                 state.fail(error);
             }
@@ -204,7 +204,7 @@ impl Files {
                 Some(Obstacle::NoLayout) => self.until_placed(inode).await?,
                 Some(Obstacle::InFlight) => {
                     waiting_for(|| {
-                        "what was written to the file before to reach the bricks; its write-behind says why"
+                        "earlier writes of the file to reach the bricks; see its write-behind operation"
                             .to_owned()
                     });
                     // Each flight has its own deadline, unless rule 2 keeps it.
@@ -272,7 +272,9 @@ impl Files {
                 break;
             }
             self.update(inode, |state| state.writeback.hurry());
-            timeout_at(retry.deadline(), changed).await.map_err(|_| late("room in the file's window"))?;
+            timeout_at(retry.deadline(), changed)
+                .await
+                .map_err(|_| late("space in the file's write window"))?;
         }
         loop {
             let committed = self.committed.notified();
@@ -287,7 +289,7 @@ impl Files {
         }
         timeout_at(retry.deadline(), self.window.take(len))
             .await
-            .map_err(|_| late("room in the mount's window"))?
+            .map_err(|_| late("space in the mount's write window"))?
     }
 
     /// Gives reserved room to a file that has just buffered a write. [`Files::update`] returns what is not needed.

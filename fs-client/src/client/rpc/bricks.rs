@@ -139,9 +139,9 @@ impl Rpc {
         let result = tokio::select! {
             biased;
             result = request => result,
-            () = self.given_up(brick, life(brick)) => return ended(brick, "the cluster has given the brick up"),
-            () = self.given_up(asked, life(asked)), if through.is_some() => return ended(asked, "the cluster has given the brick up"),
-            () = self.out_of_reach(map, asked) => return ended(asked, "it can't be reached from here any more"),
+            () = self.given_up(brick, life(brick)) => return ended(brick, "the cluster has marked the brick as down"),
+            () = self.given_up(asked, life(asked)), if through.is_some() => return ended(asked, "the cluster has marked the brick as down"),
+            () = self.out_of_reach(map, asked) => return ended(asked, "it has become unreachable from this client"),
         };
         match &result {
             Err(CallError::Net(error)) => {
@@ -180,7 +180,7 @@ impl Rpc {
         let (mut damaged_rounds, mut standing) = (0, Standing::New);
         'round: loop {
             let map = self.map();
-            let mut last = format!("no member of the chain of chunk {key} serves");
+            let mut last = format!("the chain of chunk {key} has no serving replica");
             if let Some(chain) = chain_of(&map, layout, key.index) {
                 let mut members = self.loads.rank(chain.serving().collect());
                 let asked = members.len();
@@ -207,7 +207,7 @@ impl Rpc {
                             return Err(Error::of_call(format!("brick {brick}"), error));
                         }
                         (Advice::TryOtherCopy, _) => {
-                            tracing::warn!(chunk = %key, %brick, %error, "reading from another copy");
+                            tracing::warn!(chunk = %key, %brick, %error, "reading from another replica");
                             add(&self.metrics.bad_copies, 1);
                             damaged += 1;
                         }
@@ -250,7 +250,7 @@ impl Rpc {
         for brick in self.loads.rank(chain.serving().collect()) {
             match self.brick_once(map, brick, request.clone(), Bytes::new(), deadline).await {
                 Ok(answer) => return Some(answer),
-                Err(error) => tracing::debug!(%brick, %error, "does not say what was"),
+                Err(error) => tracing::debug!(%brick, %error, "a brick did not serve a stale read"),
             }
         }
         None
@@ -344,7 +344,7 @@ impl Rpc {
             (chain, BrickReply::Changed { allocated_delta_bytes, members, .. }) if !members.is_empty() => {
                 Ok(Changed { holders: Holders::of(&chain, &members), allocated_delta_bytes })
             }
-            _ => Err(Error::unexpected("a brick", "who has the change")),
+            _ => Err(Error::unexpected("a brick", "the replicas that have the write")),
         }
     }
 
@@ -369,7 +369,7 @@ impl Rpc {
                 // Another one has become the head meanwhile.
                 continue;
             }
-            let mut last = format!("no member of the chain of chunk {key} serves");
+            let mut last = format!("the chain of chunk {key} has no serving replica");
             if let Some((chain, turn)) = chain_of(&map, layout, key.index).zip(turn) {
                 let head = turn.brick;
                 let request = request(ChainRef { id: chain.id, epoch: chain.epoch }, session)?;

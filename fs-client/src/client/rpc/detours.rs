@@ -157,7 +157,8 @@ impl Rpc {
         if self.loads.contact(brick, |contact| contact.missed(begun, now)) {
             tracing::warn!(
                 %brick, %endpoint, host = info.host,
-                "can't be reached from here, though the cluster hears it: goes through other bricks; look at the network between"
+                "a live brick is unreachable from this client; relaying through other bricks; check the network \
+                 between them"
             );
             self.loads.lost_touch.notify_waiters();
         }

@@ -167,11 +167,11 @@ impl Rpc {
         let call = call(MetaRequest::LookBack(request));
         match self.net.request::<MetaProtocol>(&member, &call, Bytes::new(), until).await {
             Ok((MetaReply::Fs(reply), _)) => Some(Ok(if wants_file { as_file(reply) } else { reply })),
-            Ok(_) => Some(Err(Error::unexpected("the namespace", "one about files"))),
+            Ok(_) => Some(Err(Error::unexpected("the namespace", "a filesystem reply"))),
             Err(CallError::Status(Status::Fs(rule))) => Some(Err(rule.into())),
             Err(error) => {
                 // It hears others, or is gone, too.
-                tracing::info!(%member, %error, "does not say any more what was");
+                tracing::info!(%member, %error, "the namespace server no longer serves stale reads");
                 locked(&self.leaderless.0).take_if(|asked| *asked == member);
                 None
             }
@@ -182,7 +182,7 @@ impl Rpc {
     pub(super) fn is_led(&self) {
         if locked(&self.leaderless.0).take().is_some() {
             tracing::info!(
-                "somebody leads the namespace, or may be about to: files can be changed again as soon as it answers"
+                "the namespace has a leader or is electing one; files are writable again as soon as it answers"
             );
         }
     }
@@ -197,9 +197,9 @@ impl Rpc {
             let (at, seconds) = (left.member, left.away.ms / 1000);
             let longer = if left.away.at_least { " or longer" } else { "" };
             tracing::warn!(
-                "READ-ONLY: most members of the namespace cannot be reached: nothing can be changed, and files are read as the member at {at} \
-                 knows them, which heard the others {seconds} s{longer} ago; start the others again; `brickyard namespace list` says which, \
-                 and what to do if they are lost"
+                "READ-ONLY: most namespace servers are unreachable: nothing can be changed, and reads come from the \
+                 server at {at}, which last had contact with the others {seconds} s{longer} ago; start the others \
+                 again; `brickyard namespace list` shows which are down, and what to do if they are lost"
             );
         }
     }
@@ -217,7 +217,7 @@ impl Rpc {
             tokio::select! {
                 found = tokio::task::spawn_blocking(move || resolve()) => match found {
                     Ok(found) if !found.is_empty() => self.members.replace_given(found),
-                    found => tracing::debug!(?found, "no name of a namespace server resolves"),
+                    found => tracing::debug!(?found, "no host name of a namespace server resolves"),
                 },
                 () = self.stopped() => return,
             }

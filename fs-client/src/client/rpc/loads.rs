@@ -87,7 +87,7 @@ impl Loads {
         let load = self.of(brick);
         let still_asked = load.in_flight.load(Ordering::Relaxed) > 0;
         if locked(&load.contact).heard(now, still_asked) {
-            tracing::info!(%brick, "can be reached from here again");
+            tracing::info!(%brick, "the brick is reachable again");
         }
     }
 

@@ -66,7 +66,8 @@ fn not_again(request: &FsRequest) -> Error {
     };
     tracing::warn!(
         %request,
-        "the session ended before this was answered: it may have been done, and is not done again; look at what is there"
+        "the session ended before this request was answered: it may have been applied, and is not retried; check the \
+         result"
     );
     Error::InDoubt
 }
@@ -116,7 +117,7 @@ impl Rpc {
                     self.is_led();
                     return Ok(Answer { reply, beside, session });
                 }
-                Ok(_) => return Err(Error::unexpected("the namespace", "one about files")),
+                Ok(_) => return Err(Error::unexpected("the namespace", "a filesystem reply")),
                 Err(error) => error,
             };
             match error.advice() {

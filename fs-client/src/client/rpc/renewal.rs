@@ -60,7 +60,7 @@ impl Rpc {
     async fn cluster_once(&self, request: ClusterRequest, deadline: Instant) -> Result<ClusterReply, Error> {
         match self.meta_once(&self.cluster_call(request), deadline).await {
             Ok(MetaReply::Cluster(reply)) => Ok(reply),
-            Ok(_) => Err(Error::unexpected("the namespace", "one about the cluster")),
+            Ok(_) => Err(Error::unexpected("the namespace", "a cluster reply")),
             Err(error) => Err(Error::of_call("the namespace", error)),
         }
     }
@@ -69,7 +69,7 @@ impl Rpc {
     pub(crate) async fn suspect(&self, brick: BrickId, boot: BootId) {
         let deadline = Instant::now() + SUSPECT_WAIT;
         if let Err(error) = self.cluster_once(ClusterRequest::Suspect { brick, boot }, deadline).await {
-            tracing::debug!(%brick, %error, "could not tell the namespace of a brick that is away");
+            tracing::debug!(%brick, %error, "could not report an unreachable brick to the namespace");
         }
     }
 
@@ -170,7 +170,7 @@ impl Rpc {
         if self.is_stopping() {
             return Err(Error::Stopping);
         }
-        tracing::warn!(session = %gone, "the session is gone; opening a new one");
+        tracing::warn!(session = %gone, "the session has ended; opening a new one");
         let mut config = self.config.clone();
         if self.is_detached.get().is_some_and(|is_detached| is_detached()) {
             // A new mount at the same place has the same id, and would lose its session and its locks.
@@ -197,7 +197,7 @@ impl Rpc {
                 self.members.learn(members.into_iter().map(|member| member.endpoint));
             }
             Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "could not ask for the namespace's members"),
+            Err(error) => tracing::debug!(%error, "could not fetch the list of namespace servers"),
         }
     }
 
@@ -256,7 +256,7 @@ impl Rpc {
                     tell = tell_open && !tell;
                     self.learn_members().await;
                 }
-                Ok(_) => tracing::error!("the namespace answered a renewal with something else"),
+                Ok(_) => tracing::error!("the namespace sent an unexpected reply to a session renewal"),
                 // It was under way when the session was ended.
                 Err(_) if self.is_stopping() => return,
                 Err(error) if error.advice() == Advice::NewSession => {

@@ -173,7 +173,7 @@ impl Session {
     /// Takes a map if it is newer than the one known.
     pub(crate) fn absorb_map(&self, map: ClusterMap) {
         if let Err(broken) = map.verify() {
-            tracing::error!(epoch = %map.epoch, broken, "refused a map that contradicts itself");
+            tracing::error!(epoch = %map.epoch, broken, "rejected an inconsistent cluster map");
             return;
         }
         self.map.send_if_modified(|known| {

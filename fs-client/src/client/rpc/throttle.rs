@@ -204,7 +204,7 @@ impl Throttle {
             if let Ok(turn) = timeout(LOOK_EVERY, &mut told).await {
                 return turn.ok();
             }
-            waiting_for(|| format!("its turn with brick {first}: earlier transfers are on their way"));
+            waiting_for(|| format!("its turn with brick {first}: earlier transfers are in flight"));
         }
     }
 

@@ -121,7 +121,7 @@ async fn look_out(client: Client, watch: Arc<WatchHandle>, kernel: Notifier) {
         };
         if let Err(error) = fetched {
             // Whoever reads is told.
-            tracing::debug!(directory = %watch.dir, %error, "could not look out for changes");
+            tracing::debug!(directory = %watch.dir, %error, "could not wait for change events");
             tokio::time::sleep(AGAIN).await;
         }
     }
@@ -232,7 +232,7 @@ impl Adapter {
         self.spawn(reply, |client, reply| async move {
             if let Err(error) = look(&client, &watch).await {
                 // It is readable: reading tells what is wrong.
-                tracing::debug!(directory = %watch.dir, %error, "could not look for changes");
+                tracing::debug!(directory = %watch.dir, %error, "could not poll for change events");
                 return reply.readable(true);
             }
             match watch.poll(waits) {

@@ -447,7 +447,7 @@ impl Adapter {
             O::Poll { .. } => reply.always_ready(),
             O::Destroy => reply.ok(),
             O::Unknown(opcode) => {
-                tracing::debug!(opcode, "the kernel asked for something that is not known");
+                tracing::debug!(opcode, "the kernel sent an unsupported request");
                 reply.error(Errno::NOSYS);
             }
             // These are not for a handler.

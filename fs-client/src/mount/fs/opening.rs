@@ -73,7 +73,7 @@ impl Opener {
         let (Some(file), client) = (file, self.client.clone()) else { return };
         self.client.runtime().spawn(async move {
             if let Err(error) = client.release_unheard(file).await {
-                tracing::debug!(%error, "could not close a file that no process has got");
+                tracing::debug!(%error, "could not close a file whose open was interrupted");
             }
         });
     }

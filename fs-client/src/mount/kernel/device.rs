@@ -89,7 +89,7 @@ impl Device {
             // Nobody does any more, or the mount is over.
             Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::PERM) => false,
             Err(error) => {
-                tracing::warn!(%error, "the kernel did not take an answer");
+                tracing::warn!(%error, "the kernel rejected a reply");
                 false
             }
         }

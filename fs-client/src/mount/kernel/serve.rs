@@ -41,8 +41,9 @@ pub(in crate::mount) fn serve(
     let mut devices = vec![first.clone()];
     for _ in 1..wanted.threads {
         // Without an end of its own a thread listens at the first one.
-        let device =
-            first.another().inspect_err(|error| tracing::debug!(%error, "no further end of the mount"));
+        let device = first
+            .another()
+            .inspect_err(|error| tracing::debug!(%error, "could not clone the FUSE descriptor"));
         devices.push(device.map_or_else(|_| first.clone(), Arc::new));
     }
     let interrupts = interrupts.clone();
@@ -85,7 +86,7 @@ fn listen(
                 tracing::warn!(opcode, len, "the kernel sent a request that is too short");
                 Reply::new(unique, 0, device).error(Errno::INVAL);
             }
-            Err(Malformed::Head) => tracing::warn!(len, "the kernel sent something that is no request"),
+            Err(Malformed::Head) => tracing::warn!(len, "the kernel sent a malformed request"),
         }
     }
     Ok(())

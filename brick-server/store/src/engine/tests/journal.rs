@@ -18,9 +18,10 @@ fn journal_with_gap_is_rejected() {
     let journal = &machine.journal[0];
     let good = journal.peek(8192, 20_000);
     let second = (1..).find(|i| &good[i * 512..i * 512 + 4] == b"BYJR").unwrap() * 512;
-    for (at, what) in
-        [(second, "record 2 is gone, record 3 is there"), (0, "record 1 is gone, record 2 is there")]
-    {
+    for (at, what) in [
+        (second, "record 2 is missing, but record 3 exists"),
+        (0, "record 1 is missing, but record 2 exists"),
+    ] {
         let at = at as u64 + 8192;
         let before = journal.peek(at, 512);
         journal.poke(at, &[0; 512]);
@@ -33,7 +34,7 @@ fn journal_with_gap_is_rejected() {
     open(&machine);
     journal.poke(4096, &[0; 512]);
     let refused = try_open(&machine, LIMITS).unwrap_err().to_string();
-    assert!(refused.contains("neither of its files begins as it should"), "{refused}");
+    assert!(refused.contains("neither segment has a valid header"), "{refused}");
 }
 
 /// The previous use of a segment can leave user data at and after the journal's end.

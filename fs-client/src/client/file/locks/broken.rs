@@ -31,7 +31,7 @@ impl Files {
         self.end_guards(Ending::Broken, recall.ino, |lock| lock.handle == recall.handle).await;
         while self.rpc.session.id() == session {
             let Err(error) = self.give_up(recall, file.as_ref()).await else { break };
-            tracing::debug!(inode = %recall.ino, %error, "a broken lock is not given up yet");
+            tracing::debug!(inode = %recall.ino, %error, "could not release a broken lock yet");
             if !self.rpc.sleep_unless_stopping(AGAIN).await {
                 break;
             }

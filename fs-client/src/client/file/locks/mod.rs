@@ -61,7 +61,7 @@ impl Files {
         if self.locks.are_held_by(file) && !self.rpc.session.is_in_jeopardy() {
             let request = FsRequest::MayDropLocks { handle: file.handle };
             if let Err(error) = self.namespace.fs_until(request, Instant::now() + LEAVE_WITHIN).await {
-                tracing::debug!(inode = %file.ino(), %error, "others may meet a lock of a file that is closed");
+                tracing::debug!(inode = %file.ino(), %error, "could not announce a close; other clients may still see the file's locks");
             }
         }
         self.locks.note_flush(file);
@@ -163,14 +163,14 @@ impl Files {
             .fs_until(FsRequest::AwaitLock { wish, wait_ms: 0 }, Instant::now() + LEAVE_WITHIN)
             .await;
         if let Err(error) = told {
-            tracing::debug!(inode = %wish.ino, %error, "a wait for a lock is left to end by itself");
+            tracing::debug!(inode = %wish.ino, %error, "could not cancel a wait for a lock; it will time out");
         }
     }
 
     /// Returns when a lock may be free.
     async fn wait_for_lock(&self, wish: LockWish) -> Result<(), Error> {
         loop {
-            crate::stuck::waiting_for(|| "another holder to give up the lock".to_owned());
+            crate::stuck::waiting_for(|| "another holder to release the lock".to_owned());
             match self.namespace.fs(FsRequest::AwaitLock { wish, wait_ms: WAIT_MS }).await {
                 Ok(FsReply::LockedBy(None)) => return Ok(()),
                 Ok(FsReply::LockedBy(Some(_))) => {}
@@ -230,7 +230,7 @@ impl Files {
             match self.namespace.fs(FsRequest::DropLocks { ino, handle }).await {
                 Ok(_) => break,
                 Err(error) => {
-                    tracing::debug!(inode = %ino, %error, "locks of a closed file are not given up yet")
+                    tracing::debug!(inode = %ino, %error, "could not release the locks of a closed file yet")
                 }
             }
         }

@@ -42,7 +42,7 @@ impl Namespace {
     pub(super) async fn until_told_in_time(&self, upto: u64) -> Result<(), Error> {
         let deadline = self.rpc.config.deadline;
         timeout(deadline, self.until_told(upto)).await.map_err(|_| Error::Deadline {
-            what: "the namespace to take in changes of names".to_owned(),
+            what: "the namespace to apply delegated operations".to_owned(),
             waited_ms: deadline.as_millis() as u64,
             last: "it does not answer".to_owned(),
         })
@@ -149,8 +149,9 @@ impl Namespace {
                 }
             }
             answer => {
-                let error =
-                    answer.err().unwrap_or_else(|| Error::unexpected("the namespace", "that it followed"));
+                let error = answer.err().unwrap_or_else(|| {
+                    Error::unexpected("the namespace", "an acknowledgement of delegated operations")
+                });
                 self.give_all_delegations();
                 // Others are asked for with the next directory.
                 locked(&self.delegations.state).numbers.clear();
@@ -178,8 +179,8 @@ impl Namespace {
         }
         tracing::error!(
             step = ?step.map(|step| &step.deed), %error,
-            "a change of names is lost: it was made while this machine was not heard, and others have changed the directory since; \
-             look for .lost-INODE-NAME there, or in /lost+found"
+            "a metadata operation is lost: this machine made it while disconnected, and another client has changed \
+             the directory since; look for .lost-INODE-NAME there, or in /lost+found"
         );
         add(&self.rpc.metrics.lost_pieces, 1);
         if let Some(Step { deed: Deed::Create { ino, .. }, .. }) = step
@@ -193,7 +194,8 @@ impl Namespace {
     fn could_not_write(&self, ino: Ino, bytes: usize, error: &Error) {
         tracing::error!(
             inode = %ino, bytes, %error,
-            "written data is lost: it was written while this machine was not heard, and others have changed the file since"
+            "written data is lost: this machine wrote it while disconnected, and another client has changed the file \
+             since"
         );
         self.rpc.metrics.lost(bytes as u64);
         if let Some(observer) = self.observer() {

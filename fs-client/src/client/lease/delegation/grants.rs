@@ -143,7 +143,7 @@ impl Namespace {
             let until = self.rpc.deadline();
             match self.ask_fs(FsRequest::GiveEstate { dir }, until).await {
                 Ok(_) => break,
-                Err(error) => tracing::debug!(%dir, %error, "a directory is not given up yet"),
+                Err(error) => tracing::debug!(%dir, %error, "could not release a directory delegation yet"),
             }
             self.rpc.sleep_unless_stopping(AGAIN).await;
         }

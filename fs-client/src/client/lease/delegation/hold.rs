@@ -306,12 +306,12 @@ impl Namespace {
             let now = Instant::now();
             if now >= deadline {
                 return Err(Error::Deadline {
-                    what: "the namespace to take in earlier changes of names".to_owned(),
+                    what: "the namespace to apply earlier delegated operations".to_owned(),
                     waited_ms: begun.elapsed().as_millis() as u64,
                     last: "it does not answer".to_owned(),
                 });
             }
-            waiting_for(|| "the namespace to take in earlier changes of names".to_owned());
+            waiting_for(|| "the namespace to apply earlier delegated operations".to_owned());
             let _ = timeout_at(deadline.min(now + LOOK), self.until_told(upto)).await;
         }
         Ok(Some(calling))

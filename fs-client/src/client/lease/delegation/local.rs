@@ -89,7 +89,7 @@ impl Namespace {
             if is_heard || self.rpc.session.is_in_jeopardy() || self.rpc.is_stopping() {
                 return;
             }
-            waiting_for(|| "the namespace to say that it hears this machine".to_owned());
+            waiting_for(|| "the namespace to answer a session renewal".to_owned());
             let _ = timeout(HEARD, renewed).await;
         }
     }
@@ -106,7 +106,7 @@ impl Namespace {
             }
             state.taken - (state.untold() / 2) as u64
         };
-        waiting_for(|| "the namespace to take in earlier changes of names".to_owned());
+        waiting_for(|| "the namespace to apply earlier delegated operations".to_owned());
         // If that takes too long the namespace is asked, which then takes as long.
         let _ = timeout_at(self.rpc.deadline(), self.until_told(upto)).await;
     }
