@@ -91,7 +91,7 @@ fn a_brick_is_emptied_and_removed_while_files_are_written() -> Result<()> {
     })?;
     verify(&dir)?;
     cluster.check()?;
-    cluster.allow_log("it was removed from the cluster");
+    cluster.allow_log("was removed from the cluster");
     cluster.stop()?;
     // Its directory is nobody's any more, and none is made in its place.
     let place = cluster.data().join("bricks/2");
