@@ -297,6 +297,9 @@ mod tests {
             ("brickyard brick add", &["--dir", "--join", "see \"brickyard brick add --help\""]),
             ("brickyard brick --dir d --copy-rate 100", &["1M or more"]),
             ("brickyard namespace --dir d --cache 512", &["8M or more"]),
+            ("brickyard quota set d --size -1G", &["--size", "is not a size"]),
+            ("brickyard vm run i --name a --memory -1G", &["--memory", "is not a size"]),
+            ("brickyard vm run i --name a --memory 512", &["--memory", "M, G or T"]),
             ("brickyard namespace add", &["--dir", "--listen", "--join", "namespace add --help"]),
         ] {
             let said = refused(line).unwrap_or_default();
@@ -306,6 +309,24 @@ mod tests {
                 assert!(said.contains(word), "{line}: {word:?} is not in {said:?}");
             }
         }
+    }
+
+    #[test]
+    fn quota_and_vm_take_the_same_sizes() -> Result<(), clap::Error> {
+        for (size, bytes) in [("1.5G", 3 << 29), ("4g", 4 << 30), ("4GB", 4 << 30)] {
+            let parse = |line: &str| Cli::command().try_get_matches_from(line.split(' ').chain([size]));
+            let quota = parse("brickyard quota set /mnt/home --size")?;
+            let limit = innermost(&quota).get_one::<quota::Limit>("size");
+            assert_eq!(limit, Some(&quota::Limit(Some(bytes))), "{size}");
+            let vm = parse("brickyard vm run debian --name a --memory")?;
+            let memory = innermost(&vm).get_one::<plan::config::size::Size>("memory");
+            assert_eq!(memory.map(|memory| memory.bytes()), Some(bytes), "{size}");
+        }
+        Ok(())
+    }
+
+    fn innermost(matches: &clap::ArgMatches) -> &clap::ArgMatches {
+        matches.subcommand().map_or(matches, |(_, inner)| innermost(inner))
     }
 
     #[test]

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
+use files::units;
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::connect::connection::ClusterOptions;
-use crate::term::{errors, show, times};
+use crate::term::{errors, show};
 use journal::ClusterJournal;
 
 /// Options of `brickyard backup`.
@@ -30,7 +31,7 @@ pub struct BackupOptions {
     #[arg(long)]
     pub full: bool,
     /// Remove the versions that were superseded longer ago than this, such as 90d [default: keep all]
-    #[arg(long, value_name = "DURATION", value_parser = times::any, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_seconds, allow_hyphen_values = true)]
     pub keep: Option<Duration>,
     #[command(flatten)]
     pub cluster: ClusterOptions,
@@ -108,7 +109,7 @@ fn print_backup(report: &backup::BackupReport) {
     println!(
         "version {}: examined {examined}, copied {copied} ({})",
         report.version,
-        show::bytes(report.bytes)
+        units::size(report.bytes)
     );
     if report.expired > 0 {
         println!("removed {}", show::counted(report.expired, "old version", "old versions"));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use files::units;
 use serde_json::json;
 use tokio::time::Instant;
 use wire::brick::{BrickReply, BrickRequest, ScrubReport};
@@ -19,7 +20,6 @@ use crate::admin::status;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::progress::{DrainProgress, Progress};
 use crate::term::show::{self, counted};
-use crate::term::times;
 
 /// The interval of the progress poll.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -131,7 +131,7 @@ pub struct SettingsOptions {
 
 /// Parses `--repair-after`.
 fn repair_after(text: &str) -> Result<Duration, String> {
-    let time = times::any(text)?;
+    let time = units::parse_seconds(text)?;
     if time < SHORTEST_REPAIR {
         return Err(format!(
             "give {}s or more: a restarting brick is down for that long, and a shorter time would copy all its data \
@@ -297,8 +297,8 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
         reasons.push(format!(
             "no other brick has enough free space: a chain needs about {}, and the most available is {}; add a brick, \
              or free some space",
-            show::bytes(*needed_bytes),
-            show::bytes(*most_bytes)
+            units::size(*needed_bytes),
+            units::size(*most_bytes)
         ));
     }
     for (what, text) in [
@@ -422,7 +422,7 @@ async fn until_scrubbed(
         if bar {
             let sum = |of: fn(&ScrubReport) -> u64| reports.iter().map(of).sum::<u64>();
             let (done, all) = (sum(|r| r.done_bytes), sum(|r| r.total_bytes).max(1));
-            let line = format!("{}  {} read", show::bar(done as usize, all as usize), show::bytes(done));
+            let line = format!("{}  {} read", show::bar(done as usize, all as usize), units::size(done));
             write!(out, "\r\x1b[K{}", if ended { "" } else { &line })?;
             out.flush()?;
         }

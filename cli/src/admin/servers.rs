@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
+use files::units;
 use serde_json::json;
 use wire::id::BrickId;
 use wire::meta::{AdoptRefusal, ClusterReply, ClusterRequest, JournalChange, MemberInfo, MemberRefusal};
@@ -15,7 +16,6 @@ use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::connect::quorum::{self, QuorumStatus};
 use crate::dirs::namespace_dir;
 use crate::term::show::counted;
-use crate::term::times;
 
 /// The subcommands that administer the namespace.
 #[derive(Debug, Clone, Subcommand)]
@@ -75,7 +75,7 @@ pub struct JournalOptions {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(256..=1 << 32))]
     pub entries: Option<u64>,
     /// Maximum age of an entry, such as 12h [in a new cluster: 720h, 30 days]
-    #[arg(long, value_name = "TIME", value_parser = times::some, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_seconds, allow_hyphen_values = true)]
     pub age: Option<Duration>,
     #[command(flatten)]
     cluster: ClusterOptions,

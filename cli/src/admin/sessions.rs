@@ -4,12 +4,13 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
+use files::units;
 use serde_json::{Value, json};
 use wire::id::SessionId;
 use wire::meta::{ClusterReply, ClusterRequest, SessionClass, SessionStatus};
 
 use crate::connect::connection::{self, Admin, ClusterOptions};
-use crate::term::show::{self, Table};
+use crate::term::show::Table;
 
 /// The subcommands of `brickyard session`.
 #[derive(Debug, Clone, Subcommand)]
@@ -65,7 +66,7 @@ async fn end(EndOptions { session, force, cluster }: EndOptions) -> Result<Strin
     ensure!(
         force || !known.lives,
         "{mount}, sent a heartbeat {} ago: unmount it there, or add --force if its programs may get errors",
-        show::age(known.heard_ms)
+        units::duration_ms(known.heard_ms)
     );
     match admin.cluster(ClusterRequest::EndSession(SessionId(session))).await? {
         ClusterReply::Done => Ok(match cluster.json {
@@ -92,7 +93,7 @@ pub fn table(sessions: &[SessionStatus]) -> Table {
             session.host.clone(),
             session.mount.clone(),
             class_name(session.class).to_owned(),
-            format!("{} ago", show::age(session.heard_ms)),
+            format!("{} ago", units::duration_ms(session.heard_ms)),
         ]);
     }
     table

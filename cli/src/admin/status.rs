@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
+use files::units;
 use serde_json::{Value, json};
 use wire::id::{BootId, BrickId, ChainId, MapEpoch};
 use wire::map::{BrickInfo, Chain, MemberState};
@@ -17,7 +18,7 @@ use crate::admin::sessions::{as_json as sessions_as_json, table};
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::connect::quorum;
 use crate::term::progress::Progress;
-use crate::term::show::{Table, bytes, counted};
+use crate::term::show::{Table, counted};
 use note::brick_note;
 
 /// Prints the status of a running cluster.
@@ -295,8 +296,8 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
             brick.host.clone(),
             brick_state(status, brick).to_owned(),
             chain_count(status, brick.id).to_string(),
-            bytes(report.total_bytes.saturating_sub(report.free_bytes)),
-            bytes(report.free_bytes),
+            units::size(report.total_bytes.saturating_sub(report.free_bytes)),
+            units::size(report.free_bytes),
             report.chunks.to_string(),
             report.corrupt_blocks.to_string(),
             report.repaired_blocks.to_string(),

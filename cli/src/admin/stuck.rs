@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
+use files::units;
 use serde_json::{Value, json};
 use wire::id::{Ino, SessionId};
 use wire::meta::{ClusterReply, ClusterRequest, LockKind, LockMode, LockRange, LockWaiter, SessionStatus};
 
 use crate::connect::connection::{self, Admin, ClusterOptions};
-use crate::term::show::{Table, age};
+use crate::term::show::Table;
 
 /// The waiters, with the sessions and paths that describe them.
 struct Stuck {
@@ -92,12 +93,21 @@ fn text(stuck: &Stuck) -> String {
                 [who, String::new(), String::new(), String::new()]
             }
             Some(by) => {
-                let heard = stuck.sessions.get(&by.session).map_or_else(String::new, |s| age(s.heard_ms));
-                [stuck.who(by.session, by.pid), age(*held_ms), by.generation.to_string(), heard]
+                let heard = stuck
+                    .sessions
+                    .get(&by.session)
+                    .map_or_else(String::new, |s| units::duration_ms(s.heard_ms));
+                [
+                    stuck.who(by.session, by.pid),
+                    units::duration_ms(*held_ms),
+                    by.generation.to_string(),
+                    heard,
+                ]
             }
         };
         let wanted = lock_name(wish.kind, wish.mode, wish.range);
-        let first = [stuck.path(wish.ino), wanted, age(*waits_ms), stuck.who(*session, wish.pid)];
+        let first =
+            [stuck.path(wish.ino), wanted, units::duration_ms(*waits_ms), stuck.who(*session, wish.pid)];
         table.row(first.into_iter().chain(holder));
     }
     table.to_string()

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use files::units;
 use wire::id::Ino;
 use wire::join::{Secret, Token};
 use wire::meta::{ClusterReply, ClusterRequest, CredentialRequest};
@@ -13,7 +14,6 @@ use wire::net::pki::random_id;
 use wire::net::{Restrictions, Role};
 
 use crate::connect::connection::{self, Admin};
-use crate::term::times;
 
 /// Options of `brickyard token`.
 #[derive(Debug, Clone, Args)]
@@ -27,7 +27,7 @@ pub struct Options {
     #[arg(long, value_name = "ADDR:PORT,...")]
     pub join: Option<String>,
     /// How long the token is valid: a number with s, m, h or d
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = times::some, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = units::parse_nonzero_seconds, allow_hyphen_values = true)]
     pub ttl: Duration,
     /// How many machines may use it
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]

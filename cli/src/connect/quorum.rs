@@ -3,13 +3,12 @@
 //! 1. Only a server's own answer shows that it is the leader, because a follower may still name a dead leader
 //!    (`leader_is_known_only_by_its_own_answer`).
 
-use std::time::Duration;
-
+use files::units;
 use serde_json::{Value, json};
 use wire::meta::{Away, MemberInfo};
 use wire::net::Endpoint;
 
-use crate::term::show::{self, Table, counted};
+use crate::term::show::{Table, counted};
 
 /// A server that lacks this many log entries is reported as lagging. The leader keeps that many for slow followers.
 const FAR_BEHIND: u64 = 10_000;
@@ -150,7 +149,7 @@ fn join<'a>(members: impl Iterator<Item = &'a MemberInfo>) -> String {
 
 /// For how long a server has not answered.
 fn downtime(away: Away) -> String {
-    let time = show::time(Duration::from_millis(away.ms));
+    let time = units::duration(away.ms / 1000);
     if away.at_least { format!("{time} or longer") } else { time }
 }
 

@@ -11,11 +11,11 @@ use dashboard::alerts::directory::Directory;
 use dashboard::alerts::engine::Alert;
 use dashboard::alerts::silences::Silence;
 use dashboard::format;
+use files::units;
 use monitor::now_s;
 use serde_json::json;
 
 use crate::term::show::{Table, plain};
-use crate::term::times;
 
 /// Options of `brickyard alert`.
 #[derive(Debug, Clone, Args)]
@@ -46,7 +46,7 @@ enum Command {
         /// A kind such as brick_down, an alert such as brick_down:3, or a pattern such as 'metric:node7:*'
         pattern: String,
         /// Duration of the silence
-        #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = times::some)]
+        #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = units::parse_nonzero_seconds)]
         time: Duration,
         /// Reason for the silence
         #[arg(long, default_value = "", hide_default_value = true)]
@@ -106,7 +106,7 @@ fn list(directory: &Directory, as_json: bool) -> Result<()> {
         table.row([
             plain(id),
             severity,
-            format::duration(now_s.saturating_sub(*since_s)),
+            units::duration(now_s.saturating_sub(*since_s)),
             plain(&finding.message),
         ]);
     }

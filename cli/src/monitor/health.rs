@@ -15,12 +15,13 @@ use dashboard::finding::{Area, Kind};
 use dashboard::nagios;
 use dashboard::observation::{Observation, read_mount};
 use dashboard::rules::Rules;
+use files::units;
 use monitor::overview::Overview;
 use rustix::process::Signal;
 
 use super::StorageOptions;
 use crate::process::signals::ParentOptions;
-use crate::term::{errors, times};
+use crate::term::errors;
 
 /// The part of the timeout that is left for starting and printing.
 const MARGIN: Duration = Duration::from_millis(300);
@@ -73,7 +74,11 @@ pub struct Options {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    times::some(&if text.parse::<u64>().is_ok() { format!("{text}s") } else { text.to_owned() })
+    units::parse_nonzero_seconds(&if text.parse::<u64>().is_ok() {
+        format!("{text}s")
+    } else {
+        text.to_owned()
+    })
 }
 
 /// Prints the line for a check that could not be made, and returns its exit code.

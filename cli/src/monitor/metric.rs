@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use dashboard::format::quantity;
+use files::units;
 use monitor::catalog::units_of;
 use monitor::custom;
 use queue::sample::{Reading, Sample};
 
 use crate::connect::control_directory::ControlOptions;
 use crate::term::show::Table;
-use crate::term::times;
 
 /// Options of `brickyard metric`.
 #[derive(Debug, Clone, Args)]
@@ -39,7 +39,7 @@ enum Command {
         #[arg(long, value_name = "U", default_value = "", hide_default_value = true)]
         units: String,
         /// Remove the metric after this time, unless it is set again [default: never]
-        #[arg(long, value_name = "TIME", value_parser = times::some)]
+        #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_seconds)]
         expires: Option<Duration>,
     },
     /// Remove a metric of your own

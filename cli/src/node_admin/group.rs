@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
+use files::units;
 use nodes::inventory::Group;
 use nodes::values::{ImageName, KernelOptions, Label};
 use serde_json::json;
 
 use super::{OrNone, inventory, set, site, text};
 use crate::connect::control_directory::ControlOptions;
-use crate::term::show::{bytes, counted, print_fields};
-use crate::term::sizes;
+use crate::term::show::{counted, print_fields};
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -46,7 +46,7 @@ struct Changes {
 }
 
 fn mebibytes(text: &str) -> Result<u32, String> {
-    match sizes::bytes(text)? {
+    match units::parse_size(text)? {
         1..1_048_576 => Err("give a size with its unit, such as 16G".to_owned()),
         size => u32::try_from(size >> 20).map_err(|_| "it is too large".to_owned()),
     }
@@ -73,7 +73,7 @@ pub fn run(control: &ControlOptions, Options { name, changes }: &Options) -> Res
     }
     let (group, script) = (Group::load(&site, name)?, Group::post_boot(&site, name));
     let nodes = inventory::load(&site)?.nodes.iter().filter(|node| node.group == *name).count();
-    let size = |mib: u32| Some(bytes(u64::from(mib) << 20));
+    let size = |mib: u32| Some(units::size(u64::from(mib) << 20));
     control.print(&json!({ "name": name, "nodes": nodes, "post_boot": script, "settings": group }), |_| {
         print_fields([
             ("group", Some(format!("{name}, {}", counted(nodes, "node", "nodes")))),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
+use files::units;
 use nodes::exec::{self, Action, Outcome};
 use nodes::inventory::Node;
 use nodes::{power, update};
@@ -14,7 +15,7 @@ use super::{inventory, own_host, site};
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::process::signals::stop_on_signal_or_hangup;
 use crate::term::show::{counted, plain};
-use crate::term::{errors, output, times};
+use crate::term::{errors, output};
 
 #[derive(Debug, Args)]
 pub struct UpdateOptions {
@@ -27,7 +28,7 @@ pub struct UpdateOptions {
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..))]
     parallel: u16,
     /// How long a node may take to come back
-    #[arg(long, value_name = "TIME", default_value = "30m", value_parser = times::some)]
+    #[arg(long, value_name = "TIME", default_value = "30m", value_parser = units::parse_nonzero_seconds)]
     timeout: Duration,
     #[command(flatten)]
     storage: StorageOptions,
@@ -59,7 +60,7 @@ pub struct ExecOptions {
     /// Groups and nodes, with commas between them; or all
     nodes: String,
     /// The command is killed after this time
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = times::some)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = units::parse_nonzero_seconds)]
     timeout: Duration,
     /// A program with its arguments, or one line for /bin/sh
     #[arg(required = true, trailing_var_arg = true)]
@@ -111,7 +112,7 @@ pub struct PowerOptions {
     /// Groups and nodes, with commas between them; or all
     nodes: String,
     /// Wait this long for the nodes to come up or to stop
-    #[arg(long, value_name = "TIME", value_parser = times::some)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_seconds)]
     wait: Option<Duration>,
     /// Also switch off servers and nodes with jobs; with a power-off command, cut their power at once
     #[arg(long)]

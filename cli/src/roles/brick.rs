@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use files::units;
 
 use super::MetricsOptions;
 use crate::admin::bricks;
 use crate::connect::address::{host_name, listen_address};
 use crate::connect::joining;
-use crate::term::sizes;
 
 /// The lowest `--copy-rate`, in bytes per second.
 const SLOWEST_COPIES: u64 = 1 << 20;
@@ -75,7 +75,7 @@ pub struct Bricks {
 }
 
 fn copy_rate(text: &str) -> Result<u64, String> {
-    match sizes::bytes(text)? {
+    match units::parse_size(text)? {
         ..SLOWEST_COPIES => Err(format!("{text} per second is too slow to copy a disk: give 1M or more")),
         rate => Ok(rate),
     }

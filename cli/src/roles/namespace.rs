@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use files::units;
 
 use super::MetricsOptions;
 use crate::admin::servers;
 use crate::connect::address::listen_address;
 use crate::connect::joining;
 use crate::dirs;
-use crate::term::sizes;
 
 /// Options of `brickyard init`.
 #[derive(Debug, Clone, Args)]
@@ -49,7 +49,7 @@ pub struct NamespaceOptions {
 }
 
 fn cache_size(text: &str) -> Result<usize, String> {
-    let bytes = usize::try_from(sizes::bytes(text)?).ok().filter(|bytes| *bytes >= 8 << 20);
+    let bytes = usize::try_from(units::parse_size(text)?).ok().filter(|bytes| *bytes >= 8 << 20);
     bytes.ok_or_else(|| "give 8M or more".to_owned())
 }
 

@@ -1,4 +1,4 @@
-//! Text from and to a terminal: output, errors, logs, progress, sizes and durations.
+//! Text from and to a terminal: output, errors, logs and progress.
 
 #[macro_use]
 pub mod output;
@@ -6,5 +6,3 @@ pub mod errors;
 pub mod logging;
 pub mod progress;
 pub mod show;
-pub mod sizes;
-pub mod times;

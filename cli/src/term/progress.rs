@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use files::units;
 use tokio::time::Instant;
-
-use crate::term::show::{bytes, time};
 
 /// No rate is shown before this much time has elapsed.
 const MIN_ELAPSED: Duration = Duration::from_secs(1);
@@ -39,9 +38,9 @@ impl Progress {
 
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} of {}", bytes(self.done), bytes(self.total))?;
+        write!(f, "{} of {}", units::size(self.done), units::size(self.total))?;
         if let Some((rate, left)) = self.rate().zip(self.left()) {
-            write!(f, ", {}/s, {} left", bytes(rate), time(left))?;
+            write!(f, ", {}/s, {} left", units::size(rate), units::duration(left.as_secs()))?;
         }
         Ok(())
     }

@@ -46,16 +46,6 @@ impl std::fmt::Display for Table {
     }
 }
 
-/// Formats an age in milliseconds. Below 10 s it shows tenths of a second.
-pub fn age(ms: u64) -> String {
-    match ms / 1000 {
-        0..10 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
-        seconds @ 10..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
-    }
-}
-
 /// Formats a path on one line, with escapes for invalid UTF-8 and control characters.
 pub fn path(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
@@ -80,32 +70,10 @@ pub fn print_fields(fields: impl IntoIterator<Item = (&'static str, Option<Strin
     }
 }
 
-/// Bytes in the unit that leaves one to four digits before the point.
-pub fn bytes(n: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = n as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{n} B") } else { format!("{value:.1} {}", UNITS[unit]) }
-}
-
 /// Formats a count with the singular or plural noun.
 pub fn counted<N: PartialEq + From<bool> + std::fmt::Display>(n: N, one: &str, many: &str) -> String {
     let what = if n == N::from(true) { one } else { many };
     format!("{n} {what}")
-}
-
-/// Formats a duration in the most readable unit.
-pub fn time(time: std::time::Duration) -> String {
-    match time.as_secs() {
-        s @ 0..100 => format!("{s} s"),
-        s @ 100..6_000 => format!("{} min", s.div_ceil(60)),
-        s @ 6_000..172_800 => format!("{} h", s.div_ceil(3_600)),
-        s => format!("{} days", s.div_ceil(86_400)),
-    }
 }
 
 /// Formats a progress bar of constant width.
@@ -136,19 +104,10 @@ mod tests {
     }
 
     #[test]
-    fn times_have_one_unit() {
-        let text = |s| time(std::time::Duration::from_secs(s));
-        assert_eq!(
-            [0, 99, 100, 601, 7_201, 200_000].map(text),
-            ["0 s", "99 s", "2 min", "11 min", "3 h", "3 days"]
-        );
-    }
-
-    #[test]
     fn tables_line_up() {
         let mut table = Table::new(&["brick", ">used"]);
-        table.row(["0".to_owned(), bytes(1023)]);
-        table.row(["10".to_owned(), bytes(5 << 30)]);
+        table.row(["0".to_owned(), "1023 B".to_owned()]);
+        table.row(["10".to_owned(), "5.0 GiB".to_owned()]);
         assert_eq!(table.to_string(), "brick     used\n0       1023 B\n10     5.0 GiB\n");
     }
 }

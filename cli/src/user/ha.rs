@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
+use files::units;
 use ha::exclusive;
 
 use crate::process::signals::stop_on_signal;
-use crate::term::times;
 
 /// The subcommands of `brickyard ha`.
 #[derive(Debug, Subcommand)]
@@ -27,7 +27,7 @@ pub enum Command {
         #[arg(long, value_name = "TIME", default_value = "5s", value_parser = heartbeat_timeout)]
         timeout: Duration,
         /// Time between SIGTERM and SIGKILL for the command when this process is asked to stop
-        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = times::any)]
+        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = units::parse_seconds)]
         stop_timeout: Duration,
         /// The program and its arguments. It has to stay in the foreground
         #[arg(last = true, required = true)]
@@ -36,7 +36,7 @@ pub enum Command {
 }
 
 fn heartbeat_timeout(text: &str) -> Result<Duration, String> {
-    times::any(text)
+    units::parse_seconds(text)
         .and_then(|time| if time.as_secs() < 2 { Err("give 2s or more".to_owned()) } else { Ok(time) })
 }
 

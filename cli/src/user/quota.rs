@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
+use files::units;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,6 @@ use serde_json::json;
 use wire::meta::MAX_XATTR_VALUE_BYTES;
 
 use crate::term::show::{self, Table};
-use crate::term::sizes;
 
 /// The subcommands of `brickyard quota`.
 #[derive(Debug, Clone, Subcommand)]
@@ -62,8 +62,8 @@ pub struct SetOptions {
     /// The directory, on a mount; with --user or --each-user, any directory on the mount
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// Limit on the bytes of one replica, such as 500M, 20G or 2T (units of 1024), or none
-    #[arg(long, value_name = "SIZE", value_parser = size_limit)]
+    /// Limit on the bytes of one replica, such as 500M, 1.5G or 2T (units of 1024), or none
+    #[arg(long, value_name = "SIZE", value_parser = size_limit, allow_hyphen_values = true)]
     pub size: Option<Limit>,
     /// Limit on the number of files and directories, or none
     #[arg(long, value_name = "N", value_parser = number_limit)]
@@ -78,11 +78,11 @@ pub struct SetOptions {
 
 /// A limit, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limit(Option<u64>);
+pub struct Limit(pub(crate) Option<u64>);
 
 /// Parses a size or `none`.
 pub fn size_limit(text: &str) -> Result<Limit, String> {
-    if text == "none" { Ok(Limit(None)) } else { sizes::bytes(text).map(|bytes| Limit(Some(bytes))) }
+    if text == "none" { Ok(Limit(None)) } else { units::parse_size(text).map(|bytes| Limit(Some(bytes))) }
 }
 
 fn number_limit(text: &str) -> Result<Limit, String> {
@@ -253,8 +253,8 @@ fn table(quotas: &[Quota]) -> Table {
         let limit = |limit: Option<u64>, show: fn(u64) -> String| limit.map_or("-".to_owned(), show);
         table.row([
             whose,
-            show::bytes(quota.bytes),
-            limit(quota.most_bytes, show::bytes),
+            units::size(quota.bytes),
+            limit(quota.most_bytes, units::size),
             (quota.files + quota.directories).to_string(),
             limit(quota.most_files, |files| files.to_string()),
         ]);

@@ -22,13 +22,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, Subcommand};
+use files::units;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use serde_json::{Value, json};
 use wire::meta::trash::{Day, TRASH_MIN_AGE_S, original};
 use wire::meta::{MAX_XATTR_VALUE_BYTES, TRASH_NAME, Timestamp, TrashRule};
 
-use crate::term::{errors, show, times};
+use crate::term::{errors, show};
 use crate::user::watch;
 
 /// The attribute that holds a directory's retention rule.
@@ -71,7 +72,9 @@ fn retention(text: &str) -> Result<Retention, String> {
     match text {
         "off" | "0" => Ok(Retention::Off),
         "inherit" => Ok(Retention::Inherit),
-        time => times::some(time).map(Retention::For).map_err(|error| format!("{error}; or off, or inherit")),
+        time => units::parse_nonzero_seconds(time)
+            .map(Retention::For)
+            .map_err(|error| format!("{error}; or off, or inherit")),
     }
 }
 
@@ -83,7 +86,7 @@ pub struct KeepOptions {
     #[arg(long = "for", value_name = "TIME", value_parser = retention)]
     time: Option<Retention>,
     /// Free files at once that are younger than this [default: 1m]
-    #[arg(long, value_name = "TIME", value_parser = times::any, requires = "time")]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_seconds, requires = "time")]
     min_age: Option<Duration>,
     /// List all directories of the cluster that have a rule (root only)
     #[arg(long, conflicts_with = "time")]
@@ -125,7 +128,7 @@ pub struct RestoreOptions {
 #[derive(Debug, Clone, Args)]
 pub struct EmptyOptions {
     /// Delete only the files that were removed longer ago than this
-    #[arg(long, value_name = "TIME", value_parser = times::any)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_seconds)]
     older_than: Option<Duration>,
     /// The old path of a directory or a file
     #[arg(value_name = "DIR")]
@@ -190,11 +193,10 @@ fn describe_rule(dir: &Path) -> String {
     let shown = dir.display();
     match rule {
         Some((at, TrashRule::Keep { for_s, min_age_s })) => {
-            let time = |seconds: u32| show::time(Duration::from_secs(seconds.into()));
             format!(
                 "{shown}: removed files that lived for {} or longer are kept for {} in {}",
-                time(min_age_s),
-                time(for_s),
+                units::duration(min_age_s.into()),
+                units::duration(for_s.into()),
                 at.join(OsStr::from_bytes(TRASH_NAME)).display()
             )
         }
@@ -419,7 +421,7 @@ fn list(options: &ListOptions) -> Result<ExitCode> {
             println!(
                 "{}  {:>10}  {:10}  {}",
                 minute(found.when),
-                show::bytes(found.bytes),
+                units::size(found.bytes),
                 owner.clone().unwrap_or_else(|| found.uid.to_string()),
                 show::path(found.path.as_os_str().as_bytes())
             );
@@ -548,7 +550,7 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
             day_dir.walk(&mut Walk { file: &mut file, dir: &mut dir })?;
         }
     }
-    println!("{} freed, {}", show::counted(files, "file", "files"), show::bytes(bytes));
+    println!("{} freed, {}", show::counted(files, "file", "files"), units::size(bytes));
     if denied > 0 {
         let left = show::counted(denied, "file stays that is", "files stay that are");
         errors::report(&anyhow!("{left} not yours to remove"));

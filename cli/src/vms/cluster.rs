@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use files::units;
 use vm::cluster::{self, Cluster};
 
 use crate::connect::control_directory::{ControlOptions, print_done};
-use crate::term::times;
 
 /// Options of `brickyard cluster`.
 #[derive(Debug, Args)]
@@ -23,7 +23,7 @@ pub struct Options {
 #[derive(Debug, Args)]
 struct BootTimeout {
     /// How long the VMs may take to report in
-    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = times::some)]
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = units::parse_nonzero_seconds)]
     timeout: Duration,
 }
 

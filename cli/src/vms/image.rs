@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use files::units;
 use nodes::image::{Built, Source};
 use nodes::values::ImageName;
 use vm::image::{self, Image, Import};
 
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::term::progress::Progress;
-use crate::term::show::{Table, bytes, plain, print_fields};
+use crate::term::show::{Table, plain, print_fields};
 
 /// Options of `brickyard image`.
 #[derive(Debug, Args)]
@@ -109,7 +110,7 @@ fn with_progress<T, E: Into<anyhow::Error>>(
         if shown.elapsed() >= every {
             shown = Instant::now();
             let line = if total < done {
-                bytes(done)
+                units::size(done)
             } else {
                 Progress { total, done, elapsed: begun.elapsed() }.to_string()
             };
@@ -132,7 +133,7 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
             "{}: {done}, {}, {}",
             image.name,
             image.description.format,
-            bytes(image.description.virtual_size)
+            units::size(image.description.virtual_size)
         );
         control.print(image, |_| println!("{line}"))
     };
@@ -190,7 +191,7 @@ fn access(image: &Image) -> &'static str {
 fn table(images: &[Image]) {
     let mut table = Table::new(&["image", "format", ">size", "owner", "access", "created"]);
     for image @ Image { name, owner, description, .. } in images {
-        let (format, size) = (description.format.to_string(), bytes(description.virtual_size));
+        let (format, size) = (description.format.to_string(), units::size(description.virtual_size));
         table.row([name, &format, &size, owner, access(image), &description.created].map(plain));
     }
     print!("{table}");
@@ -204,7 +205,7 @@ fn details(image: &Image) {
         ("owner", Some(format!("{owner}, {}", access(image)))),
         ("created", Some(about.created.clone())),
         ("origin", Some(about.origin.clone())),
-        ("format", Some(format!("{}, {}", about.format, bytes(about.virtual_size)))),
+        ("format", Some(format!("{}, {}", about.format, units::size(about.virtual_size)))),
         ("disk", Some(part(&about.disk))),
         ("kernel", about.kernel.as_ref().map(part)),
         ("initrd", about.initrd.as_ref().map(part)),

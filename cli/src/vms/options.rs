@@ -23,10 +23,10 @@ pub struct VmOptions {
     #[arg(long, value_name = "N")]
     cpus: Option<u32>,
     /// Memory, such as 512M or 4G [default: 512M]
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     memory: Option<Size>,
     /// Grow the disk to this size
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     disk: Option<Size>,
     /// Delete the VM and its disk after this many hours
     #[arg(long, value_name = "H")]

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use files::units;
 use vm::Status;
 
 use super::client;
 use super::options::VmOptions;
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::term::show::{Table, plain, print_fields};
-use crate::term::times;
 
 /// Options of `brickyard vm`.
 #[derive(Debug, Args)]
@@ -55,7 +55,7 @@ enum Command {
     Exec {
         name: String,
         /// How long the guest may take to boot
-        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = times::some)]
+        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = units::parse_nonzero_seconds)]
         timeout: Duration,
         #[arg(required = true, trailing_var_arg = true)]
         command: Vec<String>,

@@ -1,14 +1,11 @@
 //! Numbers and times for people.
 
+use files::units::with_prefix;
+
 /// A value with about three digits and its units. Bytes get a binary prefix.
 #[must_use]
 pub fn quantity(value: f64, units: &str) -> String {
-    let (mut value, mut prefix) = (value, "");
-    for next in ["Ki", "Mi", "Gi", "Ti", "Pi"].into_iter().filter(|_| ["B", "B/s"].contains(&units)) {
-        if value.abs() >= 1024.0 {
-            (value, prefix) = (value / 1024.0, next);
-        }
-    }
+    let (value, prefix) = if ["B", "B/s"].contains(&units) { with_prefix(value) } else { (value, "") };
     let number = match value.abs() {
         size if size >= 1e12 || (size > 0.0 && size < 0.01) => format!("{value:.2e}"),
         size if size >= 100.0 || size.fract() == 0.0 => format!("{value:.0}"),
@@ -18,21 +15,10 @@ pub fn quantity(value: f64, units: &str) -> String {
     format!("{number} {prefix}{units}").trim_end().to_owned()
 }
 
-/// A size.
+/// A size, in the form that the lines of `brickyard health` have.
 #[must_use]
 pub fn bytes(bytes: u64) -> String {
     quantity(bytes as f64, "B")
-}
-
-/// A length of time in its largest sensible unit.
-#[must_use]
-pub fn duration(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
 }
 
 /// Seconds since 1970 as this machine's local time.

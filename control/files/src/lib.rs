@@ -7,6 +7,7 @@
 //! | [`disk`], [`staging`] | publishing a file or a directory by one rename |
 //! | [`sealed`] | the envelope with kind, version and checksum |
 //! | [`text_file`], [`typography`] | files that people edit, and their common typing mistakes |
+//! | [`units`] | parsing and printing sizes and durations |
 //! | [`user_dir`] | reading a directory that a user controls |
 //! | [`watch`] | waiting for a change in a directory |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
@@ -30,6 +31,7 @@ pub mod staging;
 mod stop;
 pub mod text_file;
 pub mod typography;
+pub mod units;
 pub mod user_dir;
 pub mod users;
 pub mod watch;

@@ -8,10 +8,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 
 use crate::sealed::MESSAGE_MAX;
-use crate::{At, Error, Result, shown, typography};
-
-/// The longest duration in a file: a year.
-const DURATION_MAX: Duration = Duration::from_secs(365 * 86_400);
+use crate::{At, Error, Result, shown, typography, units};
 
 /// An error about a file, or about one of its lines.
 pub fn refuse(path: &Path, line: Option<usize>, reason: &str) -> Error {
@@ -80,8 +77,8 @@ pub fn to_toml(value: &impl serde::Serialize) -> Result<String> {
 pub fn duration<'de, const LEAST_MS: u64, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let least = Duration::from_millis(LEAST_MS);
     let value = toml::Value::deserialize(from)?;
-    let parsed = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
-    parsed.filter(|time| (least..=DURATION_MAX).contains(time)).ok_or_else(|| {
+    let parsed = value.as_str().and_then(|text| units::parse_duration(text).ok());
+    parsed.filter(|time| *time >= least).ok_or_else(|| {
         D::Error::custom(format!(
             "{value} is not a duration between {} and a year: write a number and a unit in quotes, such as \"30s\"",
             humantime::format_duration(least)

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use files::units;
 use wire::brick::ChainRef;
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChainEpoch, ChainId, Ino};
 
-use crate::term::show::{self, counted};
+use crate::term::show::counted;
 
 /// The exit code for a cluster that is consistent after repairs.
 pub(super) const REPAIRED: u8 = 3;
@@ -92,7 +93,7 @@ impl Findings {
         let line = |(file, written): (&Ino, &u64)| {
             let line = format!(
                 "nothing is left of file {file}, {} of which were written: its data is lost, unless it was truncated to a hole since",
-                show::bytes(*written)
+                units::size(*written)
             );
             with_path(&line, Some(*file), paths)
         };

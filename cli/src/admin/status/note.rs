@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use files::units;
 use namespace::bricks::chain::plan::Space;
 use namespace::bricks::chain::tables;
 use wire::id::{BootId, BrickId, ChainId};
@@ -11,7 +12,7 @@ use wire::status::Status;
 
 use super::{chain_count, report_of, stuck_chains, sync_of};
 use crate::admin::bricks::named;
-use crate::term::show::{bytes, counted};
+use crate::term::show::counted;
 
 /// A disk that has not answered for this long gets a note.
 const SILENT_MS: u32 = 5000;
@@ -47,7 +48,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
             brick.id
         ));
     } else if brick.alive && report.is_full() {
-        notes.push(format!("its disk is full, {} left: free some space", bytes(report.free_bytes)));
+        notes.push(format!("its disk is full, {} left: free some space", units::size(report.free_bytes)));
     } else if brick.alive
         && tables::is_short(&Space::of(&report))
         && status.map.chains_of(brick.id).any(|chain| !takes_new_files(&status.map, chain.id))
@@ -149,7 +150,7 @@ fn stuck_advice(why: Stuck) -> String {
         }
         Stuck::NoRoom { needed_bytes, .. } => format!(
             "no other brick has free space for about {}; bring it back, free some space, or add a brick",
-            bytes(needed_bytes)
+            units::size(needed_bytes)
         ),
         Stuck::Away => "the bricks with free space are down; start them, or bring this one back".to_owned(),
         Stuck::Unserved => {

@@ -3,13 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
+use files::units;
 use serde::{Deserialize, Serialize};
 
-use super::resources::{Value, scaled};
+use super::resources::Value;
 
 const MIB: u64 = 1 << 20;
+/// The largest size. It leaves room for rounding and for sums.
+const BYTES_MAX: u64 = 1 << 60;
 
-/// A whole number of MiB, written as `512M` or `1.5G`. All units are powers of 1024.
+/// A whole number of MiB, written as `512M` or `1.5G`. The unit is required, because `512` could mean bytes or MiB.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "String")]
 pub struct Size(u64);
@@ -36,13 +39,14 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Size, String> {
-        let upper = text.trim().to_ascii_uppercase();
-        let short = upper.strip_suffix("IB").or(upper.strip_suffix('B')).unwrap_or(&upper);
-        let units = [('M', MIB), ('G', 1 << 30), ('T', 1 << 40)];
-        let bytes =
-            units.iter().find_map(|(unit, factor)| scaled(short.strip_suffix(*unit)?.trim_end(), *factor));
-        let wrong = || format!("{text:?} is not a size: write a number and M, G or T, such as \"512M\"");
-        bytes.filter(|bytes| *bytes > 0).map(Size::of_bytes).ok_or_else(wrong)
+        if !text.trim_end().ends_with(char::is_alphabetic) {
+            return Err(format!("{text:?} is not a size: give a number and M, G or T, such as 512M"));
+        }
+        match units::parse_size(text)? {
+            0 => Err(format!("{text} is too small: give 1M or more")),
+            bytes @ 1..=BYTES_MAX => Ok(Size::of_bytes(bytes)),
+            _ => Err(format!("{text} is too large")),
+        }
     }
 }
 
@@ -78,7 +82,7 @@ mod tests {
         for text in ["1536M", "1536m", "1.5G", "1.5 GiB", "1536MB"] {
             assert_eq!(text.parse(), Ok(Size::mib(1536)), "{text}");
         }
-        for text in ["512", "", "G", "0M", "-1G", "1,5G", "99999999999T"] {
+        for text in ["512", "", "G", "0M", "-1G", "1,5G", "2000P", "99999999999T"] {
             assert!(text.parse::<Size>().is_err(), "{text}");
         }
         assert_eq!([Size::mib(2048), Size::mib(1536)].map(String::from), ["2G", "1536M"]);

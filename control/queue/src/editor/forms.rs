@@ -1,5 +1,6 @@
 //! Converting the value of one attribute between Grid Engine's text and TOML.
 
+use files::units;
 use plan::config::resources::{Kind, RESERVE_MEMORY, builtin_called};
 use toml_edit::{Array, InlineTable, Item, Table, Value};
 
@@ -75,7 +76,7 @@ pub fn show(table: &Table, attribute: &Attribute) -> String {
     let text = match attribute.form {
         Form::Text | Form::Number | Form::Flag => text_of(item),
         Form::Time => {
-            text_of(item).map(|text| match humantime::parse_duration(&text).map(|time| time.as_secs()) {
+            text_of(item).map(|text| match units::parse_duration(&text).map(|time| time.as_secs()) {
                 Ok(seconds) => format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60),
                 Err(_) => text,
             })

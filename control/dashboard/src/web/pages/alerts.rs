@@ -1,11 +1,12 @@
 //! The alerts and silences.
 
+use files::units::duration;
 use monitor::now_s;
 
 use super::Context;
 use crate::alerts::engine::{Alert, Notice};
 use crate::finding::{Area, Finding};
-use crate::format::{duration, time};
+use crate::format::time;
 use crate::web::page::{Block, Page, Text, row};
 
 pub(super) fn gravest_first(context: &Context) -> Vec<&Alert> {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use files::units::duration;
 use monitor::now_s;
 use monitor::overview::{Job, Overview};
 use monitor::usage::{DAYS, Used};
 
 use super::{Context, Params, UNKNOWN};
-use crate::format::{duration, quantity};
+use crate::format::quantity;
 use crate::web::page::{Block, Page, Text, row, url};
 
 /// Each waiting job costs a planning pass.

@@ -10,11 +10,11 @@ pub(super) mod storage;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use files::units;
 use serde::Deserialize;
 
 use super::page::{Chart, Text};
 use crate::alerts::Board;
-use crate::format;
 use crate::observation::Observation;
 use crate::probe::Seen;
 
@@ -46,7 +46,7 @@ fn banner<T>(what: &str, seen: &Seen<T>) -> Option<String> {
     let age = seen
         .last
         .as_ref()
-        .map(|(_, at)| format!(" What is shown of it is {} old.", format::duration(at.elapsed().as_secs())));
+        .map(|(_, at)| format!(" What is shown of it is {} old.", units::duration(at.elapsed().as_secs())));
     Some(format!("{what}: {}.{}", seen.problem.as_ref()?, age.unwrap_or_default()))
 }
 
