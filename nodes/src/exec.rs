@@ -18,8 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use files::Stop;
-use files::watch::{Interest, Watch};
+use files::watch::POLL;
 use serde::{Deserialize, Serialize};
 
 use crate::Site;
@@ -162,29 +161,24 @@ pub fn send(site: &Site, hosts: &[&str], action: Action) -> Result<BTreeMap<Stri
     let request =
         Request { version: Version, hosts: hosts.iter().map(|host| (*host).to_owned()).collect(), action };
     let (exchange, _lock) = Exchange::begin(site, &request).context("cannot write the request")?;
-    let (mut watch, begun, mut outcomes) = (Watch::new(Stop::new()), Instant::now(), BTreeMap::new());
-    watch.add(&exchange.0, (), Interest::Arrivals);
-    let mut checked: Option<Instant> = None;
-    loop {
+    let (mut outcomes, mut checked) = (BTreeMap::new(), None::<Instant>);
+    files::request::wait(&exchange.0, POLL, |elapsed| -> Result<_> {
         exchange.collect(&mut outcomes)?;
-        let open: Vec<_> = hosts.iter().filter(|host| !outcomes.contains_key(**host)).collect();
-        if open.is_empty() {
-            return exchange.remove().map(|()| outcomes);
-        }
-        if checked.is_some_and(|at| at.elapsed() < Duration::from_secs(1)) {
-            watch.wait(Duration::from_secs(1), &[]);
-            continue;
-        }
-        for host in open {
-            let is_running = crate::presence::is_running(site, host)?;
-            if (!is_running || begun.elapsed() > GRACE) && exchange.claim(host)? {
-                outcomes.insert((*host).to_owned(), Outcome::failed(NO_ANSWER));
-            } else if begun.elapsed() > limit || (!is_running && begun.elapsed() > GRACE) {
-                outcomes.insert((*host).to_owned(), Outcome::failed("began, but did not answer"));
+        if checked.is_none_or(|at| at.elapsed() >= POLL) {
+            let open: Vec<_> = hosts.iter().filter(|host| !outcomes.contains_key(**host)).collect();
+            for host in open {
+                let is_running = crate::presence::is_running(site, host)?;
+                if (!is_running || elapsed > GRACE) && exchange.claim(host)? {
+                    outcomes.insert((*host).to_owned(), Outcome::failed(NO_ANSWER));
+                } else if elapsed > limit || (!is_running && elapsed > GRACE) {
+                    outcomes.insert((*host).to_owned(), Outcome::failed("began, but did not answer"));
+                }
             }
+            checked = Some(Instant::now());
         }
-        checked = Some(Instant::now());
-    }
+        Ok(hosts.iter().all(|host| outcomes.contains_key(*host)).then_some(()))
+    })?;
+    exchange.remove().map(|()| outcomes)
 }
 
 /// Like [`send`], for an action that has to succeed everywhere.

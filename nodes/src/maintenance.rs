@@ -2,18 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use files::layout::Layout;
-use files::{Result, refuse};
+use files::{Error, Result, request};
 use plan::config::settings::InForce;
 use plan::{Command, Queue, Switch};
+use queue::paths::QueuePaths;
 use queue::{inbox, masters, recover};
 use vm::state::Machines;
 
 /// The longest wait for the master to disable queues.
 const LIMIT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(50);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// Some queues on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,20 +93,14 @@ fn switch(layout: &Layout, instances: &[Instances], disabled: bool) -> Result<()
 /// # Errors
 /// The control directory cannot be used, or the master does not obey in time.
 pub fn disable(root: &Path, instances: &[Instances]) -> Result<()> {
-    let (layout, begun) = (Layout::new(root), Instant::now());
+    let layout = Layout::new(root);
     switch(&layout, instances, true)?;
-    loop {
+    let obeyed = request::wait_within(&layout.journal(), CHECK_EVERY, LIMIT, || -> Result<_> {
         let state = recover::view(&layout)?.queue;
-        if each(instances).all(|(queue, host)| is_disabled(&state, queue, host))
-            || masters::status(root)?.active.is_none()
-        {
-            return Ok(());
-        }
-        if begun.elapsed() > LIMIT {
-            return refuse("the master has not disabled the queues; its log says why".into());
-        }
-        std::thread::sleep(PAUSE);
-    }
+        let are_disabled = each(instances).all(|(queue, host)| is_disabled(&state, queue, host));
+        Ok((are_disabled || masters::status(root)?.active.is_none()).then_some(()))
+    })?;
+    obeyed.ok_or_else(|| Error::Refused("the master has not disabled the queues; its log says why".into()))
 }
 
 /// Asks the master to enable queues.

@@ -10,6 +10,7 @@
 //! | [`units`] | parsing and printing sizes and durations |
 //! | [`user_dir`] | reading a directory that a user controls |
 //! | [`watch`] | waiting for a change in a directory |
+//! | [`request`] | sending a request to a daemon, and waiting for its effect |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
 //!
 //! This crate knows the filesystem only through POSIX calls and the watch file, so its tests run in a temporary directory.
@@ -26,6 +27,7 @@ mod error;
 pub mod layout;
 pub mod names;
 pub mod pattern;
+pub mod request;
 pub mod sealed;
 pub mod staging;
 mod stop;

@@ -1,11 +1,12 @@
 //! Commands on their way to the master: `jobs/incoming/cmd.UNIQUE`, each a sealed list.
 
+use std::fs::File;
 use std::path::Path;
 
-use files::disk::{self, Disk};
+use files::disk::Disk;
 use files::layout::Layout;
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, shown};
+use files::{Error, Result, request, shown};
 use plan::Command;
 
 use crate::limits::COMMANDS_MAX;
@@ -24,7 +25,7 @@ pub fn hand_in(layout: &Layout, commands: &[Command]) -> Result<()> {
 fn publish(dir: &Path, commands: &[Command]) -> Result<()> {
     let bytes = sealed::seal_json(COMMAND, &commands)?;
     if commands.len() <= COMMANDS_MAX && bytes.len() as u64 <= MESSAGE_MAX {
-        return Disk::default().publish(dir, &format!("{COMMAND_PREFIX}{}", disk::unique()), &bytes, 0o600);
+        return request::publish(dir, COMMAND_PREFIX, &bytes, File::sync_all).map(drop);
     }
     if commands.len() == 1 {
         return Err(Error::Config("the command has more than 1 MiB".into()));
@@ -35,13 +36,13 @@ fn publish(dir: &Path, commands: &[Command]) -> Result<()> {
 
 /// The owner of a command file, and its commands.
 pub fn read(path: &Path) -> Result<(u32, Vec<Command>)> {
-    let found = disk::read_bounded(path, MESSAGE_MAX)?;
-    let commands = sealed::open_json::<Commands>(COMMAND, &found.bytes, path)?.into_vec();
+    let (uid, commands) = request::read::<Commands>(COMMAND, path)?;
+    let commands = commands.into_vec();
     if commands.len() > COMMANDS_MAX {
         return Err(Error::Format {
             path: shown(path),
             reason: format!("it has more than {COMMANDS_MAX} commands"),
         });
     }
-    Ok((found.uid, commands))
+    Ok((uid, commands))
 }

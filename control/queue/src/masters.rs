@@ -1,13 +1,13 @@
 //! `brickyard master status` and `brickyard master step-down`.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result};
+use files::{Error, Result, request};
 use ha::failover::Failover;
 use ha::presence;
 use serde::Serialize;
@@ -21,6 +21,7 @@ pub const ACTIVE: &str = "active";
 const STEP_DOWN: &str = "step-down";
 /// How long [`step_down`] waits for the next master.
 const TAKEOVER_WITHIN: Duration = Duration::from_secs(30);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// A master process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -113,16 +114,13 @@ pub fn step_down(root: &Path) -> Result<Leader> {
         ));
     }
     Disk::default().publish(&layout.master(), STEP_DOWN, format!("{}\n", old.term).as_bytes(), 0o644)?;
-    let begun = Instant::now();
-    while begun.elapsed() < TAKEOVER_WITHIN {
-        match status(root)?.active {
-            Some(new) if new.process != old.process => return Ok(new),
-            Some(_) => break,
-            None => std::thread::sleep(Duration::from_millis(50)),
-        }
-    }
-    Err(Error::Config(format!(
-        "no standby has taken over from the master on {}: see their logs",
-        old.process.host
-    )))
+    let next = request::wait_within(&layout.master(), CHECK_EVERY, TAKEOVER_WITHIN, || {
+        status(root).map(|now| now.active)
+    })?;
+    next.filter(|next| next.process != old.process).ok_or_else(|| {
+        Error::Config(format!(
+            "no standby has taken over from the master on {}: see their logs",
+            old.process.host
+        ))
+    })
 }

@@ -1,11 +1,11 @@
 //! The commands that change a service. Each one writes a file and waits until the supervisors have acted on it.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use files::disk::{self, Disk};
 use files::layout::exists;
-use files::{At, Error, Result, text_file};
+use files::{At, Error, Result, request, text_file};
 use ha::presence;
 
 use crate::directory::{Files, Move, STOPPED, State};
@@ -18,7 +18,7 @@ use crate::supervisor::MOVE_WITHIN;
 const ACT_WITHIN: Duration = Duration::from_secs(20);
 /// An agent has started its supervisor after this long.
 const SUPERVISOR_WITHIN: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// Reads the status until `judge` has a result or the time is up. `judge` also gets the time that has passed.
 fn wait(
@@ -26,24 +26,20 @@ fn wait(
     goal: &str,
     judge: impl Fn(&Status, Duration) -> Option<Result<(), String>>,
 ) -> Result<Status> {
-    let begun = Instant::now();
-    loop {
+    request::wait(&files.instances(), CHECK_EVERY, |elapsed| {
         let status = status::read(files)?;
         let spec = valid(&status)?;
         let limit = ACT_WITHIN
             + spec.stop_timeout
             + spec.health.as_ref().map_or(Duration::ZERO, |health| health.start);
-        let cause = match judge(&status, begun.elapsed()) {
-            Some(Ok(())) => return Ok(status),
+        let cause = match judge(&status, elapsed) {
+            Some(Ok(())) => return Ok(Some(status)),
             Some(Err(cause)) => cause,
-            None if begun.elapsed() > limit => format!("see `brickyard service show {}`", files.name),
-            None => {
-                std::thread::sleep(LOOK_EVERY);
-                continue;
-            }
+            None if elapsed > limit => format!("see `brickyard service show {}`", files.name),
+            None => return Ok(None),
         };
-        return Err(Error::Config(format!("the service {} {goal}: {cause}", files.name)));
-    }
+        Err(Error::Config(format!("the service {} {goal}: {cause}", files.name)))
+    })
 }
 
 fn valid(status: &Status) -> Result<&Spec> {
@@ -138,10 +134,8 @@ pub fn remove(root: &Path, name: &str) -> Result<()> {
     }
     disk.remove(&files.file())?;
     // A supervisor that still runs would write into the directory.
-    let begun = Instant::now();
-    while !presence::alive(&files.standby())?.is_empty() && begun.elapsed() < SUPERVISOR_WITHIN {
-        std::thread::sleep(LOOK_EVERY);
-    }
+    let has_ended = || presence::alive(&files.standby()).map(|hosts| hosts.is_empty().then_some(()));
+    request::wait_within(&files.standby(), CHECK_EVERY, SUPERVISOR_WITHIN, has_ended)?;
     disk::optional(disk.remove_tree(&files.dir())).map(drop)
 }
 

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use files::clock::now_ms;
 use files::names::check_label;
-use files::sealed::{self, MESSAGE_MAX};
 use files::user_dir::UserDir;
 use files::watch::Changes;
-use files::{Error, Result, disk, refuse};
+use files::{Error, Result, disk, refuse, request};
 use plan::Actor;
 use plan::config::machines::Limits;
 use plan::config::settings::Member;
@@ -29,9 +28,7 @@ impl Master {
         let (dir, mut handled) = (self.layout.vm_requests(), Vec::new());
         for name in changes.names_in(&Dir::VmRequests, &dir)?.into_iter().take(INTAKE_MAX) {
             let path = dir.join(&name);
-            let read = disk::read_bounded(&path, MESSAGE_MAX)
-                .and_then(|found| Ok((found.uid, sealed::open_json(REQUESTS, &found.bytes, &path)?)));
-            let reasons = match read {
+            let reasons = match request::read(REQUESTS, &path) {
                 Ok((uid, requests)) => self.carry_out_requests(uid, requests)?,
                 Err(error) if error.is_not_found() => continue,
                 Err(error) if error.is_outage() => return Err(error),

@@ -11,9 +11,10 @@ use files::disk::{self, Disk, UNFINISHED};
 use files::layout::{Layout, exists};
 use files::names::check_label;
 use files::user_dir::UserDir;
-use files::{Error, Result, refuse, sealed, users};
+use files::{Error, Result, refuse, request, sealed, users};
 use plan::config::settings::InForce;
 use plan::{Actor, Command, Switch};
+use queue::paths::QueuePaths;
 use queue::{inbox, masters, recover};
 
 use crate::client::create::Blueprint;
@@ -28,6 +29,7 @@ use crate::state::{Goal, Machines, Phase, Vm};
 const MASTER_WITHIN: Duration = Duration::from_secs(15);
 /// A new master needs a moment to hear the hosts, so a VM may wait this long for one.
 const HOST_WITHIN: Duration = Duration::from_secs(3);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The VMs whose directories are made at a time.
 const BUILDERS: usize = 8;
 
@@ -118,10 +120,10 @@ impl Client {
 
     /// Repeats `look` until it has a result, for as long as a master is active.
     pub(crate) fn wait<T>(&self, mut look: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-        let (mut pause, mut master_seen) = (Duration::from_millis(5), Instant::now());
-        loop {
+        let mut master_seen = Instant::now();
+        request::wait(&self.layout.machines(), CHECK_EVERY, |_| {
             if let Some(result) = look()? {
-                return Ok(result);
+                return Ok(Some(result));
             }
             if master_seen.elapsed() > MASTER_WITHIN / 5
                 && masters::status(self.layout.root())?.active.is_some()
@@ -131,9 +133,8 @@ impl Client {
             if master_seen.elapsed() > MASTER_WITHIN {
                 return refuse("no master is active, and VMs need one for every change".into());
             }
-            std::thread::sleep(pause);
-            pause = Duration::from_millis(100).min(pause * 5 / 4);
-        }
+            Ok(None)
+        })
     }
 
     /// Waits until each VM's record, or its absence, satisfies `is_done`.
@@ -156,8 +157,7 @@ impl Client {
         for names in names.chunks(REQUESTS_MAX) {
             let requests: Vec<_> =
                 names.iter().map(|vm| Request { vm: vm.clone(), action: action.clone() }).collect();
-            let name = disk::unique();
-            disk.publish_unsynced(&dir, &name, &sealed::seal_json(REQUESTS, &requests)?, 0o600)?;
+            let name = request::publish(&dir, "", &sealed::seal_json(REQUESTS, &requests)?, |_| Ok(()))?;
             let taken = self.wait(|| Ok((!exists(&dir.join(&name))?).then_some(())));
             taken.or_else(|error| disk.remove(&dir.join(&name)).and(Err(error)))?;
             if let Some(refusal) = self.machines()?.refusals.iter().find(|refusal| refusal.request == name) {
