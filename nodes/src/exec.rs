@@ -12,12 +12,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use files::disk::Disk;
 use files::watch::POLL;
 use serde::{Deserialize, Serialize};
 
@@ -113,9 +114,8 @@ impl Exchange {
 
     /// An answer is of no use after a crash, so it is not synced.
     pub fn answer(&self, host: &str, outcome: &Outcome) -> Result<()> {
-        let staging = self.0.join(format!("{UNFINISHED}{host}"));
-        File::create(&staging)?.write_all(&serde_json::to_vec(outcome)?)?;
-        Ok(std::fs::rename(staging, self.0.join(format!("{host}{ANSWER}")))?)
+        let (name, bytes) = (format!("{host}{ANSWER}"), serde_json::to_vec(outcome)?);
+        Ok(Disk::default().publish_unsynced(&self.0, &name, &bytes, 0o666)?)
     }
 
     fn collect(&self, outcomes: &mut BTreeMap<String, Outcome>) -> Result<()> {

@@ -1,8 +1,8 @@
 //! Reading, replacing and locking small files.
 
-use std::fs::{File, Permissions, TryLockError};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs::{File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// The format version of every file of this crate.
 const VERSION: u32 = 1;
-/// The prefix of a file or directory that is not complete yet.
+/// The prefix of a directory that is not complete yet.
 pub const UNFINISHED: &str = ".tmp";
 
 /// Turns "not found" into `None`.
@@ -52,20 +52,6 @@ pub fn toml_names(dir: &Path) -> Result<Vec<String>> {
     Ok(names(dir)?.iter().filter_map(|name| Some(name.strip_suffix(".toml")?.to_owned())).collect())
 }
 
-/// Replaces a file in one step, durably.
-pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-    let attempt = || -> io::Result<()> {
-        let dir = path.parent().ok_or(ErrorKind::InvalidInput)?;
-        let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(dir)?;
-        file.write_all(bytes)?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(dir)?.sync_all()
-    };
-    attempt().with_context(|| format!("cannot write {}", path.display()))
-}
-
 /// The key `version` of a stored file. A file that somebody has typed can leave it out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
@@ -96,7 +82,7 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
 
 /// Replaces a TOML file.
 pub fn store(path: &Path, value: &impl Serialize) -> Result<()> {
-    publish(path, toml::to_string(value)?.as_bytes(), 0o600)
+    Ok(files::publish(path, toml::to_string(value)?.as_bytes(), 0o600)?)
 }
 
 fn open_lock(path: &Path) -> Result<File> {

@@ -16,7 +16,7 @@ pub(crate) fn has_host(subnet: Ipv4Net, address: Ipv4Addr) -> bool {
 /// Records that a boot server answers on a subnet.
 pub(crate) fn record(site: &Site, subnet: Ipv4Net) -> Result<()> {
     let path = site.subnets().join(subnet.network().to_string());
-    records::publish(&path, format!("{}\n", subnet.trunc()).as_bytes(), 0o644)
+    Ok(files::publish(&path, format!("{}\n", subnet.trunc()).as_bytes(), 0o644)?)
 }
 
 /// A warning for each node that is outside all recorded subnets. Before the first boot server has run, there are none.

@@ -6,9 +6,9 @@
 //! 2. Reading a file somebody else may have put there never follows a symbolic link, never blocks on a fifo and
 //!    never takes more than the named maximum into memory. `hostile_files_are_refused`
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{Read, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -175,6 +175,21 @@ impl Disk {
     }
 }
 
+/// Replaces a file atomically and durably. The umask does not change its mode. An error names `path`, and not the
+/// temporary file, so that a repeated failure has the same text.
+pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
+    let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
+        return Err(std::io::ErrorKind::InvalidFilename).at("write", path);
+    };
+    let (disk, dir) = (Disk::default(), if dir.as_os_str().is_empty() { Path::new(".") } else { dir });
+    let finish =
+        |file: &File| file.set_permissions(Permissions::from_mode(mode)).and_then(|()| file.sync_all());
+    match disk.publish_with(dir, name, bytes, mode, finish).and_then(|()| disk.sync_dir(dir)) {
+        Err(Error::Io { why, .. }) => Err(why).at("write", path),
+        other => other,
+    }
+}
+
 /// A file somebody else may have put there: its bytes and whose it is.
 #[derive(Debug)]
 pub struct Found {
@@ -300,6 +315,16 @@ mod tests {
         let _listener = std::os::unix::net::UnixListener::bind(at("socket")).unwrap();
         assert!(read_bounded(&at("socket"), 9).unwrap_err().to_string().contains("socket"));
         assert!(read_bounded(&at("none"), 9).unwrap_err().is_not_found());
+    }
+
+    #[test]
+    fn publish_sets_the_exact_mode_and_names_the_target_in_errors() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        publish(&path, b"1", 0o666).unwrap();
+        assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o666);
+        let below = path.join("b");
+        assert!(matches!(publish(&below, b"2", 0o600), Err(Error::Io { path, .. }) if path == below));
     }
 
     #[test]

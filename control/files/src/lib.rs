@@ -38,5 +38,6 @@ pub mod user_dir;
 pub mod users;
 pub mod watch;
 
+pub use disk::publish;
 pub use error::{At, Complaint, Error, Result, refuse, shown};
 pub use stop::{Interrupts, Stop};

@@ -78,7 +78,7 @@ fn write_tables(dir: &Path, subnet: Subnet, nodes: &[Node]) -> Result<bool> {
     let mut has_changed = false;
     for (name, text) in tables(subnet, nodes) {
         if records::read(&dir.join(name))?.as_deref() != Some(text.as_bytes()) {
-            records::publish(&dir.join(name), text.as_bytes(), 0o644)?;
+            files::publish(&dir.join(name), text.as_bytes(), 0o644)?;
             has_changed = true;
         }
     }
@@ -108,10 +108,10 @@ impl Dnsmasq {
             let path = config.ipxe.join(name);
             let loader = records::read(&path)?
                 .with_context(|| format!("{} is missing: install the package ipxe", path.display()))?;
-            records::publish(&tftp.join(name), &loader, 0o644)?;
+            files::publish(&tftp.join(name), &loader, 0o644)?;
         }
         write_tables(dir.path(), subnet, nodes)?;
-        records::publish(&file, configuration(&config.interface, subnet, dir.path()).as_bytes(), 0o644)?;
+        files::publish(&file, configuration(&config.interface, subnet, dir.path()).as_bytes(), 0o644)?;
         let mut command = Command::new("dnsmasq");
         command.arg("--keep-in-foreground").stdin(Stdio::null()).env_remove("NOTIFY_SOCKET");
         for path in std::iter::once(&file).chain(&config.dnsmasq_config) {

@@ -94,7 +94,7 @@ fn host_key(site: &Site, node: &Node) -> Result<String> {
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-q", "-t", "ed25519", "-N", "", "-C", &node.name, "-f"]).arg(dir.path().join("key"));
         program::run(&mut keygen).context("the boot server needs the package openssh-client")?;
-        records::publish(&path, &std::fs::read(dir.path().join("key"))?, 0o600)?;
+        files::publish(&path, &std::fs::read(dir.path().join("key"))?, 0o600)?;
     }
     records::text(&path)
 }

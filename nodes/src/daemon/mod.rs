@@ -104,8 +104,8 @@ impl Daemon {
         command.env("BRICKYARD_ROLE", node.role.to_string()).env("BRICKYARD_ROOT", self.site.root());
         let outcome = program::capture(command, POST_BOOT_LIMIT);
         let logged =
-            records::publish(&self.machine.sysroot.join(POST_BOOT_LOG), outcome.output.as_bytes(), 0o600);
-        outcome.check().and(logged)
+            files::publish(&self.machine.sysroot.join(POST_BOOT_LOG), outcome.output.as_bytes(), 0o600);
+        outcome.check().and_then(|()| Ok(logged?))
     }
 
     /// Takes the lock if it is free. It is free when the mount has lost it, or the previous boot's has run out.
@@ -118,7 +118,7 @@ impl Daemon {
         let path = self.machine.sysroot.join("etc/hosts");
         let old = records::text(&path)?;
         let new = hosts_file::merge(&old, &Inventory::load(&self.site)?.nodes);
-        if new == old { Ok(()) } else { records::publish(&path, new.as_bytes(), 0o644) }
+        if new == old { Ok(()) } else { Ok(files::publish(&path, new.as_bytes(), 0o644)?) }
     }
 
     fn times(&self) -> Result<[SystemTime; 2]> {

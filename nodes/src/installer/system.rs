@@ -70,7 +70,7 @@ fn apply(root: &Path, Setting { path, content }: &Setting) -> Result<()> {
         path.parent().map(std::fs::create_dir_all).transpose()?;
     }
     match content {
-        Content::File { text, mode } => records::publish(&path, text.as_bytes(), *mode),
+        Content::File { text, mode } => Ok(files::publish(&path, text.as_bytes(), *mode)?),
         Content::Link { target } => records::remove(&path).and_then(|()| Ok(symlink(target, &path)?)),
         Content::Absent => records::remove(&path),
     }

@@ -84,6 +84,6 @@ impl Group {
         let Some(script) = script else { return records::remove(&site.post_boot(name)) };
         let text = files::text_file::read(script)?.replace("\r\n", "\n");
         ensure!(text.starts_with("#!"), "{} must begin with a line such as #!/bin/sh", script.display());
-        records::publish(&site.post_boot(name), text.as_bytes(), 0o700)
+        Ok(files::publish(&site.post_boot(name), text.as_bytes(), 0o700)?)
     }
 }

@@ -7,9 +7,8 @@
 //! lock            locked by the dashboard
 //! ```
 
-use std::fs::{File, Permissions};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::File;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use files::text_file::refuse;
@@ -87,7 +86,7 @@ impl Directory {
         })?;
         if !directory.rules().exists() {
             // A webhook's URL is a secret.
-            directory.replace(&directory.rules(), STOCK.as_bytes(), 0o600)?;
+            files::publish(&directory.rules(), STOCK.as_bytes(), 0o600)?;
         }
         Ok((directory, lock))
     }
@@ -103,22 +102,11 @@ impl Directory {
         File::open(&path).ok().and_then(|_| Rules::load(&path).err())
     }
 
-    fn replace(&self, path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-        let write = || {
-            let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
-            file.write_all(bytes)?;
-            file.as_file().set_permissions(Permissions::from_mode(mode))?;
-            file.as_file().sync_all()?;
-            file.persist(path).map(drop).map_err(|error| error.error)
-        };
-        write().map_err(failed("write", path))
-    }
-
     fn write(&self, name: &str, content: &impl Serialize) -> Result<()> {
         let path = self.0.join(name);
         let json = serde_json::to_vec(&Versioned { version: VERSION, content })
             .map_err(|error| refuse(&path, None, &error.to_string()))?;
-        self.replace(&path, &json, 0o644)
+        files::publish(&path, &json, 0o644)
     }
 
     fn read<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T> {

@@ -1,9 +1,8 @@
 //! Reading and changing the objects in the configuration files. Comments and the order of keys stay as they are.
 
-use std::fs::{File, Permissions};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 
-use files::disk::Disk;
 use files::layout::Layout;
 use files::{At, Error, Result, text_file};
 use plan::config::hosts::ALL_HOSTS;
@@ -161,16 +160,13 @@ impl Files {
 
     /// Writes the file if the configuration is valid with it.
     pub fn commit(mut self) -> Result<()> {
-        let (text, dir, disk) = (self.document.to_string(), self.layout.config(), Disk::default());
+        let (text, dir) = (self.document.to_string(), self.layout.config());
         self.texts.insert(self.name.to_owned(), text.clone());
         Settings::parse(&self.texts, &dir).map_err(|error| {
             Error::Refused(format!("nothing is changed, because this would be wrong: {error}"))
         })?;
         // Every user's `qsub` reads it, whatever this user's umask is.
-        let finish =
-            |file: &File| file.set_permissions(Permissions::from_mode(0o644)).and_then(|()| file.sync_all());
-        disk.publish_with(&dir, self.name, text.as_bytes(), 0o644, finish)?;
-        disk.sync_dir(&dir)
+        files::publish(&dir.join(self.name), text.as_bytes(), 0o644)
     }
 }
 
