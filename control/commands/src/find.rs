@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use files::layout::Layout;
+use files::mounts::{self, Mount};
 use queue::variables;
 
 use crate::Failure;
@@ -31,10 +32,11 @@ pub(crate) fn layout() -> Result<Layout, Failure> {
     if let Some(root) = std::env::var_os("SGE_ROOT").filter(|_| std::env::var_os(variables::RUN).is_some()) {
         return Ok(Layout::new(Path::new(&root)));
     }
-    let mounts = std::fs::read("/proc/self/mounts").unwrap_or_default();
+    let newest_first = mounts::read().unwrap_or_default().into_iter().rev();
+    let mounts = newest_first.filter(Mount::is_brickyard).map(|mount| mount.path).collect();
     // The kernel knows the working directory by itself: a mount that does not answer is not asked.
     let here = std::env::current_dir().ok();
-    nearest_first(brickyard_mounts(&String::from_utf8_lossy(&mounts)), here.as_deref())
+    nearest_first(mounts, here.as_deref())
         .into_iter()
         .map(|m| m.join(NAME))
         .find(|p| p.join("jobs").is_dir())
@@ -46,23 +48,6 @@ pub(crate) fn layout() -> Result<Layout, Failure> {
         })
 }
 
-/// Mount points of Brickyard filesystems, from the text of `/proc/self/mounts`.
-fn brickyard_mounts(mounts: &str) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for line in mounts.lines() {
-        let mut words = line.split(' ');
-        let (Some(source), Some(point), Some(kind)) = (words.next(), words.next(), words.next()) else {
-            continue;
-        };
-        if kind == "fuse.brickyard" || (kind == "fuse" && source == "brickyard") {
-            found.push(PathBuf::from(unescape(point)));
-        }
-    }
-    // Of several mounts on each other the last one counts.
-    found.reverse();
-    found
-}
-
 /// Puts the mount that `here` is in first; the others stay as they are, the newest first.
 fn nearest_first(mut mounts: Vec<PathBuf>, here: Option<&Path>) -> Vec<PathBuf> {
     let depth =
@@ -70,28 +55,6 @@ fn nearest_first(mut mounts: Vec<PathBuf>, here: Option<&Path>) -> Vec<PathBuf> 
     // Of mounts within each other the innermost one; the sort keeps the order of equals.
     mounts.sort_by_key(|mount| std::cmp::Reverse(depth(mount)));
     mounts
-}
-
-/// The kernel writes blanks, tabs, newlines and backslashes in octal.
-fn unescape(text: &str) -> String {
-    let mut out = String::new();
-    let mut rest = text;
-    while let Some(at) = rest.find('\\') {
-        out.push_str(&rest[..at]);
-        let code = rest.get(at + 1..at + 4).and_then(|d| u8::from_str_radix(d, 8).ok());
-        match code {
-            Some(c) => {
-                out.push(char::from(c));
-                rest = &rest[at + 4..];
-            }
-            None => {
-                out.push('\\');
-                rest = &rest[at + 1..];
-            }
-        }
-    }
-    out.push_str(rest);
-    out
 }
 
 /// An absolute path of the working directory, as the user sees it.
@@ -117,13 +80,6 @@ fn same(a: &Path, b: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn brickyard_mounts_are_told_from_others() {
-        let mounts = "proc /proc proc rw 0 0\nbrickyard /mnt/a\\040b fuse rw 0 0\nother /mnt/x fuse rw 0 0\n\
-                      h1,h2:/ /mnt/c fuse.brickyard rw 0 0\n";
-        assert_eq!(brickyard_mounts(mounts), [PathBuf::from("/mnt/c"), PathBuf::from("/mnt/a b")]);
-    }
 
     /// With several mounts the one the user works in is meant, else the newest.
     #[test]

@@ -11,6 +11,7 @@
 //! | [`user_dir`] | reading a directory that a user controls |
 //! | [`watch`] | waiting for a change in a directory |
 //! | [`request`] | sending a request to a daemon, and waiting for its effect |
+//! | [`mounts`] | the kernel's mount table |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
 //!
 //! This crate knows the filesystem only through POSIX calls and the watch file, so its tests run in a temporary directory.
@@ -25,6 +26,7 @@ pub mod clock;
 pub mod disk;
 mod error;
 pub mod layout;
+pub mod mounts;
 pub mod names;
 pub mod pattern;
 pub mod request;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use files::layout::Layout;
+use files::mounts::{self, Mount};
 use files::{At, Result, Stop};
 use plan::config::networks::DEVICE_PREFIX;
 use procfs::{Current, CurrentSI};
@@ -92,22 +93,19 @@ fn levels() -> Sample {
 
 /// Only writable filesystems on block devices count. A network filesystem could hang.
 fn fullest_filesystem() -> Option<f64> {
-    let is_local = |mount: &procfs::MountEntry| {
-        let is_device = mount.fs_spec.starts_with("/dev/") && !mount.fs_vfstype.starts_with("fuse");
-        (is_device || mount.fs_vfstype == "zfs") && mount.fs_mntops.contains_key("rw")
+    let is_local = |mount: &Mount| {
+        let is_device = mount.source.starts_with("/dev") && !mount.fs_type.starts_with("fuse");
+        (is_device || mount.fs_type == "zfs") && mount.is_writable
     };
-    // The crate's own reader fails on a path that is not UTF-8.
-    let table = std::fs::read("/proc/self/mounts").ok()?;
-    let mounts: Vec<procfs::MountEntry> =
-        procfs::FromBufRead::from_buf_read(String::from_utf8_lossy(&table).as_bytes()).ok()?;
+    let mounts = mounts::read().ok()?;
     // A path leads to the last filesystem that is mounted on it or above it.
     let is_covered = |at: usize| {
         mounts[at + 1..]
             .iter()
-            .any(|later| Path::new(&mounts[at].fs_file).starts_with(&later.fs_file) && later.fs_file != "/")
+            .any(|later| mounts[at].path.starts_with(&later.path) && later.path != Path::new("/"))
     };
-    let used = |(_, mount): (usize, &procfs::MountEntry)| {
-        let space = rustix::fs::statvfs(mount.fs_file.as_str()).ok()?;
+    let used = |(_, mount): (usize, &Mount)| {
+        let space = rustix::fs::statvfs(&mount.path).ok()?;
         let used = space.f_blocks.saturating_sub(space.f_bfree) as f64;
         Some(100.0 * used / (used + space.f_bavail as f64))
     };

@@ -39,9 +39,8 @@ pub fn run(options: &CloneOptions) -> Result<ExitCode> {
     let (parent_path, name) = target(options, &source)?;
     let to = parent_path.join(&name);
     let parent = Node::directory(&parent_path).with_context(|| format!("cannot create {}", shown(&to)))?;
-    let mounts = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
     ensure!(
-        is_brickyard(&String::from_utf8_lossy(&mounts), source.meta.dev()),
+        files::mounts::read()?.iter().any(|mount| mount.device == source.meta.dev() && mount.is_brickyard()),
         "{} is not on a Brickyard mount; use cp -a to copy it",
         shown(from)
     );
@@ -97,15 +96,6 @@ fn target(options: &CloneOptions, source: &Node) -> Result<(PathBuf, OsString)> 
     Ok((parent.to_owned(), name.to_owned()))
 }
 
-/// Whether the mount table lists a device as a Brickyard mount.
-fn is_brickyard(mountinfo: &str, device: u64) -> bool {
-    let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    mountinfo.lines().filter_map(|line| line.split_once(" - ")).any(|(mount, filesystem)| {
-        mount.split(' ').nth(2) == Some(device.as_str())
-            && (filesystem.starts_with("fuse.brickyard ") || filesystem.starts_with("fuse brickyard "))
-    })
-}
-
 /// Whether a directory has the flag of `chattr +a`. A user who cannot read the directory cannot find out.
 fn is_append_only(directory: &Node) -> bool {
     directory.read().is_ok_and(|file| ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::APPEND)))
@@ -115,18 +105,4 @@ fn is_append_only(directory: &Node) -> bool {
 fn is_within(directory: &Node, top: &Node) -> bool {
     let up = |node: &Node| Node::open(node, "..").ok().filter(|parent| parent.id() != node.id());
     directory.id() == top.id() || std::iter::successors(up(directory), up).any(|node| node.id() == top.id())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_mount_is_recognized_by_its_device_and_type() {
-        let table = "36 35 0:45 / /mnt/a\\040b rw shared:2 - fuse.brickyard h1,h2:/ rw\n\
-                     37 35 0:46 / /mnt/ssh rw - fuse.sshfs brickyard rw\n\
-                     38 35 0:47 / /mnt/c rw - fuse brickyard rw\n";
-        let found = [45, 46, 47, 4].map(|minor| is_brickyard(table, rustix::fs::makedev(0, minor)));
-        assert_eq!(found, [true, false, true, false]);
-    }
 }
