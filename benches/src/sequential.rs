@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::seed::Rng;
 
 use crate::cold::drop_caches;
 use crate::measure::{Scale, Unit, Workload};
@@ -18,13 +19,9 @@ pub struct Sequential;
 
 /// Fills a piece with bytes that differ by piece and do not compress.
 pub fn fill(number: u64, piece: &mut [u8]) {
-    let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let mut rng = Rng::new(number);
     for word in piece.chunks_exact_mut(8) {
-        // Xorshift: quick enough not to be what is measured.
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        word.copy_from_slice(&state.to_le_bytes());
+        word.copy_from_slice(&rng.bits().to_le_bytes());
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use brickyard_tests::seed::{self, Rng};
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use store::dir::{FileStore, LockedDir};
@@ -64,23 +65,6 @@ pub struct Outcome {
     pub reread: f64,
 }
 
-/// Numbers from a seed: SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
-    }
-
-    fn bytes(&mut self, n: usize) -> Vec<u8> {
-        (0..n.div_ceil(8)).flat_map(|_| self.next().to_le_bytes()).take(n).collect()
-    }
-}
-
 /// Memory that O_DIRECT takes.
 struct Buffer {
     memory: Vec<u8>,
@@ -130,7 +114,7 @@ impl Sides {
     }
 
     fn write_store(&self) -> Result<f64> {
-        let data = Bytes::from(Random(1).bytes(MIB));
+        let data = Bytes::from(seed::bytes(1, 0, MIB));
         self.per_second(self.size.mib as f64, || {
             for n in 0..self.size.mib {
                 self.change(n * MIB, &data)?;
@@ -143,7 +127,7 @@ impl Sides {
     }
 
     fn write_disk(&self) -> Result<f64> {
-        let mut data = Buffer::new(&Random(1).bytes(MIB));
+        let mut data = Buffer::new(&seed::bytes(1, 0, MIB));
         self.per_second(self.size.mib as f64, || {
             for n in 0..self.size.mib {
                 self.disk.write_all_at(data.get(), (n * MIB) as u64)?;
@@ -173,7 +157,7 @@ impl Sides {
     }
 
     /// Random writes by all threads; each has chunks of its own. `each(thread, random block)`.
-    fn random(&self, each: impl Fn(usize, usize, &mut Random) -> Result<()> + Sync) -> Result<f64> {
+    fn random(&self, each: impl Fn(usize, usize, &mut Rng) -> Result<()> + Sync) -> Result<f64> {
         let chunks = self.size.mib * MIB / DEFAULT_CHUNK_BYTES as usize;
         let (done, failed) = (AtomicU64::new(0), AtomicBool::new(false));
         let begun = Instant::now();
@@ -182,11 +166,11 @@ impl Sides {
                 .map(|thread| {
                     let (each, done, failed) = (&each, &done, &failed);
                     scope.spawn(move || -> Result<()> {
-                        let mut random = Random(begun.elapsed().as_nanos() as u64 ^ (thread as u64) << 32);
+                        let mut random = Rng::new(begun.elapsed().as_nanos() as u64 ^ (thread as u64) << 32);
                         while begun.elapsed() < self.size.round && !failed.load(Ordering::Relaxed) {
                             let mine = chunks / self.size.threads;
-                            let chunk = thread * mine + random.next() as usize % mine;
-                            let block = random.next() as usize % (DEFAULT_CHUNK_BYTES as usize / BLOCK);
+                            let chunk = thread * mine + random.bits() as usize % mine;
+                            let block = random.bits() as usize % (DEFAULT_CHUNK_BYTES as usize / BLOCK);
                             let at = chunk * DEFAULT_CHUNK_BYTES as usize + block * BLOCK;
                             if let Err(error) = each(thread, at, &mut random) {
                                 failed.store(true, Ordering::Relaxed);
@@ -229,7 +213,7 @@ impl Sides {
                 while self.store.pressure() >= Pressure::TooMuch {
                     std::thread::sleep(Duration::from_millis(1));
                 }
-                self.change(at, &Bytes::from(random.bytes(BLOCK)))
+                self.change(at, &Bytes::from(seed::bytes(random.bits(), 0, BLOCK)))
             });
             stop.store(true, Ordering::Relaxed);
             match committer.join() {
@@ -242,7 +226,7 @@ impl Sides {
 
     fn random_disk(&self, sync: bool) -> Result<f64> {
         self.random(|_, at, random| {
-            let mut data = Buffer::new(&random.bytes(BLOCK));
+            let mut data = Buffer::new(&seed::bytes(random.bits(), 0, BLOCK));
             self.disk.write_all_at(data.get(), at as u64)?;
             if sync {
                 self.disk.sync_data()?;
@@ -253,7 +237,7 @@ impl Sides {
 
     fn synced_store(&self) -> Result<f64> {
         self.random(|_, at, random| {
-            self.change(at, &Bytes::from(random.bytes(BLOCK)))?;
+            self.change(at, &Bytes::from(seed::bytes(random.bits(), 0, BLOCK)))?;
             Ok(self.store.commit()?)
         })
     }

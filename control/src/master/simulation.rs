@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+use fastrand::Rng;
 use files::clock::now_ms;
 use files::disk::{Disk, Faults};
 use files::layout::Layout;
@@ -26,27 +27,6 @@ use crate::spool::{self, Spool};
 
 const SLOTS: u32 = 3;
 const HOST: &str = "node1";
-
-/// Deterministic and good enough: splitmix64.
-struct Dice(u64);
-
-impl Dice {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-
-    fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
 
 /// Crashes at the n-th act from now on; a negative count never does. Before each act it looks at what an agent would see now.
 struct Crasher {
@@ -120,12 +100,12 @@ impl Launch for Shepherds {
 }
 
 impl Shepherds {
-    fn progress(&mut self, dice: &mut Dice, rerun: &BTreeSet<JobId>) {
+    fn progress(&mut self, rng: &mut Rng, rerun: &BTreeSet<JobId>) {
         let keys: Vec<RunKey> = self.live.keys().copied().collect();
         if keys.is_empty() {
             return;
         }
-        let key = keys[usize::try_from(dice.below(keys.len() as u64)).unwrap()];
+        let key = keys[rng.usize(..keys.len())];
         let (life, dir) = self.live[&key].clone();
         let disk = Disk::default();
         let killed = dir.join("kill").exists();
@@ -137,7 +117,7 @@ impl Shepherds {
                 } else if killed {
                     spool::write_exit(&disk, &dir, &Exit { ended_ms: now_ms(), ..Exit::default() }).unwrap();
                     self.live.remove(&key);
-                } else if !self.healed && dice.one_in(12) {
+                } else if !self.healed && rng.u64(..12) == 0 {
                     self.live.remove(&key);
                 } else {
                     spool::write_started(&disk, &dir, now_ms()).unwrap();
@@ -158,7 +138,7 @@ impl Shepherds {
             }
             Life::Running => {
                 self.live.remove(&key);
-                if !self.healed && dice.one_in(15) {
+                if !self.healed && rng.u64(..15) == 0 {
                     // The machine's power failed: no word is left.
                     if !rerun.contains(&key.job) {
                         self.done.insert(task);
@@ -167,11 +147,7 @@ impl Shepherds {
                 }
                 let statuses: &[i32] =
                     if self.healed || key.run > 3 { &[0] } else { &[0, 0, 0, 0, 1, 99, 100] };
-                let status = if killed {
-                    137
-                } else {
-                    statuses[usize::try_from(dice.below(statuses.len() as u64)).unwrap()]
-                };
+                let status = if killed { 137 } else { statuses[rng.usize(..statuses.len())] };
                 let exit = Exit {
                     started_ms: Some(now_ms()),
                     ended_ms: now_ms(),
@@ -188,7 +164,7 @@ impl Shepherds {
 }
 
 struct World {
-    dice: Dice,
+    rng: Rng,
     dir: tempfile::TempDir,
     layout: Layout,
     master: Option<Master>,
@@ -220,7 +196,7 @@ impl World {
         crate::init(&root).unwrap();
         let layout = Layout::new(&root);
         World {
-            dice: Dice(seed),
+            rng: Rng::with_seed(seed),
             dir,
             master: None,
             agent: None,
@@ -236,8 +212,8 @@ impl World {
     }
 
     fn arm(&mut self, crasher: &Arc<Crasher>) {
-        let (acts, salt) = (self.dice.below(60), self.dice.next() >> 8);
-        let acts = (!self.shepherds.healed && !self.dice.one_in(4)).then_some(acts);
+        let (acts, salt) = (self.rng.u64(..60), self.rng.u64(..) >> 8);
+        let acts = (!self.shepherds.healed && self.rng.u64(..4) != 0).then_some(acts);
         crasher.arm(acts, salt);
     }
 
@@ -247,7 +223,7 @@ impl World {
             self.arm(&crasher);
             self.master = crashed(Master::for_test(&self.layout, Disk::faulty(crasher)));
         }
-        let (snapshot, tidy) = (self.dice.one_in(12), self.dice.one_in(6));
+        let (snapshot, tidy) = (self.rng.u64(..12) == 0, self.rng.u64(..6) == 0);
         let Some(master) = &mut self.master else {
             self.crashes += 1;
             return;
@@ -300,12 +276,12 @@ impl World {
         let id = claims::claim(&self.layout).unwrap();
         assert!(!self.accepted.contains_key(&id), "number {id} given out twice");
         let mut spec = crate::testing::spec(id.0);
-        spec.array = if self.dice.one_in(3) { TaskRange::new(1, 1 + self.dice.below(5), 2) } else { None };
-        spec.rerun = Some(self.dice.one_in(2));
-        spec.hold = self.dice.one_in(8);
+        spec.array = if self.rng.u64(..3) == 0 { TaskRange::new(1, 1 + self.rng.u64(..5), 2) } else { None };
+        spec.rerun = Some(self.rng.bool());
+        spec.hold = self.rng.u64(..8) == 0;
         let crasher = Crasher::new(&self.layout);
-        let acts = self.dice.one_in(5).then(|| self.dice.below(4));
-        crasher.arm(acts, self.dice.next() >> 8);
+        let acts = (self.rng.u64(..5) == 0).then(|| self.rng.u64(..4));
+        crasher.arm(acts, self.rng.u64(..) >> 8);
         let bytes = submission::encode(&spec, b"true\n").unwrap();
         let name = format!("{JOB_PREFIX}{id}");
         let incoming = self.layout.incoming();
@@ -329,15 +305,15 @@ impl World {
         if ids.is_empty() {
             return;
         }
-        let job = ids[usize::try_from(self.dice.below(ids.len() as u64)).unwrap()];
-        let command = match self.dice.below(8) {
+        let job = ids[self.rng.usize(..ids.len())];
+        let command = match self.rng.u64(..8) {
             0 | 1 => {
                 self.deleted.insert(job);
                 Command::Delete { job, tasks: None, force: false }
             }
             2 => Command::Hold { job, hold: true, system: false, tasks: None },
             3 => Command::Hold { job, hold: false, system: false, tasks: None },
-            4 | 5 => Command::Suspend { job, tasks: None, on: self.dice.one_in(2) },
+            4 | 5 => Command::Suspend { job, tasks: None, on: self.rng.bool() },
             _ => Command::Clear { job, tasks: None },
         };
         self.say(&command);
@@ -345,19 +321,19 @@ impl World {
 
     fn turmoil(&mut self, steps: u32) {
         for _ in 0..steps {
-            match self.dice.below(20) {
+            match self.rng.u64(..20) {
                 0 | 1 => self.submit(),
                 2 => self.command(),
                 3..=8 => self.master_step(),
                 9..=14 => self.agent_step(),
                 15 => {
-                    if self.dice.one_in(3) {
+                    if self.rng.u64(..3) == 0 {
                         self.master = None;
-                    } else if self.dice.one_in(3) {
+                    } else if self.rng.u64(..3) == 0 {
                         self.agent = None;
                     }
                 }
-                _ => self.shepherds.progress(&mut self.dice, &self.rerun),
+                _ => self.shepherds.progress(&mut self.rng, &self.rerun),
             }
             self.judge_errors();
         }
@@ -370,7 +346,7 @@ impl World {
         for round in 0..3000 {
             self.master_step();
             self.agent_step();
-            self.shepherds.progress(&mut self.dice, &self.rerun);
+            self.shepherds.progress(&mut self.rng, &self.rerun);
             self.judge_errors();
             let queue = &self.master.as_ref().unwrap().queue;
             let stuck: Vec<Command> = queue

@@ -67,12 +67,9 @@ fn a_running_job_outlives_master_and_agent() {
 
 fn killing_master_and_agent_loses_and_doubles_nothing() {
     let mut c = Cluster::running(2);
-    // Not random at all, so that a failure is the same next time: pauses of 1 to 40 ms.
-    let mut state = 11u64;
-    let mut pause = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        std::thread::sleep(Duration::from_millis(1 + (state >> 33) % 40));
-    };
+    // The seed is fixed, so that a failure repeats.
+    let mut rng = fastrand::Rng::with_seed(11);
+    let mut pause = || std::thread::sleep(Duration::from_millis(rng.u64(1..=40)));
     let mut ids = Vec::new();
     for round in 0..24 {
         ids.push(c.submit(&[], "echo $JOB_ID >> ran\n"));
