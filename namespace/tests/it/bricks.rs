@@ -1,4 +1,4 @@
-//! Bricks, chains and cuts, as the state machine sees them.
+//! Bricks, chains and truncations in the state machine.
 
 use std::collections::BTreeSet;
 
@@ -40,17 +40,17 @@ fn states(world: &World, id: u32) -> BTreeSet<MemberState> {
     map.chains_of(BrickId(id)).filter_map(|c| c.state_of(BrickId(id))).collect()
 }
 
-fn owed(world: &World, ino: Ino) -> Vec<(u32, u64)> {
-    let trim: Option<Trim> = load(&**world.machine.store(), &keys::trim(ino)).unwrap();
-    trim.map(|t| t.owed.iter().map(|(b, s)| (b.0, *s)).collect()).unwrap_or_default()
+fn pending(world: &World, ino: Ino) -> Vec<(u32, u64)> {
+    let record: Option<Trim> = load(&**world.machine.store(), &keys::trim(ino)).unwrap();
+    record.map(|t| t.owed.iter().map(|(b, s)| (b.0, *s)).collect()).unwrap_or_default()
 }
 
 fn ack(world: &mut World, ino: Ino, brick: u32, size: u64) {
     world.op(Op::TrimsDone(vec![TrimAck { ino, brick: BrickId(brick), size }])).unwrap();
 }
 
-/// Who joins a chain of which somebody owes a cut, and may be given what is to be cut, owes it as well. Cuts made by the map of before settle
-/// nothing.
+/// A brick that joins a chain may be sent chunks that still await truncation, so it inherits the pending truncation.
+/// An acknowledgement under the earlier map does not complete it.
 #[test]
 fn who_joins_owes_what_the_others_owe() {
     let mut world = with_bricks(2);
@@ -61,38 +61,38 @@ fn who_joins_owes_what_the_others_owe() {
     let new = NewBrick { store: up.store, node: up.node, host: up.host, endpoint: up.endpoint };
     assert_eq!(world.op(Op::AddBrick(new)), Ok(Outcome::Added(BrickId(third))));
     register(&mut world, third, 1, &[]);
-    assert_eq!(owed(&world, file), [(0, 10), (1, 10)]);
+    assert_eq!(pending(&world, file), [(0, 10), (1, 10)]);
     let map = world.machine.map();
-    let cuts = |map, bricks: &[u32]| {
+    let acknowledge = |map, bricks: &[u32]| {
         let bricks = bricks.iter().map(|brick| (BrickId(*brick), 10)).collect();
         Op::CutsDone(vec![CutAck { ino: file, map, bricks }])
     };
     let chain = world.attr(file).layout.chain(&map, 0).unwrap();
     let step = Step::Join { chain, epoch: map.chains[&chain].epoch, brick: BrickId(third) };
     assert_eq!(world.op(Op::Move(vec![step])), Ok(Outcome::Moved(1)));
-    assert_eq!(owed(&world, file).len(), 3, "the third one is given copies");
-    world.op(cuts(map.epoch, &two)).unwrap();
-    assert_eq!(owed(&world, file).len(), 3, "by the map of before");
+    assert_eq!(pending(&world, file).len(), 3, "the third brick gets copies");
+    world.op(acknowledge(map.epoch, &two)).unwrap();
+    assert_eq!(pending(&world, file).len(), 3, "the acknowledgement names the old map");
     let now = world.machine.map().epoch;
-    world.op(cuts(now, &[0, 1, 2])).unwrap();
-    assert_eq!(owed(&world, file), []);
-    // A dead one owes it alone, and who joins then gets nothing from it.
+    world.op(acknowledge(now, &[0, 1, 2])).unwrap();
+    assert_eq!(pending(&world, file), []);
+    // A truncation that is pending only on a dead brick does not spread to the others.
     world.set_size(file, 5);
     dead(&mut world, two[0], 1);
     let now = world.machine.map();
-    let living: Vec<u32> = owed(&world, file).into_iter().map(|(b, _)| b).filter(|b| *b != two[0]).collect();
-    let bricks = living.iter().map(|brick| (BrickId(*brick), 5)).collect();
+    let live: Vec<u32> = pending(&world, file).into_iter().map(|(b, _)| b).filter(|b| *b != two[0]).collect();
+    let bricks = live.iter().map(|brick| (BrickId(*brick), 5)).collect();
     world.op(Op::CutsDone(vec![CutAck { ino: file, map: now.epoch, bricks }])).unwrap();
-    assert_eq!(owed(&world, file), [(two[0], 5)]);
-    dead(&mut world, living[0], 1);
-    assert_eq!(owed(&world, file), [(two[0], 5)]);
-    world.sound();
+    assert_eq!(pending(&world, file), [(two[0], 5)]);
+    dead(&mut world, live[0], 1);
+    assert_eq!(pending(&world, file), [(two[0], 5)]);
+    world.assert_consistent();
 }
 
 const KIB: u64 = 1 << 10;
 const GIB: u64 = 1 << 30;
 
-/// Something is written to a file, which ends at a GiB then.
+/// Allocates more bytes in a file, and extends it to 1 GiB.
 fn write(world: &mut World, ino: Ino, allocated_delta_bytes: u64) {
     world.acquire(ino);
     let (mtime, allocated_delta_bytes) = (world.at(), allocated_delta_bytes as i64);
@@ -100,23 +100,24 @@ fn write(world: &mut World, ino: Ino, allocated_delta_bytes: u64) {
     world.flush(ino, |empty| Flush { written, release: true, ..empty });
 }
 
-/// Bricks have freed so much of a file, and all who owe its cut have made it, if `settles`.
-fn freed(world: &mut World, ino: Ino, bytes: u64, settles: bool) {
-    let bricks = owed(world, ino).into_iter().map(|(brick, size)| (BrickId(brick), size)).collect();
+/// Reports that bricks have freed `bytes` of a file. With `completes`, all of them also acknowledge the pending
+/// truncation.
+fn freed(world: &mut World, ino: Ino, bytes: u64, completes: bool) {
+    let bricks = pending(world, ino).into_iter().map(|(brick, size)| (BrickId(brick), size)).collect();
     let ack = CutAck { ino, map: world.machine.map().epoch, bricks };
-    let acks = if settles { vec![ack] } else { Vec::new() };
+    let acks = if completes { vec![ack] } else { Vec::new() };
     world.op(Op::CutsCounted { acks, freed: vec![(ino, bytes)] }).unwrap();
 }
 
-/// Of a file with holes a cut takes off what it has freed, whatever the size leaves room for; of one without, nothing twice. What lost all its data
-/// does not count as a hole.
+/// Truncating a sparse file subtracts the bytes that the bricks freed. Bytes that the new size already excludes are
+/// not subtracted twice. Lost data does not count as a hole.
 #[test]
 fn a_file_counts_what_bricks_have_left_of_it() {
     let mut world = with_bricks(3);
     let file = world.file(ROOT, "f");
     write(&mut world, file, 64 * KIB);
     for _ in 0..3 {
-        // At its end, again and again.
+        // Write at the end of the file and truncate it, several times.
         write(&mut world, file, 32 * KIB);
         assert_eq!(world.set_size(file, GIB / 2).allocated_bytes, 96 * KIB);
         // Some bricks answer later.
@@ -124,30 +125,30 @@ fn a_file_counts_what_bricks_have_left_of_it() {
         assert_eq!(world.attr(file).allocated_bytes, 84 * KIB);
         freed(&mut world, file, 20 * KIB, true);
         assert_eq!(world.attr(file).allocated_bytes, 64 * KIB);
-        assert_eq!(owed(&world, file), []);
-        world.sound();
+        assert_eq!(pending(&world, file), []);
+        world.assert_consistent();
     }
-    // What is freed when nobody waits for it was not cut by a change of size.
+    // Bytes that are freed while no truncation is pending do not count.
     freed(&mut world, file, 8 * KIB, true);
     assert_eq!(world.attr(file).allocated_bytes, 64 * KIB);
-    // The size says a part of it already.
+    // The new size already accounts for these bytes.
     assert_eq!(world.set_size(file, 40 * KIB).allocated_bytes, 40 * KIB);
     freed(&mut world, file, 24 * KIB, true);
     assert_eq!(world.attr(file).allocated_bytes, 40 * KIB);
     assert_eq!(world.set_size(file, 20 * KIB).allocated_bytes, 20 * KIB);
-    // All of it is lost.
+    // The bricks have lost all of the data.
     freed(&mut world, file, 0, true);
     assert_eq!(world.attr(file).allocated_bytes, 20 * KIB);
-    // All there was lay behind the cut.
+    // All of the data lay past the new size.
     let hole = world.file(ROOT, "hole");
     write(&mut world, hole, 64 * KIB);
     world.set_size(hole, GIB / 2);
     freed(&mut world, hole, 64 * KIB, true);
     assert_eq!(world.attr(hole).allocated_bytes, 0);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Where something may be freed that was never told, the size alone says what a file has at most.
+/// If the freed bytes may include writes that were never flushed, only the size limits the allocated size.
 #[test]
 fn what_was_not_told_is_not_taken_off() {
     let mut world = with_bricks(3);
@@ -163,22 +164,22 @@ fn what_was_not_told_is_not_taken_off() {
     world.set_size(shared, GIB / 2);
     freed(&mut world, shared, 64 * KIB, true);
     assert_eq!(world.attr(shared).allocated_bytes, 64 * KIB);
-    // More than there can have been.
+    // The bricks free more than the truncated range can hold.
     let file = world.file(ROOT, "f");
     write(&mut world, file, 64 * KIB);
     world.set_size(file, GIB - 8 * KIB);
     freed(&mut world, file, 12 * KIB, true);
     assert_eq!(world.attr(file).allocated_bytes, 64 * KIB);
-    // Who has cut it dies with it open, and may have written behind the end.
+    // The truncating client dies with the lease, and may have written past the end.
     world.acquire(file);
     world.set_size(file, GIB / 2);
     world.op(Op::EndSession { session: me, clean: false }).unwrap();
     freed(&mut world, file, 32 * KIB, true);
     assert_eq!(world.attr(file).allocated_bytes, 64 * KIB);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Bricks are added once and make chains; new files are laid out by the newest table.
+/// Adding the same bricks again changes nothing. New files use the newest chain table.
 #[test]
 fn bricks_make_chains_once() {
     let mut world = with_bricks(6);
@@ -201,16 +202,16 @@ fn bricks_make_chains_once() {
     assert!(world.attr(newer).layout.table > layout.table);
     world.reopen();
     assert_eq!(world.machine.map(), grown);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Death, return and sync of a brick, with growing epochs.
+/// A brick dies, returns and resyncs, and the epochs grow.
 #[test]
 fn a_brick_goes_and_comes_back() {
     let mut world = with_bricks(3);
     let before = world.machine.map();
     dead(&mut world, 0, 7);
-    assert_eq!(world.machine.map(), before, "another life was meant");
+    assert_eq!(world.machine.map(), before, "the command names another incarnation");
     dead(&mut world, 0, 1);
     let map = world.machine.map();
     assert_eq!(map.epoch.0, before.epoch.0 + 1);
@@ -226,11 +227,11 @@ fn a_brick_goes_and_comes_back() {
     assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Serving]));
     register(&mut world, 0, 3, &[1, 2]);
     assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Syncing]));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Another disk under an old number starts empty; if it took the place of the last one, the chain goes on with what others
-/// have. The old disk is not let in again, nor is another brick's.
+/// A new disk under an old brick id starts empty. If it replaces the last serving replica, the chain continues with
+/// the data of the others. The old disk and another brick's disk are rejected.
 #[test]
 fn a_replaced_disk_is_synced_or_given_up() {
     let mut world = with_bricks(2);
@@ -242,17 +243,18 @@ fn a_replaced_disk_is_synced_or_given_up() {
     assert_eq!(states(&world, 1), BTreeSet::from([MemberState::LastServing]));
     let mut last = registration(1, 2, Endpoint::Memory(1));
     last.store = StoreId([98; 16]);
-    // It is the last one: first that has to be given up, for this disk.
+    // The old disk is the last serving replica, so the administrator must first accept its loss and name the new
+    // disk.
     let register = Op::RegisterBrick { brick: last.clone(), stayed: BTreeSet::new() };
     let replace = |store: u8, lose_data: bool| {
         let store = StoreId([store; 16]);
         Op::ReplaceBrick { brick: BrickId(1), store, lose_data }
     };
     assert_eq!(world.op(register.clone()), Err(Status::OnlyDisk));
-    let refused = world.op(replace(98, false));
-    assert!(matches!(refused, Ok(Outcome::Refused(BrickRefusal::OnlyCopy(chains))) if !chains.is_empty()));
+    let rejected = world.op(replace(98, false));
+    assert!(matches!(rejected, Ok(Outcome::Refused(BrickRefusal::OnlyCopy(chains))) if !chains.is_empty()));
     world.op(replace(97, true)).unwrap();
-    assert_eq!(world.op(register.clone()), Err(Status::OnlyDisk), "another disk was meant");
+    assert_eq!(world.op(register.clone()), Err(Status::OnlyDisk), "the replacement names another disk");
     assert_eq!(states(&world, 1), BTreeSet::from([MemberState::LastServing]));
     world.op(replace(98, true)).unwrap();
     let (at, op) = (world.at(), register);
@@ -260,7 +262,7 @@ fn a_replaced_disk_is_synced_or_given_up() {
     assert!(!applied.effects.lost.is_empty());
     let map = world.machine.map();
     assert!(map.chains.values().all(|c| c.head() == Some(BrickId(0))));
-    let refused = |world: &mut World, id: u32, store: StoreId| {
+    let rejected = |world: &mut World, id: u32, store: StoreId| {
         let mut brick = registration(id, 9, Endpoint::Memory(1));
         brick.store = store;
         let before = world.machine.map();
@@ -272,49 +274,48 @@ fn a_replaced_disk_is_synced_or_given_up() {
         (0, registration(0, 1, Endpoint::Memory(1)).store),
         (1, registration(1, 1, Endpoint::Memory(1)).store),
     ] {
-        refused(&mut world, id, former);
+        rejected(&mut world, id, former);
         dead(&mut world, id, 2);
-        refused(&mut world, id, former);
-        refused(&mut world, id, registration(1 - id, 1, Endpoint::Memory(1)).store);
+        rejected(&mut world, id, former);
+        rejected(&mut world, id, registration(1 - id, 1, Endpoint::Memory(1)).store);
     }
-    refused(&mut world, 0, StoreId([98; 16]));
+    rejected(&mut world, 0, StoreId([98; 16]));
     world.reopen();
-    refused(&mut world, 1, StoreId([99; 16]));
-    world.sound();
+    rejected(&mut world, 1, StoreId([99; 16]));
+    world.assert_consistent();
 }
 
-/// A cut is owed by the bricks that may have the bytes, and settled by each for itself.
+/// A truncation is pending on the bricks that may hold the bytes, and each brick acknowledges it separately.
 #[test]
 fn cuts_are_owed_where_bytes_are() {
     let mut world = with_bricks(6);
     let small = world.written_file(ROOT, "small", 10);
     world.unlink(ROOT, "small").unwrap();
     world.op(Op::Reclaim(vec![small])).unwrap();
-    assert_eq!(owed(&world, small).len(), 2, "one chunk, two copies");
+    assert_eq!(pending(&world, small).len(), 2, "one chunk, two copies");
     let empty = world.file(ROOT, "empty");
     world.unlink(ROOT, "empty").unwrap();
     world.op(Op::Reclaim(vec![empty])).unwrap();
-    assert!(owed(&world, empty).is_empty());
+    assert!(pending(&world, empty).is_empty());
     let open = world.written_file(ROOT, "open", 10);
     world.acquire(open);
     world.set_size(open, 5);
-    assert_eq!(owed(&world, open).len(), 6, "a writer may have written anywhere");
+    assert_eq!(pending(&world, open).len(), 6, "a writer may have written anywhere");
     world.set_size(open, 3);
-    assert!(owed(&world, open).iter().all(|(_, size)| *size == 3));
+    assert!(pending(&world, open).iter().all(|(_, size)| *size == 3));
     ack(&mut world, open, 0, 5);
-    assert_eq!(owed(&world, open).len(), 6, "an old acknowledgement settles nothing");
+    assert_eq!(pending(&world, open).len(), 6, "a stale acknowledgement completes nothing");
     for brick in 0..6 {
         ack(&mut world, open, brick, 3);
     }
-    assert!(owed(&world, open).is_empty());
-    let (brick, size) = owed(&world, small)[0];
+    assert!(pending(&world, open).is_empty());
+    let (brick, size) = pending(&world, small)[0];
     ack(&mut world, small, brick, size);
-    assert_eq!(owed(&world, small).len(), 1);
-    world.sound();
+    assert_eq!(pending(&world, small).len(), 1);
+    world.assert_consistent();
 }
 
-/// A brick that was dead when something was cut does it before it is in a chain again, though
-/// others have gone on.
+/// A brick that missed a truncation performs it before it rejoins a chain, even if the file has grown again.
 #[test]
 fn a_dead_brick_cuts_before_it_is_back() {
     let mut world = with_bricks(2);
@@ -323,41 +324,42 @@ fn a_dead_brick_cuts_before_it_is_back() {
     world.set_size(file, 50);
     ack(&mut world, file, 1, 50);
     world.set_size(file, 1000);
-    assert_eq!(owed(&world, file), [(0, 50)]);
+    assert_eq!(pending(&world, file), [(0, 50)]);
     register(&mut world, 0, 2, &[]);
     assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Offline]));
     assert!(world.machine.map().bricks[&BrickId(0)].alive);
     ack(&mut world, file, 0, 50);
     assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Syncing]));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// What writers that died may have left is cut: at once, or when the last writer closes.
+/// Bytes that an evicted writer may have left past the end are truncated: at once, or when the last writer releases
+/// its lease.
 #[test]
 fn dead_writers_leave_no_tail() {
     let mut world = with_bricks(2);
     let alone = world.written_file(ROOT, "alone", 100);
     let shared = world.written_file(ROOT, "shared", 100);
-    let living = world.open_session(7);
+    let live = world.open_session(7);
     world.acquire(alone);
     world.acquire_shared(shared);
-    let dying = std::mem::replace(&mut world.session, living);
+    let dying = std::mem::replace(&mut world.session, live);
     world.acquire_shared(shared);
     world.op(Op::EndSession { session: dying, clean: false }).unwrap();
-    assert_eq!(owed(&world, alone), [(0, 100), (1, 100)]);
-    assert!(owed(&world, shared).is_empty());
-    world.sound();
+    assert_eq!(pending(&world, alone), [(0, 100), (1, 100)]);
+    assert!(pending(&world, shared).is_empty());
+    world.assert_consistent();
     world.release(shared);
-    assert_eq!(owed(&world, shared), [(0, 100), (1, 100)]);
-    // A clean end cuts nothing.
+    assert_eq!(pending(&world, shared), [(0, 100), (1, 100)]);
+    // A session that ends cleanly causes no truncation.
     let clean = world.written_file(ROOT, "clean", 100);
     world.acquire(clean);
-    world.op(Op::EndSession { session: living, clean: true }).unwrap();
-    assert!(owed(&world, clean).is_empty());
-    world.sound();
+    world.op(Op::EndSession { session: live, clean: true }).unwrap();
+    assert!(pending(&world, clean).is_empty());
+    world.assert_consistent();
 }
 
-/// A writer keeps a removed file; then it is freed and its chunks are cut.
+/// An unlinked file exists until its writer releases the lease. Then it is freed and its chunks are deleted.
 #[test]
 fn a_writer_keeps_a_removed_file() {
     let mut world = with_bricks(2);
@@ -369,8 +371,8 @@ fn a_writer_keeps_a_removed_file() {
     world.release(file);
     world.op(Op::Reclaim(vec![file])).unwrap();
     assert!(world.fs(FsRequest::GetAttr { ino: file }).is_err());
-    assert_eq!(owed(&world, file), [(0, 0), (1, 0)]);
-    world.sound();
+    assert_eq!(pending(&world, file), [(0, 0), (1, 0)]);
+    world.assert_consistent();
 }
 
 fn collect(world: &mut World, ino: Ino, index: u64) -> u64 {
@@ -380,90 +382,93 @@ fn collect(world: &mut World, ino: Ino, index: u64) -> u64 {
     }
 }
 
-/// Chunks of files that are gone, and those beyond the end of a file, are cut on all bricks,
-/// dead ones too.
+/// Chunks of deleted files, and chunks past the end of a file, are truncated on all bricks, including dead ones.
 #[test]
 fn chunks_of_no_use_are_collected() {
     let mut world = with_bricks(6);
-    let gone = world.written_file(ROOT, "gone", 10);
+    let deleted = world.written_file(ROOT, "gone", 10);
     world.unlink(ROOT, "gone").unwrap();
-    world.op(Op::Reclaim(vec![gone])).unwrap();
-    for (brick, size) in owed(&world, gone) {
-        ack(&mut world, gone, brick, size);
+    world.op(Op::Reclaim(vec![deleted])).unwrap();
+    for (brick, size) in pending(&world, deleted) {
+        ack(&mut world, deleted, brick, size);
     }
     dead(&mut world, 3, 1);
-    assert_eq!(collect(&mut world, gone, 0), 1);
-    assert_eq!(owed(&world, gone), (0..6).map(|brick| (brick, 0)).collect::<Vec<_>>());
-    world.sound();
+    assert_eq!(collect(&mut world, deleted, 0), 1);
+    assert_eq!(pending(&world, deleted), (0..6).map(|brick| (brick, 0)).collect::<Vec<_>>());
+    world.assert_consistent();
     let short = world.written_file(ROOT, "short", 10);
     assert_eq!(collect(&mut world, short, 1), 1);
-    assert_eq!(owed(&world, short).len(), 6);
-    assert!(owed(&world, short).iter().all(|(_, size)| *size == 10));
-    world.sound();
+    assert_eq!(pending(&world, short).len(), 6);
+    assert!(pending(&world, short).iter().all(|(_, size)| *size == 10));
+    world.assert_consistent();
 }
 
-/// What was of no use when a brick listed it and is of use now stays, and so does what is cut
-/// anyway or is not known here.
+/// Collection skips a chunk that has come into use since a brick listed it, one whose truncation is pending, and one
+/// whose inode number was never allocated.
 #[test]
 fn collecting_leaves_what_is_of_use() {
     let mut world = with_bricks(2);
     let held = world.written_file(ROOT, "held", 10);
-    assert_eq!(collect(&mut world, held, 0), 0, "it holds the bytes of the file");
+    assert_eq!(collect(&mut world, held, 0), 0, "the chunk holds the file's data");
     world.acquire(held);
-    assert_eq!(collect(&mut world, held, 1), 0, "somebody writes");
+    assert_eq!(collect(&mut world, held, 1), 0, "a session holds the write lease");
     world.release(held);
     world.set_size(held, 5);
-    let before = owed(&world, held);
+    let before = pending(&world, held);
     ack(&mut world, held, before[0].0, 5);
-    assert_eq!(collect(&mut world, held, 1), 0, "it is being cut");
-    assert_eq!(owed(&world, held), before[1..]);
+    assert_eq!(collect(&mut world, held, 1), 0, "a truncation is pending");
+    assert_eq!(pending(&world, held), before[1..]);
     let dying = world.written_file(ROOT, "dying", 10);
-    let living = world.open_session(7);
-    let first = std::mem::replace(&mut world.session, living);
+    let live = world.open_session(7);
+    let first = std::mem::replace(&mut world.session, live);
     world.acquire(dying);
     world.fs(FsRequest::Unlink { parent: ROOT, name: name("dying") }).unwrap();
     world.op(Op::EndSession { session: first, clean: false }).unwrap();
-    assert_eq!(collect(&mut world, dying, 0), 0, "a writer keeps it");
-    assert_eq!(collect(&mut world, Ino(1 << 40), 0), 0, "that number was never given");
+    assert_eq!(collect(&mut world, dying, 0), 0, "a writer keeps the file");
+    assert_eq!(collect(&mut world, Ino(1 << 40), 0), 0, "the inode number was never allocated");
     assert_eq!(collect(&mut world, Ino(u64::MAX), u64::MAX), 0);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// How far a disk has come only grows in what is noted, and is noted of the disks that the map names.
+/// A high-water mark only grows, and is recorded only for the disks that the map names.
 #[test]
 fn only_the_right_disk_counts() {
     let mut world = with_bricks(2);
     let store = |brick: u32| registration(brick, 1, Endpoint::Memory(1)).store;
-    let mut note = |told: &[(u32, StoreId, u64)]| {
-        let told = told.iter().map(|(brick, store, records)| (BrickId(*brick), (*store, *records))).collect();
-        world.op(Op::NoteRecords(told)).unwrap();
+    let mut record = |marks: &[(u32, StoreId, u64)]| {
+        let marks =
+            marks.iter().map(|(brick, store, records)| (BrickId(*brick), (*store, *records))).collect();
+        world.op(Op::NoteRecords(marks)).unwrap();
         noted(&**world.machine.store())
             .unwrap()
             .into_iter()
             .map(|(brick, of)| (brick.0, of.1))
             .collect::<Vec<_>>()
     };
-    assert_eq!(note(&[(0, store(0), 9), (1, store(1), 4)]), [(0, 9), (1, 4)]);
-    assert_eq!(note(&[(0, store(0), 7), (1, StoreId([77; 16]), 50), (5, store(5), 1)]), [(0, 9), (1, 4)]);
-    assert_eq!(note(&[(1, store(1), 5)]), [(0, 9), (1, 5)]);
+    assert_eq!(record(&[(0, store(0), 9), (1, store(1), 4)]), [(0, 9), (1, 4)]);
+    assert_eq!(record(&[(0, store(0), 7), (1, StoreId([77; 16]), 50), (5, store(5), 1)]), [(0, 9), (1, 4)]);
+    assert_eq!(record(&[(1, store(1), 5)]), [(0, 9), (1, 5)]);
 }
 
-/// Of the module `reached`, 2.
+/// Invariant 2 of `bricks::replicated::high_water`.
 #[test]
 fn a_disk_is_taken_back_once() {
     let mut world = with_bricks(2);
     let store = registration(0, 1, Endpoint::Memory(1)).store;
-    let taken = |world: &World| is_taken_back(&**world.machine.store(), BrickId(0), store).unwrap();
-    let take = |world: &mut World, brick: u32| world.op(Op::TakeBack(BrickId(brick)));
+    let is_admitted = |world: &World| is_taken_back(&**world.machine.store(), BrickId(0), store).unwrap();
+    let force_admit = |world: &mut World, brick: u32| world.op(Op::TakeBack(BrickId(brick)));
     world.op(Op::NoteRecords([(BrickId(0), (store, 9))].into())).unwrap();
-    assert_eq!(take(&mut world, 7), Ok(Outcome::Refused(BrickRefusal::Unknown)));
-    assert_eq!(take(&mut world, 0), Ok(Outcome::Refused(BrickRefusal::Alive)));
+    assert_eq!(force_admit(&mut world, 7), Ok(Outcome::Refused(BrickRefusal::Unknown)));
+    assert_eq!(force_admit(&mut world, 0), Ok(Outcome::Refused(BrickRefusal::Alive)));
     dead(&mut world, 0, 1);
-    assert!(!taken(&world));
-    assert_eq!(take(&mut world, 0), Ok(Outcome::Done));
-    assert!(taken(&world));
+    assert!(!is_admitted(&world));
+    assert_eq!(force_admit(&mut world, 0), Ok(Outcome::Done));
+    assert!(is_admitted(&world));
     assert!(!is_taken_back(&**world.machine.store(), BrickId(0), StoreId([77; 16])).unwrap(), "another disk");
     register(&mut world, 0, 2, &[]);
-    assert!(!taken(&world) && noted(&**world.machine.store()).unwrap().is_empty(), "it begins anew");
-    world.sound();
+    assert!(
+        !is_admitted(&world) && noted(&**world.machine.store()).unwrap().is_empty(),
+        "the registration resets the mark"
+    );
+    world.assert_consistent();
 }

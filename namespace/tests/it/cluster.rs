@@ -1,4 +1,4 @@
-//! A namespace in memory's reach, with bricks that only remember what they were told to cut.
+//! One namespace server on an in-memory network, with fake bricks that record the truncations they receive.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,40 +26,43 @@ use crate::harness::{CLUSTER, registration};
 
 pub const LONG: Duration = Duration::from_secs(20);
 
-/// A brick that remembers cuts and answers them while its gate is open.
+/// A brick that stores no data. It records truncations, and tests can delay them or make them fail.
 pub struct FakeBrick {
     pub id: u32,
     pub boot: AtomicU64,
-    pub beats: AtomicBool,
-    /// The last life the namespace took a beat of.
-    pub heard: AtomicU64,
-    pub gate: watch::Sender<bool>,
-    /// Whether it can be reached; its beats go out all the same.
-    pub reached: watch::Sender<bool>,
-    /// Whether somebody writes again what was cut.
-    pub refilled: AtomicBool,
-    /// The number of a file that it can't free.
-    pub stuck: AtomicU64,
-    /// The number of a file for which it refuses every call that names it.
-    pub busy: AtomicU64,
-    /// Calls with cuts that have come; those of several files wait if `most_trims` came before them.
-    pub trims: AtomicU64,
-    pub most_trims: watch::Sender<u64>,
-    /// Whether cuts take their time, each file its own.
+    pub sends_heartbeats: AtomicBool,
+    /// The boot id of the last heartbeat that the namespace accepted.
+    pub acknowledged_boot: AtomicU64,
+    /// Truncations wait while this is false.
+    pub may_truncate: watch::Sender<bool>,
+    /// Incoming requests wait while this is false. Heartbeats are not affected.
+    pub reachable: watch::Sender<bool>,
+    /// Whether truncated chunks reappear at once, as if a client wrote them again.
+    pub rewrites_chunks: AtomicBool,
+    /// The inode whose truncation fails.
+    pub failing_ino: AtomicU64,
+    /// The brick answers `Busy` to every truncation request that includes this inode.
+    pub busy_ino: AtomicU64,
+    /// Counts truncation requests.
+    pub truncate_requests: AtomicU64,
+    /// After this many requests, each one that covers several files waits.
+    pub request_limit: watch::Sender<u64>,
+    /// Whether each truncation takes a time that depends on its inode.
     pub slow: AtomicBool,
-    /// How long a cut has the disk to itself.
+    /// How long each truncation occupies the disk, which serves one at a time.
     pub disk: tokio::sync::Mutex<Option<Duration>>,
-    /// Bytes that the next cut frees.
-    pub frees: AtomicU64,
-    pub cuts: Mutex<Vec<(Ino, u64)>>,
-    /// What it lists until it is cut.
+    /// The bytes that the next truncation reports as freed.
+    pub next_freed_bytes: AtomicU64,
+    /// The inode and new size of each completed truncation.
+    pub truncations: Mutex<Vec<(Ino, u64)>>,
+    /// The chunks that the brick lists. Truncations remove them.
     pub chunks: Mutex<BTreeSet<ChunkKey>>,
-    /// How often it was asked for the first page.
-    pub listed: AtomicU64,
-    /// Bytes it says are free, of 1000 GiB.
-    pub free: AtomicU64,
-    /// Chunks it says it has.
-    pub holds: AtomicU64,
+    /// Counts requests for the first page of the listing.
+    pub listings: AtomicU64,
+    /// The free space that heartbeats report, out of 1000 GiB.
+    pub free_bytes: AtomicU64,
+    /// The number of chunks that heartbeats report.
+    pub chunk_count: AtomicU64,
 }
 
 impl TypedHandler<BrickProtocol> for FakeBrick {
@@ -70,7 +73,7 @@ impl TypedHandler<BrickProtocol> for FakeBrick {
         _payload: Bytes,
     ) -> BoxFuture<'static, (Result<BrickReply, Status>, Bytes)> {
         Box::pin(async move {
-            self.reached.subscribe().wait_for(|reached| *reached).await.unwrap();
+            self.reachable.subscribe().wait_for(|reachable| *reachable).await.unwrap();
             (self.serve(call.request).await, Bytes::new())
         })
     }
@@ -81,50 +84,54 @@ impl FakeBrick {
         Self {
             id,
             boot: AtomicU64::new(1),
-            beats: AtomicBool::new(true),
-            heard: AtomicU64::new(0),
-            gate: watch::Sender::new(true),
-            reached: watch::Sender::new(true),
-            refilled: AtomicBool::new(false),
-            stuck: AtomicU64::new(0),
-            busy: AtomicU64::new(0),
-            trims: AtomicU64::new(0),
-            most_trims: watch::Sender::new(u64::MAX),
+            sends_heartbeats: AtomicBool::new(true),
+            acknowledged_boot: AtomicU64::new(0),
+            may_truncate: watch::Sender::new(true),
+            reachable: watch::Sender::new(true),
+            rewrites_chunks: AtomicBool::new(false),
+            failing_ino: AtomicU64::new(0),
+            busy_ino: AtomicU64::new(0),
+            truncate_requests: AtomicU64::new(0),
+            request_limit: watch::Sender::new(u64::MAX),
             slow: AtomicBool::new(false),
             disk: tokio::sync::Mutex::default(),
-            frees: AtomicU64::new(0),
-            cuts: Mutex::new(Vec::new()),
+            next_freed_bytes: AtomicU64::new(0),
+            truncations: Mutex::new(Vec::new()),
             chunks: Mutex::new(BTreeSet::new()),
-            listed: AtomicU64::new(0),
-            free: AtomicU64::new(500 << 30),
-            holds: AtomicU64::new(0),
+            listings: AtomicU64::new(0),
+            free_bytes: AtomicU64::new(500 << 30),
+            chunk_count: AtomicU64::new(0),
         }
     }
 
     async fn serve(&self, request: BrickRequest) -> Result<BrickReply, Status> {
         match request {
             BrickRequest::Trim { cuts, .. } => {
-                let number = self.trims.fetch_add(1, Ordering::SeqCst);
-                self.most_trims.subscribe().wait_for(|most| number < *most || cuts.len() == 1).await.unwrap();
-                if cuts.iter().any(|cut| cut.ino.0 == self.busy.load(Ordering::SeqCst)) {
+                let number = self.truncate_requests.fetch_add(1, Ordering::SeqCst);
+                self.request_limit
+                    .subscribe()
+                    .wait_for(|limit| number < *limit || cuts.len() == 1)
+                    .await
+                    .unwrap();
+                if cuts.iter().any(|truncation| truncation.ino.0 == self.busy_ino.load(Ordering::SeqCst)) {
                     return Err(Status::Busy);
                 }
-                let mut made = Vec::new();
-                for cut in cuts {
-                    made.push(self.trim(cut).await);
+                let mut results = Vec::new();
+                for truncation in cuts {
+                    results.push(self.truncate(truncation).await);
                 }
-                Ok(BrickReply::Trimmed(made))
+                Ok(BrickReply::Trimmed(results))
             }
             BrickRequest::Files { after, max, .. } => Ok(self.list(after, max)),
             _ => Err(Status::Malformed),
         }
     }
 
-    async fn trim(&self, Cut { ino, chunk_bytes, size }: Cut) -> Result<Trimmed, Status> {
-        if ino.0 == self.stuck.load(Ordering::SeqCst) {
+    async fn truncate(&self, Cut { ino, chunk_bytes, size }: Cut) -> Result<Trimmed, Status> {
+        if ino.0 == self.failing_ino.load(Ordering::SeqCst) {
             return Err(Status::Malformed);
         }
-        self.gate.subscribe().wait_for(|open| *open).await.unwrap();
+        self.may_truncate.subscribe().wait_for(|open| *open).await.unwrap();
         if self.slow.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(50 + ino.0 % 16 * 7)).await;
         }
@@ -132,24 +139,24 @@ impl FakeBrick {
         if let Some(time) = *disk {
             tokio::time::sleep(time).await;
         }
-        self.cuts.lock().unwrap().push((ino, size));
+        self.truncations.lock().unwrap().push((ino, size));
         let mut chunks = self.chunks.lock().unwrap();
         let before = chunks.clone();
         chunks.retain(|key| key.ino != ino || key.index * u64::from(chunk_bytes) < size);
         let cut_chunks = (before.len() - chunks.len()) as u64;
-        if self.refilled.load(Ordering::SeqCst) {
+        if self.rewrites_chunks.load(Ordering::SeqCst) {
             *chunks = before;
         }
-        let freed_bytes = self.frees.swap(0, Ordering::SeqCst);
+        let freed_bytes = self.next_freed_bytes.swap(0, Ordering::SeqCst);
         Ok(Trimmed { freed_bytes, cut_chunks })
     }
 
     fn list(&self, after: Option<ChunkKey>, max: u32) -> BrickReply {
-        self.listed.fetch_add(u64::from(after.is_none()), Ordering::SeqCst);
-        // Small pages, so that there are several.
+        self.listings.fetch_add(u64::from(after.is_none()), Ordering::SeqCst);
+        // Pages are small, so that a listing needs several.
         let max = max.min(2) as usize;
-        let held = self.chunks.lock().unwrap();
-        let rest: Vec<_> = held.iter().copied().filter(|key| after.is_none_or(|a| *key > a)).collect();
+        let chunks = self.chunks.lock().unwrap();
+        let rest: Vec<_> = chunks.iter().copied().filter(|key| after.is_none_or(|a| *key > a)).collect();
         BrickReply::Files { lasts: LastChunks::of(&rest[..max.min(rest.len())]), end: rest.len() <= max }
     }
 }
@@ -163,12 +170,12 @@ pub struct Cluster {
     pub bricks: Vec<Arc<FakeBrick>>,
     pub serving: Vec<Serving>,
     pub admin: Net,
-    beaters: tokio::task::JoinSet<()>,
-    beating: Vec<tokio::task::AbortHandle>,
+    heartbeat_tasks: tokio::task::JoinSet<()>,
+    heartbeat_handles: Vec<tokio::task::AbortHandle>,
 }
 
 impl Cluster {
-    /// A namespace, and `count` bricks that are in its map and beat.
+    /// Starts a namespace server, and `count` bricks that are in its map and send heartbeats.
     pub async fn new(count: u32, tune: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let hub = MemoryHub::new();
@@ -177,7 +184,7 @@ impl Cluster {
         let mut config = Config::new(dir.path().join("ns"), Endpoint::Memory(1000));
         config.sweep = Duration::from_millis(50);
         config.tick = Duration::from_millis(20);
-        // Machines that run tests stand still for longer than ours ever should.
+        // A loaded test machine can stall for longer than the default allows.
         config.brick_dead_after = Duration::from_secs(2);
         config.session_ttl = Duration::from_secs(60);
         tune(&mut config);
@@ -191,8 +198,8 @@ impl Cluster {
             bricks: Vec::new(),
             serving: Vec::new(),
             admin,
-            beaters: tokio::task::JoinSet::new(),
-            beating: Vec::new(),
+            heartbeat_tasks: tokio::task::JoinSet::new(),
+            heartbeat_handles: Vec::new(),
         };
         cluster.add_bricks(count).await;
         cluster
@@ -203,9 +210,9 @@ impl Cluster {
         for id in 0..count {
             registrations.push(self.make_brick(id).await);
         }
-        // A member elects itself first.
-        until("the bricks to be taken", async || {
-            match self.ask(ClusterRequest::AddBricks(registrations.clone())).await {
+        // A Raft server has to elect itself first.
+        until("the bricks are added", async || {
+            match self.request(ClusterRequest::AddBricks(registrations.clone())).await {
                 Err(Status::NotLeader(_)) => None,
                 answer => Some(answer.unwrap()),
             }
@@ -213,7 +220,7 @@ impl Cluster {
         .await;
     }
 
-    /// A brick that beats and is not in the map yet.
+    /// Starts a brick that sends heartbeats and is not in the map yet.
     async fn make_brick(&mut self, id: u32) -> BrickRegistration {
         let brick = Arc::new(FakeBrick::new(id));
         let net = self.net(Role::Brick, id as u8);
@@ -222,20 +229,26 @@ impl Cluster {
         let registration = registration(id, 1, serving.endpoint());
         self.serving.push(serving);
         self.bricks.push(brick.clone());
-        self.beating.push(self.beaters.spawn(beat(brick, net, self.endpoint())));
+        self.heartbeat_handles.push(self.heartbeat_tasks.spawn(send_heartbeats(brick, net, self.endpoint())));
         registration
     }
 
-    /// One more brick gets its number and comes up.
+    /// Adds one more brick and registers it.
     pub async fn join(&mut self) -> BrickId {
         let id = self.bricks.len() as u32;
-        let up = self.make_brick(id).await;
-        let (store, node, host, endpoint) = (up.store, up.node, up.host.clone(), up.endpoint);
+        let registration = self.make_brick(id).await;
+        let (store, node, host, endpoint) =
+            (registration.store, registration.node, registration.host.clone(), registration.endpoint);
         let new = NewBrick { store, node, host, endpoint };
-        assert_eq!(self.ask(ClusterRequest::AddBrick(new)).await, Ok(ClusterReply::Added(BrickId(id))));
-        self.ask(ClusterRequest::ComeUp { brick: up, lives: Vec::new(), saw: None, records: 0 })
-            .await
-            .unwrap();
+        assert_eq!(self.request(ClusterRequest::AddBrick(new)).await, Ok(ClusterReply::Added(BrickId(id))));
+        self.request(ClusterRequest::ComeUp {
+            brick: registration,
+            lives: Vec::new(),
+            saw: None,
+            records: 0,
+        })
+        .await
+        .unwrap();
         BrickId(id)
     }
 
@@ -247,7 +260,7 @@ impl Cluster {
         net(&self.authority, &self.hub, role, node)
     }
 
-    pub async fn ask(&self, request: ClusterRequest) -> Result<ClusterReply, Status> {
+    pub async fn request(&self, request: ClusterRequest) -> Result<ClusterReply, Status> {
         match call(&self.admin, self.endpoint(), None, 0, MetaRequest::Cluster(request)).await? {
             MetaReply::Cluster(reply) => Ok(reply),
             other => panic!("{other:?}"),
@@ -255,24 +268,24 @@ impl Cluster {
     }
 
     pub async fn map(&self) -> ClusterMap {
-        match self.ask(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await {
+        match self.request(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await {
             Ok(ClusterReply::Map(map)) => map,
             other => panic!("{other:?}"),
         }
     }
 
     pub async fn status(&self) -> ClusterStatus {
-        match self.ask(ClusterRequest::Status).await {
+        match self.request(ClusterRequest::Status).await {
             Ok(ClusterReply::Status(status)) => *status,
             other => panic!("{other:?}"),
         }
     }
 
-    /// A brick begins a new life and says so.
+    /// Registers a brick with a new boot id.
     pub async fn reboot(&self, id: u32, boot: u64) -> Result<ClusterReply, Status> {
         self.bricks[id as usize].boot.store(boot, Ordering::SeqCst);
         let endpoint = self.serving[id as usize].endpoint();
-        self.ask(ClusterRequest::ComeUp {
+        self.request(ClusterRequest::ComeUp {
             brick: registration(id, boot, endpoint),
             lives: Vec::new(),
             saw: None,
@@ -281,35 +294,40 @@ impl Cluster {
         .await
     }
 
-    /// The same of a brick whose disk knows these lives.
-    pub async fn reboot_knowing(&self, id: u32, boot: u64, lives: &[u64]) -> Result<ClusterReply, Status> {
+    /// Like `reboot`, for a brick whose disk has recorded the boot ids `history`.
+    pub async fn reboot_with_history(
+        &self,
+        id: u32,
+        boot: u64,
+        history: &[u64],
+    ) -> Result<ClusterReply, Status> {
         let brick = registration(id, boot, self.serving[id as usize].endpoint());
-        let lives = lives.iter().map(|boot| BootId(*boot)).collect();
-        let answer = self.ask(ClusterRequest::ComeUp { brick, lives, saw: None, records: 0 }).await;
+        let lives = history.iter().map(|boot| BootId(*boot)).collect();
+        let answer = self.request(ClusterRequest::ComeUp { brick, lives, saw: None, records: 0 }).await;
         if answer.is_ok() {
             self.bricks[id as usize].boot.store(boot, Ordering::SeqCst);
         }
         answer
     }
 
-    /// A brick's connections end, as those of a process do that is killed; its address stays.
-    pub fn hang_up(&self, id: usize) {
-        self.beating[id].abort();
+    /// Closes a brick's connections, as the death of its process would. The brick keeps listening.
+    pub fn disconnect(&self, id: usize) {
+        self.heartbeat_handles[id].abort();
     }
 
-    /// A brick's process ends: nobody listens any more.
+    /// Closes a brick's connections and its listener.
     pub async fn kill(&mut self, id: usize) {
-        self.hang_up(id);
+        self.disconnect(id);
         self.serving.remove(id).stop(Duration::ZERO).await;
     }
 
-    /// The heads of chains say that members which are being brought up to date are.
-    pub async fn sync_all(&self) {
+    /// Reports for each chain's head that its syncing replicas are up to date.
+    pub async fn finish_resyncs(&self) {
         for chain in self.map().await.chains.values() {
             for brick in chain.syncing() {
                 let request = ClusterRequest::SyncDone { chain: chain.id, epoch: chain.epoch, brick };
                 // The chain may have changed meanwhile.
-                if let Err(status) = self.ask(request).await {
+                if let Err(status) = self.request(request).await {
                     assert!(matches!(status, Status::ChainChanged(_) | Status::WrongMember), "{status}");
                 }
             }
@@ -349,7 +367,7 @@ impl Cluster {
         Ok(Client { net, to: self.endpoint(), session: grant.session, seq: AtomicU64::new(0) })
     }
 
-    pub async fn sound(&self) {
+    pub async fn assert_consistent(&self) {
         let check = MetaRequest::Check(CheckRequest::Namespace);
         match call(&self.admin, self.endpoint(), None, 0, check).await {
             Ok(MetaReply::Check(CheckReply::Problems { problems, .. })) => {
@@ -359,9 +377,10 @@ impl Cluster {
         }
     }
 
-    pub fn cut_by(&self, ino: Ino, size: u64) -> BTreeSet<u32> {
-        let has = |b: &&Arc<FakeBrick>| b.cuts.lock().unwrap().contains(&(ino, size));
-        self.bricks.iter().filter(has).map(|b| b.id).collect()
+    /// The bricks that have truncated `ino` to `size`.
+    pub fn truncated_by(&self, ino: Ino, size: u64) -> BTreeSet<u32> {
+        let has_truncated = |b: &&Arc<FakeBrick>| b.truncations.lock().unwrap().contains(&(ino, size));
+        self.bricks.iter().filter(has_truncated).map(|b| b.id).collect()
     }
 }
 
@@ -385,36 +404,38 @@ pub async fn call(
     }
 }
 
-/// Beats for a brick in the life it is in, for as long as it wants.
-async fn beat(brick: Arc<FakeBrick>, net: Net, to: Endpoint) {
-    let mut has = MapEpoch(0);
+/// Sends heartbeats with the brick's current boot id, while they are enabled.
+async fn send_heartbeats(brick: Arc<FakeBrick>, net: Net, to: Endpoint) {
+    let mut known_epoch = MapEpoch(0);
     loop {
-        if brick.beats.load(Ordering::SeqCst) {
+        if brick.sends_heartbeats.load(Ordering::SeqCst) {
             let boot = brick.boot.load(Ordering::SeqCst);
             let request = MetaRequest::Cluster(ClusterRequest::Heartbeat {
                 brick: BrickId(brick.id),
                 boot: BootId(boot),
-                map: has,
+                map: known_epoch,
                 mark: None,
                 report: BrickReport {
                     total_bytes: 1000 << 30,
-                    free_bytes: brick.free.load(Ordering::SeqCst),
-                    chunks: brick.holds.load(Ordering::SeqCst),
+                    free_bytes: brick.free_bytes.load(Ordering::SeqCst),
+                    chunks: brick.chunk_count.load(Ordering::SeqCst),
                     ..BrickReport::default()
                 },
             });
             let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
             // The namespace may be down for a moment.
-            let beat = net.request::<MetaProtocol>(&to, &call, Bytes::new(), Instant::now() + LONG).await;
-            let beat = match beat {
+            let reply = net.request::<MetaProtocol>(&to, &call, Bytes::new(), Instant::now() + LONG).await;
+            let reply = match reply {
                 Ok((MetaReply::Cluster(ClusterReply::Errands { map, calls }), _)) => {
                     for (number, call) in calls {
                         let (brick, net) = (brick.clone(), net.clone());
                         tokio::spawn(async move {
-                            let carried = ClusterRequest::Carried { number, answer: brick.serve(call).await };
-                            // The namespace may have gone.
+                            let piggybacked =
+                                ClusterRequest::Carried { number, answer: brick.serve(call).await };
+                            // The namespace may have stopped.
                             let _ =
-                                crate::cluster::call(&net, to, None, 0, MetaRequest::Cluster(carried)).await;
+                                crate::cluster::call(&net, to, None, 0, MetaRequest::Cluster(piggybacked))
+                                    .await;
                         });
                     }
                     Some(map)
@@ -422,15 +443,15 @@ async fn beat(brick: Arc<FakeBrick>, net: Net, to: Endpoint) {
                 Ok((MetaReply::Cluster(ClusterReply::Heartbeat { register: false, map }), _)) => Some(map),
                 _ => None,
             };
-            if let Some(map) = beat {
-                has = map;
-                let (id, life) = (BrickId(brick.id), BootId(boot));
-                let holdings = ClusterRequest::Holdings { brick: id, boot: life, bytes: Vec::new() };
+            if let Some(map) = reply {
+                known_epoch = map;
+                let (id, boot_id) = (BrickId(brick.id), BootId(boot));
+                let holdings = ClusterRequest::Holdings { brick: id, boot: boot_id, bytes: Vec::new() };
                 let request = MetaRequest::Cluster(holdings);
                 let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-                // Told again with the next beat.
+                // The next heartbeat repeats the report.
                 let _ = net.request::<MetaProtocol>(&to, &call, Bytes::new(), Instant::now() + LONG).await;
-                brick.heard.store(boot, Ordering::SeqCst);
+                brick.acknowledged_boot.store(boot, Ordering::SeqCst);
             }
         }
         sleep(Duration::from_millis(20)).await;
@@ -498,20 +519,20 @@ impl Client {
     }
 }
 
-/// Waits until `holds` gives something; fails when that takes too long.
-pub async fn until<T>(what: &str, mut holds: impl AsyncFnMut() -> Option<T>) -> T {
+/// Polls `condition` until it returns a value. Panics after a minute.
+pub async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
     let found = timeout(LONG * 3, async {
         loop {
-            if let Some(found) = holds().await {
+            if let Some(found) = condition().await {
                 return found;
             }
             sleep(Duration::from_millis(10)).await;
         }
     });
-    found.await.unwrap_or_else(|_| panic!("waited in vain: {what}"))
+    found.await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
-/// What a crash would leave: the directory as it is now.
+/// Copies a directory as it is now, which is what a crash would leave.
 pub fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {

@@ -1,4 +1,4 @@
-//! The database beneath a log, which keeps recent changes to itself, against a store in memory.
+//! Compares the database, which buffers recent writes and relies on the log for durability, with an in-memory store.
 
 use namespace::store::db::{Db, Durability};
 use namespace::store::hold::Hold;
@@ -13,33 +13,33 @@ enum Step {
     Write(Changes),
     Get(Vec<u8>),
     Scan(u8),
-    /// What is written during a moment is not seen in it.
-    Moment(Changes),
-    /// A checkpoint is made, this is written, and the checkpoint takes the database's place.
-    GoBack(Changes),
-    /// It is closed without a flush, and opened.
+    /// Writes while a snapshot is open. The snapshot must not show the write.
+    WriteDuringSnapshot(Changes),
+    /// Makes a checkpoint, writes, and then replaces the database with the checkpoint.
+    RestoreCheckpoint(Changes),
+    /// Closes the database without a flush, and opens it again.
     Crash,
 }
 
-/// Enough of them for more than is kept.
+/// There are more distinct keys than the database caches.
 fn key(tag: u8) -> impl Strategy<Value = Vec<u8>> {
     (0..4u8, any::<u8>()).prop_map(move |(group, number)| vec![tag, group, number])
 }
 
-/// With the tag of a range that is kept in memory, or of another one.
+/// Steps whose keys have either the tag of a memory-resident range or another tag.
 fn steps() -> impl Strategy<Value = (u8, Vec<Step>)> {
     prop_oneof![Just(b'W'), Just(b'k')].prop_flat_map(|tag| (Just(tag), vec(step(tag), 1..80)))
 }
 
 fn step(tag: u8) -> impl Strategy<Value = Step> {
-    let batch = |most| btree_map(key(tag), proptest::option::of(vec(any::<u8>(), 0..4)), 1..most);
+    let batch = |max| btree_map(key(tag), proptest::option::of(vec(any::<u8>(), 0..4)), 1..max);
     prop_oneof![
         8 => batch(4).prop_map(Step::Write),
         8 => batch(400).prop_map(Step::Write),
         16 => key(tag).prop_map(Step::Get),
         4 => (0..5u8).prop_map(Step::Scan),
-        1 => batch(700).prop_map(Step::Moment),
-        1 => batch(4).prop_map(Step::GoBack),
+        1 => batch(700).prop_map(Step::WriteDuringSnapshot),
+        1 => batch(4).prop_map(Step::RestoreCheckpoint),
         1 => Just(Step::Crash),
     ]
 }
@@ -60,11 +60,11 @@ proptest! {
                 Step::Write(batch) => db.write(batch)?,
                 Step::Get(key) => prop_assert_eq!(db.get(key)?, model.get(key)?),
                 Step::Scan(group) => prop_assert_eq!(db.all(&[tag, *group])?, model.all(&[tag, *group])?),
-                Step::Moment(batch) => {
+                Step::WriteDuringSnapshot(batch) => {
                     let seen = db.at_moment(|moment| db.write(batch).and_then(|()| moment.all(&[tag])))?;
                     prop_assert_eq!(&seen, &before);
                 }
-                Step::GoBack(batch) => {
+                Step::RestoreCheckpoint(batch) => {
                     let checkpoint = dir.path().join("checkpoint");
                     db.checkpoint(&checkpoint)?;
                     log.clear();
@@ -76,11 +76,11 @@ proptest! {
                     db = open()?;
                     let left = db.all(&[tag])?;
                     let lost = log.iter().position(|(state, _)| *state == left).unwrap_or(log.len());
-                    prop_assert!(lost < log.len() || left == before, "a state that there never was");
+                    prop_assert!(lost < log.len() || left == before, "the database recovered a state that never existed");
                     log[lost..].iter().try_for_each(|(_, batch)| db.write(batch))?;
                 }
             }
-            if let Step::Write(batch) | Step::Moment(batch) = step {
+            if let Step::Write(batch) | Step::WriteDuringSnapshot(batch) = step {
                 model.write(&batch)?;
                 log.push((before, batch));
             }
@@ -95,12 +95,12 @@ fn read_bytes() -> u64 {
     counts.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
 }
 
-/// Whether a name is free is found out by some blocks, also among millions of records.
+/// Looking up an absent key reads only a few blocks, even among millions of records.
 #[test]
 fn a_large_state_is_not_read_for_each_key() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open_with(dir.path(), Durability::Log, Hold::default()).unwrap();
-    // Scattered, so that files overlap and are merged into a large one.
+    // The keys are scattered, so that files overlap and are compacted into a large one.
     let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
     for first in (0..2_000_000).step_by(10_000) {
         db.write(&(first..first + 10_000).map(|number| (key(number), Some(vec![1]))).collect()).unwrap();

@@ -1,4 +1,4 @@
-//! Directories that one session has for itself, and what it tells later.
+//! Directory delegations, and the flush of the operations that a session has done under them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,39 +26,39 @@ fn at(secs: i64) -> Timestamp {
     Timestamp { secs, nanos: 5 }
 }
 
-/// Steps of one moment.
-fn steps(session: SessionId, deeds: &[Deed]) -> Vec<Step> {
-    deeds.iter().map(|deed| Step { at: at(1000), session, deed: deed.clone() }).collect()
+/// Steps that all have the same time.
+fn steps(session: SessionId, ops: &[Deed]) -> Vec<Step> {
+    ops.iter().map(|op| Step { at: at(1000), session, deed: op.clone() }).collect()
 }
 
-fn follow(session: SessionId, deeds: &[Deed]) -> FsRequest {
-    FsRequest::Follow { steps: steps(session, deeds), numbers: 0 }
+fn legacy_flush(session: SessionId, ops: &[Deed]) -> FsRequest {
+    FsRequest::Follow { steps: steps(session, ops), numbers: 0 }
 }
 
-/// What a mount tells that says which life of it this is, and the number of the first step.
-fn follow_once(session: SessionId, (life, first): (u64, u64), deeds: &[Deed]) -> FsRequest {
-    FsRequest::FollowOnce { life: BootId(life), first, steps: steps(session, deeds), numbers: 0 }
+/// A flush that carries the client's incarnation and the number of its first step.
+fn delegated_flush(session: SessionId, (incarnation, first): (u64, u64), ops: &[Deed]) -> FsRequest {
+    FsRequest::FollowOnce { life: BootId(incarnation), first, steps: steps(session, ops), numbers: 0 }
 }
 
-/// Steps that could not be taken, and where the bytes of files go.
-type Followed = (Vec<(u32, FsError)>, Vec<(Ino, FileLayout)>);
+/// The steps that failed, and the layouts of the new files.
+type Flushed = (Vec<(u32, FsError)>, Vec<(Ino, FileLayout)>);
 
 pub fn create(parent: Ino, text: &str, ino: Ino, is_open: bool) -> Deed {
     Deed::Create { parent, name: name(text), ino, new: new(0o640), is_open }
 }
 
 impl World {
-    /// Takes a directory, with this many numbers; the first of them.
-    pub fn estate(&mut self, dir: Ino, count: u32) -> Ino {
+    /// Takes the delegation of a directory and reserves `count` inode numbers. Returns the first of them.
+    pub fn delegate(&mut self, dir: Ino, count: u32) -> Ino {
         match self.fs(take(dir, count)) {
             Ok(FsReply::Estate { numbers, .. }) if numbers.count == count => numbers.first,
             other => panic!("{other:?}"),
         }
     }
 
-    /// Which steps could not be taken, and the files that have a place for bytes from now on.
-    pub fn follow(&mut self, deeds: &[Deed]) -> (Vec<(u32, FsError)>, Vec<Ino>) {
-        match self.fs(follow(self.session, deeds)) {
+    /// Flushes without deduplication. Returns the steps that failed, and the files that got a layout.
+    pub fn flush_legacy(&mut self, ops: &[Deed]) -> (Vec<(u32, FsError)>, Vec<Ino>) {
+        match self.fs(legacy_flush(self.session, ops)) {
             Ok(FsReply::Followed { failures, layouts, .. }) => {
                 assert!(layouts.iter().all(|(_, layout)| layout.is_valid()));
                 (failures, layouts.into_iter().map(|(ino, _)| ino).collect())
@@ -67,41 +67,42 @@ impl World {
         }
     }
 
-    /// Tells steps that were taken in a session, perhaps in a later one.
-    pub fn follow_once(&mut self, taken_in: SessionId, which: (u64, u64), deeds: &[Deed]) -> Followed {
-        match self.fs(follow_once(taken_in, which, deeds)) {
+    /// Flushes, in the current session, steps that were done in the session `done_in`.
+    pub fn flush_delegated(&mut self, done_in: SessionId, position: (u64, u64), ops: &[Deed]) -> Flushed {
+        match self.fs(delegated_flush(done_in, position, ops)) {
             Ok(FsReply::Followed { failures, layouts, .. }) => (failures, layouts),
             other => panic!("{other:?}"),
         }
     }
 
-    /// Tells steps that were taken before the session lost its estates and `others` did something; which of them could not be taken.
-    pub fn follow_late(&mut self, deeds: &[Deed], others: impl FnOnce(&mut Self)) -> Vec<u32> {
+    /// Flushes steps after the session has lost its delegations and another session has run `others`. Returns the
+    /// indexes of the steps that failed.
+    pub fn flush_late(&mut self, ops: &[Deed], others: impl FnOnce(&mut Self)) -> Vec<u32> {
         let (session, at) = (self.session, at(self.now));
         let other = self.open_session(2);
         self.op(Op::LoseEstates(session)).unwrap();
         self.as_session(other, others);
-        let steps = deeds.iter().map(|deed| Step { at, session, deed: deed.clone() }).collect();
+        let steps = ops.iter().map(|op| Step { at, session, deed: op.clone() }).collect();
         match self.fs(FsRequest::FollowOnce { life: BootId(7), first: 1, steps, numbers: 0 }) {
             Ok(FsReply::Followed { failures, .. }) => failures.iter().map(|(number, _)| *number).collect(),
             other => panic!("{other:?}"),
         }
     }
 
-    /// What the names of a directory stand for.
+    /// The entries of a directory.
     fn names(&mut self, dir: Ino) -> Vec<(Name, Ino)> {
         let (entries, _) = self.page(dir, DirCookie(0), 100);
         entries.into_iter().map(|entry| (entry.name, entry.ino)).collect()
     }
 }
 
-/// Rule 1 of the machine.
+/// Invariant 1 of `coherence::replicated::delegations`.
 #[test]
 fn an_estate_is_changed_by_its_session_only() {
     let mut world = World::new();
     let other = world.open_session(2);
     let dir = world.mkdir(ROOT, "dir");
-    world.estate(dir, 0);
+    world.delegate(dir, 0);
     let make = || FsRequest::Mkdir { parent: dir, name: name("d"), new: new(0o755) };
     let chmod =
         || FsRequest::SetAttr { ino: dir, changes: AttrChanges { mode: Some(0o700), ..Default::default() } };
@@ -111,39 +112,43 @@ fn an_estate_is_changed_by_its_session_only() {
         let answer = world.as_session(other, |world| world.fs(request.clone()));
         assert_eq!(answer, Err(Status::Busy), "{request:?}");
     }
-    // Nor can it have it.
+    // The other session cannot take the delegation either.
     assert!(matches!(world.as_session(other, |world| world.fs(take(dir, 0))), Ok(FsReply::Attr(_))));
     assert_eq!(world.attr(dir), before);
     world.reopen();
-    assert_eq!(world.as_session(other, |world| world.fs(make())), Err(Status::Busy), "it is written down");
+    assert_eq!(
+        world.as_session(other, |world| world.fs(make())),
+        Err(Status::Busy),
+        "the delegation is durable"
+    );
     world.fs(make()).unwrap();
     world.as_session(other, |world| world.fs(FsRequest::GiveEstate { dir })).unwrap();
     assert_eq!(
         world.as_session(other, |world| world.fs(chmod())),
         Err(Status::Busy),
-        "it is not that one's to give"
+        "only the holder can release a delegation"
     );
     world.fs(FsRequest::GiveEstate { dir }).unwrap();
     world.as_session(other, |world| world.fs(chmod())).unwrap();
-    // What belonged to a session that is over is everybody's, and so is what is gone.
-    world.estate(dir, 0);
+    // A delegation ends with its session, and with its directory.
+    world.delegate(dir, 0);
     world.op(Op::EndSession { session: world.session, clean: false }).unwrap();
     world.session = other;
     world.fs(FsRequest::Rmdir { parent: dir, name: name("d") }).unwrap();
-    world.estate(dir, 0);
+    world.delegate(dir, 0);
     world.fs(remove()).unwrap();
     assert!(
         namespace::coherence::replicated::delegations::read(&**world.machine.store()).unwrap().is_empty()
     );
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Who has a trash there, or is near a limit, is to be asked each time.
+/// A directory with a trash, or near a quota, needs the leader for each operation.
 #[test]
 fn not_every_directory_is_taken() {
     let mut world = World::new();
     let (kept, limited) = (world.mkdir(ROOT, "kept"), world.mkdir(ROOT, "limited"));
-    world.keep_removed(kept);
+    world.enable_trash(kept);
     let below = world.mkdir(limited, "below");
     let limits = Limits { files: Some(100), ..Limits::NONE };
     world.fs(FsRequest::SetQuota { of: QuotaOf::Dir(limited), limits }).unwrap();
@@ -152,8 +157,8 @@ fn not_every_directory_is_taken() {
     }
     let of = QuotaOf::Dir(limited);
     world.fs(FsRequest::SetQuota { of, limits: Limits { files: Some(100_000), ..Limits::NONE } }).unwrap();
-    world.estate(below, 9);
-    // Where users have limits only the one is served that was asked for.
+    world.delegate(below, 9);
+    // With user quotas, a delegation covers only the user for whom it was requested.
     let only = |world: &mut World| match world.fs(take(below, 0)) {
         Ok(FsReply::Estate { only_for, .. }) => only_for,
         other => panic!("{other:?}"),
@@ -162,10 +167,11 @@ fn not_every_directory_is_taken() {
     let limits = Limits { files: Some(100_000), ..Limits::NONE };
     world.fs(FsRequest::SetQuota { of: QuotaOf::EachUser, limits }).unwrap();
     assert_eq!(only(&mut world), Some(10));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Who makes things near a limit is told so while all that nobody knows of yet still fits, whatever else he does at that moment.
+/// A flush reports a near quota while all unflushed operations still fit, even if it also changes directories without
+/// a quota.
 #[test]
 fn a_limit_that_comes_near_is_told_in_time() {
     let mut world = World::new();
@@ -175,39 +181,39 @@ fn a_limit_that_comes_near_is_told_in_time() {
         world.fs(FsRequest::SetQuota { of: QuotaOf::Dir(limited), limits }).unwrap();
     };
     limit(&mut world, MAX_UNTOLD + 2);
-    let first = world.estate(limited, 10);
-    world.estate(free, 0);
+    let first = world.delegate(limited, 10);
+    world.delegate(free, 0);
     let mut made = 0;
-    // Makes a file in each.
-    let mut is_scarce = |world: &mut World| {
+    // Creates one file in each directory.
+    let mut is_near_quota = |world: &mut World| {
         let (one, other) = (Ino(first.0 + made), Ino(first.0 + made + 1));
         made += 2;
         let text = made.to_string();
-        let deeds = [create(limited, &text, one, false), create(free, &text, other, false)];
-        match world.fs(follow(world.session, &deeds)) {
+        let ops = [create(limited, &text, one, false), create(free, &text, other, false)];
+        match world.fs(legacy_flush(world.session, &ops)) {
             Ok(FsReply::Followed { failures, is_scarce, .. }) if failures.is_empty() => is_scarce,
             other => panic!("{other:?}"),
         }
     };
-    assert!(!is_scarce(&mut world));
-    assert!(is_scarce(&mut world), "there is room for one less");
-    // Another mount may have made as many elsewhere.
+    assert!(!is_near_quota(&mut world));
+    assert!(is_near_quota(&mut world), "fewer files are left than a client may leave unflushed");
+    // Another client with a delegation may have as many unflushed creates.
     limit(&mut world, 2 * MAX_UNTOLD);
-    assert!(!is_scarce(&mut world));
+    assert!(!is_near_quota(&mut world));
     let session = world.open_session(2);
-    world.as_session(session, |world| world.estate(elsewhere, 0));
-    assert!(is_scarce(&mut world));
-    world.sound();
+    world.as_session(session, |world| world.delegate(elsewhere, 0));
+    assert!(is_near_quota(&mut world));
+    world.assert_consistent();
 }
 
-/// Rule 2 of the machine.
+/// Invariant 2 of `coherence::replicated::delegations`.
 #[test]
 fn what_was_done_is_told_once() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let first = world.estate(dir, 10);
+    let first = world.delegate(dir, 10);
     let ino = |n: u64| Ino(first.0 + n);
-    let deeds = [
+    let ops = [
         create(dir, "a", ino(0), true),
         create(dir, "b", ino(1), false),
         Deed::Mkdir { parent: dir, name: name("d"), ino: ino(2), new: new(0o750) },
@@ -219,69 +225,69 @@ fn what_was_done_is_told_once() {
         Deed::Unlink { parent: dir, name: name("gone"), ino: ino(5) },
         Deed::Close { ino: ino(0) },
     ];
-    let (failures, layouts) = world.follow(&deeds);
+    let (failures, layouts) = world.flush_legacy(&ops);
     assert_eq!((failures, layouts), (Vec::new(), vec![ino(0)]));
     let tree = |world: &mut World| {
         let dir = world.attr(dir);
         let names = [ino(0), ino(1), ino(2), ino(4)].map(|ino| world.attr(ino));
         assert_eq!((dir.size, dir.nlink, names[2].size, names[1].mode), (2, 3, 2, 0o600));
-        assert_eq!(names[1].btime, at(1000), "when it was made, not when that was told");
+        assert_eq!(names[1].btime, at(1000), "the time of the create, not of the flush");
         (names.map(|attr| (attr.ino, attr.nlink)), world.lookup(ino(2), "c").unwrap().ino)
     };
     let before = tree(&mut world);
     assert_eq!(before.1, ino(1));
-    world.sound();
-    // The answer was lost, and the session with it.
+    world.assert_consistent();
+    // The reply was lost, and the session has ended.
     world.session = world.open_session(1);
-    world.follow(&deeds);
+    world.flush_legacy(&ops);
     assert_eq!(tree(&mut world), before);
-    world.sound();
-    // Others were there: what does not fit is told, and the rest is done.
+    world.assert_consistent();
+    // Another client has changed the directory. The conflicting steps fail, and the others are applied.
     let taken = world.file(dir, "taken");
-    let (failures, _) = world.follow(&[
+    let (failures, _) = world.flush_legacy(&[
         create(dir, "taken", ino(6), true),
         create(dir, "free", ino(7), false),
         Deed::Unlink { parent: dir, name: name("taken"), ino: ino(6) },
         Deed::Rename { parent: dir, name: name("no"), ino: ino(8), new_parent: dir, new_name: name("nor") },
     ]);
     assert_eq!(failures, [(0, FsError::Exists), (3, FsError::NotFound)]);
-    assert_eq!(world.lookup(dir, "taken").unwrap().ino, taken, "it is another one's");
+    assert_eq!(world.lookup(dir, "taken").unwrap().ino, taken, "the name keeps the other client's file");
     assert_eq!(world.lookup(dir, "free").unwrap().ino, ino(7));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Links, pipes and sockets that are told of are as those that are asked for, however often that is told.
+/// Delegated links, pipes and sockets equal those that direct requests create, even if the flush is repeated.
 #[test]
 fn links_and_pipes_are_as_if_asked_for() {
     let mut world = World::new();
-    let (told, asked) = (world.mkdir(ROOT, "told"), world.mkdir(ROOT, "asked"));
-    let first = world.estate(told, 4);
+    let (delegated, direct) = (world.mkdir(ROOT, "told"), world.mkdir(ROOT, "asked"));
+    let first = world.delegate(delegated, 4);
     let ino = |n: u64| Ino(first.0 + n);
     let mknod = |text: &str, ino: Ino, kind| {
-        let (parent, name, new) = (told, name(text), new(0o640));
+        let (parent, name, new) = (delegated, name(text), new(0o640));
         Deed::Mknod { parent, name, ino, new, kind }
     };
-    let deeds = [
-        create(told, "tmp", ino(0), false),
-        Deed::Link { parent: told, name: name("file"), ino: ino(0) },
-        Deed::Link { parent: told, name: name("other"), ino: ino(0) },
-        Deed::Unlink { parent: told, name: name("tmp"), ino: ino(0) },
+    let ops = [
+        create(delegated, "tmp", ino(0), false),
+        Deed::Link { parent: delegated, name: name("file"), ino: ino(0) },
+        Deed::Link { parent: delegated, name: name("other"), ino: ino(0) },
+        Deed::Unlink { parent: delegated, name: name("tmp"), ino: ino(0) },
         mknod("pipe", ino(1), FileKind::Fifo),
         mknod("socket", ino(2), FileKind::Socket),
     ];
-    let (failures, _) = world.follow(&deeds);
+    let (failures, _) = world.flush_legacy(&ops);
     assert!(failures.is_empty(), "{failures:?}");
     let mut make = |text: &str, kind| {
-        let (parent, name, new) = (asked, name(text), new(0o640));
+        let (parent, name, new) = (direct, name(text), new(0o640));
         world.attr_of(FsRequest::Mknod { parent, name, new, kind, rdev: 0 }).ino
     };
     let file = make("tmp", FileKind::File);
     make("pipe", FileKind::Fifo);
     make("socket", FileKind::Socket);
     for text in ["file", "other"] {
-        world.fs(FsRequest::Link { ino: file, parent: asked, name: name(text) }).unwrap();
+        world.fs(FsRequest::Link { ino: file, parent: direct, name: name(text) }).unwrap();
     }
-    world.unlink(asked, "tmp").unwrap();
+    world.unlink(direct, "tmp").unwrap();
     let seen = |world: &mut World, parent: Ino| {
         let names = ["file", "other", "pipe", "socket"].map(|text| {
             let found = world.lookup(parent, text).unwrap();
@@ -290,20 +296,20 @@ fn links_and_pipes_are_as_if_asked_for() {
         let dir = world.attr(parent);
         (names, dir.size, dir.nlink)
     };
-    let expected = seen(&mut world, asked);
-    assert_eq!(seen(&mut world, told), expected);
-    assert_eq!(world.lookup(told, "file").unwrap().ino, world.lookup(told, "other").unwrap().ino);
-    // The answer was lost, and the session with it.
+    let expected = seen(&mut world, direct);
+    assert_eq!(seen(&mut world, delegated), expected);
+    assert_eq!(world.lookup(delegated, "file").unwrap().ino, world.lookup(delegated, "other").unwrap().ino);
+    // The reply was lost, and the session has ended.
     world.session = world.open_session(1);
-    let (failures, _) = world.follow(&deeds);
+    let (failures, _) = world.flush_legacy(&ops);
     assert!(failures.is_empty(), "{failures:?}");
-    assert_eq!(seen(&mut world, told), expected);
-    let (failures, _) = world.follow(&[mknod("dir", ino(3), FileKind::Directory)]);
+    assert_eq!(seen(&mut world, delegated), expected);
+    let (failures, _) = world.flush_legacy(&[mknod("dir", ino(3), FileKind::Directory)]);
     assert_eq!(failures, [(0, FsError::Invalid)]);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Steps are in the log: their bytes never change.
+/// Delegated operations are stored in the log, so their encoding must never change.
 #[test]
 fn deeds_are_golden() {
     let (parent, ino) = (ROOT, Ino(300));
@@ -317,15 +323,15 @@ fn deeds_are_golden() {
         ),
         (Deed::Write { ino, content: "ab".into(), of, mtime }, &[10, 0xac, 2, 2, b'a', b'b', 2, 5, 2, 6]),
     ];
-    for (deed, bytes) in golden {
-        assert_eq!(postcard::to_stdvec(&deed).unwrap(), bytes, "{deed:?}");
-        assert_eq!(postcard::from_bytes::<Deed>(bytes).unwrap(), deed);
+    for (op, bytes) in golden {
+        assert_eq!(postcard::to_stdvec(&op).unwrap(), bytes, "{op:?}");
+        assert_eq!(postcard::from_bytes::<Deed>(bytes).unwrap(), op);
     }
-    // So is what takes estates from a session.
+    // The same holds for the command that revokes a session's delegations.
     assert_eq!(postcard::to_stdvec(&Op::LoseEstates(SessionId(300))).unwrap(), [35, 0xac, 2]);
 }
 
-/// What was done before a session ended takes nothing away that others have done since.
+/// Steps from an ended session do not undo changes that were made since.
 #[test]
 fn what_is_told_late_undoes_nothing() {
     let mut world = World::new();
@@ -338,13 +344,13 @@ fn what_is_told_late_undoes_nothing() {
         world.fs(FsRequest::SetAttr { ino, changes }).unwrap();
     }
     let mode = AttrChanges { mode: Some(0o777), ..Default::default() };
-    let deeds = [
+    let ops = [
         Deed::Unlink { parent: dir, name: name("kept"), ino: kept },
         Deed::SetAttr { ino: kept, changes: mode },
         Deed::Unlink { parent: dir, name: name("gone"), ino: gone },
         Deed::Rename { parent: dir, name: name("moved"), ino: moved, new_parent: dir, new_name: name("new") },
     ];
-    let steps = deeds.into_iter().map(|deed| Step { at: now, session: before, deed }).collect();
+    let steps = ops.into_iter().map(|op| Step { at: now, session: before, deed: op }).collect();
     match world.fs(FsRequest::Follow { steps, numbers: 0 }) {
         Ok(FsReply::Followed { failures, .. }) => {
             assert_eq!(failures, [0, 3].map(|number| (number, FsError::Stale)));
@@ -353,17 +359,18 @@ fn what_is_told_late_undoes_nothing() {
     }
     assert_eq!(world.lookup(dir, "kept").unwrap().mode, 0o600);
     assert!(world.lookup(dir, "gone").is_err() && world.lookup(dir, "moved").is_ok());
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Rule 6 of the machine: each of these took the last name of a file that was durable, or of its only copy.
+/// Invariant 6 of `coherence::replicated::delegations`. If the failed steps were only dropped, the steps after them
+/// would remove the last name of a durable file, or its only copy.
 #[test]
 fn what_cannot_have_its_name_is_set_aside() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let [f, src, original, log, log_1] =
         ["f", "src", "original", "log", "log.1"].map(|text| world.file(dir, text));
-    let out = world.estate(dir, 2);
+    let out = world.delegate(dir, 2);
     let (copy, long, now) = (Ino(out.0 + 1), "c".repeat(MAX_NAME_BYTES), at(world.now));
     let unlink = |text, ino| Deed::Unlink { parent: dir, name: name(text), ino };
     let rename = |from, ino, to| Deed::Rename {
@@ -373,7 +380,7 @@ fn what_cannot_have_its_name_is_set_aside() {
         new_parent: dir,
         new_name: name(to),
     };
-    let deeds = [
+    let ops = [
         Deed::Link { parent: dir, name: name("g"), ino: f },
         unlink("f", f),
         Deed::Mkdir { parent: dir, name: name("out"), ino: out, new: new(0o755) },
@@ -386,68 +393,73 @@ fn what_cannot_have_its_name_is_set_aside() {
         rename("log", log, "log.1"),
     ];
     let mut theirs = Vec::new();
-    let refused = world.follow_late(&deeds, |world| {
+    let failed = world.flush_late(&ops, |world| {
         theirs.extend(["g", "out", &long, "log.2"].map(|text| (text, world.file(dir, text))));
     });
-    assert_eq!(refused, [0, 2, 5, 8]);
+    assert_eq!(failed, [0, 2, 5, 8]);
     for ((text, theirs), ours) in theirs.into_iter().zip([f, out, copy, log_1]) {
-        let aside = format!("{:.MAX_NAME_BYTES$}", format!(".lost-{}-{text}", ours.0));
-        assert_eq!([text, &aside].map(|text| world.lookup(dir, text).unwrap().ino), [theirs, ours]);
+        let lost_name = format!("{:.MAX_NAME_BYTES$}", format!(".lost-{}-{text}", ours.0));
+        assert_eq!([text, &lost_name].map(|text| world.lookup(dir, text).unwrap().ino), [theirs, ours]);
     }
     assert_eq!((world.lookup(out, "src").unwrap().ino, world.attr(copy).size), (src, 5));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Rule 6 of the machine, where others have removed the directory, which looked empty to them.
+/// Invariant 6 of `coherence::replicated::delegations`, after another client has removed the directory, which it saw
+/// as empty.
 #[test]
 fn what_has_lost_its_directory_is_in_lost_and_found() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (sub, ino) = (world.mkdir(dir, "sub"), world.file(dir, "f"));
-    let copy = world.estate(dir, 1);
-    let deeds = [
+    let copy = world.delegate(dir, 1);
+    let ops = [
         create(sub, "copy", copy, false),
         Deed::Link { parent: sub, name: name("g"), ino },
         Deed::Unlink { parent: dir, name: name("f"), ino },
     ];
-    let refused = world.follow_late(&deeds, |world| {
+    let failed = world.flush_late(&ops, |world| {
         world.fs(FsRequest::Rmdir { parent: dir, name: name("sub") }).unwrap();
     });
-    assert_eq!(refused, [0, 1]);
+    assert_eq!(failed, [0, 1]);
     let found = world.lookup(ROOT, "lost+found").unwrap();
-    let aside = |text, ino: Ino| (name(&format!(".lost-{}-{text}", ino.0)), ino);
-    assert_eq!((found.mode, world.names(found.ino)), (0o700, vec![aside("copy", copy), aside("g", ino)]));
-    world.sound();
+    let lost_entry = |text, ino: Ino| (name(&format!(".lost-{}-{text}", ino.0)), ino);
+    assert_eq!(
+        (found.mode, world.names(found.ino)),
+        (0o700, vec![lost_entry("copy", copy), lost_entry("g", ino)])
+    );
+    world.assert_consistent();
 }
 
-/// Rule 4 of the machine, where others have only opened a file so far, or have written to it by a clock that is behind.
+/// Invariant 4 of `coherence::replicated::delegations`, for a file whose write lease another client holds, and for
+/// one that it wrote with a slow clock.
 #[test]
 fn what_others_write_is_not_removed_late() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let files = ["open", "written", "untouched"].map(|text| (text, world.file(dir, text)));
-    world.estate(dir, 0);
-    let deeds = files.map(|(text, ino)| Deed::Unlink { parent: dir, name: name(text), ino });
-    let refused = world.follow_late(&deeds, |world| {
+    world.delegate(dir, 0);
+    let ops = files.map(|(text, ino)| Deed::Unlink { parent: dir, name: name(text), ino });
+    let failed = world.flush_late(&ops, |world| {
         let [(_, leased), (_, changed), _] = files;
         for ino in [leased, changed] {
             world.acquire(ino);
         }
         world.flush(changed, |empty| Flush { written: written(9, at(1)), release: true, ..empty });
     });
-    assert_eq!(refused, [0, 1]);
+    assert_eq!(failed, [0, 1]);
     assert_eq!(files.map(|(text, _)| world.lookup(dir, text).is_ok()), [true, true, false]);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Rule 4 of the machine.
+/// Invariant 4 of `coherence::replicated::delegations`.
 #[test]
 fn a_silent_session_loses_only_its_estates() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (kept, gone) = (world.file(dir, "kept"), world.file(dir, "gone"));
-    let open = world.estate(dir, 1);
-    world.follow(&[create(dir, "open", open, true)]);
+    let open = world.delegate(dir, 1);
+    world.flush_legacy(&[create(dir, "open", open, true)]);
     let session = world.session;
     let now = |world: &World| Timestamp { secs: world.now, nanos: 5 };
     let chmod = |world: &mut World| {
@@ -455,8 +467,8 @@ fn a_silent_session_loses_only_its_estates() {
         world.fs(FsRequest::SetAttr { ino: kept, changes }).unwrap();
     };
     let unlink = |world: &mut World, at: Timestamp, files: &[(&str, Ino)]| {
-        let deed = |(text, ino): &(&str, Ino)| Deed::Unlink { parent: dir, name: name(text), ino: *ino };
-        let steps = files.iter().map(|file| Step { at, session, deed: deed(file) }).collect();
+        let op = |(text, ino): &(&str, Ino)| Deed::Unlink { parent: dir, name: name(text), ino: *ino };
+        let steps = files.iter().map(|file| Step { at, session, deed: op(file) }).collect();
         match world.fs(FsRequest::Follow { steps, numbers: 0 }) {
             Ok(FsReply::Followed { failures, .. }) => failures,
             other => panic!("{other:?}"),
@@ -466,36 +478,37 @@ fn a_silent_session_loses_only_its_estates() {
     world.op(Op::LoseEstates(session)).unwrap();
     let other = world.open_session(2);
     world.as_session(other, chmod);
-    // It has not heard of that yet.
+    // The client does not know yet that it has lost the delegation.
     assert_eq!(unlink(&mut world, before, &[("kept", kept), ("gone", gone)]), [(0, FsError::Stale)]);
     assert!(world.lookup(dir, "kept").is_ok() && world.lookup(dir, "gone").is_err());
     let has = |world: &World, key: Vec<u8>| world.machine.store().get(&key).unwrap().is_some();
-    assert!(has(&world, keys::writer(open, session)), "what it has open stays so");
-    // In what it gets later it is alone again.
-    world.estate(dir, 0);
+    assert!(has(&world, keys::writer(open, session)), "the session keeps its write lease");
+    // Under a new delegation, its steps are not treated as late.
+    world.delegate(dir, 0);
     let later = now(&world);
     chmod(&mut world);
     assert!(unlink(&mut world, later, &[("kept", kept)]).is_empty());
     assert!(has(&world, keys::lost_estates(session)) && has(&world, keys::estate(dir)));
     world.op(Op::EndSession { session, clean: true }).unwrap();
     assert!(!has(&world, keys::lost_estates(session)) && !has(&world, keys::estate(dir)));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Rule 5 of the machine; and what was written is told as if it had been asked for.
+/// Invariant 5 of `coherence::replicated::delegations`. A delegated write also gives the same attributes as a direct
+/// one.
 #[test]
 fn what_was_written_is_told_without_harm() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let old = world.written_file(dir, "old", 9);
-    let first = world.estate(dir, 4);
+    let first = world.delegate(dir, 4);
     let ino = |n: u64| Ino(first.0 + n);
     let (before, secs) = (world.session, world.now);
     let moment = |nanos| Timestamp { secs, nanos };
-    // Each some nanoseconds after the one before.
-    let tell = |world: &mut World, number: u64, deeds: &[Deed]| {
+    // Each flush is a few nanoseconds later than the one before.
+    let flush_steps = |world: &mut World, number: u64, ops: &[Deed]| {
         let at = moment(10 * number as u32);
-        let steps = deeds.iter().map(|deed| Step { at, session: before, deed: deed.clone() }).collect();
+        let steps = ops.iter().map(|op| Step { at, session: before, deed: op.clone() }).collect();
         match world.fs(FsRequest::FollowOnce { life: BootId(7), first: number, steps, numbers: 0 }) {
             Ok(FsReply::Followed { failures, .. }) => failures,
             other => panic!("{other:?}"),
@@ -505,28 +518,29 @@ fn what_was_written_is_told_without_harm() {
         |n: u64| Deed::Write { ino: ino(n), content: "hello".into(), of: moment(10), mtime: moment(11) };
     let names = ["told", "late", "theirs", "open"];
     let made: Vec<Deed> = (0..).zip(names).map(|(n, text)| create(dir, text, ino(n), true)).collect();
-    assert!(tell(&mut world, 1, &made).is_empty());
-    assert!(tell(&mut world, 5, &[write(0), Deed::Close { ino: ino(0) }]).is_empty());
-    let told = world.attr(ino(0));
-    assert_eq!((told.mtime, told.ctime), (moment(11), moment(11)));
-    let keep = |world: &mut World, ino: Ino| {
+    assert!(flush_steps(&mut world, 1, &made).is_empty());
+    assert!(flush_steps(&mut world, 5, &[write(0), Deed::Close { ino: ino(0) }]).is_empty());
+    let delegated = world.attr(ino(0));
+    assert_eq!((delegated.mtime, delegated.ctime), (moment(11), moment(11)));
+    let write_inline = |world: &mut World, ino: Ino| {
         let (storage, written) = (Some(Storage::Inline("their".into())), written(5, moment(1)));
         world.acquire(ino);
         world.flush(ino, |empty| Flush { storage, written, release: true, ..empty }).attr
     };
     let file = world.file(ROOT, "asked");
-    let asked = keep(&mut world, file);
+    let direct = write_inline(&mut world, file);
     let seen = |attr: &Attr| (attr.size, attr.allocated_bytes, attr.kept);
-    assert_eq!(seen(&told), seen(&asked));
-    // The rest is told when the session is over, and others were there, one of them with a clock that is behind.
+    assert_eq!(seen(&delegated), seen(&direct));
+    // The other writes are flushed after the session has ended. Meanwhile another client has written one file with a
+    // slow clock, and has leased a second one.
     world.op(Op::EndSession { session: before, clean: false }).unwrap();
     world.session = world.open_session(1);
     let other = world.open_session(2);
     world.as_session(other, |world| {
-        keep(world, ino(2));
+        write_inline(world, ino(2));
         world.acquire(ino(3));
     });
-    let failures = tell(&mut world, 7, &[write(1), write(2), write(3)]);
+    let failures = flush_steps(&mut world, 7, &[write(1), write(2), write(3)]);
     assert_eq!(failures, [(1, FsError::Stale), (2, FsError::Stale)]);
     for (n, text) in [(1, "hello"), (2, "their")] {
         match world.fs(FsRequest::GetContent { ino: ino(n) }) {
@@ -534,16 +548,17 @@ fn what_was_written_is_told_without_harm() {
             other => panic!("{other:?}"),
         }
     }
-    // Without its content it takes no other one's place, though nobody is at it any more.
+    // A file whose write failed does not replace another file, even after the lease on it is released.
     world.as_session(other, |world| world.release(ino(3)));
     let (new_parent, new_name) = (dir, name("old"));
     let replace = Deed::Rename { parent: dir, name: name("open"), ino: ino(3), new_parent, new_name };
-    assert_eq!(tell(&mut world, 10, &[replace]), [(0, FsError::Stale)]);
+    assert_eq!(flush_steps(&mut world, 10, &[replace]), [(0, FsError::Stale)]);
     assert_eq!(world.lookup(dir, "old").unwrap().ino, old);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Rule 1 of those who tell: what others have done since stays.
+/// Invariant 1 of `coherence::replicated::dedup`: a repeated flush keeps the changes that other clients have made
+/// since.
 #[test]
 fn an_answer_lost_with_the_session_repeats_nothing() {
     let mut world = World::new();
@@ -551,9 +566,9 @@ fn an_answer_lost_with_the_session_repeats_nothing() {
     let (old, moved) = (world.file(dir, "old"), world.file(dir, "moved"));
     world.fs(FsRequest::Link { ino: old, parent: ROOT, name: name("link") }).unwrap();
     world.file(dir, "taken");
-    let first = world.estate(dir, 10);
+    let first = world.delegate(dir, 10);
     let ino = |n: u64| Ino(first.0 + n);
-    let deeds = [
+    let ops = [
         create(dir, "kept", ino(0), true),
         create(dir, "gone", ino(1), true),
         create(dir, "empty", ino(2), false),
@@ -564,10 +579,10 @@ fn an_answer_lost_with_the_session_repeats_nothing() {
         Deed::Close { ino: ino(4) },
     ];
     let before = world.session;
-    let answer = world.follow_once(before, (7, 1), &deeds);
+    let answer = world.flush_delegated(before, (7, 1), &ops);
     assert_eq!(answer.0, [(5, FsError::Exists)]);
     assert_eq!(answer.1.iter().map(|(ino, _)| *ino).collect::<Vec<_>>(), [ino(0), ino(1), ino(4)]);
-    // The answer was lost, and the session with it. Others take back what was done.
+    // The reply was lost, and the session has ended. Another client undoes the flushed operations.
     world.session = world.open_session(1);
     let other = world.open_session(2);
     world.as_session(other, |world| {
@@ -579,31 +594,31 @@ fn an_answer_lost_with_the_session_repeats_nothing() {
         world.rename((dir, "new"), (dir, "moved"), RenameMode::Replace).unwrap();
     });
     let names = world.names(dir);
-    assert_eq!(world.follow_once(before, (7, 1), &deeds), answer, "also of what is gone");
+    assert_eq!(world.flush_delegated(before, (7, 1), &ops), answer, "the same reply, even for deleted files");
     assert_eq!(world.names(dir), names);
     let is_open = |world: &World, ino: Ino| {
         world.machine.store().get(&keys::writer(ino, world.session)).unwrap().is_some()
     };
-    assert!(is_open(&world, ino(0)), "in the session that there is now");
+    assert!(is_open(&world, ino(0)), "the new session holds the write lease");
     assert!(!is_open(&world, ino(1)) && !is_open(&world, ino(4)));
-    // What is written to a file that is gone ends as it always does.
+    // A write to a deleted file fails as usual.
     let late = Flush { written: written(9, at(1000)), ..empty_flush(ino(1), DataVersion(0)) };
     assert_eq!(world.err(flush(late)), FsError::Stale);
-    // What comes next is taken, once, and so is what another life of the mount does.
-    for (which, text, ino) in [((7, 9), "next", ino(5)), ((8, 1), "anew", ino(6))] {
-        let deeds = [create(dir, text, ino, false)];
-        world.follow_once(world.session, which, &deeds);
+    // The next step is applied exactly once, and so is the first step of the client's next incarnation.
+    for (position, text, ino) in [((7, 9), "next", ino(5)), ((8, 1), "anew", ino(6))] {
+        let ops = [create(dir, text, ino, false)];
+        world.flush_delegated(world.session, position, &ops);
         assert_eq!(world.lookup(dir, text).unwrap().ino, ino);
         world.unlink(dir, text).unwrap();
         world.op(Op::Reclaim(vec![ino])).unwrap();
         world.reopen();
-        world.follow_once(world.session, which, &deeds);
+        world.flush_delegated(world.session, position, &ops);
         assert!(world.lookup(dir, text).is_err(), "{text}");
     }
-    world.sound();
+    world.assert_consistent();
 }
 
-/// The same of any steps, and whatever others do.
+/// The same invariant for random steps, and random changes by another client.
 #[test]
 fn telling_again_changes_no_name() {
     const TEXTS: [&str; 3] = ["a", "b", "c"];
@@ -611,22 +626,22 @@ fn telling_again_changes_no_name() {
     while campaign.goes_on() {
         let mut world = World::new();
         let dir = world.mkdir(ROOT, "dir");
-        let first = world.estate(dir, 8);
-        let mut deeds = Vec::new();
+        let first = world.delegate(dir, 8);
+        let mut ops = Vec::new();
         for number in 0..8 {
             let (text, new_text) = (*campaign.pick(&TEXTS), *campaign.pick(&TEXTS));
             let ino = Ino(first.0 + campaign.below(number + 1));
-            deeds.push(match campaign.below(5) {
+            ops.push(match campaign.below(5) {
                 0 => Deed::Unlink { parent: dir, name: name(text), ino },
                 1 => {
                     let new_name = name(new_text);
                     Deed::Rename { parent: dir, name: name(text), ino, new_parent: dir, new_name }
                 }
-                verb => create(dir, text, Ino(first.0 + number), verb == 2),
+                kind => create(dir, text, Ino(first.0 + number), kind == 2),
             });
         }
         let before = world.session;
-        let answer = world.follow_once(before, (7, 1), &deeds);
+        let answer = world.flush_delegated(before, (7, 1), &ops);
         world.session = world.open_session(1);
         let other = world.open_session(2);
         for _ in 0..campaign.below(5) {
@@ -643,26 +658,26 @@ fn telling_again_changes_no_name() {
         }
         world.op(Op::Reclaim((0..8).map(|number| Ino(first.0 + number)).collect())).unwrap();
         let names = world.names(dir);
-        assert_eq!(world.follow_once(before, (7, 1), &deeds), answer, "{deeds:?}");
-        assert_eq!(world.names(dir), names, "{deeds:?}");
-        world.sound();
+        assert_eq!(world.flush_delegated(before, (7, 1), &ops), answer, "{ops:?}");
+        assert_eq!(world.names(dir), names, "{ops:?}");
+        world.assert_consistent();
     }
 }
 
-/// Rule 2 of those who tell.
+/// Invariant 2 of `coherence::replicated::dedup`.
 #[test]
 fn tellers_are_forgotten() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let first = world.estate(dir, 2);
+    let first = world.delegate(dir, 2);
     let known = |world: &World| world.machine.store().all(keys::TELLERS).unwrap().len();
-    world.follow_once(world.session, (7, 1), &[create(dir, "a", first, false)]);
+    world.flush_delegated(world.session, (7, 1), &[create(dir, "a", first, false)]);
     world.op(Op::EndSession { session: world.session, clean: false }).unwrap();
-    assert_eq!(known(&world), 1, "it may come back");
+    assert_eq!(known(&world), 1, "an evicted client may return");
     world.session = world.open_session(1);
     world.op(Op::EndSession { session: world.session, clean: true }).unwrap();
     assert_eq!(known(&world), 0);
-    // The last one of these was silent for longest.
+    // The last of these clients has been idle for the longest time.
     let client = |number: usize| {
         let mut id = [0xff; 16];
         id[..8].copy_from_slice(&(number as u64).to_be_bytes());
@@ -670,76 +685,81 @@ fn tellers_are_forgotten() {
     };
     for number in 0..dedup::MOST {
         let at = at((dedup::MOST - number) as i64);
-        let teller = Teller { life: BootId(1), upto: 1, refused: Vec::new(), at };
-        world.machine.store().spoil(&keys::teller(client(number)), Some(encode(&teller).unwrap()));
+        let record = Teller { life: BootId(1), upto: 1, refused: Vec::new(), at };
+        world.machine.store().put_raw(&keys::teller(client(number)), Some(encode(&record).unwrap()));
     }
     world.session = world.open_session(1);
     for step in [1, 2] {
-        let deeds = [create(dir, &format!("b{step}"), Ino(first.0 + 1), false)];
-        world.follow_once(world.session, (8, step), &deeds);
+        let ops = [create(dir, &format!("b{step}"), Ino(first.0 + 1), false)];
+        world.flush_delegated(world.session, (8, step), &ops);
         assert_eq!(known(&world), dedup::MOST);
     }
     let is_known = |number| world.machine.store().get(&keys::teller(client(number))).unwrap().is_some();
     assert!(!is_known(dedup::MOST - 1) && is_known(dedup::MOST - 2) && is_known(0));
 }
 
-/// Numbers of steps that nobody could go on from.
+/// Step numbers start at 1 and must not overflow.
 #[test]
 fn steps_of_no_number_are_refused() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let ino = world.estate(dir, 1);
+    let ino = world.delegate(dir, 1);
     for first in [0, u64::MAX] {
-        let request = follow_once(world.session, (7, first), &[create(dir, "x", ino, false)]);
+        let request = delegated_flush(world.session, (7, first), &[create(dir, "x", ino, false)]);
         assert_eq!(world.fs(request), Err(Status::Malformed));
     }
     assert!(world.lookup(dir, "x").is_err());
 }
 
-/// A time that is none is refused before anything is reckoned with it: all members would stop at the same entry of the log.
+/// An invalid time is rejected before any arithmetic on it. A panic would stop all servers at the same log entry.
 #[test]
 fn a_step_of_no_time_is_refused() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let ino = world.estate(dir, 1);
+    let ino = world.delegate(dir, 1);
     for nanos in [1_000_000_000, u32::MAX] {
-        let deed = create(dir, "x", ino, false);
-        let step = Step { at: Timestamp { secs: 1000, nanos }, session: world.session, deed };
+        let op = create(dir, "x", ino, false);
+        let step = Step { at: Timestamp { secs: 1000, nanos }, session: world.session, deed: op };
         let unlink = Deed::Unlink { parent: ROOT, name: name("dir"), ino: dir };
         let steps = vec![Step { deed: unlink, ..step.clone() }, step];
         assert_eq!(world.fs(FsRequest::Follow { steps, numbers: 0 }), Err(Status::Malformed));
     }
     assert!(world.lookup(dir, "x").is_err());
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Rule 3 of the machine.
+/// Invariant 3 of `coherence::replicated::delegations`.
 #[test]
 fn numbers_given_ahead_are_given_once() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let (first, second) = (world.estate(dir, 100), world.estate(dir, 100));
+    let (first, second) = (world.delegate(dir, 100), world.delegate(dir, 100));
     let next = world.mkdir(ROOT, "other");
     assert!(second.0 >= first.0 + 100 && next.0 >= second.0 + 100);
-    // The last one may have been given by a state that was lost, of which bricks are about to tell.
-    let refused = [(Ino(0), Status::Malformed), (ROOT, Status::Malformed), (Ino(next.0 + 1), Status::Busy)];
-    for (nobodys, status) in refused {
-        assert_eq!(world.fs(follow(world.session, &[create(dir, "x", nobodys, false)])), Err(status));
+    // The last number gets `Busy`: a state that was lost in a rollback may have reserved it, and the bricks have yet
+    // to report that rollback.
+    let rejected = [(Ino(0), Status::Malformed), (ROOT, Status::Malformed), (Ino(next.0 + 1), Status::Busy)];
+    for (unreserved, status) in rejected {
+        assert_eq!(
+            world.fs(legacy_flush(world.session, &[create(dir, "x", unreserved, false)])),
+            Err(status)
+        );
     }
-    world.follow(&[create(dir, "x", second, false), create(dir, "y", first, false)]);
+    world.flush_legacy(&[create(dir, "x", second, false), create(dir, "y", first, false)]);
     assert_eq!((world.lookup(dir, "x").unwrap().ino, world.lookup(dir, "y").unwrap().ino), (second, first));
-    world.sound();
-    // What is left is this session's, until it says that it needs no more.
+    world.assert_consistent();
+    // The unused numbers stay reserved until the session ends cleanly.
     let left = [Ino(first.0 + 1), Ino(second.0 + 99)];
-    let is_ahead = |world: &World, ino: Ino| inode_numbers::is_ahead(&**world.machine.store(), ino).unwrap();
-    assert!(left.iter().all(|ino| is_ahead(&world, *ino)) && !is_ahead(&world, first));
+    let is_reserved =
+        |world: &World, ino: Ino| inode_numbers::is_ahead(&**world.machine.store(), ino).unwrap();
+    assert!(left.iter().all(|ino| is_reserved(&world, *ino)) && !is_reserved(&world, first));
     world.op(Op::EndSession { session: world.session, clean: true }).unwrap();
-    assert!(!left.iter().any(|ino| is_ahead(&world, *ino)));
-    world.sound();
+    assert!(!left.iter().any(|ino| is_reserved(&world, *ino)));
+    world.assert_consistent();
 }
 
-/// What a mount is asked for.
-async fn wanted(client: &Client) -> Vec<Ino> {
+/// Waits for the delegations that the leader recalls from a client.
+async fn recalled_delegations(client: &Client) -> Vec<Ino> {
     let after = MapEpoch(u64::MAX);
     match timeout(LONG, client.cluster(ClusterRequest::GetMap { after, wait_ms: 20_000 })).await.unwrap() {
         Ok(ClusterReply::Wanted { estates, .. }) => estates,
@@ -747,7 +767,7 @@ async fn wanted(client: &Client) -> Vec<Ino> {
     }
 }
 
-/// Rule 1 of the verbs; after a new start, too.
+/// Invariant 1 of `coherence::requests::delegations`. The last round checks it after a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_looks_into_an_estate_sees_all_that_was_done() {
     let mut cluster = Cluster::new(0, |_| {}).await;
@@ -755,45 +775,47 @@ async fn who_looks_into_an_estate_sees_all_that_was_done() {
     let make = |text: &str| FsRequest::Mkdir { parent: ROOT, name: name(text), new: new(0o755) };
     for (round, text) in ["a", "b", "c"].into_iter().enumerate() {
         let dir = one.attr(make(text)).await.unwrap().ino;
-        let Ok(FsReply::Estate { numbers, .. }) = one.fs(take(dir, 1)).await else { panic!("it is free") };
+        let Ok(FsReply::Estate { numbers, .. }) = one.fs(take(dir, 1)).await else {
+            panic!("the directory was not delegated")
+        };
         if round == 2 {
             cluster.restart().await;
         }
-        let question = match round {
-            // By its name it is not known beforehand whose that is.
+        let request = match round {
+            // A lookup does not name the delegated inode, so the leader finds it only in the reply.
             0 => FsRequest::Lookup { parent: ROOT, name: name(text) },
             1 => FsRequest::GetAttr { ino: dir },
             _ => FsRequest::Rmdir { parent: ROOT, name: name(text) },
         };
-        let asks = tokio::spawn({
-            let (other, question) = (other.clone(), question.clone());
-            async move { other.fs(question).await }
+        let waiting = tokio::spawn({
+            let (other, request) = (other.clone(), request.clone());
+            async move { other.fs(request).await }
         });
-        assert_eq!(wanted(&one).await, [dir], "{question:?}");
-        one.fs(follow(one.session, &[create(dir, "x", numbers.first, false)])).await.unwrap();
+        assert_eq!(recalled_delegations(&one).await, [dir], "{request:?}");
+        one.fs(legacy_flush(one.session, &[create(dir, "x", numbers.first, false)])).await.unwrap();
         if round < 2 {
-            assert!(!asks.is_finished(), "it is not given up yet");
+            assert!(!waiting.is_finished(), "the delegation is still held");
         }
         one.fs(FsRequest::GiveEstate { dir }).await.unwrap();
-        match asks.await.unwrap() {
+        match waiting.await.unwrap() {
             Ok(FsReply::Attr(attr)) => assert_eq!((attr.ino, attr.size), (dir, 1)),
-            // Who is refused only for that asks again.
-            Err(Status::Busy) => assert_eq!(other.fs(question).await, Err(FsError::NotEmpty.into())),
+            // The client retries after `Busy`.
+            Err(Status::Busy) => assert_eq!(other.fs(request).await, Err(FsError::NotEmpty.into())),
             answer => panic!("{answer:?}"),
         }
     }
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
-/// One that is not heard any more has no directory for itself, and keeps its session with all else.
+/// An unresponsive client loses its delegations and keeps its session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_machine_loses_its_estates() {
     let cluster = Cluster::new(0, |config| config.session_ttl = Duration::from_secs(1)).await;
-    let (silent, other) = (cluster.client(1).await, cluster.client(2).await);
+    let (unresponsive, other) = (cluster.client(1).await, cluster.client(2).await);
     let mkdir = FsRequest::Mkdir { parent: ROOT, name: name("dir"), new: new(0o755) };
-    let dir = silent.attr(mkdir).await.unwrap().ino;
-    assert!(matches!(silent.fs(take(dir, 1)).await, Ok(FsReply::Estate { .. })));
+    let dir = unresponsive.attr(mkdir).await.unwrap().ino;
+    assert!(matches!(unresponsive.fs(take(dir, 1)).await, Ok(FsReply::Estate { .. })));
     assert_eq!(other.attr(FsRequest::GetAttr { ino: dir }).await.unwrap().ino, dir);
-    assert_eq!(silent.fs(FsRequest::GiveEstate { dir }).await, Ok(FsReply::Done));
-    cluster.sound().await;
+    assert_eq!(unresponsive.fs(FsRequest::GiveEstate { dir }).await, Ok(FsReply::Done));
+    cluster.assert_consistent().await;
 }

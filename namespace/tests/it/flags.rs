@@ -14,7 +14,7 @@ use crate::harness::{
 /// The results with the immutable flag and with the append-only flag.
 type Results = [Result<(), FsError>; 2];
 
-const REFUSED: Results = [Err(FsError::NotPermitted); 2];
+const REJECTED: Results = [Err(FsError::NotPermitted); 2];
 const IF_APPEND_ONLY: Results = [Err(FsError::NotPermitted), Ok(())];
 const ALLOWED: Results = [Ok(()); 2];
 const EXISTS: Results = [Err(FsError::Exists); 2];
@@ -67,14 +67,14 @@ fn attribute_cases(ino: Ino) -> Vec<(FsRequest, Results)> {
     let (now, then) = (Some(SetTime::Now), Some(SetTime::To(Timestamp::default())));
     let (value, mode) = ("1".into(), XattrMode::Any);
     vec![
-        (set(chmod()), REFUSED),
-        (set(AttrChanges { uid: Some(5), ..AttrChanges::default() }), REFUSED),
+        (set(chmod()), REJECTED),
+        (set(AttrChanges { uid: Some(5), ..AttrChanges::default() }), REJECTED),
         (times(now, now), IF_APPEND_ONLY),
-        (times(None, now), REFUSED),
-        (times(now, None), REFUSED),
-        (times(then, then), REFUSED),
-        (FsRequest::SetXattr { ino, name: "user.b".into(), value, mode }, REFUSED),
-        (FsRequest::RemoveXattr { ino, name: "user.a".into() }, REFUSED),
+        (times(None, now), REJECTED),
+        (times(now, None), REJECTED),
+        (times(then, then), REJECTED),
+        (FsRequest::SetXattr { ino, name: "user.b".into(), value, mode }, REJECTED),
+        (FsRequest::RemoveXattr { ino, name: "user.a".into() }, REJECTED),
     ]
 }
 
@@ -90,7 +90,7 @@ fn compare(flagged: Ino, cases: Vec<(FsRequest, Results)>) {
                 world.fs(clear_flags(flagged)).unwrap();
                 assert_ne!(world.fs(request.clone()).map(drop), result, "without flags: {request:?}");
             }
-            world.sound();
+            world.assert_consistent();
             result
         });
         if got != expected.map(|result| result.map_err(Status::Fs)) {
@@ -106,13 +106,13 @@ fn a_file_with_flags_behaves_as_on_ext4() {
     let mut cases = attribute_cases(file);
     cases.extend([
         (acquire(file, WriteMode::Exclusive, None), IF_APPEND_ONLY),
-        (FsRequest::Unlink { parent: dir, name: name("f") }, REFUSED),
-        (link(file, ROOT, "new"), REFUSED),
+        (FsRequest::Unlink { parent: dir, name: name("f") }, REJECTED),
+        (link(file, ROOT, "new"), REJECTED),
         (link(file, ROOT, "o"), EXISTS),
-        (rename((dir, "f"), (ROOT, "new"), Replace), REFUSED),
-        (rename((dir, "f"), (ROOT, "new"), Whiteout), REFUSED),
-        (rename((ROOT, "o"), (dir, "f"), Replace), REFUSED),
-        (rename((ROOT, "o"), (dir, "f"), Exchange), REFUSED),
+        (rename((dir, "f"), (ROOT, "new"), Replace), REJECTED),
+        (rename((dir, "f"), (ROOT, "new"), Whiteout), REJECTED),
+        (rename((ROOT, "o"), (dir, "f"), Replace), REJECTED),
+        (rename((ROOT, "o"), (dir, "f"), Exchange), REJECTED),
         (rename((ROOT, "o"), (dir, "f"), NoReplace), EXISTS),
         (rename((dir, "f"), (ROOT, "o"), NoReplace), EXISTS),
         (rename((dir, "f"), (ROOT, "twin"), Replace), ALLOWED),
@@ -135,19 +135,19 @@ fn a_directory_with_flags_behaves_as_on_ext4() {
         (mkdir(sub, "n"), ALLOWED),
         (link(other, dir, "n"), IF_APPEND_ONLY),
         (FsRequest::SetAttr { ino: file, changes: chmod() }, ALLOWED),
-        (FsRequest::Unlink { parent, name: name("f") }, REFUSED),
+        (FsRequest::Unlink { parent, name: name("f") }, REJECTED),
         (FsRequest::Unlink { parent, name: name("n") }, NOT_FOUND),
-        (FsRequest::Rmdir { parent, name: name("s") }, REFUSED),
-        (FsRequest::Rmdir { parent: ROOT, name: name("d") }, REFUSED),
-        (rename((ROOT, "d"), (ROOT, "new"), Replace), REFUSED),
+        (FsRequest::Rmdir { parent, name: name("s") }, REJECTED),
+        (FsRequest::Rmdir { parent: ROOT, name: name("d") }, REJECTED),
+        (rename((ROOT, "d"), (ROOT, "new"), Replace), REJECTED),
         (rename((ROOT, "o"), (dir, "n"), Replace), IF_APPEND_ONLY),
         (rename((ROOT, "missing"), (dir, "n"), Replace), NOT_FOUND),
-        (rename((ROOT, "o"), (dir, "f"), Replace), REFUSED),
-        (rename((ROOT, "o"), (dir, "f"), Exchange), REFUSED),
+        (rename((ROOT, "o"), (dir, "f"), Replace), REJECTED),
+        (rename((ROOT, "o"), (dir, "f"), Exchange), REJECTED),
         (rename((ROOT, "o"), (dir, "n"), Exchange), NOT_FOUND),
-        (rename((dir, "f"), (dir, "n"), Replace), REFUSED),
-        (rename((dir, "f"), (ROOT, "new"), Replace), REFUSED),
-        (rename((dir, "f"), (ROOT, "new"), Whiteout), REFUSED),
+        (rename((dir, "f"), (dir, "n"), Replace), REJECTED),
+        (rename((dir, "f"), (ROOT, "new"), Replace), REJECTED),
+        (rename((dir, "f"), (ROOT, "new"), Whiteout), REJECTED),
     ]);
     compare(dir, cases);
 }
@@ -180,7 +180,7 @@ fn the_flags_attribute_is_validated_and_neither_listed_nor_inherited() {
     let symlink = FsRequest::Symlink { parent: ROOT, name: name("l"), target: "x".into(), new: new(0) };
     let symlink = world.attr_of(symlink).ino;
     assert_eq!(world.err(set_flags(symlink, IMMUTABLE)), FsError::NotSupported);
-    world.sound();
+    world.assert_consistent();
 }
 
 /// A holder knows only the flags that came with its grant.
@@ -210,12 +210,12 @@ fn a_directory_with_flags_in_it_is_not_delegated() {
 fn delegated_operations_obey_the_flags() {
     let (mut world, Tree { dir, file, sub, .. }) = tree();
     let empty = world.file(dir, "empty");
-    let made = world.estate(dir, 1);
+    let made = world.delegate(dir, 1);
     for ino in [file, sub, empty] {
         world.fs(set_flags(ino, IMMUTABLE)).unwrap();
     }
     let (parent, new_parent, mtime) = (dir, dir, world.at());
-    let deeds = [
+    let ops = [
         Deed::Unlink { parent, name: name("f"), ino: file },
         Deed::Rmdir { parent, name: name("s"), ino: sub },
         Deed::Rename { parent, name: name("f"), ino: file, new_parent, new_name: name("g") },
@@ -225,26 +225,26 @@ fn delegated_operations_obey_the_flags() {
         create(sub, "new", made, false),
     ];
     let before = [file, sub, empty].map(|ino| world.attr(ino));
-    assert_eq!(world.follow(&deeds).0, Vec::from_iter((0..7).map(|step| (step, FsError::NotPermitted))));
+    assert_eq!(world.flush_legacy(&ops).0, Vec::from_iter((0..7).map(|step| (step, FsError::NotPermitted))));
     assert_eq!([file, sub, empty].map(|ino| world.attr(ino)), before);
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
 fn late_delegated_operations_leave_an_immutable_directory_alone() {
     let (mut world, Tree { dir, file, .. }) = tree();
-    let made = world.estate(dir, 1);
-    let deeds = [Deed::Unlink { parent: dir, name: name("f"), ino: file }, create(dir, "new", made, false)];
-    let refused = world.follow_late(&deeds, |world| drop(world.fs(set_flags(dir, IMMUTABLE)).unwrap()));
-    assert_eq!((refused, world.attr(dir).size), (vec![0, 1], 2));
+    let made = world.delegate(dir, 1);
+    let ops = [Deed::Unlink { parent: dir, name: name("f"), ino: file }, create(dir, "new", made, false)];
+    let failed = world.flush_late(&ops, |world| drop(world.fs(set_flags(dir, IMMUTABLE)).unwrap()));
+    assert_eq!((failed, world.attr(dir).size), (vec![0, 1], 2));
     assert_eq!(world.paths(&[made]), [format!("/lost+found/.lost-{}-new", made.0)]);
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
 fn directories_in_the_trash_do_not_copy_flags() {
     let (mut world, Tree { dir, sub, .. }) = tree();
-    world.keep_removed(ROOT);
+    world.enable_trash(ROOT);
     let removed = world.written_file(sub, "removed", 9);
     world.fs(set_flags(dir, IMMUTABLE)).unwrap();
     world.unlink(sub, "removed").unwrap();
@@ -252,13 +252,13 @@ fn directories_in_the_trash_do_not_copy_flags() {
     let copy =
         [".trash", "1970-01-01", "d"].iter().fold(ROOT, |at, text| world.lookup(at, text).unwrap().ino);
     assert_eq!(world.err(FsRequest::GetXattr { ino: copy, name: FLAGS_XATTR.into() }), FsError::NoAttribute);
-    world.sound();
+    world.assert_consistent();
 }
 
 /// Returns the inodes of `/.trash`, of its day and of a file in that day.
 fn with_removed_file() -> (World, [Ino; 3]) {
     let mut world = World::new();
-    world.keep_removed(ROOT);
+    world.enable_trash(ROOT);
     let file = world.written_file(ROOT, "f", 9);
     world.unlink(ROOT, "f").unwrap();
     let trash = world.lookup(ROOT, ".trash").unwrap().ino;
@@ -280,7 +280,7 @@ fn expiry_frees_nothing_that_flags_protect() {
         world.fs(clear_flags(ino)).unwrap();
     }
     assert_eq!(discard(&mut world), 1);
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -297,14 +297,14 @@ fn the_trash_adds_no_entry_to_an_immutable_directory() {
     world.now += 86_400;
     assert_eq!(remove(&mut world), "?", "a file that cannot be kept is freed");
     assert_eq!((world.attr(trash).size, world.attr(day).size), (2, 1));
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
 fn a_trash_is_neither_made_nor_removed_against_the_flags() {
     let (mut world, Tree { dir, sub, .. }) = tree();
     let removed = world.written_file(sub, "removed", 9);
-    world.keep_removed(dir);
+    world.enable_trash(dir);
     let trash = world.lookup(dir, ".trash").unwrap().ino;
     world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash") }).unwrap();
     world.op(Op::Reclaim(vec![trash])).unwrap();
@@ -314,10 +314,10 @@ fn a_trash_is_neither_made_nor_removed_against_the_flags() {
     world.unlink(sub, "removed").unwrap();
     assert_eq!((world.attr(dir), world.attr(removed).nlink), (before, 0));
 
-    world.keep_removed(ROOT);
+    world.enable_trash(ROOT);
     let trash = world.lookup(ROOT, ".trash").unwrap().ino;
     world.fs(set_flags(trash, APPEND_ONLY)).unwrap();
     world.set_trash(ROOT, TrashRule::Free).unwrap();
     assert_eq!(world.attr(trash).nlink, 2);
-    world.sound();
+    world.assert_consistent();
 }

@@ -1,4 +1,4 @@
-//! Calls that nobody in their right mind makes: a service answers or refuses each, and its state stays sound.
+//! Sends mutated requests. The service must answer or reject each one, and its state must stay consistent.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,8 @@ use crate::harness::{
     APPEND_ONLY, acquire, empty_flush, flush, name, new, release, set_flags, truncation, written,
 };
 
-/// Calls of a mount, about inodes that exist.
-fn of_a_mount(dir: Ino, file: Ino) -> Vec<FsRequest> {
+/// Valid filesystem requests for inodes that exist.
+fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
     let lock = LockWish {
         ino: file,
         handle: LockHandle(1),
@@ -97,11 +97,11 @@ fn of_a_mount(dir: Ino, file: Ino) -> Vec<FsRequest> {
     ]
 }
 
-/// Calls about the cluster.
-fn of_the_cluster(cluster: &Cluster) -> Vec<ClusterRequest> {
+/// Valid cluster requests.
+fn cluster_requests(cluster: &Cluster) -> Vec<ClusterRequest> {
     let (brick, boot) = (wire::id::BrickId(0), BootId(1));
     let map = MapEpoch(1);
-    let up = crate::harness::registration(0, 1, cluster.serving[0].endpoint());
+    let registration = crate::harness::registration(0, 1, cluster.serving[0].endpoint());
     vec![
         ClusterRequest::OpenSession {
             client: NodeId([1; 16]),
@@ -122,7 +122,7 @@ fn of_the_cluster(cluster: &Cluster) -> Vec<ClusterRequest> {
         },
         ClusterRequest::SyncDone { chain: ChainId(1), epoch: ChainEpoch(1), brick },
         ClusterRequest::Status,
-        ClusterRequest::AddBricks(vec![up]),
+        ClusterRequest::AddBricks(vec![registration]),
         ClusterRequest::Suspect { brick, boot },
         ClusterRequest::DrainBrick { brick, drain: true },
         ClusterRequest::Rebalance { on: true },
@@ -149,28 +149,30 @@ async fn mangled_calls_are_answered_or_refused() {
     let file = client.create("file", Access::Write).await;
     let session = Some(client.session);
     let mut messages: Vec<Vec<u8>> =
-        of_a_mount(dir, file).into_iter().map(|r| encoded(session, MetaRequest::Fs(r))).collect();
-    messages.extend(of_the_cluster(&cluster).into_iter().map(|r| encoded(session, MetaRequest::Cluster(r))));
+        fs_requests(dir, file).into_iter().map(|r| encoded(session, MetaRequest::Fs(r))).collect();
+    messages
+        .extend(cluster_requests(&cluster).into_iter().map(|r| encoded(session, MetaRequest::Cluster(r))));
     messages.push(encoded(None, MetaRequest::Check(CheckRequest::Files { after: Ino(0), max: 10 })));
     let nets = [Role::Client, Role::Brick, Role::Admin].map(|role| cluster.net(role, 9));
     let mut campaign = Campaign::of(3_000);
-    let (mut understood, mut waiting) = (0u64, 0u64);
+    let (mut answered, mut waiting) = (0u64, 0u64);
     while campaign.goes_on() {
         let header = campaign.spoil(&messages);
         let net = campaign.pick(&nets);
         let deadline = Instant::now() + Duration::from_millis(200);
         match net.call(&cluster.endpoint(), Service::Namespace, Frame::new(header.clone()), deadline).await {
-            Ok(_) => (understood, waiting) = (understood + 1, 0),
-            // Some calls wait for something to happen.
+            Ok(_) => (answered, waiting) = (answered + 1, 0),
+            // Some requests are long polls.
             Err(NetError::Deadline { .. }) => waiting += 1,
             Err(error) => panic!("{error}: {header:?}"),
         }
-        assert!(waiting < 100, "the service does not answer any more");
+        assert!(waiting < 100, "the service has stopped answering");
     }
-    assert!(understood > 0);
-    // Who hears that a brick has seen a newer map lets nobody in, and is right. What counts here is what it has on its disk.
+    assert!(answered > 0);
+    // A mutated request may have reported a newer map, after which the leader correctly rejects new sessions. The
+    // restart clears that, so that the stored state can be checked.
     cluster.restart().await;
     let again = cluster.client(2).await;
     again.fs(FsRequest::StatFs).await.unwrap();
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }

@@ -58,7 +58,7 @@ impl Growing {
         outcome
     }
 
-    /// Adds a brick. Every machine has two.
+    /// Adds a brick. Each host has two.
     fn join(&mut self) {
         let number = self.bricks.len() as u32;
         let id = (u128::MAX - u128::from(number)).to_be_bytes();
@@ -68,13 +68,13 @@ impl Growing {
         let Outcome::Added(brick) =
             self.op(Op::AddBrick(NewBrick { store, node, host: host.clone(), endpoint }))
         else {
-            panic!("brick {number} got no number")
+            panic!("brick {number} was not added")
         };
         self.bricks.push(BrickRegistration { brick, store, boot: BootId(u64::MAX), node, host, endpoint });
-        self.come_up(number as usize);
+        self.register(number as usize);
     }
 
-    fn come_up(&mut self, index: usize) {
+    fn register(&mut self, index: usize) {
         self.bricks[index].boot.0 -= 1;
         self.op(Op::RegisterBrick { brick: self.bricks[index].clone(), stayed: BTreeSet::new() });
     }
@@ -97,7 +97,7 @@ impl Growing {
         self.bricks.iter().map(|info| (info.brick, space(info.brick))).collect()
     }
 
-    /// A brick is lost for good, and the planner gives its chains other members.
+    /// Loses a brick permanently, and lets the planner give its chains other replicas.
     fn lose(&mut self, index: usize) {
         self.die(index);
         let lost = self.bricks[index].brick;
@@ -120,12 +120,12 @@ impl Growing {
             .flat_map(|chain| map.chains[chain].members.iter().map(|member| member.brick))
             .collect();
         assert!(used.is_disjoint(&self.full), "a full brick gets new files");
-        assert!(used.contains(&self.bricks.last().unwrap().brick), "the new brick gets none");
+        assert!(used.contains(&self.bricks.last().unwrap().brick), "the new brick gets no new files");
         let file = self.world.file(ROOT, &self.bricks.len().to_string());
         self.files.insert(file, chains(self.world.attr(file).layout, &map));
     }
 
-    /// Brings the client's map up to date. Returns the bytes that this took.
+    /// Brings the client's map up to date. Returns the bytes that were sent for it.
     fn inform_client(&mut self) -> usize {
         let (map, (known, whole)) = (self.world.machine.map(), &mut self.client);
         let Some(changes) = self.changes.since(known.epoch) else {
@@ -137,7 +137,7 @@ impl Growing {
         bytes(&changes)
     }
 
-    /// Grows to so many bricks. Returns the bytes that the last of them cost the client.
+    /// Grows to `count` bricks. Returns the bytes that the client was sent for the last one.
     fn grow_to(&mut self, count: usize) -> usize {
         let mut sent = 0;
         while self.bricks.len() < count {
@@ -150,7 +150,7 @@ impl Growing {
                 _ if newest % 100 == 51 => self.lose(newest - 10),
                 _ if newest % 10 == 3 => {
                     self.die(newest - 10);
-                    self.come_up(newest - 10);
+                    self.register(newest - 10);
                     self.finish_resyncs();
                 }
                 _ if newest % 10 == 6 => _ = self.full.insert(BrickId(newest as u32 / 4 * 2)),
@@ -170,7 +170,7 @@ impl Growing {
             assert_eq!(chains(layout, &self.world.machine.map()), *first, "file {file}");
             assert_eq!(chains(layout, &self.client.0), *first, "file {file}, by the client's map");
         }
-        self.world.sound();
+        self.world.assert_consistent();
     }
 }
 
@@ -191,7 +191,7 @@ fn a_cluster_grows_to_a_thousand_bricks() {
     cluster.assert_files_are_in_place();
 }
 
-/// The log of 0.1.0 has no command that allows compact tables, and files were written by the tables that it made.
+/// The log of 0.1.0 has no command that allows compact tables, and existing files depend on the tables that it made.
 #[test]
 fn an_old_cluster_keeps_its_tables_and_grows_on() {
     let mut cluster = Growing::new(World::new());

@@ -1,4 +1,4 @@
-//! A machine with a clock of its own, one call a line.
+//! A state machine with a simulated clock, and helpers that make each request one line.
 
 use std::sync::Arc;
 
@@ -137,10 +137,10 @@ impl<S: Write> World<S> {
     }
 
     pub fn as_session<T>(&mut self, session: SessionId, work: impl FnOnce(&mut Self) -> T) -> T {
-        let own = std::mem::replace(&mut self.session, session);
-        let done = work(self);
-        self.session = own;
-        done
+        let previous = std::mem::replace(&mut self.session, session);
+        let result = work(self);
+        self.session = previous;
+        result
     }
 
     pub fn evict(&mut self, session: SessionId) {
@@ -153,7 +153,7 @@ impl<S: Write> World<S> {
         Command { at: self.at(), who: Some(who), op: Op::Fs(request) }
     }
 
-    /// One verb, whether it changes or looks.
+    /// Applies a mutation, or answers a query from the store.
     pub fn fs(&mut self, request: FsRequest) -> Result<FsReply, Status> {
         if !request.is_change() {
             return look(&**self.machine.store(), &request).map_err(|fail| match fail {
@@ -168,7 +168,7 @@ impl<S: Write> World<S> {
         }
     }
 
-    /// A verb that fails by a rule.
+    /// Sends a request that must fail with a filesystem error, and returns the error.
     pub fn err(&mut self, request: FsRequest) -> FsError {
         match self.fs(request) {
             Err(Status::Fs(error)) => error,
@@ -256,8 +256,8 @@ impl<S: Write> World<S> {
         self.fs(FsRequest::Unlink { parent, name: name(text) }).map(|_| ())
     }
 
-    /// Has removed files kept for a day, however young they are.
-    pub fn keep_removed(&mut self, ino: Ino) {
+    /// Keeps removed files below `ino` in the trash for a day, whatever their age.
+    pub fn enable_trash(&mut self, ino: Ino) {
         self.set_trash(ino, TrashRule::Keep { for_s: 86_400, min_age_s: 0 }).unwrap();
     }
 
@@ -292,14 +292,14 @@ impl<S: Write> World<S> {
         }
     }
 
-    /// Paths of inodes; `?` where none is known.
+    /// The paths of inodes, with `?` for an inode that has no known path.
     pub fn paths(&self, inodes: &[Ino]) -> Vec<String> {
         let mut dirs = Default::default();
         let mut of = |ino: &Ino| path(&**self.machine.store(), *ino, &mut dirs).unwrap();
         inodes.iter().map(|ino| of(ino).map_or("?".into(), |path| String::from_utf8(path).unwrap())).collect()
     }
 
-    pub fn sound(&self) {
+    pub fn assert_consistent(&self) {
         let report = verify(&**self.machine.store()).unwrap();
         assert_eq!(report.problems, Vec::<String>::new());
     }

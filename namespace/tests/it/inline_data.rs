@@ -54,7 +54,7 @@ fn only_who_has_it_alone_brings_it() {
     let shared = world.file(ROOT, "shared");
     world.acquire_shared(shared);
     assert_eq!(world.try_store(shared, inline(b"small")), Err(Status::Malformed));
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn inline_data_that_is_replaced_moves_the_times() {
     let file = world.flush(ino, |empty| Flush { storage, written, ..empty });
     assert!(file.attr.ctime > set.ctime && file.attr.mtime > set.mtime);
     assert_eq!(file.inline.unwrap(), "other");
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn one_session_at_a_time_puts_it_on_bricks() {
     let moved = world.store_as(ino, Storage::Moved);
     assert_eq!((moved.inline, moved.attr.size, world.inline_data(ino)), (None, 5, None));
     assert_eq!(world.acquire_shared(ino).mode, WriteMode::Shared);
-    world.sound();
+    world.assert_consistent();
 }
 
 /// If the file stayed inline, readers would get zeros for everything that the client has written to the bricks.
@@ -112,24 +112,24 @@ fn a_resumed_lease_completes_the_move_to_the_bricks() {
     let (storage, written) = (Some(Storage::Moved), written(9000, world.at()));
     let file = world.flush(ino, |empty| Flush { storage, written, release: true, ..empty });
     assert_eq!((file.attr.size, file.inline), (9000, None));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// A file that is cut to nothing, or gone, leaves nothing here.
+/// Truncating a file to zero, or deleting it, removes its inline data.
 #[test]
 fn content_goes_with_its_file() {
     let mut world = World::new();
     let ino = world.inline_file();
     assert_eq!(world.set_size(ino, 3).size, 3);
     assert_eq!(world.set_size(ino, 6).size, 6);
-    assert_eq!(world.inline_data(ino).unwrap(), "hel", "zeros follow");
+    assert_eq!(world.inline_data(ino).unwrap(), "hel", "the bytes after the inline data are zeros");
     assert!(!world.set_size(ino, 0).kept && world.inline_data(ino).is_none());
     assert!(world.store_as(ino, inline(b"again")).attr.kept);
     world.release(ino);
     world.unlink(ROOT, "file").unwrap();
     world.op(Op::Reclaim(vec![ino])).unwrap();
     assert_eq!(world.err(FsRequest::GetContent { ino }), FsError::Stale);
-    world.sound();
+    world.assert_consistent();
 }
 
 /// An evicted holder may have copied the data to the bricks. That copy must not show when the file grows.
@@ -142,5 +142,5 @@ fn what_was_left_on_bricks_does_not_come_back() {
     world.session = world.open_session(2);
     assert!(world.set_size(ino, 0).kept && world.set_size(ino, 5).kept);
     assert_eq!(world.acquire(ino).inline, Some(Bytes::new()));
-    world.sound();
+    world.assert_consistent();
 }

@@ -1,4 +1,4 @@
-//! The change journal, as the state machine writes it.
+//! The change journal in the state machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ fn journal(world: &World) -> Journal {
     load(&**world.machine.store(), keys::JOURNAL).unwrap().unwrap()
 }
 
-fn told(world: &World, dir: Ino, after: Option<u64>, most: usize) -> Changes {
-    match changes(&**world.machine.store(), dir, after.map(JournalIndex), most) {
-        Ok(told) => told,
+fn events_after(world: &World, dir: Ino, after: Option<u64>, max: usize) -> Changes {
+    match changes(&**world.machine.store(), dir, after.map(JournalIndex), max) {
+        Ok(page) => page,
         Err(Fail::Status(status)) => panic!("{status}"),
         Err(Fail::Store(error)) => panic!("{error}"),
     }
@@ -34,7 +34,7 @@ fn listing(world: &mut World, dir: Ino) -> Listing {
     world.page(dir, DirCookie(0), 1000).0.into_iter().map(|entry| (entry.name, entry.ino)).collect()
 }
 
-/// What becomes of a listing by an entry, which must fit it.
+/// Applies a change event to a listing, and checks that the event is consistent with it.
 fn replay(listing: &mut Listing, change: &Change) {
     let Change { name, ino, what, .. } = change;
     match what {
@@ -55,7 +55,7 @@ fn replay(listing: &mut Listing, change: &Change) {
 
 #[derive(Debug, Clone, Copy)]
 struct Step {
-    verb: u8,
+    kind: u8,
     dir: usize,
     other: usize,
     x: usize,
@@ -67,7 +67,7 @@ const NAMES: [&str; 4] = ["a", "b", "c", ".brickyard.watch"];
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = (0..15u8, 0..6usize, 0..6usize, 0..4usize, 0..4usize, any::<u8>())
-        .prop_map(|(verb, dir, other, x, y, n)| Step { verb, dir, other, x, y, n });
+        .prop_map(|(kind, dir, other, x, y, n)| Step { kind, dir, other, x, y, n });
     prop::collection::vec(step, 1..120)
 }
 
@@ -77,7 +77,7 @@ fn request(world: &World, step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsReques
     let ino = inodes[usize::from(step.n) % inodes.len()];
     let empty = empty_flush(ino, world.grant(ino).unwrap_or_default());
     let new = new(0o755);
-    match step.verb {
+    match step.kind {
         0 | 1 => FsRequest::Mkdir { parent, name: x, new },
         2 => {
             let access = if step.n & 1 == 0 { Access::Write } else { Access::Read };
@@ -117,13 +117,13 @@ fn request(world: &World, step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsReques
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Whatever happens, the listing that a directory had at any moment and the entries after it give the one it has in
-    /// the end, each entry once and in order; what is refused leaves none. The same commands in other batches
-    /// make the same state. Also where removed files go to a trash.
+    /// Replaying the later events on any earlier listing of a directory gives its final listing, with each event once
+    /// and in order. A failed command adds no event. Other batch boundaries give the same state. All of this also
+    /// holds with a trash.
     #[test]
-    fn the_journal_gives_every_listing(steps in steps(), is_kept in any::<bool>()) {
+    fn the_journal_gives_every_listing(steps in steps(), has_trash in any::<bool>()) {
         let mut world = World::new();
-        if is_kept {
+        if has_trash {
             let rule = TrashRule::Keep { for_s: 1000, min_age_s: 0 };
             world.fs(FsRequest::SetTrash { ino: ROOT, rule }).unwrap();
         }
@@ -131,7 +131,7 @@ proptest! {
         let mut inodes = vec![world.file(ROOT, "f"), world.file(dirs[1], "g")];
         let begin = world.machine.store().dump();
         let mut commands: Vec<Command> = Vec::new();
-        let mut moments: Vec<(u64, BTreeMap<Ino, Listing>)> = Vec::new();
+        let mut snapshots: Vec<(u64, BTreeMap<Ino, Listing>)> = Vec::new();
         for step in &steps {
             let command = world.command(request(&world, step, &dirs, &inodes));
             commands.push(command.clone());
@@ -149,17 +149,17 @@ proptest! {
             }
             let now = journal(&world).newest().0;
             let listings = dirs.iter().map(|dir| (*dir, listing(&mut world, *dir))).collect();
-            moments.push((now, listings));
+            snapshots.push((now, listings));
         }
-        world.sound();
-        let (_, last) = moments.last().unwrap().clone();
+        world.assert_consistent();
+        let (_, last) = snapshots.last().unwrap().clone();
         let mut all = 0;
-        for (index, listings) in &moments {
+        for (index, listings) in &snapshots {
             for (dir, listed) in listings {
                 let (mut listed, mut at, mut entries) = (listed.clone(), *index, Vec::new());
-                // In pages, as a caller asks.
+                // Read in pages, as a client does.
                 loop {
-                    let page = told(&world, *dir, Some(at), 3);
+                    let page = events_after(&world, *dir, Some(at), 3);
                     prop_assert!(!page.lost && page.until.0 >= at);
                     at = page.until.0;
                     let end = page.changes.len() < 3;
@@ -176,7 +176,7 @@ proptest! {
         }
         prop_assert!(all > 0 || journal(&world).next <= JournalIndex(20));
         let again = Arc::new(MemStore::default());
-        begin.into_iter().for_each(|(key, value)| again.spoil(&key, Some(value)));
+        begin.into_iter().for_each(|(key, value)| again.put_raw(&key, Some(value)));
         let at = Timestamp::default();
         let mut other = Machine::open(again.clone(), CLUSTER, 2, at).unwrap();
         for part in commands.chunks(7) {
@@ -188,27 +188,28 @@ proptest! {
     }
 }
 
-/// Both sides of a rename name each other; an exchange takes no name away, and a file in its own place is no change.
+/// The two events of a rename refer to each other. An exchange removes no name, and a rename onto the same file is no
+/// event.
 #[test]
 fn renames_tell_both_sides() {
     let mut world = World::new();
     let (d, e) = (world.mkdir(ROOT, "d"), world.mkdir(ROOT, "e"));
     let (x, y) = (world.file(d, "x"), world.file(e, "y"));
     let from = journal(&world).newest().0;
-    let whats = |world: &World, dir: Ino, after: u64| -> Vec<(Vec<u8>, Ino, What)> {
-        let told = told(world, dir, Some(after), 99).changes.into_iter();
-        told.map(|(_, change)| (change.name.as_bytes().to_vec(), change.ino, change.what)).collect()
+    let events = |world: &World, dir: Ino, after: u64| -> Vec<(Vec<u8>, Ino, What)> {
+        let changes = events_after(world, dir, Some(after), 99).changes.into_iter();
+        changes.map(|(_, change)| (change.name.as_bytes().to_vec(), change.ino, change.what)).collect()
     };
     world.rename((d, "x"), (e, "y"), RenameMode::Replace).unwrap();
-    let gone = What::RenameFrom { dir: e, name: name("y") };
-    assert_eq!(whats(&world, d, from), [(b"x".to_vec(), x, gone)]);
-    assert_eq!(whats(&world, e, from), [(b"y".to_vec(), x, What::RenameTo { dir: d, name: name("x") })]);
+    let moved_out = What::RenameFrom { dir: e, name: name("y") };
+    assert_eq!(events(&world, d, from), [(b"x".to_vec(), x, moved_out)]);
+    assert_eq!(events(&world, e, from), [(b"y".to_vec(), x, What::RenameTo { dir: d, name: name("x") })]);
     let from = journal(&world).newest().0;
     let z = world.file(d, "z");
     world.rename((d, "z"), (e, "y"), RenameMode::Exchange).unwrap();
-    let came = What::RenameTo { dir: e, name: name("y") };
-    assert_eq!(whats(&world, d, from + 1), [(b"z".to_vec(), x, came)]);
-    assert_eq!(whats(&world, e, from), [(b"y".to_vec(), z, What::RenameTo { dir: d, name: name("z") })]);
+    let moved_in = What::RenameTo { dir: e, name: name("y") };
+    assert_eq!(events(&world, d, from + 1), [(b"z".to_vec(), x, moved_in)]);
+    assert_eq!(events(&world, e, from), [(b"y".to_vec(), z, What::RenameTo { dir: d, name: name("z") })]);
     world.fs(FsRequest::Link { ino: z, parent: e, name: name("same") }).unwrap();
     let from = journal(&world).newest().0;
     world.rename((e, "y"), (e, "same"), RenameMode::Replace).unwrap();
@@ -216,7 +217,7 @@ fn renames_tell_both_sides() {
     assert!(world.attr(y).nlink == 0);
 }
 
-/// Nothing can be called as what tells of changes, by whatever way; what is called so since before can go.
+/// No operation can create the name of the watch file. An entry that already has this name can be renamed.
 #[test]
 fn the_name_of_the_watch_is_not_made() {
     let mut world = World::new();
@@ -237,19 +238,19 @@ fn the_name_of_the_watch_is_not_made() {
     ] {
         assert_eq!(world.err(request), FsError::NotPermitted);
     }
-    let refused = world.rename((ROOT, "f"), (ROOT, ".brickyard.watch"), RenameMode::Replace);
-    assert_eq!(refused, Err(Status::Fs(FsError::NotPermitted)));
-    // As a state of before has it.
+    let rejected = world.rename((ROOT, "f"), (ROOT, ".brickyard.watch"), RenameMode::Replace);
+    assert_eq!(rejected, Err(Status::Fs(FsError::NotPermitted)));
+    // Give a file the name, as an older state may have.
     let store = world.machine.store().clone();
     let entry = store.get(&keys::entry(ROOT, &name("f"))).unwrap();
-    store.spoil(&keys::entry(ROOT, &watch), entry);
-    store.spoil(&keys::entry(ROOT, &name("f")), None);
+    store.put_raw(&keys::entry(ROOT, &watch), entry);
+    store.put_raw(&keys::entry(ROOT, &name("f")), None);
     world.rename((ROOT, ".brickyard.watch"), (ROOT, "g"), RenameMode::Replace).unwrap();
     assert_eq!(world.lookup(ROOT, "g").unwrap().ino, file);
 }
 
-/// Beyond its number or its age entries go, the oldest first and not all at once; changes of limits are taken, and
-/// senseless ones refused.
+/// Events beyond the limit of count or age are dropped in batches, the oldest first. The limits can be changed, and
+/// invalid ones are rejected.
 #[test]
 fn a_journal_is_cut_to_its_limits() {
     let mut world = World::new();
@@ -263,84 +264,84 @@ fn a_journal_is_cut_to_its_limits() {
     }
     let made = configure(&mut world, Some(1000), None);
     assert!(matches!(made, Ok(Outcome::Journal(Journal { most_entries: 1000, .. }))), "{made:?}");
-    let mut most = 0;
+    let mut longest = 0;
     let mut make = |world: &mut World, number: usize| {
         world.file(dirs[number % 2], &number.to_string());
         let kept = journal(world);
-        most = most.max(kept.next.0 - kept.first.0);
+        longest = longest.max(kept.next.0 - kept.first.0);
     };
     for number in 0..4000 {
         make(&mut world, number);
     }
     let kept = journal(&world);
     assert!(kept.next.0 - kept.first.0 >= 1000 - 1);
-    world.sound();
-    // A second a command.
+    world.assert_consistent();
+    // The clock advances by one second for each command.
     configure(&mut world, None, Some(300)).unwrap();
     for number in 4000..6000 {
         make(&mut world, number);
     }
-    assert!(most <= 1000 + TRIM_EVERY, "{most}");
+    assert!(longest <= 1000 + TRIM_EVERY, "{longest}");
     let kept = journal(&world);
     assert!((300..=300 + TRIM_EVERY).contains(&(kept.next.0 - kept.first.0)), "{kept:?}");
     let store = world.machine.store();
     assert_eq!(store.all(b"J").unwrap().len() as u64, kept.next.0 - kept.first.0);
-    world.sound();
-    // It goes on where it was after a restart.
+    world.assert_consistent();
+    // The indexes continue after a restart.
     world.reopen();
     world.file(ROOT, "last");
     assert_eq!(journal(&world).next.0, kept.next.0 + 1);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Who asks from an index that is not kept, or was never given, is told so.
+/// A read from an index that was dropped, or that was never assigned, reports lost events.
 #[test]
 fn what_is_not_kept_is_lost() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "d");
-    let all = told(&world, ROOT, Some(0), 99);
+    let all = events_after(&world, ROOT, Some(0), 99);
     assert!(!all.lost && all.changes.len() == 1);
-    assert!(told(&world, ROOT, Some(2), 99).lost);
+    assert!(events_after(&world, ROOT, Some(2), 99).lost);
     world.op(Op::Journal(JournalChange { most_entries: Some(TRIM_EVERY), most_age_s: None })).unwrap();
     for number in 0..3 * TRIM_EVERY {
         world.file(dir, &number.to_string());
     }
     let kept = journal(&world);
-    let lost = told(&world, dir, Some(kept.first.0 - 2), 99);
+    let lost = events_after(&world, dir, Some(kept.first.0 - 2), 99);
     assert_eq!((lost.lost, lost.until, lost.changes.len()), (true, kept.newest(), 0));
-    let oldest = told(&world, dir, Some(kept.first.0 - 1), 99);
+    let oldest = events_after(&world, dir, Some(kept.first.0 - 1), 99);
     assert_eq!((oldest.lost, oldest.changes[0].0, oldest.changes.len()), (false, kept.first, 99));
     assert_eq!(oldest.until.0, kept.first.0 + 98);
-    let beyond = told(&world, dir, Some(kept.newest().0), 99);
+    let beyond = events_after(&world, dir, Some(kept.newest().0), 99);
     assert_eq!((beyond.lost, beyond.until), (false, kept.newest()));
-    assert!(told(&world, dir, Some(kept.next.0), 99).lost);
-    // What was not looked at is passed by: an idle directory is not lost.
-    assert_eq!(told(&world, ROOT, Some(kept.newest().0), 99).until, kept.newest());
+    assert!(events_after(&world, dir, Some(kept.next.0), 99).lost);
+    // The position also advances past other directories' events, so the watcher of an idle directory loses nothing.
+    assert_eq!(events_after(&world, ROOT, Some(kept.newest().0), 99).until, kept.newest());
 }
 
-/// In a state of before there was a journal nothing is noted until a command has it begin; what happened before is lost to
-/// who asks for it.
+/// A state from before the journal existed records nothing until a command starts the journal. A read of earlier
+/// events reports them as lost.
 #[test]
 fn a_state_without_a_journal_gets_one() {
     let mut old = World::new();
     let store = old.machine.store().clone();
-    store.spoil(keys::JOURNAL, None);
+    store.put_raw(keys::JOURNAL, None);
     old.reopen();
     old.file(ROOT, "before");
-    old.sound();
+    old.assert_consistent();
     assert!(store.all(b"J").unwrap().is_empty() && store.all(b"E").unwrap().is_empty());
     let not_yet = changes(&*store, ROOT, None, 9);
     assert!(matches!(not_yet, Err(Fail::Status(Status::Busy))));
     old.op(Op::Journal(JournalChange::default())).unwrap();
-    assert!(told(&old, ROOT, Some(0), 99).lost);
-    let now = told(&old, ROOT, None, 99).until;
+    assert!(events_after(&old, ROOT, Some(0), 99).lost);
+    let now = events_after(&old, ROOT, None, 99).until;
     old.file(ROOT, "f");
-    assert_eq!(told(&old, ROOT, Some(now.0), 99).changes.len(), 1);
-    assert!(told(&old, ROOT, Some(0), 99).lost);
-    old.sound();
+    assert_eq!(events_after(&old, ROOT, Some(now.0), 99).changes.len(), 1);
+    assert!(events_after(&old, ROOT, Some(0), 99).lost);
+    old.assert_consistent();
 }
 
-/// A directory that was removed has its last entries, and says that none will follow; what is no directory has none.
+/// A removed directory returns its last events and reports that it is gone. Watching a file fails.
 #[test]
 fn a_removed_directory_is_gone() {
     let mut world = World::new();
@@ -353,16 +354,16 @@ fn a_removed_directory_is_gone() {
         if freed {
             world.op(Op::Reclaim(vec![dir])).unwrap();
         }
-        let last = told(&world, dir, Some(before), 99);
+        let last = events_after(&world, dir, Some(before), 99);
         assert_eq!((last.gone, last.changes.len()), (true, 2));
-        let part = told(&world, dir, Some(before), 1);
+        let part = events_after(&world, dir, Some(before), 1);
         assert_eq!((part.gone, part.changes.len()), (false, 1));
     }
     let store = world.machine.store().clone();
     assert!(matches!(changes(&*store, dir, None, 9), Err(Fail::Status(Status::Fs(FsError::Stale)))));
     let file = world.file(ROOT, "f");
-    let refused = changes(&*store, file, None, 9);
-    assert!(matches!(refused, Err(Fail::Status(Status::Fs(FsError::NotDirectory)))));
+    let rejected = changes(&*store, file, None, 9);
+    assert!(matches!(rejected, Err(Fail::Status(Status::Fs(FsError::NotDirectory)))));
 }
 
 #[test]
@@ -371,9 +372,9 @@ fn the_whole_journal_is_read_in_pages() {
     let dir = world.mkdir(ROOT, "dir");
     world.file(dir, "file");
     world.file(ROOT, "other");
-    let read = |after, most| {
+    let read = |after, max| {
         let page =
-            namespace::tree::replicated::journal::page(world.store(), wire::id::JournalIndex(after), most)
+            namespace::tree::replicated::journal::page(world.store(), wire::id::JournalIndex(after), max)
                 .unwrap();
         page.entries.into_iter().map(|(dir, change)| (dir, change.name)).collect::<Vec<_>>()
     };

@@ -13,7 +13,7 @@ enum Change {
     Make(u8),
     Remove(u8),
     Rename(u8, u8),
-    /// A new file takes the place of one of the names that stay.
+    /// Another file replaces one of the stable names.
     ReplaceStable(u8),
     ExchangeStable(u8, u8),
 }
@@ -31,8 +31,7 @@ fn change() -> impl Strategy<Value = Change> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Names that exist all the while come exactly once, though
-    /// others come and go between the pages.
+    /// A name that exists throughout a listing appears exactly once, while other names change between the pages.
     #[test]
     fn listings_skip_and_double_nothing(
         changes in prop::collection::vec(prop::collection::vec(change(), 0..6), 1..30),
@@ -60,7 +59,7 @@ proptest! {
                 break;
             }
             for change in rounds.next().unwrap_or_default() {
-                // Whether a change is possible depends on the ones before; either is fine.
+                // A change may fail because of the earlier ones, which does not matter here.
                 let _ = match change {
                     Change::Make(a) => {
                         if world.lookup(dir, &format!("v{a}")).is_err() {
@@ -87,11 +86,11 @@ proptest! {
         for name in &stable {
             prop_assert_eq!(seen.get(name), Some(&1), "{}", name);
         }
-        world.sound();
+        world.assert_consistent();
     }
 }
 
-/// A loop that renames every file it lists ends, each file being seen once.
+/// A loop that renames every file that it lists terminates, and sees each file once.
 #[test]
 fn renaming_what_is_listed_ends() {
     let mut world = World::new();

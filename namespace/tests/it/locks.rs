@@ -1,4 +1,4 @@
-//! Locks, as the state machine sees them.
+//! File locks in the state machine.
 
 use std::collections::BTreeMap;
 
@@ -13,38 +13,38 @@ use crate::harness::{ROOT, World};
 
 const BYTES: u64 = 12;
 
-/// Somebody: which of two sessions, which of two owners there, through which of two open files.
+/// A locker: the index of its session, its lock owner and its file handle. Each has two values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Who(usize, u64, u64);
+struct Locker(usize, u64, u64);
 
 #[derive(Debug, Clone)]
 enum Step {
-    Lock(Who, LockKind, LockRange, LockMode),
-    Unlock(Who, LockKind, LockRange),
-    Drop(Who),
-    /// The session ends, cleanly or not, and begins anew.
+    Lock(Locker, LockKind, LockRange, LockMode),
+    Unlock(Locker, LockKind, LockRange),
+    Drop(Locker),
+    /// The session ends, cleanly or not, and the client opens a new one.
     End(usize, bool),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let who = (0..2usize, 0..2u64, 0..2u64).prop_map(|(s, o, h)| Who(s, o, h));
+    let locker = (0..2usize, 0..2u64, 0..2u64).prop_map(|(s, o, h)| Locker(s, o, h));
     let range = (0..BYTES, 1..BYTES)
         .prop_map(|(start, len)| LockRange { start, end: (start + len - 1).min(BYTES - 1) });
     let kind = prop_oneof![Just(LockKind::Flock), Just(LockKind::Range), Just(LockKind::Range)];
     let mode = prop_oneof![Just(LockMode::Shared), Just(LockMode::Exclusive)];
     let lock =
-        (who.clone(), kind.clone(), range.clone(), mode).prop_map(|(w, k, r, m)| Step::Lock(w, k, r, m));
-    let unlock = (who.clone(), kind, range).prop_map(|(w, k, r)| Step::Unlock(w, k, r));
+        (locker.clone(), kind.clone(), range.clone(), mode).prop_map(|(w, k, r, m)| Step::Lock(w, k, r, m));
+    let unlock = (locker.clone(), kind, range).prop_map(|(w, k, r)| Step::Unlock(w, k, r));
     let step = prop_oneof![
         6 => lock,
         3 => unlock,
-        1 => who.prop_map(Step::Drop),
+        1 => locker.prop_map(Step::Drop),
         1 => (0..2usize, any::<bool>()).prop_map(|(s, clean)| Step::End(s, clean)),
     ];
     proptest::collection::vec(step, 1..60)
 }
 
-/// Of every kind and byte, who holds it: session, owner, through which open file, and how.
+/// The holders of each byte, for each kind of lock: session, owner, file handle and mode.
 type Model = BTreeMap<(LockKind, u64), Vec<(usize, u64, u64, LockMode)>>;
 
 fn whole(kind: LockKind, range: LockRange) -> LockRange {
@@ -62,8 +62,8 @@ fn cells(
         .map(|(_, v)| v)
 }
 
-fn wish(ino: Ino, who: Who, kind: LockKind, range: LockRange, mode: LockMode) -> LockWish {
-    let (owner, handle) = (LockOwner(who.1), LockHandle(who.2));
+fn lock_request(ino: Ino, locker: Locker, kind: LockKind, range: LockRange, mode: LockMode) -> LockWish {
+    let (owner, handle) = (LockOwner(locker.1), LockHandle(locker.2));
     LockWish { ino, kind, owner, handle, range, mode, pid: 7 }
 }
 
@@ -88,13 +88,13 @@ impl Locks {
 
     fn lock(
         &mut self,
-        who: Who,
+        locker: Locker,
         kind: LockKind,
         range: LockRange,
         mode: LockMode,
     ) -> Result<FsReply, Status> {
-        let wish = wish(self.ino, who, kind, range, mode);
-        self.call(who.0, FsRequest::Lock(wish))
+        let request = lock_request(self.ino, locker, kind, range, mode);
+        self.call(locker.0, FsRequest::Lock(request))
     }
 
     fn held(&mut self) -> Vec<(LockKind, LockHeld)> {
@@ -104,12 +104,12 @@ impl Locks {
         }
     }
 
-    /// Of every kind and byte who holds it, by what the machine says.
+    /// The holders of each byte according to the state machine.
     fn seen(&mut self) -> Model {
         let mut seen = empty();
         for (kind, lock) in self.held() {
             let session =
-                self.sessions.iter().position(|s| *s == lock.session).expect("a session that is over");
+                self.sessions.iter().position(|s| *s == lock.session).expect("an ended session holds a lock");
             for cell in cells(&mut seen, kind, lock.range) {
                 cell.push((session, lock.owner.0, lock.handle.0, lock.mode));
                 cell.sort_by_key(|c| (c.0, c.1, c.2));
@@ -125,68 +125,69 @@ fn empty() -> Model {
 }
 
 proptest! {
-    /// Whatever is locked, given up, dropped and ended: of every byte those hold it who should, and a lock is refused just
-    /// where another owner's excludes it.
+    /// After any sequence of locks, unlocks, closes and session ends, each byte has the holders that the model
+    /// predicts. A lock is denied exactly when it conflicts with another owner's.
     #[test]
     fn locks_match_the_model(steps in steps()) {
         let mut locks = Locks::new();
         let mut model = empty();
         for step in steps {
             match step {
-                Step::Lock(who, kind, range, mode) => {
+                Step::Lock(locker, kind, range, mode) => {
                     let range = whole(kind, range);
-                    let own = |c: &(usize, u64, u64, LockMode)| (c.0, c.1) == (who.0, who.1);
+                    let own = |c: &(usize, u64, u64, LockMode)| (c.0, c.1) == (locker.0, locker.1);
                     if kind == LockKind::Flock {
                         cells(&mut model, kind, range).for_each(|cell| cell.retain(|c| !own(c)));
                     }
-                    let refused = cells(&mut model, kind, range).any(|cell| cell.iter().any(|c| !own(c) && c.3.excludes(mode)));
-                    match locks.lock(who, kind, range, mode).unwrap() {
+                    let conflicts = cells(&mut model, kind, range).any(|cell| cell.iter().any(|c| !own(c) && c.3.excludes(mode)));
+                    match locks.lock(locker, kind, range, mode).unwrap() {
                         FsReply::Locked { .. } => {
-                            prop_assert!(!refused, "{who:?} got {range:?}");
+                            prop_assert!(!conflicts, "{locker:?} got {range:?}");
                             for cell in cells(&mut model, kind, range) {
                                 cell.retain(|c| !own(c));
-                                cell.push((who.0, who.1, who.2, mode));
+                                cell.push((locker.0, locker.1, locker.2, mode));
                                 cell.sort_by_key(|c| (c.0, c.1, c.2));
                             }
                         }
                         FsReply::LockedBy(Some(other)) => {
-                            prop_assert!(refused, "{who:?} did not get {range:?}");
+                            prop_assert!(conflicts, "{locker:?} did not get {range:?}");
                             prop_assert!(other.range.overlaps(range) && other.mode.excludes(mode));
                         }
                         other => panic!("{other:?}"),
                     }
                 }
-                Step::Unlock(who, kind, range) => {
+                Step::Unlock(locker, kind, range) => {
                     let range = whole(kind, range);
-                    let (ino, owner) = (locks.ino, LockOwner(who.1));
-                    locks.call(who.0, FsRequest::Unlock { ino, kind, owner, range }).unwrap();
-                    cells(&mut model, kind, range).for_each(|cell| cell.retain(|c| (c.0, c.1) != (who.0, who.1)));
+                    let (ino, owner) = (locks.ino, LockOwner(locker.1));
+                    locks.call(locker.0, FsRequest::Unlock { ino, kind, owner, range }).unwrap();
+                    cells(&mut model, kind, range).for_each(|cell| cell.retain(|c| (c.0, c.1) != (locker.0, locker.1)));
                 }
-                Step::Drop(who) => {
-                    let (ino, handle) = (locks.ino, LockHandle(who.2));
-                    locks.call(who.0, FsRequest::DropLocks { ino, handle }).unwrap();
-                    model.values_mut().for_each(|cell| cell.retain(|c| (c.0, c.2) != (who.0, who.2)));
+                Step::Drop(locker) => {
+                    let (ino, handle) = (locks.ino, LockHandle(locker.2));
+                    locks.call(locker.0, FsRequest::DropLocks { ino, handle }).unwrap();
+                    model.values_mut().for_each(|cell| cell.retain(|c| (c.0, c.2) != (locker.0, locker.2)));
                 }
                 Step::End(session, clean) => {
-                    let gone = locks.sessions[session];
-                    locks.world.op(Op::EndSession { session: gone, clean }).unwrap();
+                    let ended = locks.sessions[session];
+                    locks.world.op(Op::EndSession { session: ended, clean }).unwrap();
                     locks.sessions[session] = locks.world.open_session(11 + session as u8);
                     model.values_mut().for_each(|cell| cell.retain(|c| c.0 != session));
                 }
             }
             prop_assert_eq!(&locks.seen(), &model);
-            locks.world.sound();
+            locks.world.assert_consistent();
         }
         locks.world.reopen();
         prop_assert_eq!(&locks.seen(), &model);
     }
 }
 
-/// Every grant has a number of its own, higher than all before, on whatever file; what is held tells the last one.
+/// Each grant has a higher generation than all earlier ones, across files. A merged lock has that of its latest
+/// grant.
 #[test]
 fn generations_grow() {
     let mut locks = Locks::new();
-    let (one, other) = (Who(0, 1, 1), Who(1, 1, 1));
+    let (one, other) = (Locker(0, 1, 1), Locker(1, 1, 1));
     let granted = |reply: Result<FsReply, Status>| match reply.unwrap() {
         FsReply::Locked { generation, .. } => generation,
         other => panic!("{other:?}"),
@@ -202,116 +203,118 @@ fn generations_grow() {
     locks.ino = file;
     locks.call(1, FsRequest::DropLocks { ino: file, handle: LockHandle(1) }).unwrap();
     let last = granted(locks.lock(one, LockKind::Range, high, LockMode::Exclusive));
-    // Both are one now, of the later number.
+    // The two ranges have merged, under the later generation.
     let held = locks.held();
     assert_eq!(held.len(), 1, "{held:?}");
     assert_eq!((held[0].1.range, held[0].1.generation), (LockRange { start: 0, end: 9 }, last));
     assert_eq!(last, LockGeneration(4));
 }
 
-/// What makes no sense is refused, and a file has so many locks and no more; locks live on without a name and end with
-/// the file.
+/// Invalid ranges are rejected, and the number of locks on a file is limited. Locks survive an unlink and end when
+/// the file is freed.
 #[test]
 fn locks_have_limits() {
     let mut locks = Locks::new();
-    let who = Who(0, 1, 1);
-    let refused = |reply: Result<FsReply, Status>, error: FsError| assert_eq!(reply, Err(Status::Fs(error)));
+    let locker = Locker(0, 1, 1);
+    let assert_fails =
+        |reply: Result<FsReply, Status>, error: FsError| assert_eq!(reply, Err(Status::Fs(error)));
     let backwards = LockRange { start: 5, end: 4 };
-    refused(locks.lock(who, LockKind::Range, backwards, LockMode::Shared), FsError::Invalid);
+    assert_fails(locks.lock(locker, LockKind::Range, backwards, LockMode::Shared), FsError::Invalid);
     let part = LockRange { start: 0, end: 4 };
-    refused(locks.lock(who, LockKind::Flock, part, LockMode::Shared), FsError::Invalid);
-    let most = namespace::config::LOCKS_A_FILE as u64;
-    for n in 0..most {
+    assert_fails(locks.lock(locker, LockKind::Flock, part, LockMode::Shared), FsError::Invalid);
+    let max = namespace::config::LOCKS_A_FILE as u64;
+    for n in 0..max {
         let byte = LockRange { start: n * 2, end: n * 2 };
         assert!(matches!(
-            locks.lock(who, LockKind::Range, byte, LockMode::Shared),
+            locks.lock(locker, LockKind::Range, byte, LockMode::Shared),
             Ok(FsReply::Locked { .. })
         ));
     }
-    let beyond = LockRange { start: most * 2, end: most * 2 };
-    refused(locks.lock(who, LockKind::Range, beyond, LockMode::Shared), FsError::NoLocks);
-    assert_eq!(locks.held().len() as u64, most);
+    let beyond = LockRange { start: max * 2, end: max * 2 };
+    assert_fails(locks.lock(locker, LockKind::Range, beyond, LockMode::Shared), FsError::NoLocks);
+    assert_eq!(locks.held().len() as u64, max);
     let all = LockRange::ALL;
-    assert!(matches!(locks.lock(who, LockKind::Range, all, LockMode::Shared), Ok(FsReply::Locked { .. })));
+    assert!(matches!(locks.lock(locker, LockKind::Range, all, LockMode::Shared), Ok(FsReply::Locked { .. })));
     assert_eq!(locks.held().len(), 1);
     locks.world.unlink(ROOT, "f").unwrap();
     assert_eq!(locks.held().len(), 1);
     locks.world.op(Op::Reclaim(vec![locks.ino])).unwrap();
     assert_eq!(locks.held(), []);
-    locks.world.sound();
-    refused(locks.lock(who, LockKind::Range, all, LockMode::Shared), FsError::Stale);
+    locks.world.assert_consistent();
+    assert_fails(locks.lock(locker, LockKind::Range, all, LockMode::Shared), FsError::Stale);
 }
 
-/// Who takes over the lock of a session that was ended is told of the map that blocks it.
+/// A grant names a map epoch that blocks the evicted session which held the lock.
 #[test]
 fn a_grant_names_the_map() {
     let mut locks = Locks::new();
-    let (one, other) = (Who(0, 1, 1), Who(1, 1, 1));
+    let (one, other) = (Locker(0, 1, 1), Locker(1, 1, 1));
     let all = LockRange::ALL;
     locks.lock(one, LockKind::Flock, all, LockMode::Exclusive).unwrap();
-    let gone = locks.sessions[0];
-    locks.world.op(Op::EndSession { session: gone, clean: false }).unwrap();
+    let ended = locks.sessions[0];
+    locks.world.op(Op::EndSession { session: ended, clean: false }).unwrap();
     let FsReply::Locked { map, .. } = locks.lock(other, LockKind::Flock, all, LockMode::Exclusive).unwrap()
     else {
-        panic!("the lock of a session that is over is held");
+        panic!("the ended session still holds the lock");
     };
     let now = locks.world.machine.map();
-    assert!(map == now.epoch && now.blocked.since(gone).is_some_and(|since| since <= map));
+    assert!(map == now.epoch && now.blocked.since(ended).is_some_and(|since| since <= map));
 }
 
-/// Invariant 6: a lock that is broken stays until its open file has given up all it holds; that file gets no more, and neither does its
-/// owner by another one; others are as they were.
+/// Invariant 6 of `coherence::replicated::locks`. A broken lock stays until its file handle has released all its
+/// locks. Until then the handle gets no new lock, nor does its owner through another handle. Other lockers are
+/// unaffected.
 #[test]
 fn a_broken_lock_is_held_until_its_file_gives_it_up() {
     let mut locks = Locks::new();
-    let (holder, beside, other) = (Who(0, 1, 1), Who(0, 2, 2), Who(1, 1, 1));
+    let (holder, neighbour, other) = (Locker(0, 1, 1), Locker(0, 2, 2), Locker(1, 1, 1));
     let part = |n: u64| LockRange { start: n * 10, end: n * 10 + 4 };
     let (kind, mode) = (LockKind::Range, LockMode::Exclusive);
-    for (who, n) in [(holder, 0), (holder, 1), (beside, 2)] {
-        assert!(matches!(locks.lock(who, kind, part(n), mode), Ok(FsReply::Locked { .. })));
+    for (locker, n) in [(holder, 0), (holder, 1), (neighbour, 2)] {
+        assert!(matches!(locks.lock(locker, kind, part(n), mode), Ok(FsReply::Locked { .. })));
     }
     let ino = locks.ino;
     let broken = locks.held()[0].1;
-    let order = |generation| FsRequest::BreakLock { ino, generation };
+    let break_lock = |generation| FsRequest::BreakLock { ino, generation };
     assert_eq!(
-        locks.call(1, order(LockGeneration(broken.generation.0 + 100))),
+        locks.call(1, break_lock(LockGeneration(broken.generation.0 + 100))),
         Err(Status::Fs(FsError::NoAttribute))
     );
     let at = locks.world.at();
     locks.world.session = locks.sessions[1];
-    let command = locks.world.command(order(broken.generation));
+    let command = locks.world.command(break_lock(broken.generation));
     let applied = locks.world.batch(vec![Command { at, ..command }]);
     assert_eq!((applied.answers[0].is_ok(), applied.effects.recalled), (true, vec![locks.sessions[0]]));
-    // Once more is nothing more, and it is remembered.
-    locks.call(1, order(broken.generation)).unwrap();
+    // Breaking the lock again changes nothing, and the recall survives a restart.
+    locks.call(1, break_lock(broken.generation)).unwrap();
     locks.world.reopen();
     let recalls =
         |locks: &Locks, n: usize| recalls(&**locks.world.machine.store(), locks.sessions[n]).unwrap();
     assert_eq!(recalls(&locks, 0), [Recall { ino, handle: LockHandle(1) }]);
     assert_eq!(recalls(&locks, 1), []);
-    let by = |reply: Result<FsReply, Status>| match reply {
+    let blocked_by = |reply: Result<FsReply, Status>| match reply {
         Ok(FsReply::LockedBy(Some(lock))) => (lock.session, lock.handle),
         other => panic!("{other:?}"),
     };
-    let whose = (locks.sessions[0], LockHandle(1));
-    assert_eq!(by(locks.lock(holder, kind, part(3), mode)), whose);
-    assert_eq!(by(locks.lock(Who(0, 1, 3), kind, part(0), mode)), whose);
-    assert_eq!(by(locks.lock(other, kind, part(0), mode)), whose);
-    assert!(matches!(locks.lock(beside, kind, part(4), mode), Ok(FsReply::Locked { .. })));
+    let blocker = (locks.sessions[0], LockHandle(1));
+    assert_eq!(blocked_by(locks.lock(holder, kind, part(3), mode)), blocker);
+    assert_eq!(blocked_by(locks.lock(Locker(0, 1, 3), kind, part(0), mode)), blocker);
+    assert_eq!(blocked_by(locks.lock(other, kind, part(0), mode)), blocker);
+    assert!(matches!(locks.lock(neighbour, kind, part(4), mode), Ok(FsReply::Locked { .. })));
     assert!(matches!(locks.lock(other, kind, part(5), mode), Ok(FsReply::Locked { .. })));
-    locks.world.sound();
-    // Giving up a part is not all.
+    locks.world.assert_consistent();
+    // Releasing one range does not end the recall.
     locks.call(0, FsRequest::Unlock { ino, kind, owner: LockOwner(1), range: part(0) }).unwrap();
     assert_eq!(recalls(&locks, 0).len(), 1);
     locks.call(0, FsRequest::DropLocks { ino, handle: LockHandle(1) }).unwrap();
     assert_eq!(recalls(&locks, 0), []);
     assert!(matches!(locks.lock(other, kind, part(0), mode), Ok(FsReply::Locked { .. })));
-    // With its session.
+    // A recall also ends with its session.
     let generation =
         locks.held().into_iter().find(|(_, lock)| lock.session == locks.sessions[0]).unwrap().1.generation;
-    locks.call(1, order(generation)).unwrap();
-    let gone = locks.sessions[0];
-    locks.world.op(Op::EndSession { session: gone, clean: false }).unwrap();
+    locks.call(1, break_lock(generation)).unwrap();
+    let ended = locks.sessions[0];
+    locks.world.op(Op::EndSession { session: ended, clean: false }).unwrap();
     assert_eq!(recalls(&locks, 0), []);
-    locks.world.sound();
+    locks.world.assert_consistent();
 }

@@ -1,7 +1,7 @@
-//! The metadata service from outside: its state machine against a model, its service over the net.
+//! Integration tests of the namespace: the state machine against a model, and the service over an in-memory network.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-// The crate as its users call it.
+// The tests import the crate under the name that its users give it.
 extern crate brickyard_namespace as namespace;
 
 mod brick_lifecycle;

@@ -1,4 +1,4 @@
-//! A filesystem as a child would build it, to compare with.
+//! A naive model of the filesystem, to compare the state machine with.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +74,7 @@ impl Model {
         if node.kind == FileKind::Directory { Ok(node) } else { Err(FsError::NotDirectory) }
     }
 
-    /// How often the inode is named anywhere.
+    /// The number of directory entries that refer to the inode.
     pub fn names_of(&self, ino: u64) -> u32 {
         self.nodes.values().flat_map(|n| n.names.values()).filter(|i| **i == ino).count() as u32
     }
@@ -83,7 +83,7 @@ impl Model {
         ino != 1 && self.names_of(ino) == 0
     }
 
-    /// What stat must say.
+    /// The link count that `stat` must report.
     pub fn nlink(&self, ino: u64) -> u32 {
         let node = &self.nodes[&ino];
         if self.is_removed(ino) {
@@ -120,10 +120,10 @@ impl Model {
         let inherits = dir.mode & 0o2000 != 0;
         let gid = if inherits { dir.gid } else { 20 };
         dir.names.insert(name.to_owned(), self.next);
-        let sticky_group = if kind == FileKind::Directory && inherits { 0o2000 } else { 0 };
+        let set_gid = if kind == FileKind::Directory && inherits { 0o2000 } else { 0 };
         let node = Node {
             kind,
-            mode: mode | sticky_group,
+            mode: mode | set_gid,
             gid,
             size: 0,
             names: BTreeMap::new(),

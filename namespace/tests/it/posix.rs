@@ -1,4 +1,4 @@
-//! Verbs to the letter, one story each.
+//! The POSIX semantics of each operation, one scenario a test.
 
 use bytes::Bytes;
 use namespace::command::Op;
@@ -13,7 +13,7 @@ fn changes() -> AttrChanges {
     AttrChanges::default()
 }
 
-/// Making and removing moves the times of the directory and the links of inodes as POSIX says.
+/// Creating and removing names updates times and link counts as POSIX specifies.
 #[test]
 fn times_and_links_move_together() {
     let mut world = World::new();
@@ -35,10 +35,10 @@ fn times_and_links_move_together() {
     world.rename((dir, "g"), (dir, "h"), RenameMode::Replace).unwrap();
     let moved = world.attr(file);
     assert!(moved.ctime > old.ctime && moved.mtime == old.mtime);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// A path follows its file through renames of it and of what it is in. Removed names lead nowhere.
+/// A file's path follows renames of the file and of its ancestors. An unlinked file has no path.
 #[test]
 fn paths_lead_to_their_inodes() {
     let mut world = World::new();
@@ -58,13 +58,13 @@ fn paths_lead_to_their_inodes() {
     assert_eq!(world.paths(&[one]), ["/a/link"]);
     world.unlink(sub, "other").unwrap();
     assert_eq!(world.paths(&[one]), ["/a/link"]);
-    world.sound();
+    world.assert_consistent();
     world.unlink(a, "link").unwrap();
     assert_eq!(world.paths(&[one, Ino(1 << 40)]), ["?", "?"]);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// A file without a name: it is freed when it is closed, unless it was given one by who has it open.
+/// An unnamed file (`O_TMPFILE`) is freed when it is closed, unless the session that has it open links it.
 #[test]
 fn a_file_is_made_without_a_name() {
     let mut world = World::new();
@@ -73,13 +73,13 @@ fn a_file_is_made_without_a_name() {
     let (kept, lost) = (make(&mut world), make(&mut world));
     assert_eq!((kept.nlink, kept.mode, kept.uid, kept.kind), (0, 0o644, 10, FileKind::File));
     assert_eq!(world.attr(dir).size, 0);
-    world.sound();
+    world.assert_consistent();
     let reclaim = |world: &mut World| {
         world.op(Op::Reclaim(vec![kept.ino, lost.ino])).unwrap();
     };
     reclaim(&mut world);
     let link = |ino| FsRequest::Link { ino, parent: dir, name: name("named") };
-    // Somebody else cannot name what it does not have open.
+    // A session that does not have the file open cannot link it.
     let (session, other) = (world.session, world.open_session(2));
     world.session = other;
     assert_eq!(world.err(link(kept.ino)), FsError::NotFound);
@@ -95,16 +95,17 @@ fn a_file_is_made_without_a_name() {
     reclaim(&mut world);
     assert_eq!(world.attr(kept.ino).nlink, 1);
     assert_eq!(world.err(FsRequest::GetAttr { ino: lost.ino }), FsError::Stale);
-    world.sound();
+    world.assert_consistent();
     world.unlink(dir, "named").unwrap();
     reclaim(&mut world);
     assert_eq!(world.err(FsRequest::GetAttr { ino: kept.ino }), FsError::Stale);
-    world.sound();
+    world.assert_consistent();
     world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir") }).unwrap();
     assert_eq!(world.err(FsRequest::CreateUnnamed { parent: dir, new: new(0o644) }), FsError::NotFound);
 }
 
-/// A rename that leaves a whiteout, over a name and to a new one; one onto its own twin leaves none.
+/// A rename leaves a whiteout whether or not the target exists. A rename onto a hard link of the same file leaves
+/// none.
 #[test]
 fn a_rename_may_leave_a_whiteout() {
     let mut world = World::new();
@@ -114,33 +115,33 @@ fn a_rename_may_leave_a_whiteout() {
         assert_eq!(world.lookup(ROOT, to).unwrap().ino, file);
         let left = world.lookup(ROOT, "f").unwrap();
         assert_eq!((left.kind, left.rdev, left.mode, left.nlink), (FileKind::CharDevice, 0, 0, 1));
-        world.sound();
+        world.assert_consistent();
         world.rename((ROOT, to), (ROOT, "f"), RenameMode::Replace).unwrap();
     }
     assert_eq!(world.attr(other).nlink, 0);
     world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("twin") }).unwrap();
     world.rename((ROOT, "f"), (ROOT, "twin"), RenameMode::Whiteout).unwrap();
     assert_eq!(world.lookup(ROOT, "f").unwrap().ino, file);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// The same where nothing may be replaced: what is refused leaves no whiteout either.
+/// With `RENAME_NOREPLACE`, a failed rename leaves no whiteout.
 #[test]
 fn a_whiteout_is_left_only_where_nothing_was_replaced() {
     let mut world = World::new();
     let (file, other) = (world.file(ROOT, "f"), world.file(ROOT, "other"));
-    let refused = world.rename((ROOT, "f"), (ROOT, "other"), RenameMode::NoReplaceWhiteout);
-    assert_eq!(refused, Err(Status::Fs(FsError::Exists)));
+    let rejected = world.rename((ROOT, "f"), (ROOT, "other"), RenameMode::NoReplaceWhiteout);
+    assert_eq!(rejected, Err(Status::Fs(FsError::Exists)));
     assert_eq!(world.lookup(ROOT, "f").unwrap().ino, file);
     assert_eq!(world.lookup(ROOT, "other").unwrap().ino, other);
     world.rename((ROOT, "f"), (ROOT, "new"), RenameMode::NoReplaceWhiteout).unwrap();
     assert_eq!(world.lookup(ROOT, "new").unwrap().ino, file);
     let left = world.lookup(ROOT, "f").unwrap();
     assert_eq!((left.kind, left.rdev), (FileKind::CharDevice, 0));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Times of one inode grow strictly even when the clock goes back, but for `mtime` set by hand.
+/// The times of an inode strictly grow even when the clock goes back, unless a request sets them explicitly.
 #[test]
 fn times_grow_strictly() {
     let mut world = World::new();
@@ -164,7 +165,7 @@ fn times_grow_strictly() {
     assert_eq!(world.err(FsRequest::SetAttr { ino: file, changes }), FsError::Invalid);
 }
 
-/// A set-group-id directory gives its group to all, and the bit to directories.
+/// A set-group-id directory passes its group to all new entries, and the bit to new directories.
 #[test]
 fn set_group_id_directories_pass_it_on() {
     let mut world = World::new();
@@ -181,20 +182,19 @@ fn set_group_id_directories_pass_it_on() {
     assert_eq!(world.attr(deeper).gid, 77);
 }
 
-/// What can't be: each refusal with its reason.
 #[test]
 fn refusals_have_their_reason() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let file = world.file(ROOT, "file");
     let n = || name("x");
-    let (parent, gone) = (file, Ino(999));
+    let (parent, absent) = (file, Ino(999));
     assert_eq!(world.err(FsRequest::Mkdir { parent, name: n(), new: new(0) }), FsError::NotDirectory);
-    assert_eq!(world.err(FsRequest::Mkdir { parent: gone, name: n(), new: new(0) }), FsError::Stale);
+    assert_eq!(world.err(FsRequest::Mkdir { parent: absent, name: n(), new: new(0) }), FsError::Stale);
     assert_eq!(world.err(FsRequest::Lookup { parent, name: n() }), FsError::NotDirectory);
-    assert_eq!(world.err(FsRequest::Lookup { parent: gone, name: n() }), FsError::Stale);
+    assert_eq!(world.err(FsRequest::Lookup { parent: absent, name: n() }), FsError::Stale);
     assert_eq!(world.err(FsRequest::Lookup { parent: ROOT, name: n() }), FsError::NotFound);
-    assert_eq!(world.err(FsRequest::GetAttr { ino: gone }), FsError::Stale);
+    assert_eq!(world.err(FsRequest::GetAttr { ino: absent }), FsError::Stale);
     assert_eq!(world.err(FsRequest::Readlink { ino: file }), FsError::Invalid);
     assert_eq!(world.err(FsRequest::Link { ino: dir, parent: ROOT, name: n() }), FsError::NotPermitted);
     assert_eq!(world.err(FsRequest::Unlink { parent: ROOT, name: name("dir") }), FsError::IsDirectory);
@@ -220,10 +220,10 @@ fn refusals_have_their_reason() {
         world.err(FsRequest::Symlink { parent: ROOT, name: n(), target: long, new: new(0) }),
         FsError::NameTooLong
     );
-    world.sound();
+    world.assert_consistent();
 }
 
-/// A removed directory that is still open somewhere is empty and takes nothing.
+/// A removed directory that is still open is empty, and no entry can be added to it.
 #[test]
 fn a_removed_directory_takes_nothing() {
     let mut world = World::new();
@@ -238,10 +238,10 @@ fn a_removed_directory_takes_nothing() {
     assert_eq!(world.page(dir, wire::id::DirCookie(0), 10), (Vec::new(), true));
     world.unlink(ROOT, "f").unwrap();
     assert_eq!(world.err(FsRequest::Link { ino: file, parent: ROOT, name: name("y") }), FsError::NotFound);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Directories move with their `..`, never into themselves, and exchange across parents.
+/// A rename updates a directory's `..` and never moves it into itself. An exchange works across parents.
 #[test]
 fn directories_move_whole() {
     let mut world = World::new();
@@ -252,7 +252,7 @@ fn directories_move_whole() {
         let moved = world.rename((a, "sub"), (to, "x"), RenameMode::Replace);
         assert_eq!(moved, Err(Status::Fs(FsError::Invalid)));
     }
-    // Over an ancestor: that one is never empty.
+    // An ancestor is never empty, so it cannot be replaced.
     let moved = world.rename((sub, "deep"), (ROOT, "a"), RenameMode::Replace);
     assert_eq!(moved, Err(Status::Fs(FsError::NotEmpty)));
     let moved = world.rename((sub, "deep"), (ROOT, "a"), RenameMode::Exchange);
@@ -266,10 +266,9 @@ fn directories_move_whole() {
     assert_eq!(world.lookup(b, "sub").unwrap().ino, file);
     assert_eq!(world.attr_of(FsRequest::LookupParent { ino: sub }).ino, a);
     assert_eq!((world.attr(a).nlink, world.attr(b).nlink), (3, 2));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Two names of one file: renaming one over the other does nothing.
 #[test]
 fn renaming_a_name_over_its_twin_does_nothing() {
     let mut world = World::new();
@@ -283,7 +282,6 @@ fn renaming_a_name_over_its_twin_does_nothing() {
     assert_eq!(moved, Err(Status::Fs(FsError::Exists)));
 }
 
-/// Links end at their limit.
 #[test]
 fn links_are_limited() {
     let mut world = World::new();
@@ -305,7 +303,7 @@ fn links_are_limited() {
     assert_eq!(world.batch(vec![one_more]).answers, [Err(FsError::TooManyLinks.into())]);
 }
 
-/// A directory has room for more directories than a file may have names.
+/// A directory may have more subdirectories than a file may have links.
 #[test]
 fn directories_in_one_have_no_limit() {
     let mut world = World::new();
@@ -323,7 +321,7 @@ fn directories_in_one_have_no_limit() {
     assert_eq!(world.attr(ROOT).nlink, 2 + MAX_LINKS);
 }
 
-/// Extended attributes have their names, sizes and modes.
+/// The names and sizes of extended attributes are validated, and the attributes are freed with their file.
 #[test]
 fn extended_attributes_have_limits() {
     let mut world = World::new();
@@ -332,11 +330,11 @@ fn extended_attributes_have_limits() {
         world.set_xattr(file, good, b"v").unwrap();
     }
     assert_eq!(world.attr(file).xattrs, 4);
-    let rule = |error: FsError| Err(Status::Fs(error));
-    assert_eq!(world.set_xattr(file, "other.a", b"v"), rule(FsError::NotSupported));
-    assert_eq!(world.set_xattr(file, "user.", b"v"), rule(FsError::Invalid));
+    let error_of = |error: FsError| Err(Status::Fs(error));
+    assert_eq!(world.set_xattr(file, "other.a", b"v"), error_of(FsError::NotSupported));
+    assert_eq!(world.set_xattr(file, "user.", b"v"), error_of(FsError::Invalid));
     let large = vec![0; MAX_XATTR_VALUE_BYTES + 1];
-    assert_eq!(world.set_xattr(file, "user.big", &large), rule(FsError::AttributeTooLarge));
+    assert_eq!(world.set_xattr(file, "user.big", &large), error_of(FsError::AttributeTooLarge));
     world.set_xattr(file, "user.big", &large[1..]).unwrap();
     let ino = file;
     let value = FsRequest::GetXattr { ino, name: Bytes::from_static(b"user.a") };
@@ -346,7 +344,7 @@ fn extended_attributes_have_limits() {
     assert_eq!(world.err(FsRequest::RemoveXattr { ino, name: missing }), FsError::NoAttribute);
     let mut list = MAX_XATTR_LIST_BYTES;
     let mut i = 0;
-    let refused = loop {
+    let rejected = loop {
         let text = format!("user.{i:0>240}");
         i += 1;
         match world.set_xattr(file, &text, b"") {
@@ -354,16 +352,16 @@ fn extended_attributes_have_limits() {
             Err(error) => break error,
         }
     };
-    assert_eq!(refused, Status::Fs(FsError::AttributeTooLarge));
+    assert_eq!(rejected, Status::Fs(FsError::AttributeTooLarge));
     assert!(list < 300);
     world.unlink(ROOT, "f").unwrap();
     world.op(namespace::command::Op::Reclaim(vec![file])).unwrap();
     assert!(!world.machine.store().dump().keys().any(|k| k[0] == b'X'));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// What is made in a directory with a default list gets it, less what its maker did not ask for; the umask
-/// counts elsewhere only. The access list follows the bits and the bits follow it.
+/// A new inode inherits its directory's default ACL, masked by the requested mode. The umask applies only without a
+/// default ACL. The access ACL and the mode bits stay in step.
 #[test]
 fn access_lists_are_inherited_and_follow_the_bits() {
     const ACCESS: &str = "system.posix_acl_access";
@@ -406,13 +404,13 @@ fn access_lists_are_inherited_and_follow_the_bits() {
     let sub = world.mkdir(dir, "sub");
     assert_eq!(get(&mut world, sub, DEFAULT), Some(list([7, 6, 5, 7, 1])));
     assert_eq!(world.attr(sub).xattrs, 2);
-    // chmod changes the mask, not the group; setting a list changes the bits.
+    // `chmod` changes the mask entry and not the group entry. Setting an ACL changes the mode.
     let changes = AttrChanges { mode: Some(0o4710), ..AttrChanges::default() };
     assert_eq!(world.attr_of(FsRequest::SetAttr { ino: file.ino, changes }).mode, 0o4710);
     assert_eq!(get(&mut world, file.ino, ACCESS), Some(list([7, 6, 5, 1, 0])));
     world.set_xattr(file.ino, ACCESS, &list([4, 7, 7, 2, 1])).unwrap();
     assert_eq!(world.attr(file.ino).mode, 0o4421);
-    // A list that says no more than the bits is none.
+    // An ACL that is equivalent to the mode is not stored.
     let bits = [
         &[2, 0, 0, 0][..],
         &[1, 0, 6, 0, 255, 255, 255, 255],
@@ -421,19 +419,19 @@ fn access_lists_are_inherited_and_follow_the_bits() {
     ];
     world.set_xattr(file.ino, ACCESS, &bits.concat()).unwrap();
     assert_eq!((world.attr(file.ino).mode, world.attr(file.ino).xattrs), (0o4640, 0));
-    // Removing one that is not there is no error; nonsense is, and a file has nothing to bequeath.
-    let gone = FsRequest::RemoveXattr { ino: dir, name: Bytes::from_static(DEFAULT.as_bytes()) };
+    // Removing an absent ACL succeeds. A malformed ACL is rejected, and so is a default ACL on a file.
+    let remove = FsRequest::RemoveXattr { ino: dir, name: Bytes::from_static(DEFAULT.as_bytes()) };
     for _ in 0..2 {
-        world.fs(gone.clone()).unwrap();
+        world.fs(remove.clone()).unwrap();
     }
     assert_eq!(world.attr(dir).xattrs, 0);
     assert_eq!(world.set_xattr(dir, ACCESS, b"nonsense"), Err(FsError::NotSupported.into()));
-    let refused = world.set_xattr(file.ino, DEFAULT, &list([7, 7, 7, 7, 7]));
-    assert_eq!(refused, Err(FsError::NotPermitted.into()));
-    world.sound();
+    let rejected = world.set_xattr(file.ino, DEFAULT, &list([7, 7, 7, 7, 7]));
+    assert_eq!(rejected, Err(FsError::NotPermitted.into()));
+    world.assert_consistent();
 }
 
-/// A shrunk file counts no more space than it can have.
+/// A truncated file's allocated size is at most its size, rounded up to a block.
 #[test]
 fn shrinking_gives_space_back() {
     let mut world = World::new();
@@ -444,7 +442,7 @@ fn shrinking_gives_space_back() {
     assert_eq!(world.set_size(file, 0).allocated_bytes, 0);
 }
 
-/// Invariant 5 of the machine.
+/// Invariant 5 of `machine`.
 #[test]
 fn inode_numbers_are_never_reused() {
     let mut world = World::new();
@@ -457,10 +455,10 @@ fn inode_numbers_are_never_reused() {
         world.op(namespace::command::Op::Reclaim(vec![file])).unwrap();
         world.reopen();
     }
-    world.sound();
+    world.assert_consistent();
 }
 
-/// The check finds what is wrong: a lost inode, listing, orphan record, a wrong count.
+/// The scan finds each missing or corrupt record: inodes, entries, orphans, sessions, counters and the map.
 #[test]
 fn the_check_finds_damage() {
     use namespace::fsck::scan::verify;
@@ -470,9 +468,9 @@ fn the_check_finds_damage() {
     let file = world.file(dir, "f");
     let removed = world.file(ROOT, "g");
     world.unlink(ROOT, "g").unwrap();
-    world.sound();
+    world.assert_consistent();
     let whole = world.machine.store().dump();
-    let damages = [
+    let victims = [
         keys::inode(file),
         keys::inode(dir),
         keys::entry(dir, &name("f")),
@@ -483,15 +481,15 @@ fn the_check_finds_damage() {
         keys::MAP.to_vec(),
     ];
     let store = world.machine.store().clone();
-    for key in damages {
-        store.spoil(&key, None);
+    for key in victims {
+        store.put_raw(&key, None);
         let missing = verify(&*store).unwrap();
         assert!(!missing.problems.is_empty(), "{}", key.escape_ascii());
-        store.spoil(&key, Some(vec![1, 0xff]));
+        store.put_raw(&key, Some(vec![1, 0xff]));
         let broken = verify(&*store).unwrap();
-        let holds_nothing = matches!(key[0], b'O' | b'S');
-        assert!(holds_nothing || !broken.problems.is_empty(), "{}", key.escape_ascii());
-        store.spoil(&key, Some(whole[&key].clone()));
-        world.sound();
+        let value_is_unread = matches!(key[0], b'O' | b'S');
+        assert!(value_is_unread || !broken.problems.is_empty(), "{}", key.escape_ascii());
+        store.put_raw(&key, Some(whole[&key].clone()));
+        world.assert_consistent();
     }
 }

@@ -1,4 +1,4 @@
-//! Several members: what callers see while members die, are cut off, fill their disks and come back.
+//! A Raft cluster: what callers see while servers die, are partitioned, fill their disks and return.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,346 +19,352 @@ use wire::status::{FsError, Status};
 use crate::cluster::{FakeBrick, net, until};
 use crate::harness::{CLUSTER, name, new, registration};
 
-use crate::raft_harness::{Caller, Load, Members, node, number};
+use crate::raft_harness::{Caller, Load, RaftCluster, address, node};
 
-/// The leader is killed again and again: what was answered stays, each call is done once, reads see
-/// all answers, and in the end all members are equal to the byte.
+/// The leader is killed repeatedly. Acknowledged mutations survive, each request is executed once, reads see all
+/// acknowledged mutations, and the servers end with identical states.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_command_is_lost() {
-    let mut members = Members::new(3, |_| {}).await;
-    let load = Load::begin(&members, 4).await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let load = Load::start(&servers, 4).await;
     for _ in 0..3 {
-        load.more(50).await;
-        let leader = members.leader().await;
-        members.kill(leader).await;
-        load.more(50).await;
-        members.start(leader).await;
+        load.await_more(50).await;
+        let leader = servers.leader().await;
+        servers.kill(leader).await;
+        load.await_more(50).await;
+        servers.start(leader).await;
     }
-    load.more(50).await;
-    let made = load.end().await;
-    members.agree(&made).await;
+    load.await_more(50).await;
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// The leader is killed, and back before anybody else leads: it may have sent what it had not written yet, so it must not go on as if it knew
-/// all that it had said.
+/// A killed leader restarts before another is elected. It may have sent entries that it had not yet stored, so it
+/// must not continue in its old term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_back_at_once_has_to_be_elected() {
-    let mut members = Members::new(3, |_| {}).await;
-    let load = Load::begin(&members, 4).await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let load = Load::start(&servers, 4).await;
     for _ in 0..6 {
-        load.more(20).await;
-        let leader = members.leader().await;
-        let term = members.running[leader].as_ref().unwrap().raft().unwrap().term();
-        members.kill(leader).await;
-        members.start(leader).await;
-        let next = members.leader().await;
-        let now = members.running[next].as_ref().unwrap().raft().unwrap().term();
-        assert!(now > term, "member {next} leads in term {now}, and member {leader} did in term {term}");
+        load.await_more(20).await;
+        let leader = servers.leader().await;
+        let term = servers.running[leader].as_ref().unwrap().raft().unwrap().term();
+        servers.kill(leader).await;
+        servers.start(leader).await;
+        let next = servers.leader().await;
+        let now = servers.running[next].as_ref().unwrap().raft().unwrap().term();
+        assert!(now > term, "server {next} leads in term {now}, and server {leader} led in term {term}");
     }
-    load.more(20).await;
-    let made = load.end().await;
-    members.agree(&made).await;
+    load.await_more(20).await;
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// All restart at once. Each may have answered a leader a moment before that counts on it, and gives nobody a vote before that is over.
+/// Just before its restart, a server may have confirmed a leader's lease. It must not vote until that lease has
+/// expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_just_started_votes_for_nobody() {
-    let mut members = Members::new(3, |_| {}).await;
-    for member in 0..3 {
-        members.kill(member).await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    for server in 0..3 {
+        servers.kill(server).await;
     }
-    let begun = Instant::now();
-    for member in 0..3 {
-        members.start(member).await;
+    let started = Instant::now();
+    for server in 0..3 {
+        servers.start(server).await;
     }
-    members.leader().await;
-    let took = begun.elapsed();
-    assert!(took >= Timing::default().election_most, "somebody was elected after {took:?}");
+    servers.leader().await;
+    let took = started.elapsed();
+    assert!(took >= Timing::default().election_most, "a leader was elected after {took:?}");
 }
 
-/// The leader cannot talk to the others, and does not know that it leads no more: it answers nothing
-/// that is not so, neither at once nor later.
+/// A partitioned leader does not know that it has been replaced. It must not serve a stale read, at once or later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_answers_nothing_old() {
-    let members = Members::new(3, |_| {}).await;
-    let load = Load::begin(&members, 4).await;
+    let servers = RaftCluster::new(3, |_| {}).await;
+    let load = Load::start(&servers, 4).await;
     for _ in 0..2 {
-        load.more(30).await;
-        let leader = members.leader().await;
-        let asked = members.caller(98).await;
-        members.isolate(leader, true);
-        let elsewhere = load.more(100);
-        let here = async {
+        load.await_more(30).await;
+        let leader = servers.leader().await;
+        let reader = servers.caller(98).await;
+        servers.isolate(leader, true);
+        let progress = load.await_more(100);
+        let stale_reads = async {
             loop {
-                let newest = load.made.lock().unwrap().last().cloned().unwrap();
-                let look = MetaRequest::Fs(FsRequest::Lookup { parent: Ino::ROOT, name: name(&newest) });
-                let told = asked.once(Endpoint::Memory(number(leader)), 0, look).await;
-                let status = told.err().and_then(|error| error.status());
-                assert!(!matches!(status, Some(Status::Fs(_))), "{newest} was answered, and then {status:?}");
+                let newest = load.created.lock().unwrap().last().cloned().unwrap();
+                let lookup = MetaRequest::Fs(FsRequest::Lookup { parent: Ino::ROOT, name: name(&newest) });
+                let reply = reader.call_once(Endpoint::Memory(address(leader)), 0, lookup).await;
+                let status = reply.err().and_then(|error| error.status());
+                assert!(
+                    !matches!(status, Some(Status::Fs(_))),
+                    "{newest} was acknowledged, but its lookup gave {status:?}"
+                );
             }
         };
         tokio::select! {
-            () = elsewhere => {}
-            () = here => {}
+            () = progress => {}
+            () = stale_reads => {}
         }
-        let newest = load.made.lock().unwrap().last().cloned().unwrap();
-        let caller = members.caller(99).await;
-        let look = MetaRequest::Fs(FsRequest::Lookup { parent: Ino::ROOT, name: name(&newest) });
-        let told = caller.once(Endpoint::Memory(number(leader)), 0, look).await;
-        assert!(told.is_err(), "a leader without a majority answered {told:?}");
-        members.isolate(leader, false);
+        let newest = load.created.lock().unwrap().last().cloned().unwrap();
+        let caller = servers.caller(99).await;
+        let lookup = MetaRequest::Fs(FsRequest::Lookup { parent: Ino::ROOT, name: name(&newest) });
+        let reply = caller.call_once(Endpoint::Memory(address(leader)), 0, lookup).await;
+        assert!(reply.is_err(), "a leader without a quorum answered {reply:?}");
+        servers.isolate(leader, false);
     }
-    let made = load.end().await;
-    members.agree(&made).await;
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// One call in ten is lost or its reply is, the rest come late and out of order.
+/// One RPC in ten loses its request or its reply. The others are delayed and reordered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_messages_lose_nothing() {
-    let members = Members::new(3, |_| {}).await;
-    members.links.lost.store(50, Ordering::SeqCst);
-    let load = Load::begin(&members, 4).await;
-    load.more(300).await;
-    members.links.lost.store(0, Ordering::SeqCst);
-    let made = load.end().await;
-    members.agree(&made).await;
+    let servers = RaftCluster::new(3, |_| {}).await;
+    servers.links.lost.store(50, Ordering::SeqCst);
+    let load = Load::start(&servers, 4).await;
+    load.await_more(300).await;
+    servers.links.lost.store(0, Ordering::SeqCst);
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// A member comes back when its part of the log is gone, and another one joins, while commands go on.
+/// Under load, one server returns after the entries that it needs were purged, and a new server joins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_join_while_commands_go_on() {
-    let few = |timing: &mut Timing| {
+    let short_log = |timing: &mut Timing| {
         timing.snapshot_every = 100;
         timing.keep_entries = 20;
     };
-    let mut members = Members::new(3, few).await;
-    let load = Load::begin(&members, 4).await;
-    load.more(50).await;
-    let away = (members.leader().await + 1) % 3;
-    let had = members.running[away].as_ref().unwrap().raft().unwrap().progress().1;
-    members.kill(away).await;
-    load.more(400).await;
-    let leader = members.leader().await;
-    let raft = members.running[leader].as_ref().unwrap().raft().unwrap().clone();
-    until("the log is cut", async || (raft.progress().0 > had).then_some(())).await;
+    let mut servers = RaftCluster::new(3, short_log).await;
+    let load = Load::start(&servers, 4).await;
+    load.await_more(50).await;
+    let down = (servers.leader().await + 1) % 3;
+    let last_index = servers.running[down].as_ref().unwrap().raft().unwrap().progress().1;
+    servers.kill(down).await;
+    load.await_more(400).await;
+    let leader = servers.leader().await;
+    let raft = servers.running[leader].as_ref().unwrap().raft().unwrap().clone();
+    until("the log is purged", async || (raft.progress().0 > last_index).then_some(())).await;
     drop(raft);
-    members.start(away).await;
-    load.more(100).await;
-    members.settle_one(away).await;
-    // A member that lost its disk comes back as another one.
-    let leader = members.leader().await;
+    servers.start(down).await;
+    load.await_more(100).await;
+    servers.await_caught_up(down).await;
+    // A server that has lost its disk joins under a new id.
+    let leader = servers.leader().await;
     let lost = (leader + 1) % 3;
-    members.kill(lost).await;
-    std::fs::remove_dir_all(&members.configs[lost].dir).unwrap();
+    servers.kill(lost).await;
+    std::fs::remove_dir_all(&servers.configs[lost].dir).unwrap();
     let remove = ClusterRequest::RemoveMember { id: 1 + lost as u64 };
-    assert_eq!(members.admin.cluster(remove).await, Ok(ClusterReply::Done));
-    let own = members.configs[lost].member.as_mut().unwrap();
+    assert_eq!(servers.admin.cluster(remove).await, Ok(ClusterReply::Done));
+    let own = servers.configs[lost].member.as_mut().unwrap();
     (own.id, own.founder) = (77, false);
-    members.start(lost).await;
-    let add = ClusterRequest::AddMember { id: 77, endpoint: Endpoint::Memory(number(lost)) };
-    assert_eq!(members.admin.cluster(add).await, Ok(ClusterReply::Done));
-    load.more(50).await;
-    let made = load.end().await;
-    members.agree(&made).await;
+    servers.start(lost).await;
+    let add = ClusterRequest::AddMember { id: 77, endpoint: Endpoint::Memory(address(lost)) };
+    assert_eq!(servers.admin.cluster(add).await, Ok(ClusterReply::Done));
+    load.await_more(50).await;
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// The disk of a follower is full, then that of the leader: the others go on, and when there is
-/// room again, both come back.
+/// A follower's disk fills up, and then the leader's. The other servers continue, and each one catches up once it has
+/// space and is restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_stops_one_member_only() {
-    let mut members = Members::new(3, |_| {}).await;
-    let load = Load::begin(&members, 4).await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let load = Load::start(&servers, 4).await;
     for leads in [false, true] {
-        load.more(30).await;
-        let leader = members.leader().await;
+        load.await_more(30).await;
+        let leader = servers.leader().await;
         let full = if leads { leader } else { (leader + 1) % 3 };
-        members.disks[full].is_full.store(true, Ordering::SeqCst);
-        load.more(100).await;
-        members.disks[full].is_full.store(false, Ordering::SeqCst);
-        members.kill(full).await;
-        members.start(full).await;
-        members.settle_one(full).await;
+        servers.disks[full].is_full.store(true, Ordering::SeqCst);
+        load.await_more(100).await;
+        servers.disks[full].is_full.store(false, Ordering::SeqCst);
+        servers.kill(full).await;
+        servers.start(full).await;
+        servers.await_caught_up(full).await;
     }
-    let made = load.end().await;
-    members.agree(&made).await;
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// Two of five may go.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_members_go_on_without_two() {
-    let mut members = Members::new(5, |_| {}).await;
-    let load = Load::begin(&members, 4).await;
-    load.more(50).await;
+    let mut servers = RaftCluster::new(5, |_| {}).await;
+    let load = Load::start(&servers, 4).await;
+    load.await_more(50).await;
     for _ in 0..2 {
-        let leader = members.leader().await;
-        members.kill(leader).await;
-        load.more(50).await;
+        let leader = servers.leader().await;
+        servers.kill(leader).await;
+        load.await_more(50).await;
     }
-    let made = load.end().await;
-    members.agree(&made).await;
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// Without a majority nothing is answered, and callers are told why; then all goes on.
+/// Without a quorum, requests fail with `NoMajority`. The service resumes when the quorum returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_nothing_is_answered() {
-    let mut members = Members::new(3, |_| {}).await;
-    let caller = members.caller(1).await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let caller = servers.caller(1).await;
     caller.mkdir("before").await.unwrap();
-    let leader = members.leader().await;
+    let leader = servers.leader().await;
     for other in (0..3).filter(|other| *other != leader) {
-        members.kill(other).await;
+        servers.kill(other).await;
     }
-    let to = Endpoint::Memory(number(leader));
-    until("the last member knows that it is the last", async || {
-        let look = MetaRequest::Fs(FsRequest::Lookup { parent: Ino::ROOT, name: name("before") });
-        let told = caller.once(to, 0, look).await.err().and_then(|error| error.status());
-        (told == Some(Status::NoMajority)).then_some(())
+    let to = Endpoint::Memory(address(leader));
+    until("the last server knows that it has no quorum", async || {
+        let lookup = MetaRequest::Fs(FsRequest::Lookup { parent: Ino::ROOT, name: name("before") });
+        let reply = caller.call_once(to, 0, lookup).await.err().and_then(|error| error.status());
+        (reply == Some(Status::NoMajority)).then_some(())
     })
     .await;
-    let known = caller.once(to, 0, MetaRequest::Cluster(ClusterRequest::Members)).await.unwrap();
+    let known = caller.call_once(to, 0, MetaRequest::Cluster(ClusterRequest::Members)).await.unwrap();
     let MetaReply::Cluster(ClusterReply::Members(known)) = known else { panic!("{known:?}") };
     assert_eq!(known.len(), 3);
     for other in (0..3).filter(|other| *other != leader) {
-        members.start(other).await;
+        servers.start(other).await;
     }
     caller.mkdir("after").await.unwrap();
-    members.agree(&["before", "after"].map(str::to_owned).into()).await;
+    servers.stop_and_compare(&["before", "after"].map(str::to_owned).into()).await;
 }
 
-/// A leader that is left alone takes no renewals, for longer than sessions live. It ends none for that, neither then nor when the others are back.
+/// A leader without a quorum rejects renewals for longer than the session TTL. It must not expire sessions for that,
+/// then or after the quorum returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_outlive_a_leader_without_a_majority() {
     const TTL: Duration = Duration::from_secs(6);
-    let mut members = Members::new(3, |_| {}).await;
-    for member in 0..3 {
-        members.kill(member).await;
-        // Ended as soon as they are silent, whether or not somebody needs what they have.
-        (members.configs[member].session_ttl, members.configs[member].session_keep) = (TTL, TTL);
-        members.start(member).await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    for server in 0..3 {
+        servers.kill(server).await;
+        // Sessions expire at their TTL, even if they block no other client.
+        (servers.configs[server].session_ttl, servers.configs[server].session_keep) = (TTL, TTL);
+        servers.start(server).await;
     }
-    let caller = members.caller(1).await;
-    let leader = members.leader().await;
+    let caller = servers.caller(1).await;
+    let leader = servers.leader().await;
     let renewal = ClusterRequest::Renew { map: MapEpoch(0), open: None };
     for other in (0..3).filter(|other| *other != leader) {
-        members.kill(other).await;
+        servers.kill(other).await;
     }
-    let (to, over) = (Endpoint::Memory(number(leader)), Instant::now() + TTL * 2);
-    until("renewals are refused for twice the time to live", async || {
-        assert!(caller.once(to, 0, MetaRequest::Cluster(renewal.clone())).await.is_err());
-        (Instant::now() > over).then_some(())
+    let (to, deadline) = (Endpoint::Memory(address(leader)), Instant::now() + TTL * 2);
+    until("renewals have failed for twice the TTL", async || {
+        assert!(caller.call_once(to, 0, MetaRequest::Cluster(renewal.clone())).await.is_err());
+        (Instant::now() > deadline).then_some(())
     })
     .await;
-    assert_eq!(members.running[leader].as_ref().unwrap().metrics().sessions_expired, 0);
-    members.start((leader + 1) % 3).await;
+    assert_eq!(servers.running[leader].as_ref().unwrap().metrics().sessions_expired, 0);
+    servers.start((leader + 1) % 3).await;
     assert!(matches!(caller.cluster(renewal).await, Ok(ClusterReply::Renewed { .. })));
 }
 
-/// Two of three are gone, whoever led: the third one answers nobody as if it led, and tells what it has only to who asks for that. Once it hears
-/// others again it does not.
+/// The last of three servers, leader or not, answers only requests that explicitly allow stale data. It stops
+/// answering them when the quorum returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_cut_off_tells_what_it_has_to_who_asks_for_that() {
-    for led in [true, false] {
-        let mut members = Members::new(3, |_| {}).await;
-        let caller = members.caller(1).await;
+    for was_leader in [true, false] {
+        let mut servers = RaftCluster::new(3, |_| {}).await;
+        let caller = servers.caller(1).await;
         caller.mkdir("before").await.unwrap();
-        members.settle().await;
-        let leader = members.leader().await;
-        let left = if led { leader } else { (leader + 1) % 3 };
-        let to = Endpoint::Memory(number(left));
-        let look = FsRequest::Lookup { parent: Ino::ROOT, name: name("before") };
-        let refusal = async |request: MetaRequest| {
-            let told = caller.once(to, 0, request).await;
-            told.err().and_then(|error| error.status())
+        servers.await_replicated().await;
+        let leader = servers.leader().await;
+        let survivor = if was_leader { leader } else { (leader + 1) % 3 };
+        let to = Endpoint::Memory(address(survivor));
+        let lookup = FsRequest::Lookup { parent: Ino::ROOT, name: name("before") };
+        let rejection = async |request: MetaRequest| {
+            let reply = caller.call_once(to, 0, request).await;
+            reply.err().and_then(|error| error.status())
         };
-        let look_back = || MetaRequest::LookBack(look.clone());
-        assert_eq!(refusal(look_back()).await, Some(Status::NotLeader(None)), "it hears others");
-        for other in (0..3).filter(|other| *other != left) {
-            members.kill(other).await;
+        let stale_read = || MetaRequest::LookBack(lookup.clone());
+        assert_eq!(rejection(stale_read()).await, Some(Status::NotLeader(None)), "the server has a quorum");
+        for other in (0..3).filter(|other| *other != survivor) {
+            servers.kill(other).await;
         }
-        until("it says what it has", async || {
-            let told = caller.once(to, 0, look_back()).await;
-            matches!(told, Ok(MetaReply::Fs(FsReply::Attr(_)))).then_some(())
+        until("the server answers a stale read", async || {
+            let reply = caller.call_once(to, 0, stale_read()).await;
+            matches!(reply, Ok(MetaReply::Fs(FsReply::Attr(_)))).then_some(())
         })
         .await;
-        let hears = MetaRequest::Cluster(ClusterRequest::Hears { map: MapEpoch(0) });
-        let told = caller.once(to, 0, hears).await;
-        let Ok(MetaReply::Cluster(ClusterReply::Hears { cut_off: Some(_), .. })) = told else {
-            panic!("{told:?}")
+        let quorum_status = MetaRequest::Cluster(ClusterRequest::Hears { map: MapEpoch(0) });
+        let reply = caller.call_once(to, 0, quorum_status).await;
+        let Ok(MetaReply::Cluster(ClusterReply::Hears { cut_off: Some(_), .. })) = reply else {
+            panic!("{reply:?}")
         };
-        assert!(caller.once(to, 0, MetaRequest::Fs(look.clone())).await.is_err(), "it answers as if it led");
+        assert!(
+            caller.call_once(to, 0, MetaRequest::Fs(lookup.clone())).await.is_err(),
+            "the server answered a normal read"
+        );
         let change = FsRequest::Mkdir { parent: Ino::ROOT, name: name("d"), new: new(0o755) };
-        assert_eq!(refusal(MetaRequest::LookBack(change)).await, Some(Status::Malformed));
-        for other in (0..3).filter(|other| *other != left) {
-            members.start(other).await;
+        assert_eq!(rejection(MetaRequest::LookBack(change)).await, Some(Status::Malformed));
+        for other in (0..3).filter(|other| *other != survivor) {
+            servers.start(other).await;
         }
         caller.mkdir("after").await.unwrap();
-        until("it hears others", async || {
-            (refusal(look_back()).await == Some(Status::NotLeader(None))).then_some(())
+        until("the server rejects stale reads again", async || {
+            (rejection(stale_read()).await == Some(Status::NotLeader(None))).then_some(())
         })
         .await;
-        members.agree(&["before", "after"].map(str::to_owned).into()).await;
+        servers.stop_and_compare(&["before", "after"].map(str::to_owned).into()).await;
     }
 }
 
-/// Two of three are lost for good: of the third a cluster of one is made, which has everything that was
-/// answered, goes on, and grows again.
+/// After two of three servers are lost, recovery turns the third into a cluster of one. It has every acknowledged
+/// mutation, accepts new ones, and can grow again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_three_becomes_a_cluster() {
-    let mut members = Members::new(3, |_| {}).await;
-    let load = Load::begin(&members, 4).await;
-    load.more(100).await;
-    let mut made = load.end().await;
-    members.settle().await;
-    for member in 0..3 {
-        members.kill(member).await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let load = Load::start(&servers, 4).await;
+    load.await_more(100).await;
+    let mut created = load.finish().await;
+    servers.await_replicated().await;
+    for server in 0..3 {
+        servers.kill(server).await;
     }
-    // One that joined: its state came as a snapshot.
-    let config = &mut members.configs[1];
+    // Recover a server that joined later, and so got its state from a snapshot.
+    let config = &mut servers.configs[1];
     recover(config, CLUSTER).await.unwrap();
-    assert_eq!(recover(config, CLUSTER).await.unwrap(), 0, "doing it again changes nothing");
+    assert_eq!(recover(config, CLUSTER).await.unwrap(), 0, "a second recovery changes nothing");
     let own = config.member.as_mut().unwrap();
     (own.id, own.founder) = (50, true);
-    members.start(1).await;
-    let caller = members.caller(1).await;
-    for name in &made {
+    servers.start(1).await;
+    let caller = servers.caller(1).await;
+    for name in &created {
         assert!(caller.lookup(name).await.is_ok(), "{name} is lost");
     }
     caller.mkdir("after").await.unwrap();
-    made.insert("after".to_owned());
-    std::fs::remove_dir_all(&members.configs[2].dir).unwrap();
-    members.configs[2].member.as_mut().unwrap().id = 51;
-    members.start(2).await;
-    let add = ClusterRequest::AddMember { id: 51, endpoint: Endpoint::Memory(number(2)) };
-    assert_eq!(members.admin.cluster(add).await, Ok(ClusterReply::Done));
-    members.agree(&made).await;
+    created.insert("after".to_owned());
+    std::fs::remove_dir_all(&servers.configs[2].dir).unwrap();
+    servers.configs[2].member.as_mut().unwrap().id = 51;
+    servers.start(2).await;
+    let add = ClusterRequest::AddMember { id: 51, endpoint: Endpoint::Memory(address(2)) };
+    assert_eq!(servers.admin.cluster(add).await, Ok(ClusterReply::Done));
+    servers.stop_and_compare(&created).await;
 }
 
-/// A member alone, killed: what it answered is there again, and a retried call has its first answer.
+/// A single server is killed. It recovers every acknowledged mutation, and a retried request gets its first reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_member_takes_up_its_state() {
-    let mut members = Members::new(1, |_| {}).await;
-    let caller = members.caller(1).await;
+    let mut servers = RaftCluster::new(1, |_| {}).await;
+    let caller = servers.caller(1).await;
     let mkdir = |text: &str| {
         MetaRequest::Fs(FsRequest::Mkdir { parent: Ino::ROOT, name: name(text), new: new(0o755) })
     };
-    let mut made = BTreeSet::new();
+    let mut created = BTreeSet::new();
     for round in 0..3 {
         let first = caller.call(1000 + round, mkdir(&format!("d{round}"))).await.unwrap();
-        made.insert(format!("d{round}"));
-        members.kill(0).await;
-        members.start(0).await;
+        created.insert(format!("d{round}"));
+        servers.kill(0).await;
+        servers.start(0).await;
         assert_eq!(caller.call(1000 + round, mkdir(&format!("d{round}"))).await.unwrap(), first);
     }
     assert_eq!(caller.mkdir("d0").await, Err(Status::Fs(FsError::Exists)));
-    members.agree(&made).await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// A call that is repeated after the leader that answered it has died has its first answer from whoever leads then, though it would be carried out
-/// once more if it were a new one.
+/// A request that is retried after its leader died gets its first reply from the new leader, although a new request
+/// would succeed again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_call_has_its_first_answer_from_every_leader() {
-    let mut members = Members::new(3, |_| {}).await;
-    let (caller, other) = (members.caller(1).await, members.caller(2).await);
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let (caller, other) = (servers.caller(1).await, servers.caller(2).await);
     let mkdir = MetaRequest::Fs(FsRequest::Mkdir { parent: Ino::ROOT, name: name("new"), new: new(0o755) });
     let first = caller.call(1000, mkdir.clone()).await.unwrap();
     let rename = FsRequest::Rename {
@@ -370,65 +376,66 @@ async fn a_repeated_call_has_its_first_answer_from_every_leader() {
     };
     other.fs(rename).await.unwrap();
     for _ in 0..3 {
-        let leader = members.leader().await;
-        members.kill(leader).await;
+        let leader = servers.leader().await;
+        servers.kill(leader).await;
         assert_eq!(caller.call(1000, mkdir.clone()).await.unwrap(), first);
-        members.start(leader).await;
-        members.settle_one(leader).await;
+        servers.start(leader).await;
+        servers.await_caught_up(leader).await;
     }
     assert_eq!(caller.lookup("new").await, Err(Status::Fs(FsError::NotFound)));
-    members.agree(&["renamed".to_owned()].into()).await;
+    servers.stop_and_compare(&["renamed".to_owned()].into()).await;
 }
 
-/// Another member's log, and a log where there must be none, are refused.
+/// A server refuses to start on another server's log. A standalone server refuses a directory that has a Raft log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_of_another_member_is_refused() {
-    let mut members = Members::new(1, |_| {}).await;
-    members.caller(1).await.mkdir("d").await.unwrap();
-    members.running[0].take().unwrap().stop().await;
+    let mut servers = RaftCluster::new(1, |_| {}).await;
+    servers.caller(1).await.mkdir("d").await.unwrap();
+    servers.running[0].take().unwrap().stop().await;
     let net = || {
-        let credential = members.authority.issue(Role::Namespace, node(0)).unwrap();
-        Net::new(&credential, members.hub.clone(), NetConfig::default()).unwrap()
+        let credential = servers.authority.issue(Role::Namespace, node(0)).unwrap();
+        Net::new(&credential, servers.hub.clone(), NetConfig::default()).unwrap()
     };
-    let mut config = members.configs[0].clone();
+    let mut config = servers.configs[0].clone();
     config.member.as_mut().unwrap().id = 5;
-    let refused = start(config, net()).await.err().unwrap().to_string();
-    assert!(refused.contains("the log of member 0000000000000001"), "{refused}");
-    let alone = Config { member: None, ..members.configs[0].clone() };
-    let refused = start(alone, net()).await.err().unwrap().to_string();
-    assert!(refused.contains("a member of several"), "{refused}");
-    assert!(members.dir.path().join("0/log").exists());
+    let rejected = start(config, net()).await.err().unwrap().to_string();
+    assert!(rejected.contains("the log of member 0000000000000001"), "{rejected}");
+    let standalone = Config { member: None, ..servers.configs[0].clone() };
+    let rejected = start(standalone, net()).await.err().unwrap().to_string();
+    assert!(rejected.contains("a member of several"), "{rejected}");
+    assert!(servers.dir.path().join("0/log").exists());
 }
 
-/// Leading is handed over without an error to anybody.
+/// No caller sees an error while the leadership is transferred.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leading_is_handed_over() {
-    let members = Members::new(3, |_| {}).await;
-    let load = Load::begin(&members, 4).await;
+    let servers = RaftCluster::new(3, |_| {}).await;
+    let load = Load::start(&servers, 4).await;
     for _ in 0..3 {
-        load.more(30).await;
-        let next = (members.leader().await + 1) % 3;
+        load.await_more(30).await;
+        let next = (servers.leader().await + 1) % 3;
         let lead = ClusterRequest::Lead { id: 1 + next as u64 };
-        assert_eq!(members.admin.cluster(lead).await, Ok(ClusterReply::Done));
-        until("it leads", async || members.running[next].as_ref()?.leads().then_some(())).await;
+        assert_eq!(servers.admin.cluster(lead).await, Ok(ClusterReply::Done));
+        until("the chosen server leads", async || servers.running[next].as_ref()?.leads().then_some(()))
+            .await;
     }
-    let made = load.end().await;
-    members.agree(&made).await;
+    let created = load.finish().await;
+    servers.stop_and_compare(&created).await;
 }
 
-/// A new leader has heard nobody yet: bricks and sessions have their time to be heard in.
+/// A new leader has received no heartbeat yet, so it gives bricks and sessions a full timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_declares_nobody_dead() {
-    let mut members = Members::new(3, |_| {}).await;
-    let endpoints: Vec<_> = members.configs.iter().map(|config| config.listen).collect();
-    let brick = Arc::new(Caller::new(&members.authority, &members.hub, Role::Brick, 9, endpoints));
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let endpoints: Vec<_> = servers.configs.iter().map(|config| config.listen).collect();
+    let brick = Arc::new(Caller::new(&servers.authority, &servers.hub, Role::Brick, 9, endpoints));
     let registrations =
         (0..2).map(|id| registration(id, 1, Endpoint::Memory(9000 + u64::from(id)))).collect();
-    members.admin.cluster(ClusterRequest::AddBricks(registrations)).await.unwrap();
-    let beating = tokio::spawn(async move {
+    servers.admin.cluster(ClusterRequest::AddBricks(registrations)).await.unwrap();
+    let heartbeats = tokio::spawn(async move {
         loop {
             for id in 0..2 {
-                let beat = ClusterRequest::Heartbeat {
+                let heartbeat = ClusterRequest::Heartbeat {
                     brick: BrickId(id),
                     boot: BootId(1),
                     map: MapEpoch(0),
@@ -437,7 +444,7 @@ async fn a_new_leader_declares_nobody_dead() {
                 };
                 assert_eq!(
                     brick
-                        .cluster(beat)
+                        .cluster(heartbeat)
                         .await
                         .map(|reply| matches!(reply, ClusterReply::Heartbeat { register: false, .. })),
                     Ok(true)
@@ -446,8 +453,8 @@ async fn a_new_leader_declares_nobody_dead() {
             sleep(Duration::from_millis(200)).await;
         }
     });
-    let caller = members.caller(1).await;
-    let map = async |members: &Members| match members
+    let caller = servers.caller(1).await;
+    let map = async |servers: &RaftCluster| match servers
         .admin
         .cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 })
         .await
@@ -455,118 +462,127 @@ async fn a_new_leader_declares_nobody_dead() {
         Ok(ClusterReply::Map(map)) => map,
         other => panic!("{other:?}"),
     };
-    let before = map(&members).await;
+    let before = map(&servers).await;
     for _ in 0..2 {
-        let leader = members.leader().await;
-        members.kill(leader).await;
+        let leader = servers.leader().await;
+        servers.kill(leader).await;
         caller.mkdir(&format!("after {leader}")).await.unwrap();
         let until = Instant::now() + Duration::from_secs(4);
-        // Longer than a brick may be silent.
+        // This is longer than the heartbeat timeout.
         while Instant::now() < until {
-            let now = map(&members).await;
+            let now = map(&servers).await;
             assert!(now.bricks.values().all(|brick| brick.alive), "a brick was declared dead");
             sleep(Duration::from_millis(100)).await;
         }
-        members.start(leader).await;
-        members.settle_one(leader).await;
+        servers.start(leader).await;
+        servers.await_caught_up(leader).await;
     }
-    let after = map(&members).await;
+    let after = map(&servers).await;
     assert_eq!((after.bricks, after.chains), (before.bricks, before.chains));
     assert!(
         after.inodes_below > before.inodes_below,
-        "a state that is set back is never led again as it was"
+        "each leader term skips inode numbers, in case the state was rolled back"
     );
-    assert!(!beating.is_finished());
-    beating.abort();
+    assert!(!heartbeats.is_finished());
+    heartbeats.abort();
     assert!(caller.lookup("after 9").await.is_err());
 }
 
-/// A brick is found dead, and speaks up while that is being flushed. An answer would let it serve readers while its chains go on without it.
+/// A brick sends a heartbeat while the command that declares it dead is being flushed. A normal reply would let it
+/// serve reads while its chains continue without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_brick_whose_death_is_being_written_gets_no_right_to_serve() {
-    let members = Members::new(1, |_| {}).await;
+    let servers = RaftCluster::new(1, |_| {}).await;
     let handler = Typed::<BrickProtocol, _>::handler(Arc::new(FakeBrick::new(0)));
-    let brick = net(&members.authority, &members.hub, Role::Brick, 9);
+    let brick = net(&servers.authority, &servers.hub, Role::Brick, 9);
     let serving = brick.serve(&Endpoint::Memory(0), Service::Brick, handler).await.unwrap();
     let brick = registration(0, 1, serving.endpoint());
     let (map, report) = (MapEpoch(0), BrickReport::default());
-    let beat = ClusterRequest::Heartbeat { brick: brick.brick, boot: brick.boot, map, mark: None, report };
-    members.admin.cluster(ClusterRequest::AddBricks(vec![brick.clone()])).await.unwrap();
-    members.admin.cluster(beat.clone()).await.unwrap();
+    let heartbeat =
+        ClusterRequest::Heartbeat { brick: brick.brick, boot: brick.boot, map, mark: None, report };
+    servers.admin.cluster(ClusterRequest::AddBricks(vec![brick.clone()])).await.unwrap();
+    servers.admin.cluster(heartbeat.clone()).await.unwrap();
 
-    let flushes = members.disks[0].flushing.lock().await;
-    until("it is found dead", async || {
-        (members.running[0].as_ref()?.metrics().bricks_died > 0).then_some(())
+    let flushes = servers.disks[0].flushing.lock().await;
+    until("the brick is declared dead", async || {
+        (servers.running[0].as_ref()?.metrics().bricks_died > 0).then_some(())
     })
     .await;
-    for request in [beat.clone(), ClusterRequest::ComeUp { brick, lives: Vec::new(), saw: None, records: 0 }]
+    for request in
+        [heartbeat.clone(), ClusterRequest::ComeUp { brick, lives: Vec::new(), saw: None, records: 0 }]
     {
-        let answer = members.admin.once(Endpoint::Memory(number(0)), 0, MetaRequest::Cluster(request)).await;
+        let answer =
+            servers.admin.call_once(Endpoint::Memory(address(0)), 0, MetaRequest::Cluster(request)).await;
         assert_eq!(answer.unwrap_err().status(), Some(Status::Busy));
     }
     drop(flushes);
-    assert!(matches!(members.admin.cluster(beat).await, Ok(ClusterReply::Heartbeat { register: true, .. })));
+    assert!(matches!(
+        servers.admin.cluster(heartbeat).await,
+        Ok(ClusterReply::Heartbeat { register: true, .. })
+    ));
 }
 
-/// A disk was set back and let in all the same while another member led: the one that led before, and does again, does not hold against it what it
-/// had told then.
+/// A rolled-back disk is force-admitted under another leader. When the first leader returns, it must not apply the
+/// high-water mark from its earlier term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_back_has_forgotten_how_far_disks_were() {
-    let members = Members::new(3, |_| {}).await;
+    let servers = RaftCluster::new(3, |_| {}).await;
     let handler = Typed::<BrickProtocol, _>::handler(Arc::new(FakeBrick::new(0)));
-    let brick = net(&members.authority, &members.hub, Role::Brick, 9);
+    let brick = net(&servers.authority, &servers.hub, Role::Brick, 9);
     let serving = brick.serve(&Endpoint::Memory(0), Service::Brick, handler).await.unwrap();
-    let tell = async |request| members.admin.cluster(request).await.unwrap();
-    let come_up = async |boot, records| {
+    let send = async |request| servers.admin.cluster(request).await.unwrap();
+    let register = async |boot, records| {
         let brick = registration(0, boot, serving.endpoint());
-        tell(ClusterRequest::ComeUp { brick, lives: Vec::new(), saw: None, records }).await
+        send(ClusterRequest::ComeUp { brick, lives: Vec::new(), saw: None, records }).await
     };
-    let farewell = |boot| ClusterRequest::Farewell { brick: BrickId(0), boot: BootId(boot) };
-    let lead = async |member: usize| {
-        tell(ClusterRequest::Lead { id: Members::number_of(member) }).await;
-        until("it leads", async || members.running[member].as_ref()?.leads().then_some(())).await;
+    let stopping = |boot| ClusterRequest::Farewell { brick: BrickId(0), boot: BootId(boot) };
+    let lead = async |server: usize| {
+        send(ClusterRequest::Lead { id: RaftCluster::id_of(server) }).await;
+        until("the chosen server leads", async || servers.running[server].as_ref()?.leads().then_some(()))
+            .await;
     };
-    let first = members.leader().await;
-    tell(ClusterRequest::AddBricks(vec![registration(0, 1, serving.endpoint())])).await;
+    let first = servers.leader().await;
+    send(ClusterRequest::AddBricks(vec![registration(0, 1, serving.endpoint())])).await;
     let report = BrickReport { records: 100, ..BrickReport::default() };
     let (brick, boot, map) = (BrickId(0), BootId(1), MapEpoch(0));
-    tell(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
-    tell(farewell(1)).await;
+    send(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
+    send(stopping(1)).await;
 
     lead((first + 1) % 3).await;
-    tell(ClusterRequest::TakeBack(BrickId(0))).await;
-    come_up(2, 60).await;
-    tell(farewell(2)).await;
+    send(ClusterRequest::TakeBack(BrickId(0))).await;
+    register(2, 60).await;
+    send(stopping(2)).await;
     lead(first).await;
-    come_up(3, 70).await;
+    register(3, 70).await;
 }
 
-/// A block of the state that holds a name is rotten on the disk of the member that leads: it notices when it reads it, and leaves everything
-/// to the others. Who asked has the right answer.
+/// A block of the leader's database is corrupt. The leader stops when it reads the block, and the caller gets the
+/// right reply from the next leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_cannot_read_its_state_leaves_it_to_the_others() {
-    let mut members = Members::new(3, |_| {}).await;
-    let caller = members.caller(1).await;
-    // So many and so long that the one in the middle shares no block with what every start reads.
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let caller = servers.caller(1).await;
+    // The names are many and long, so that the middle one shares no block with the records that a start reads.
     let names: Vec<String> = (0..100).map(|n| format!("{n:03}{}", letters(n))).collect();
     for name in &names {
         caller.mkdir(name).await.unwrap();
     }
-    let ill = members.leader().await;
-    members.running[ill].take().unwrap().stop().await;
-    rot(&members.configs[ill].dir, &names[50].as_bytes()[100..]);
-    members.start(ill).await;
-    members.settle_one(ill).await;
-    let lead = ClusterRequest::Lead { id: Members::number_of(ill) };
-    assert_eq!(members.admin.cluster(lead).await, Ok(ClusterReply::Done));
-    until("it leads", async || members.running[ill].as_ref()?.leads().then_some(())).await;
+    let damaged = servers.leader().await;
+    servers.running[damaged].take().unwrap().stop().await;
+    corrupt(&servers.configs[damaged].dir, &names[50].as_bytes()[100..]);
+    servers.start(damaged).await;
+    servers.await_caught_up(damaged).await;
+    let lead = ClusterRequest::Lead { id: RaftCluster::id_of(damaged) };
+    assert_eq!(servers.admin.cluster(lead).await, Ok(ClusterReply::Done));
+    until("the damaged server leads", async || servers.running[damaged].as_ref()?.leads().then_some(()))
+        .await;
     assert!(matches!(caller.lookup(&names[50]).await, Ok(FsReply::Attr(_))));
-    assert_ne!(members.leader().await, ill);
+    assert_ne!(servers.leader().await, damaged);
     caller.mkdir("after").await.unwrap();
-    until("it is missed", async || members.away(ill).await).await;
+    until("the damaged server is reported down", async || servers.downtime(damaged).await).await;
 }
 
-/// Letters that no compression makes shorter than their beginning.
+/// Pseudo-random letters, which the database's compression leaves as they are.
 fn letters(seed: u64) -> String {
     let mut at = seed;
     let mut next = || {
@@ -576,8 +592,8 @@ fn letters(seed: u64) -> String {
     (0..200).map(|_| next()).collect()
 }
 
-/// Changes a byte of a text in a database.
-fn rot(dir: &Path, text: &[u8]) {
+/// Flips a bit of `text` in one of the database's table files.
+fn corrupt(dir: &Path, text: &[u8]) {
     let db = namespace::store::db::current_dir(dir).unwrap();
     let tables = std::fs::read_dir(db).unwrap().map(|entry| entry.unwrap().path());
     for table in tables.filter(|path| path.extension().is_some_and(|end| end == "sst")) {
@@ -588,25 +604,25 @@ fn rot(dir: &Path, text: &[u8]) {
             return;
         }
     }
-    panic!("it is in no table");
+    panic!("no table file contains the text");
 }
 
-/// Few entries that are large are cut away as many small ones are, on all members.
+/// Every server also purges its log by size, so a few large entries are enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_is_cut_by_its_bytes() {
-    let members = Members::new(3, |timing| timing.most_log_bytes = 1 << 20).await;
-    let caller = members.caller(1).await;
+    let servers = RaftCluster::new(3, |timing| timing.most_log_bytes = 1 << 20).await;
+    let caller = servers.caller(1).await;
     for round in 0..100 {
         let (name, value) = ("user.large".into(), vec![round; 60_000].into());
         caller.fs(FsRequest::SetXattr { ino: Ino::ROOT, name, value, mode: XattrMode::Any }).await.unwrap();
     }
-    members.settle().await;
-    for running in members.running.iter().flatten() {
-        until("no more than a mebibyte is left", async || {
-            let (cut, last, _) = running.raft()?.progress();
-            (last? - cut? < 20).then_some(())
+    servers.await_replicated().await;
+    for running in servers.running.iter().flatten() {
+        until("at most 1 MiB of the log is left", async || {
+            let (purged, last, _) = running.raft()?.progress();
+            (last? - purged? < 20).then_some(())
         })
         .await;
     }
-    members.agree(&BTreeSet::new()).await;
+    servers.stop_and_compare(&BTreeSet::new()).await;
 }

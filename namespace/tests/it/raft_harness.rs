@@ -1,4 +1,5 @@
-//! Several members in one process, whose links and disks fail when they are told to, and callers that look for the one that leads.
+//! A Raft cluster of namespace servers in one process, with faults of links and disks, and callers that follow the
+//! leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
@@ -24,51 +25,53 @@ use wire::status::Status;
 use crate::cluster::until;
 use crate::harness::{CLUSTER, name, new};
 
-/// Longest wait for a cluster to answer that can.
+/// The longest wait for an answer from a cluster that has a quorum.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-/// Links that are cut, and messages that are lost and late.
+/// The network's faults: partitions, and lost or delayed messages.
 #[derive(Default)]
 pub(crate) struct Links {
-    pub(crate) cut: Mutex<HashSet<(NodeId, u64)>>,
-    /// Of a thousand calls, so many are lost, and as many lose their reply.
+    /// The blocked links, by sending node and destination address.
+    pub(crate) partitioned: Mutex<HashSet<(NodeId, u64)>>,
+    /// Out of a thousand RPCs, this many lose their request, and as many lose their reply.
     pub(crate) lost: AtomicU64,
     pub(crate) calls: AtomicU64,
 }
 
 impl Weather for Links {
     fn fate(&self, from: &Identity, to: u64) -> Fate {
-        if self.cut.lock().unwrap().contains(&(from.node, to)) {
+        if self.partitioned.lock().unwrap().contains(&(from.node, to)) {
             return Fate { arrives_after: None, ..Fate::default() };
         }
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
-        // The same sequence each time, as far as the order of calls is.
-        let dice = call.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407) >> 33;
+        // The faults are deterministic, given the order of the RPCs.
+        let random =
+            call.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407) >> 33;
         let lost = self.lost.load(Ordering::Relaxed);
-        let late = Duration::from_millis(if lost == 0 { 0 } else { dice % 7 });
-        match dice % 1000 {
+        let delay = Duration::from_millis(if lost == 0 { 0 } else { random % 7 });
+        match random % 1000 {
             n if n < lost => {
                 Fate { arrives_after: None, breaks_after: Some(Duration::from_millis(20)), ..Fate::default() }
             }
             n if n < 2 * lost => Fate {
-                arrives_after: Some(late),
+                arrives_after: Some(delay),
                 reply_after: LONG,
                 breaks_after: Some(Duration::from_millis(20)),
             },
-            _ => Fate { arrives_after: Some(late), ..Fate::default() },
+            _ => Fate { arrives_after: Some(delay), ..Fate::default() },
         }
     }
 }
 
-/// A disk that is full, or slow, when it is told to be.
+/// A disk that tests can fill or stall.
 #[derive(Default)]
-pub(crate) struct Moody {
+pub(crate) struct FaultyDisk {
     pub(crate) is_full: AtomicBool,
-    /// Who holds it holds flushes up.
+    /// Syncs block while a test holds this lock.
     pub(crate) flushing: tokio::sync::Mutex<()>,
 }
 
-impl Disk for Moody {
+impl Disk for FaultyDisk {
     fn write(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
         if self.is_full.load(Ordering::SeqCst) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
@@ -82,26 +85,26 @@ impl Disk for Moody {
     }
 }
 
-pub(crate) fn node(member: usize) -> NodeId {
-    NodeId([100 + member as u8; 16])
+pub(crate) fn node(server: usize) -> NodeId {
+    NodeId([100 + server as u8; 16])
 }
 
-pub(crate) fn number(member: usize) -> u64 {
-    1000 + member as u64
+pub(crate) fn address(server: usize) -> u64 {
+    1000 + server as u64
 }
 
-pub(crate) struct Members {
+pub(crate) struct RaftCluster {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) hub: MemoryHub,
     pub(crate) links: Arc<Links>,
     pub(crate) authority: Authority,
     pub(crate) configs: Vec<Config>,
-    pub(crate) disks: Vec<Arc<Moody>>,
+    pub(crate) disks: Vec<Arc<FaultyDisk>>,
     pub(crate) running: Vec<Option<Running>>,
     pub(crate) admin: Arc<Caller>,
 }
 
-impl Members {
+impl RaftCluster {
     pub(crate) async fn new(count: usize, tune: impl Fn(&mut Timing)) -> Self {
         let links = Arc::new(Links::default());
         let hub = MemoryHub::with_weather(links.clone());
@@ -111,57 +114,57 @@ impl Members {
         let dir = tempfile::tempdir().unwrap();
         let mut configs = Vec::new();
         let mut disks = Vec::new();
-        for member in 0..count {
-            let endpoint = Endpoint::Memory(number(member));
-            let mut config = Config::new(dir.path().join(member.to_string()), endpoint);
+        for server in 0..count {
+            let endpoint = Endpoint::Memory(address(server));
+            let mut config = Config::new(dir.path().join(server.to_string()), endpoint);
             config.brick_dead_after = Duration::from_secs(3);
-            let disk = Arc::new(Moody::default());
-            let own = MemberConfig::new(1 + member as u64, endpoint, member == 0);
+            let disk = Arc::new(FaultyDisk::default());
+            let own = MemberConfig::new(1 + server as u64, endpoint, server == 0);
             config.member = Some(MemberConfig { timing, disk: disk.clone(), ..own });
             configs.push(config);
             disks.push(disk);
         }
-        let endpoints = (0..count).map(|member| Endpoint::Memory(number(member))).collect();
+        let endpoints = (0..count).map(|server| Endpoint::Memory(address(server))).collect();
         let admin = Arc::new(Caller::new(&authority, &hub, Role::Admin, 250, endpoints));
         let running = (0..count).map(|_| None).collect();
         let mut this = Self { dir, hub, links, authority, configs, disks, running, admin };
         this.start(0).await;
-        for member in 1..count {
-            this.join(member).await;
+        for server in 1..count {
+            this.join(server).await;
         }
         this
     }
 
-    pub(crate) async fn start(&mut self, member: usize) {
-        let credential = self.authority.issue(Role::Namespace, node(member)).unwrap();
+    pub(crate) async fn start(&mut self, server: usize) {
+        let credential = self.authority.issue(Role::Namespace, node(server)).unwrap();
         let net = Net::new(&credential, self.hub.clone(), NetConfig::default()).unwrap();
-        self.running[member] = Some(start(self.configs[member].clone(), net).await.unwrap());
+        self.running[server] = Some(start(self.configs[server].clone(), net).await.unwrap());
     }
 
-    pub(crate) async fn join(&mut self, member: usize) {
-        self.start(member).await;
+    pub(crate) async fn join(&mut self, server: usize) {
+        self.start(server).await;
         let request =
-            ClusterRequest::AddMember { id: 1 + member as u64, endpoint: Endpoint::Memory(number(member)) };
+            ClusterRequest::AddMember { id: 1 + server as u64, endpoint: Endpoint::Memory(address(server)) };
         assert_eq!(self.admin.cluster(request).await, Ok(ClusterReply::Done));
     }
 
-    pub(crate) async fn kill(&mut self, member: usize) {
-        self.running[member].take().unwrap().kill().await;
+    pub(crate) async fn kill(&mut self, server: usize) {
+        self.running[server].take().unwrap().kill().await;
     }
 
     pub(crate) async fn leader(&self) -> usize {
-        until("somebody leads", async || {
+        until("a server leads", async || {
             self.running.iter().position(|running| running.as_ref().is_some_and(Running::leads))
         })
         .await
     }
 
-    pub(crate) async fn caller(&self, number_of: u8) -> Caller {
+    pub(crate) async fn caller(&self, client: u8) -> Caller {
         let endpoints = self.configs.iter().map(|config| config.listen).collect();
-        let mut caller = Caller::new(&self.authority, &self.hub, Role::Client, number_of, endpoints);
+        let mut caller = Caller::new(&self.authority, &self.hub, Role::Client, client, endpoints);
         let request = ClusterRequest::OpenSession {
-            client: NodeId([number_of; 16]),
-            host: format!("host{number_of}"),
+            client: NodeId([client; 16]),
+            host: format!("host{client}"),
             mount: "/mnt".into(),
             sharing: Sharing::Shared,
             class: SessionClass::Standard,
@@ -172,12 +175,12 @@ impl Members {
         caller
     }
 
-    /// Cuts or mends all links between a member and the other members.
-    pub(crate) fn isolate(&self, member: usize, cut: bool) {
-        let mut links = self.links.cut.lock().unwrap();
-        for other in (0..self.configs.len()).filter(|other| *other != member) {
-            for link in [(node(member), number(other)), (node(other), number(member))] {
-                if cut {
+    /// Partitions a server from all other servers, or heals the partition.
+    pub(crate) fn isolate(&self, server: usize, partitioned: bool) {
+        let mut links = self.links.partitioned.lock().unwrap();
+        for other in (0..self.configs.len()).filter(|other| *other != server) {
+            for link in [(node(server), address(other)), (node(other), address(server))] {
+                if partitioned {
                     links.insert(link);
                 } else {
                     links.remove(&link);
@@ -186,93 +189,95 @@ impl Members {
         }
     }
 
-    /// Returns when all that run have applied everything.
-    pub(crate) async fn settle(&self) {
+    /// Waits until all running servers have applied the leader's whole log.
+    pub(crate) async fn await_replicated(&self) {
         let leader = self.leader().await;
-        until("all members have everything", async || {
+        until("all servers have applied the whole log", async || {
             let progress: Vec<_> =
                 self.running.iter().flatten().map(|running| running.raft().unwrap().progress()).collect();
             let last = self.running[leader].as_ref()?.raft()?.progress().1;
-            progress.iter().all(|(_, has, applied)| *has == last && *applied == last).then_some(())
+            progress.iter().all(|(_, appended, applied)| *appended == last && *applied == last).then_some(())
         })
         .await;
     }
 
-    pub(crate) async fn settle_one(&self, member: usize) {
+    /// Waits until a server has applied the entries that the leader has now.
+    pub(crate) async fn await_caught_up(&self, server: usize) {
         let leader = self.leader().await;
         let goal = self.running[leader].as_ref().unwrap().raft().unwrap().progress().1;
-        until("a member has caught up", async || {
-            (self.running[member].as_ref()?.raft()?.progress().2 >= goal).then_some(())
+        until("the server has caught up", async || {
+            (self.running[server].as_ref()?.raft()?.progress().2 >= goal).then_some(())
         })
         .await;
     }
 
-    pub(crate) fn number_of(member: usize) -> u64 {
-        1 + member as u64
+    pub(crate) fn id_of(server: usize) -> u64 {
+        1 + server as u64
     }
 
-    /// Who the members are, by this one.
-    pub(crate) async fn told_by(&self, member: usize) -> Vec<MemberInfo> {
+    /// The cluster's servers, as `server` lists them.
+    pub(crate) async fn servers_listed_by(&self, server: usize) -> Vec<MemberInfo> {
         let request = MetaRequest::Cluster(ClusterRequest::Members);
-        match self.admin.once(Endpoint::Memory(number(member)), 0, request).await {
-            Ok(MetaReply::Cluster(ClusterReply::Members(members))) => members,
+        match self.admin.call_once(Endpoint::Memory(address(server)), 0, request).await {
+            Ok(MetaReply::Cluster(ClusterReply::Members(servers))) => servers,
             other => panic!("{other:?}"),
         }
     }
 
-    /// How long a member is away, by the one that leads.
-    pub(crate) async fn away(&self, member: usize) -> Option<Away> {
-        let told = self.told_by(self.leader().await).await;
-        told.into_iter().find(|info| info.id == Self::number_of(member))?.away
+    /// How long a server has been down, according to the leader.
+    pub(crate) async fn downtime(&self, server: usize) -> Option<Away> {
+        let listed = self.servers_listed_by(self.leader().await).await;
+        listed.into_iter().find(|info| info.id == Self::id_of(server))?.away
     }
 
-    pub(crate) async fn remove(&self, member: usize) -> Result<ClusterReply, Status> {
-        self.admin.cluster(ClusterRequest::RemoveMember { id: Self::number_of(member) }).await
+    pub(crate) async fn remove(&self, server: usize) -> Result<ClusterReply, Status> {
+        self.admin.cluster(ClusterRequest::RemoveMember { id: Self::id_of(server) }).await
     }
 
-    /// Stops all, and compares their states byte for byte and with what was acknowledged.
-    pub(crate) async fn agree(mut self, acknowledged: &BTreeSet<String>) {
-        self.settle().await;
+    /// Stops all servers. Checks that their states are identical and hold exactly the acknowledged names.
+    pub(crate) async fn stop_and_compare(mut self, acknowledged: &BTreeSet<String>) {
+        self.await_replicated().await;
         let mut dumps: Vec<BTreeMap<Vec<u8>, Vec<u8>>> = Vec::new();
-        let members: Vec<usize> = (0..self.running.len()).filter(|m| self.running[*m].is_some()).collect();
+        let servers: Vec<usize> = (0..self.running.len()).filter(|m| self.running[*m].is_some()).collect();
         let stopping: JoinSet<()> = self.running.drain(..).flatten().map(Running::stop).collect();
         stopping.join_all().await;
-        for member in members {
-            let db = Db::open(&self.configs[member].dir).unwrap();
+        for server in servers {
+            let db = Db::open(&self.configs[server].dir).unwrap();
             let report = verify(&db).unwrap();
-            assert_eq!(report.problems, Vec::<String>::new(), "member {member}");
+            assert_eq!(report.problems, Vec::<String>::new(), "server {server}");
             for name in acknowledged {
                 let key = namespace::store::keys::entry(Ino::ROOT, &crate::harness::name(name));
-                assert!(db.get(&key).unwrap().is_some(), "member {member} lost {name}");
+                assert!(db.get(&key).unwrap().is_some(), "server {server} lost {name}");
             }
             assert_eq!(
                 report.entries as usize,
                 acknowledged.len(),
-                "member {member} has more than was asked for"
+                "server {server} has entries that were not acknowledged"
             );
             let records = (0..=255u8).flat_map(|tag| db.all(&[tag]).unwrap_or_default());
-            // Those who stop last may have elected another leader, whose first entry says nothing.
+            // The servers that stop last may have elected another leader. Its first entry is blank and changes only
+            // this key.
             dumps.push(records.filter(|(key, _)| key != namespace::store::keys::RAFT).collect());
         }
         let first = dumps.remove(0);
         for (at, dump) in dumps.iter().enumerate() {
             for (key, value) in &first {
-                assert_eq!(dump.get(key), Some(value), "members differ ({at}) at {}", key.escape_ascii());
+                assert_eq!(dump.get(key), Some(value), "servers differ ({at}) at {}", key.escape_ascii());
             }
             assert_eq!(dump.len(), first.len());
         }
     }
 }
 
-/// Somebody who calls whoever leads, and asks again until there is an answer.
+/// A caller that follows the leader and retries until it gets an answer.
 pub(crate) struct Caller {
     pub(crate) net: Net,
     pub(crate) endpoints: Vec<Endpoint>,
-    pub(crate) at: Mutex<Endpoint>,
+    pub(crate) target: Mutex<Endpoint>,
     pub(crate) session: Option<SessionId>,
     pub(crate) seq: AtomicU64,
-    /// Longest wait for one answer.
-    pub(crate) patience: Duration,
+    /// The timeout of one attempt.
+    pub(crate) timeout: Duration,
 }
 
 impl Caller {
@@ -285,41 +290,41 @@ impl Caller {
     ) -> Self {
         let credential = authority.issue(role, NodeId([node; 16])).unwrap();
         let net = Net::new(&credential, hub.clone(), NetConfig::default()).unwrap();
-        let at = Mutex::new(endpoints[0]);
-        // Orders of the administrator wait for others themselves.
-        let patience = Duration::from_secs(if role == Role::Admin { 30 } else { 2 });
-        Self { net, endpoints, at, session: None, seq: AtomicU64::new(0), patience }
+        let target = Mutex::new(endpoints[0]);
+        // Administrative requests wait for other servers, so they take longer.
+        let timeout = Duration::from_secs(if role == Role::Admin { 30 } else { 2 });
+        Self { net, endpoints, target, session: None, seq: AtomicU64::new(0), timeout }
     }
 
-    pub(crate) async fn once(
+    pub(crate) async fn call_once(
         &self,
         to: Endpoint,
         seq: u64,
         request: MetaRequest,
     ) -> Result<MetaReply, CallError> {
         let call = MetaCall { session: self.session, seq: CallSeq(seq), answered_below: CallSeq(0), request };
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         Ok(self.net.request::<MetaProtocol>(&to, &call, Bytes::new(), deadline).await?.0)
     }
 
     pub(crate) async fn call(&self, seq: u64, request: MetaRequest) -> Result<MetaReply, Status> {
         let deadline = Instant::now() + LONG;
         loop {
-            let to = *self.at.lock().unwrap();
-            let failed = match self.once(to, seq, request.clone()).await {
+            let to = *self.target.lock().unwrap();
+            let failed = match self.call_once(to, seq, request.clone()).await {
                 Ok(reply) => return Ok(reply),
                 Err(failed) => failed,
             };
             let next = match failed.status() {
                 Some(Status::NotLeader(Some(leader))) => leader,
                 Some(Status::NotLeader(None) | Status::Busy | Status::NoMajority) | None => {
-                    let at = self.endpoints.iter().position(|e| *e == to).unwrap_or(0);
-                    self.endpoints[(at + 1) % self.endpoints.len()]
+                    let position = self.endpoints.iter().position(|e| *e == to).unwrap_or(0);
+                    self.endpoints[(position + 1) % self.endpoints.len()]
                 }
                 Some(status) => return Err(status),
             };
-            *self.at.lock().unwrap() = next;
-            assert!(Instant::now() < deadline, "nobody answered for too long: {failed}");
+            *self.target.lock().unwrap() = next;
+            assert!(Instant::now() < deadline, "no server answered in time: {failed}");
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -348,66 +353,65 @@ impl Caller {
     }
 }
 
-/// Makes directories until told to stop, each once, and looks at what was made.
+/// Workers that create directories with unique names until they are stopped, and check that reads see them.
 pub(crate) struct Load {
     pub(crate) stop: Arc<AtomicBool>,
-    pub(crate) made: Arc<Mutex<Vec<String>>>,
+    pub(crate) created: Arc<Mutex<Vec<String>>>,
     pub(crate) longest: Arc<Mutex<Duration>>,
     pub(crate) workers: JoinSet<()>,
 }
 
 impl Load {
-    pub(crate) async fn begin(members: &Members, workers: u8) -> Self {
-        let this = Self {
+    pub(crate) async fn start(servers: &RaftCluster, workers: u8) -> Self {
+        let mut this = Self {
             stop: Arc::default(),
-            made: Arc::default(),
+            created: Arc::default(),
             longest: Arc::default(),
             workers: JoinSet::new(),
         };
-        let mut this = this;
         for worker in 0..workers {
-            let caller = members.caller(1 + worker).await;
-            let (stop, made, longest) = (this.stop.clone(), this.made.clone(), this.longest.clone());
+            let caller = servers.caller(1 + worker).await;
+            let (stop, created, longest) = (this.stop.clone(), this.created.clone(), this.longest.clone());
             this.workers.spawn(async move {
                 for n in 0.. {
                     if stop.load(Ordering::SeqCst) {
                         return;
                     }
-                    // What was answered before this read began, to anybody, is seen by it.
-                    let seen = made.lock().unwrap().last().cloned();
+                    // A read must see every mutation that was acknowledged to any caller before the read began.
+                    let seen = created.lock().unwrap().last().cloned();
                     if let Some(seen) = seen {
                         assert!(caller.lookup(&seen).await.is_ok(), "a read did not see {seen}");
                     }
                     let text = format!("w{worker}-{n}");
-                    let begun = Instant::now();
-                    // A second execution would find the name taken.
+                    let started = Instant::now();
+                    // A second execution would fail with `EEXIST`.
                     assert!(matches!(caller.mkdir(&text).await, Ok(FsReply::Attr(_))), "{text}");
                     let mut longest = longest.lock().unwrap();
-                    *longest = begun.elapsed().max(*longest);
-                    made.lock().unwrap().push(text);
+                    *longest = started.elapsed().max(*longest);
+                    created.lock().unwrap().push(text);
                 }
             });
         }
         this
     }
 
-    /// Returns when so many more were made.
-    pub(crate) async fn more(&self, count: usize) {
-        let goal = self.made.lock().unwrap().len() + count;
+    /// Waits until `count` more directories have been created.
+    pub(crate) async fn await_more(&self, count: usize) {
+        let goal = self.created.lock().unwrap().len() + count;
         let deadline = Instant::now() + LONG;
-        while self.made.lock().unwrap().len() < goal {
-            assert!(Instant::now() < deadline, "the load does not get on");
+        while self.created.lock().unwrap().len() < goal {
+            assert!(Instant::now() < deadline, "the load makes no progress");
             sleep(Duration::from_millis(10)).await;
         }
     }
 
-    pub(crate) async fn end(self) -> BTreeSet<String> {
+    pub(crate) async fn finish(self) -> BTreeSet<String> {
         self.stop.store(true, Ordering::SeqCst);
         self.workers.join_all().await;
         println!("longest call: {:?}", self.longest.lock().unwrap());
-        let made = self.made.lock().unwrap();
-        let all: BTreeSet<String> = made.iter().cloned().collect();
-        assert_eq!(all.len(), made.len());
+        let created = self.created.lock().unwrap();
+        let all: BTreeSet<String> = created.iter().cloned().collect();
+        assert_eq!(all.len(), created.len());
         all
     }
 }

@@ -1,4 +1,4 @@
-//! Members that are away, and orders about members: none gives up the majority.
+//! Changes of the set of servers, and reports of servers that are down. No change may lose the quorum.
 
 use namespace::log::Log;
 use tokio::time::timeout;
@@ -6,135 +6,135 @@ use wire::meta::*;
 
 use crate::cluster::until;
 
-use crate::raft_harness::{LONG, Load, Members};
+use crate::raft_harness::{LONG, Load, RaftCluster};
 
-/// A member that does not answer is told to be away, and for how long, also by a leader that has never heard it; when it is back,
-/// it is not.
+/// The leader reports how long an unresponsive server has been down, even if it never heard from it. The report ends
+/// when the server returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_does_not_answer_is_away() {
-    let mut members = Members::new(3, |_| {}).await;
-    let caller = members.caller(1).await;
-    let leader = members.leader().await;
-    let (gone, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    assert!(members.told_by(leader).await.iter().all(|member| member.away.is_none()));
-    members.kill(gone).await;
-    let away = until("it is away", async || members.away(gone).await).await;
-    assert!(away.ms >= 3000 && !away.at_least, "{away:?}");
-    let told = members.told_by(leader).await;
-    let silent = told.iter().filter(|member| member.away.is_some());
-    assert_eq!(silent.map(|member| member.id).collect::<Vec<_>>(), [Members::number_of(gone)]);
-    let Ok(ClusterReply::Status(status)) = members.admin.cluster(ClusterRequest::Status).await else {
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let caller = servers.caller(1).await;
+    let leader = servers.leader().await;
+    let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    assert!(servers.servers_listed_by(leader).await.iter().all(|server| server.away.is_none()));
+    servers.kill(dead).await;
+    let downtime = until("the server is reported down", async || servers.downtime(dead).await).await;
+    assert!(downtime.ms >= 3000 && !downtime.at_least, "{downtime:?}");
+    let listed = servers.servers_listed_by(leader).await;
+    let down = listed.iter().filter(|server| server.away.is_some());
+    assert_eq!(down.map(|server| server.id).collect::<Vec<_>>(), [RaftCluster::id_of(dead)]);
+    let Ok(ClusterReply::Status(status)) = servers.admin.cluster(ClusterRequest::Status).await else {
         panic!("no status")
     };
-    assert!(status.members.iter().any(|member| member.away.is_some()), "{:?}", status.members);
-    // Who leads next has not heard it either.
-    let lead = ClusterRequest::Lead { id: Members::number_of(other) };
-    assert_eq!(members.admin.cluster(lead).await, Ok(ClusterReply::Done));
-    until("the other one leads", async || members.running[other].as_ref()?.leads().then_some(())).await;
-    let away = until("it is away", async || members.away(gone).await).await;
-    assert!(away.at_least, "{away:?}");
-    members.start(gone).await;
-    until("it is back", async || members.away(gone).await.is_none().then_some(())).await;
+    assert!(status.members.iter().any(|server| server.away.is_some()), "{:?}", status.members);
+    // The next leader has never heard from the dead server.
+    let lead = ClusterRequest::Lead { id: RaftCluster::id_of(other) };
+    assert_eq!(servers.admin.cluster(lead).await, Ok(ClusterReply::Done));
+    until("the other server leads", async || servers.running[other].as_ref()?.leads().then_some(())).await;
+    let downtime = until("the server is reported down", async || servers.downtime(dead).await).await;
+    assert!(downtime.at_least, "{downtime:?}");
+    servers.start(dead).await;
+    until("the server is reported up", async || servers.downtime(dead).await.is_none().then_some(())).await;
     caller.mkdir("d").await.unwrap();
-    members.agree(&["d".to_owned()].into()).await;
+    servers.stop_and_compare(&["d".to_owned()].into()).await;
 }
 
-/// A healthy member is not taken out while those that would be left and answer are no majority of those that would be left: the
-/// others go on as if nothing was said, and a dead one may be taken out.
+/// Removing a healthy server is rejected if the responsive servers would then be no majority. The rejection disturbs
+/// nothing, and a dead server can still be removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_order_gives_up_the_majority() {
-    let mut members = Members::new(3, |_| {}).await;
-    let caller = members.caller(1).await;
-    let leader = members.leader().await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let caller = servers.caller(1).await;
+    let leader = servers.leader().await;
     let (dead, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
-    members.kill(dead).await;
-    match members.remove(healthy).await {
+    servers.kill(dead).await;
+    match servers.remove(healthy).await {
         Ok(ClusterReply::MemberRefused(MemberRefusal::LeavesNoMajority { silent, left: 2 })) => {
-            assert_eq!(silent.iter().map(|member| member.id).collect::<Vec<_>>(), [Members::number_of(dead)]);
+            assert_eq!(silent.iter().map(|server| server.id).collect::<Vec<_>>(), [RaftCluster::id_of(dead)]);
         }
         other => panic!("{other:?}"),
     }
-    caller.mkdir("after the refusal").await.unwrap();
-    assert_eq!(members.leader().await, leader, "another one leads");
-    assert_eq!(members.told_by(leader).await.iter().filter(|member| member.votes).count(), 3);
-    assert_eq!(members.remove(dead).await, Ok(ClusterReply::Done));
-    assert_eq!(members.told_by(leader).await.len(), 2);
-    assert_eq!(members.remove(healthy).await, Ok(ClusterReply::Done));
-    members.running[healthy].take().unwrap().stop().await;
+    caller.mkdir("after the rejection").await.unwrap();
+    assert_eq!(servers.leader().await, leader, "the leader has changed");
+    assert_eq!(servers.servers_listed_by(leader).await.iter().filter(|server| server.votes).count(), 3);
+    assert_eq!(servers.remove(dead).await, Ok(ClusterReply::Done));
+    assert_eq!(servers.servers_listed_by(leader).await.len(), 2);
+    assert_eq!(servers.remove(healthy).await, Ok(ClusterReply::Done));
+    servers.running[healthy].take().unwrap().stop().await;
     caller.mkdir("alone").await.unwrap();
-    members.agree(&["after the refusal", "alone"].map(str::to_owned).into()).await;
+    servers.stop_and_compare(&["after the rejection", "alone"].map(str::to_owned).into()).await;
 }
 
-/// Of five two are dead: none of the others may go, each of the dead ones may.
+/// With two of five servers dead, a healthy server can be removed only after a dead one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_five_without_two_only_the_dead_may_go() {
-    let mut members = Members::new(5, |_| {}).await;
-    let leader = members.leader().await;
+    let mut servers = RaftCluster::new(5, |_| {}).await;
+    let leader = servers.leader().await;
     let (first, second, healthy) = ((leader + 1) % 5, (leader + 2) % 5, (leader + 3) % 5);
-    members.kill(first).await;
-    members.kill(second).await;
+    servers.kill(first).await;
+    servers.kill(second).await;
     for _ in 0..2 {
-        match members.remove(healthy).await {
+        match servers.remove(healthy).await {
             Ok(ClusterReply::MemberRefused(MemberRefusal::LeavesNoMajority { silent, left: 4 })) => {
                 assert_eq!(silent.len(), 2, "{silent:?}");
             }
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(members.remove(first).await, Ok(ClusterReply::Done));
-    // Three of four answer, and two of three would.
-    assert_eq!(members.remove(healthy).await, Ok(ClusterReply::Done));
-    members.running[healthy].take().unwrap().stop().await;
-    members.caller(1).await.mkdir("d").await.unwrap();
+    assert_eq!(servers.remove(first).await, Ok(ClusterReply::Done));
+    // Three of four servers respond now, and two of three will after the removal.
+    assert_eq!(servers.remove(healthy).await, Ok(ClusterReply::Done));
+    servers.running[healthy].take().unwrap().stop().await;
+    servers.caller(1).await.mkdir("d").await.unwrap();
 }
 
-/// Who does not answer is not made the leader: it is refused, and the one that leads goes on to, in the same term.
+/// The transfer is rejected, and the leader continues in the same term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_does_not_answer_is_not_made_the_leader() {
-    let mut members = Members::new(3, |_| {}).await;
-    let load = Load::begin(&members, 2).await;
-    let leader = members.leader().await;
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let load = Load::start(&servers, 2).await;
+    let leader = servers.leader().await;
     let dead = (leader + 1) % 3;
-    let raft = members.running[leader].as_ref().unwrap().raft().unwrap().clone();
+    let raft = servers.running[leader].as_ref().unwrap().raft().unwrap().clone();
     let before = *raft.leadership().borrow();
-    members.kill(dead).await;
-    let lead = ClusterRequest::Lead { id: Members::number_of(dead) };
-    match members.admin.cluster(lead).await {
-        Ok(ClusterReply::MemberRefused(MemberRefusal::Away(member))) => {
-            assert_eq!(member.id, Members::number_of(dead));
+    servers.kill(dead).await;
+    let lead = ClusterRequest::Lead { id: RaftCluster::id_of(dead) };
+    match servers.admin.cluster(lead).await {
+        Ok(ClusterReply::MemberRefused(MemberRefusal::Away(server))) => {
+            assert_eq!(server.id, RaftCluster::id_of(dead));
         }
         other => panic!("{other:?}"),
     }
-    load.more(20).await;
+    load.await_more(20).await;
     assert_eq!(*raft.leadership().borrow(), before);
     drop(raft);
-    members.start(dead).await;
-    let made = load.end().await;
-    members.agree(&made).await;
+    servers.start(dead).await;
+    let made = load.finish().await;
+    servers.stop_and_compare(&made).await;
 }
 
-/// A member that was taken out while it was away, and one that was taken out while it ran, hear of it when they ask the others; who
-/// is a member does not.
+/// A removed server learns of its removal from the others, whether it was down or running at the time. The remaining
+/// servers get no such report.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_was_removed_hears_of_it() {
-    let mut members = Members::new(4, |_| {}).await;
-    let leader = members.leader().await;
-    let (away, runs, stays) = ((leader + 1) % 4, (leader + 2) % 4, (leader + 3) % 4);
-    members.kill(away).await;
-    assert_eq!(members.remove(away).await, Ok(ClusterReply::Done));
-    members.start(away).await;
-    for removed in [away, runs] {
-        if removed == runs {
-            assert_eq!(members.remove(runs).await, Ok(ClusterReply::Done));
+    let mut servers = RaftCluster::new(4, |_| {}).await;
+    let leader = servers.leader().await;
+    let (down, live, remaining) = ((leader + 1) % 4, (leader + 2) % 4, (leader + 3) % 4);
+    servers.kill(down).await;
+    assert_eq!(servers.remove(down).await, Ok(ClusterReply::Done));
+    servers.start(down).await;
+    for removed in [down, live] {
+        if removed == live {
+            assert_eq!(servers.remove(live).await, Ok(ClusterReply::Done));
         }
-        let running = |member: usize| members.running[member].as_ref().unwrap();
-        let told = async {
+        let running = |server: usize| servers.running[server].as_ref().unwrap();
+        let notified = async {
             tokio::select! {
                 () = running(removed).removed() => {}
-                () = running(stays).removed() => panic!("a member was told that it was removed"),
-                () = running(leader).removed() => panic!("the leader was told that it was removed"),
+                () = running(remaining).removed() => panic!("a remaining server was reported as removed"),
+                () = running(leader).removed() => panic!("the leader was reported as removed"),
             }
         };
-        assert!(timeout(LONG, told).await.is_ok(), "a removed member was not told");
+        assert!(timeout(LONG, notified).await.is_ok(), "the removed server did not learn of its removal");
     }
 }

@@ -1,4 +1,4 @@
-//! The log and the state beneath it, as the library that decides wants them.
+//! The log store and the state machine, as openraft requires them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ impl StoreBuilder<Types, Store, Replica, tempfile::TempDir> for Builder {
     }
 }
 
-/// The library's own tests of what it builds on.
+/// Runs openraft's own test suite for storage.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_and_the_state_are_what_raft_needs() {
     Suite::test_all(Builder).await.unwrap();
@@ -72,7 +72,7 @@ async fn log_of(store: &mut Store) -> (Vec<LogId>, Option<Vote>, Option<LogId>) 
     (ids, store.read_vote().await.unwrap(), store.read_committed().await.unwrap())
 }
 
-/// Entries, votes, cuts and marks are the same after the log was closed and opened again.
+/// Entries, the vote, truncations, and the commit and purge positions survive reopening the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_acknowledged_is_found_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -94,32 +94,36 @@ async fn what_is_acknowledged_is_found_again() {
     assert_eq!(state.last_log_id, Some(log_id::<Types>(2, 3, 8)));
 }
 
-/// An entry is missing between two others, so nobody knows what it said.
+/// A log with a missing entry cannot be replayed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gap_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
     store.blocking_append((0..5).chain(6..8).map(|index| entry(1, index, 1))).await.unwrap();
     drop(store);
-    let refused = Store::open(&dir.path().join("log"), OWNER, Arc::new(RealDisk), Hold::default()).err();
-    let why = refused.map(|error| error.to_string()).unwrap_or_default();
-    assert!(why.contains("entry 6 stands where another one must"), "{why:?}");
+    let rejected = Store::open(&dir.path().join("log"), OWNER, Arc::new(RealDisk), Hold::default()).err();
+    let message = rejected.map(|error| error.to_string()).unwrap_or_default();
+    assert!(message.contains("entry 6 stands where another one must"), "{message:?}");
 }
 
-/// Files go with the entries in them, and what is left is enough.
+/// A purge deletes the files of the purged entries, and the log opens without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn purged_files_are_not_missed() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
     store.save_vote(&Vote::new(1, 3)).await.unwrap();
     let files = || std::fs::read_dir(dir.path().join("log")).unwrap().count();
-    // Each entry has 9 MB: two fill a file, and more are in the log than in memory.
+    // Each entry has 9 MB. Two fill a file, and the log holds more than its cache.
     for index in 0..9 {
         store.blocking_append([entry(1, index, 900_000)]).await.unwrap();
     }
     assert!(files() >= 4, "{}", files());
-    assert_eq!(store.try_get_log_entries(0..9).await.unwrap().len(), 9, "old ones are read from the disk");
-    assert_eq!(store.limited_get_log_entries(0, 9).await.unwrap().len(), 1, "one at least, not too many");
+    assert_eq!(store.try_get_log_entries(0..9).await.unwrap().len(), 9, "old entries are read from disk");
+    assert_eq!(
+        store.limited_get_log_entries(0, 9).await.unwrap().len(),
+        1,
+        "a limited read returns one large entry"
+    );
     store.purge(log_id::<Types>(1, 3, 6)).await.unwrap();
     assert!(files() <= 2, "{}", files());
     let before = log_of(&mut store).await;
@@ -129,8 +133,8 @@ async fn purged_files_are_not_missed() {
     assert_eq!(before.1, Some(Vote::new(1, 3)));
 }
 
-/// The marks at the head of a file say what was purged when it was begun. Entries that were purged later went with
-/// files before it, and are not missed.
+/// A file's header records the purge position at the file's creation. A later purge deletes earlier files, which must
+/// not look like a gap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_may_begin_with_an_older_mark() {
     let dir = tempfile::tempdir().unwrap();
@@ -154,50 +158,54 @@ async fn a_file_may_begin_with_an_older_mark() {
     }
 }
 
-/// Many appends before the first flush is done share flushes: none waits for the one before it.
+/// An append returns before the previous one is flushed, so that appends share flushes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn appends_do_not_wait_for_each_other() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
-    let mut heard = Vec::new();
+    let mut flushes = Vec::new();
     for index in 0..200 {
         let (done, one) = Types::oneshot();
         store.append([entry(1, index, 1)], IOFlushed::signal(done)).await.unwrap();
-        heard.push(one);
-        assert_eq!(store.try_get_log_entries(index..=index).await.unwrap().len(), 1, "readable at once");
+        flushes.push(one);
+        assert_eq!(
+            store.try_get_log_entries(index..=index).await.unwrap().len(),
+            1,
+            "an entry is readable at once"
+        );
     }
-    for one in heard {
+    for one in flushes {
         one.await.unwrap().unwrap();
     }
 }
 
-/// The state that the log of a cluster goes on from is nowhere but at its founder.
+/// Only the founding server has the initial state. Every other server needs a snapshot first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_a_beginning_applies_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = open_replica(dir.path(), false);
     let entries = futures_util::stream::iter([Ok((entry(1, 0, 1), None))]);
-    let refused = replica.apply(entries).await.unwrap_err().to_string();
-    assert!(refused.contains("needs a snapshot"), "{refused}");
+    let rejected = replica.apply(entries).await.unwrap_err().to_string();
+    assert!(rejected.contains("needs a snapshot"), "{rejected}");
     assert_eq!(replica.applied_state().await.unwrap().0, None);
 }
 
-/// A snapshot takes the place of the state, also of the next start; a damaged one changes nothing.
+/// An installed snapshot replaces the state durably. A damaged snapshot changes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_state_takes_the_place() {
-    let (there, here) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut leader = open_replica(there.path(), true);
+    let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut leader = open_replica(leader_dir.path(), true);
     let entries = (0..5).map(|index| Ok((entry(1, index, 1), None)));
     leader.apply(futures_util::stream::iter(entries)).await.unwrap();
     let mut builder = leader.get_snapshot_builder().await;
     let made = openraft::storage::RaftSnapshotBuilder::build_snapshot(&mut builder).await.unwrap();
     let files = snapshot::list(made.snapshot.path()).unwrap();
-    let place = Place::open(here.path().join("incoming"), Hold::default()).unwrap();
-    let receive = |spoil: bool| {
+    let place = Place::open(follower_dir.path().join("incoming"), Hold::default()).unwrap();
+    let receive = |corrupt: bool| {
         let incoming = Incoming::begin(&place, files.clone()).unwrap();
         for (number, file) in (0u32..).zip(&files) {
             let mut bytes = snapshot::part(made.snapshot.path(), file, 0, usize::MAX).unwrap();
-            if spoil && number == 1 {
+            if corrupt && number == 1 {
                 bytes.truncate(bytes.len() / 2);
             }
             incoming.part(number, 0, &bytes).unwrap();
@@ -206,7 +214,7 @@ async fn another_state_takes_the_place() {
         incoming.finish()
     };
     assert!(receive(true).unwrap_err().to_string().contains("is not what was sent"));
-    let mut replica = open_replica(here.path(), false);
+    let mut replica = open_replica(follower_dir.path(), false);
     let mut wrong = made.meta.clone();
     wrong.last_log_id = Some(log_id::<Types>(1, 3, 9));
     assert!(replica.install_snapshot(&wrong, receive(false).unwrap()).await.is_err());
@@ -214,9 +222,9 @@ async fn another_state_takes_the_place() {
     replica.install_snapshot(&made.meta, receive(false).unwrap()).await.unwrap();
     assert_eq!(replica.applied_state().await.unwrap(), leader.applied_state().await.unwrap());
     drop(replica);
-    let mut replica = open_replica(here.path(), false);
+    let mut replica = open_replica(follower_dir.path(), false);
     assert_eq!(replica.applied_state().await.unwrap(), leader.applied_state().await.unwrap());
-    let databases = std::fs::read_dir(here.path()).unwrap().flatten();
+    let databases = std::fs::read_dir(follower_dir.path()).unwrap().flatten();
     let databases = databases.filter(|entry| entry.file_name().to_string_lossy().starts_with("db"));
-    assert_eq!(databases.count(), 1, "the old state is gone");
+    assert_eq!(databases.count(), 1, "the old database is deleted");
 }

@@ -1,4 +1,4 @@
-//! Random verbs, in batches, with crashes and retries in between, against the model.
+//! Compares the state machine with the model on random operations, in batches, with restarts and retries in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use wire::status::{FsError, Status};
 use crate::harness::{World, acquire, empty_flush, flush, name, new, release};
 use crate::model::{Lease, Model};
 
-/// Raw material of one step; what it means depends on what there is then.
+/// The random inputs of one step. Their meaning depends on the state when the step runs.
 #[derive(Debug, Clone, Copy)]
 struct Step {
-    verb: u8,
+    operation: u8,
     a: u16,
     b: u16,
     x: u8,
@@ -28,10 +28,10 @@ struct Step {
     n: u32,
 }
 
-fn steps(most: usize) -> impl Strategy<Value = Vec<Step>> {
+fn steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
     let step = (0u8..38, any::<u16>(), any::<u16>(), 0u8..5, 0u8..5, any::<u32>())
-        .prop_map(|(verb, a, b, x, y, n)| Step { verb, a, b, x, y, n });
-    prop::collection::vec(step, 1..most)
+        .prop_map(|(operation, a, b, x, y, n)| Step { operation, a, b, x, y, n });
+    prop::collection::vec(step, 1..max)
 }
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -52,7 +52,7 @@ struct Run<S: Write> {
     leases: BTreeMap<u64, Lease>,
     sessions: [SessionId; 2],
     batch: Vec<(Command, Expected)>,
-    /// Calls answered, to be made again.
+    /// The commands that were answered, with their replies, for retries.
     past: Vec<(Command, Answer)>,
     freed: BTreeSet<u64>,
 }
@@ -73,7 +73,7 @@ impl<S: Write> Run<S> {
     }
 
     fn any_dir(&self, pick: u16) -> u64 {
-        // Now and then something that is no directory, or is gone.
+        // Sometimes pick an inode that is not a directory, or that was freed.
         if pick.is_multiple_of(13) {
             return 1 + u64::from(pick) % self.model.next;
         }
@@ -86,17 +86,17 @@ impl<S: Write> Run<S> {
         1 + u64::from(pick) % self.model.next
     }
 
-    /// Queues a verb, with what the model says must come of it.
-    fn push(&mut self, which: usize, request: FsRequest, expected: Result<(), FsError>) {
+    /// Queues a request with the result that the model predicts.
+    fn push(&mut self, client: usize, request: FsRequest, expected: Result<(), FsError>) {
         self.expect(
-            which,
+            client,
             request,
             expected.map_or_else(|error| Expected::Failed(error.into()), |()| Expected::Done),
         );
     }
 
-    fn expect(&mut self, which: usize, request: FsRequest, expected: Expected) {
-        self.world.session = self.sessions[which];
+    fn expect(&mut self, client: usize, request: FsRequest, expected: Expected) {
+        self.world.session = self.sessions[client];
         let command = self.world.command(request);
         self.batch.push((command, expected));
     }
@@ -105,13 +105,13 @@ impl<S: Write> Run<S> {
         let (x, y) = (NAMES[usize::from(step.x)], NAMES[usize::from(step.y)]);
         let (parent, other) = (self.any_dir(step.a), self.any_dir(step.b));
         let ino = self.any_inode(step.b);
-        let who = (step.n & 1) as usize;
+        let client = (step.n & 1) as usize;
         let mode = (step.n & 0o7777) as u16;
-        match step.verb {
+        match step.operation {
             0..=4 => {
                 let expected = self.model.make(parent, x, FileKind::Directory, mode).map(|_| ());
                 self.push(
-                    who,
+                    client,
                     FsRequest::Mkdir { parent: Ino(parent), name: name(x), new: new(mode) },
                     expected,
                 );
@@ -121,9 +121,9 @@ impl<S: Write> Run<S> {
                 let expected = self.model.make(parent, x, kind, mode).map(|_| ());
                 let request =
                     FsRequest::Mknod { parent: Ino(parent), name: name(x), new: new(mode), kind, rdev: 7 };
-                self.push(who, request, expected);
+                self.push(client, request, expected);
             }
-            8..=10 => self.create(who, parent, x, step),
+            8..=10 => self.create(client, parent, x, step),
             11 => {
                 let target = format!("to/{y}");
                 let made = self.model.make(parent, x, FileKind::Symlink, 0o777);
@@ -138,23 +138,23 @@ impl<S: Write> Run<S> {
                     target: target.into(),
                     new: new(0),
                 };
-                self.push(who, request, made.map(|_| ()));
+                self.push(client, request, made.map(|_| ()));
             }
             12 | 13 => {
                 let expected = self.model.link(ino, parent, x);
                 self.push(
-                    who,
+                    client,
                     FsRequest::Link { ino: Ino(ino), parent: Ino(parent), name: name(x) },
                     expected,
                 );
             }
             14..=16 => {
                 let expected = self.model.remove(parent, x, false);
-                self.push(who, FsRequest::Unlink { parent: Ino(parent), name: name(x) }, expected);
+                self.push(client, FsRequest::Unlink { parent: Ino(parent), name: name(x) }, expected);
             }
             17 => {
                 let expected = self.model.remove(parent, x, true);
-                self.push(who, FsRequest::Rmdir { parent: Ino(parent), name: name(x) }, expected);
+                self.push(client, FsRequest::Rmdir { parent: Ino(parent), name: name(x) }, expected);
             }
             18..=22 => {
                 let mode =
@@ -168,19 +168,19 @@ impl<S: Write> Run<S> {
                     new_name: name(y),
                     mode,
                 };
-                self.push(who, request, expected);
+                self.push(client, request, expected);
             }
-            23 | 24 => self.xattr(who, ino, x, step),
-            25 | 26 => self.set_attr(who, ino, step),
-            27..=30 => self.acquire(who, step),
+            23 | 24 => self.xattr(client, ino, x, step),
+            25 | 26 => self.set_attr(client, ino, step),
+            27..=30 => self.acquire(client, step),
             31..=34 => self.flush_or_release(step),
             35 => self.finish_session(step),
             36 => self.reclaim(),
-            _ => self.again(step),
+            _ => self.retry(step),
         }
     }
 
-    fn create(&mut self, who: usize, parent: u64, x: &str, step: Step) {
+    fn create(&mut self, client: usize, parent: u64, x: &str, step: Step) {
         let access = if step.n & 4 != 0 { Access::Write } else { Access::Read };
         let exclusive = step.n & 2 != 0 || access == Access::Write;
         let found = self.model.entry(parent, x);
@@ -194,14 +194,14 @@ impl<S: Write> Run<S> {
             _ => self.model.make(parent, x, FileKind::File, 0o600),
         };
         if let (Ok(ino), Access::Write) = (expected, access) {
-            self.leases.entry(ino).or_default().holders.insert(self.sessions[who], DataVersion(0));
+            self.leases.entry(ino).or_default().holders.insert(self.sessions[client], DataVersion(0));
         }
         let request =
             FsRequest::Create { parent: Ino(parent), name: name(x), new: new(0o600), exclusive, access };
-        self.push(who, request, expected.map(|_| ()));
+        self.push(client, request, expected.map(|_| ()));
     }
 
-    fn xattr(&mut self, who: usize, ino: u64, x: &str, step: Step) {
+    fn xattr(&mut self, client: usize, ino: u64, x: &str, step: Step) {
         let key = format!("user.{x}");
         let key_bytes = Bytes::from(key.clone().into_bytes());
         let node = self.model.nodes.get_mut(&ino);
@@ -220,25 +220,25 @@ impl<S: Write> Run<S> {
                 },
             };
             let request = FsRequest::SetXattr { ino: Ino(ino), name: key_bytes, value: value.into(), mode };
-            self.push(who, request, expected);
+            self.push(client, request, expected);
         } else {
             let expected = match node {
                 None => Err(FsError::Stale),
                 Some(node) => node.xattrs.remove(&key).map(|_| ()).ok_or(FsError::NoAttribute),
             };
-            self.push(who, FsRequest::RemoveXattr { ino: Ino(ino), name: key_bytes }, expected);
+            self.push(client, FsRequest::RemoveXattr { ino: Ino(ino), name: key_bytes }, expected);
         }
     }
 
-    fn set_attr(&mut self, who: usize, ino: u64, step: Step) {
+    fn set_attr(&mut self, client: usize, ino: u64, step: Step) {
         let mode = (step.n & 2 != 0).then_some((step.n >> 4) as u16 & 0o7777);
         let node = self.model.nodes.get_mut(&ino).ok_or(FsError::Stale);
         let expected = node.map(|node| node.mode = mode.unwrap_or(node.mode));
         let changes = AttrChanges { mode, ..AttrChanges::default() };
-        self.push(who, FsRequest::SetAttr { ino: Ino(ino), changes }, expected);
+        self.push(client, FsRequest::SetAttr { ino: Ino(ino), changes }, expected);
     }
 
-    fn acquire(&mut self, who: usize, step: Step) {
+    fn acquire(&mut self, client: usize, step: Step) {
         // Half of the requests go to files that have had a holder, so that they conflict.
         let leased = self.leases.keys().nth(usize::from(step.a) % (2 * self.leases.len() + 1));
         let ino = leased.copied().unwrap_or_else(|| self.any_inode(step.b));
@@ -251,25 +251,25 @@ impl<S: Write> Run<S> {
                 if resume.is_some_and(|grant| lease.superseded.contains(&grant) || grant > lease.version) {
                     Expected::Superseded
                 } else {
-                    let granted = lease.grant(self.sessions[who], mode, resume.is_some());
+                    let granted = lease.grant(self.sessions[client], mode, resume.is_some());
                     granted.map_or(Expected::Failed(Status::Busy), Expected::File)
                 }
             }
             Some(FileKind::Directory) => Expected::Failed(FsError::IsDirectory.into()),
             Some(_) => Expected::Failed(FsError::Invalid.into()),
         };
-        self.expect(who, acquire(Ino(ino), mode, resume), expected);
+        self.expect(client, acquire(Ino(ino), mode, resume), expected);
     }
 
     fn flush_or_release(&mut self, step: Step) {
-        let who = (step.n & 1) as usize;
-        let (session, pick) = (self.sessions[who], usize::from(step.a) % self.leases.len().max(1));
+        let client = (step.n & 1) as usize;
+        let (session, pick) = (self.sessions[client], usize::from(step.a) % self.leases.len().max(1));
         let Some((&ino, lease)) = self.leases.iter_mut().nth(pick) else { return };
         let held = lease.holders.get(&session).copied();
         let grant = held.filter(|_| step.n & 14 != 0).unwrap_or(DataVersion(u64::from(step.y)));
-        if step.verb == 31 {
+        if step.operation == 31 {
             lease.holders.retain(|holder, held| (*holder, *held) != (session, grant));
-            return self.push(who, release(Ino(ino), grant), Ok(()));
+            return self.push(client, release(Ino(ino), grant), Ok(()));
         }
         let (end, mtime) = (u64::from(step.n % 100_000), Timestamp { secs: self.world.now, nanos: 9 });
         let written = Some(Written { end, mtime, allocated_delta_bytes: i64::from(step.n % 9000) - 1000 });
@@ -288,26 +288,30 @@ impl<S: Write> Run<S> {
             lease.holders.retain(|holder, _| !release || *holder != session);
             Expected::File(lease.version)
         };
-        self.expect(who, flush(Flush { written, then, release, ..empty_flush(Ino(ino), grant) }), expected);
+        self.expect(
+            client,
+            flush(Flush { written, then, release, ..empty_flush(Ino(ino), grant) }),
+            expected,
+        );
     }
 
     fn finish_session(&mut self, step: Step) {
         self.flush();
-        let which = usize::from(step.a % 2);
-        let session = self.sessions[which];
+        let client = usize::from(step.a % 2);
+        let session = self.sessions[client];
         self.world.op(Op::EndSession { session, clean: step.n & 1 == 0 }).unwrap();
         self.leases.values_mut().for_each(|lease| lease.holders.retain(|holder, _| *holder != session));
         self.past.retain(|(c, _)| c.who.unwrap().session != session);
-        self.sessions[which] = self.world.open_session(which as u8 + 1);
-        assert!(self.sessions[which] > session);
+        self.sessions[client] = self.world.open_session(client as u8 + 1);
+        assert!(self.sessions[client] > session);
     }
 
     fn reclaim(&mut self) {
         self.flush();
-        let gone: Vec<u64> =
+        let removed: Vec<u64> =
             self.model.nodes.keys().filter(|i| self.model.is_removed(**i)).copied().collect();
-        self.world.op(Op::Reclaim(gone.iter().copied().map(Ino).collect())).unwrap();
-        for ino in gone {
+        self.world.op(Op::Reclaim(removed.iter().copied().map(Ino).collect())).unwrap();
+        for ino in removed {
             if self.leases.get(&ino).is_none_or(|lease| lease.holders.is_empty()) {
                 self.leases.remove(&ino);
                 self.model.nodes.remove(&ino);
@@ -316,8 +320,8 @@ impl<S: Write> Run<S> {
         }
     }
 
-    /// A retry of an earlier call, from another time, gives its first answer.
-    fn again(&mut self, step: Step) {
+    /// A later retry of an earlier request must get its first reply.
+    fn retry(&mut self, step: Step) {
         self.flush();
         if self.past.is_empty() {
             return;
@@ -329,7 +333,7 @@ impl<S: Write> Run<S> {
         assert_eq!(twice.answers, [answer.clone(), answer]);
     }
 
-    /// Applies what is queued as one batch.
+    /// Applies the queued commands as one batch.
     fn flush(&mut self) {
         let (commands, expected): (Vec<_>, Vec<_>) = std::mem::take(&mut self.batch).into_iter().unzip();
         if commands.is_empty() {
@@ -351,7 +355,7 @@ impl<S: Write> Run<S> {
         }
     }
 
-    /// Inode by inode what the model says.
+    /// Compares every inode with the model.
     fn compare(&self) {
         let store = &**self.world.machine.store();
         let mut found = BTreeMap::new();
@@ -361,10 +365,10 @@ impl<S: Write> Run<S> {
                 FileKind::Directory => node.names.len() as u64,
                 _ => node.size,
             };
-            let says = (inode.kind, inode.mode, inode.gid, inode.nlink, inode.size, inode.xattrs);
-            let must =
+            let actual = (inode.kind, inode.mode, inode.gid, inode.nlink, inode.size, inode.xattrs);
+            let expected =
                 (node.kind, node.mode, node.gid, self.model.nlink(*ino), size, node.xattrs.len() as u32);
-            assert_eq!(says, must, "inode {ino}");
+            assert_eq!(actual, expected, "inode {ino}");
             assert_eq!(inode.target, node.target.as_bytes());
             if node.kind == FileKind::Directory && !self.model.is_removed(*ino) {
                 assert_eq!(inode.parent.0, self.model.parent(*ino));
@@ -377,7 +381,7 @@ impl<S: Write> Run<S> {
         for ino in &self.freed {
             assert!(load::<Inode>(store, &keys::inode(Ino(*ino))).unwrap().is_none());
         }
-        self.world.sound();
+        self.world.assert_consistent();
     }
 }
 
@@ -405,7 +409,7 @@ fn history<S: Write>(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
 
-    /// Invariants 1 to 4 of the machine, over memory.
+    /// Invariants 1 to 4 of `machine`, on the in-memory store.
     #[test]
     fn random_verbs_match_the_model(steps in steps(250), batch in 1usize..9) {
         history(World::new(), steps, batch, |mut world| {
@@ -418,7 +422,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(6))]
 
-    /// The same over the real database, closed and opened between batches.
+    /// The same on the real database, which is reopened between batches.
     #[test]
     fn random_verbs_match_the_model_on_disk(steps in steps(200), batch in 1usize..30) {
         let dir = tempfile::tempdir().unwrap();
@@ -434,7 +438,7 @@ proptest! {
     }
 }
 
-/// Invariant 3 of the machine: what the session has the answer of is never done again.
+/// Invariant 3 of `machine`: once a session has acknowledged a reply, its request is never executed again.
 #[test]
 fn a_forgotten_call_is_refused() {
     let mut world = World::new();
@@ -449,10 +453,10 @@ fn a_forgotten_call_is_refused() {
     world.reopen();
     assert_eq!(world.batch(vec![first]).answers, [Err(Status::Malformed)]);
     assert_eq!(world.lookup(parent, "a").unwrap_err(), FsError::NotFound.into());
-    world.sound();
+    world.assert_consistent();
 }
 
-/// A session that is over changes nothing, and its answers are gone.
+/// An ended session cannot change the state, and its stored replies are deleted.
 #[test]
 fn a_dead_session_changes_nothing() {
     let mut world = World::new();
@@ -464,5 +468,5 @@ fn a_dead_session_changes_nothing() {
     assert_eq!(world.batch(vec![command]).answers, [Err(Status::SessionGone)]);
     assert!(world.machine.map().blocked.contains_key(&session));
     assert!(!world.machine.store().dump().keys().any(|k| k[0] == b'U' || k[0] == b'A'));
-    world.sound();
+    world.assert_consistent();
 }

@@ -1,4 +1,4 @@
-//! States that are damaged on purpose, and mended while they are in use.
+//! Repairs of deliberately damaged states, while they are in use.
 
 use namespace::command::inconsistency::{Count, Flaw, LostDir};
 use namespace::command::{Op, Outcome};
@@ -17,34 +17,34 @@ use crate::cluster::{Cluster, call};
 use crate::harness::{ROOT, World, name};
 use crate::repair_cases::{HELD, INODES, NAMES, NUMBERS};
 
-/// Surveys that are made at most until nothing is left to mend.
-const MOST_SURVEYS: usize = 400;
+/// The maximum number of scans that a repair may need.
+const MAX_SCANS: usize = 400;
 
 impl World {
     pub fn store(&self) -> &crate::store::MemStore {
         self.machine.store()
     }
 
-    pub fn mend(&mut self, flaw: Flaw) -> Vec<String> {
-        match self.op(Op::Repair(flaw)) {
-            Ok(Outcome::Mended(mended)) => mended.into_iter().map(|mended| mended.what).collect(),
+    pub fn repair_one(&mut self, inconsistency: Flaw) -> Vec<String> {
+        match self.op(Op::Repair(inconsistency)) {
+            Ok(Outcome::Mended(repaired)) => repaired.into_iter().map(|repaired| repaired.what).collect(),
             Ok(other) => panic!("{other:?}"),
             Err(_) => Vec::new(),
         }
     }
 
-    /// What the service does when the administrator asks for it. Gives what was done.
+    /// Scans and repairs until nothing is left, as the service does. Returns the descriptions of the repairs.
     pub fn repair(&mut self) -> Vec<String> {
         let mut all = Vec::new();
-        for _ in 0..MOST_SURVEYS {
+        for _ in 0..MAX_SCANS {
             let report = verify(self.store()).unwrap();
             let mut done = Vec::new();
-            for flaws in report.flaws.into_values() {
-                if flaws.iter().any(Flaw::needs_lost_found) && lost_found(self.store()).unwrap().is_none() {
-                    done.extend(self.mend(Flaw::LostFound));
+            for phase in report.flaws.into_values() {
+                if phase.iter().any(Flaw::needs_lost_found) && lost_found(self.store()).unwrap().is_none() {
+                    done.extend(self.repair_one(Flaw::LostFound));
                 }
-                for flaw in flaws {
-                    done.extend(self.mend(flaw));
+                for inconsistency in phase {
+                    done.extend(self.repair_one(inconsistency));
                 }
                 if !done.is_empty() {
                     break;
@@ -55,16 +55,16 @@ impl World {
             }
             all.extend(done);
         }
-        panic!("there is no end of what is mended: {:?}", &all[all.len() - 20..]);
+        panic!("the repair does not terminate: {:?}", &all[all.len() - 20..]);
     }
 
-    pub fn spoil<T: serde::Serialize>(&self, key: Vec<u8>, record: &T) {
-        self.store().spoil(&key, Some(encode(record).unwrap()));
+    pub fn put_record<T: serde::Serialize>(&self, key: Vec<u8>, record: &T) {
+        self.store().put_raw(&key, Some(encode(record).unwrap()));
     }
 
     pub fn remove(&self, key: Vec<u8>) {
         assert!(self.store().get(&key).unwrap().is_some(), "{}", key.escape_ascii());
-        self.store().spoil(&key, None);
+        self.store().put_raw(&key, None);
     }
 
     pub fn entry(&self, parent: Ino, text: &str) -> Entry {
@@ -75,28 +75,28 @@ impl World {
         load(self.store(), &keys::inode(ino)).unwrap().unwrap()
     }
 
-    pub fn spoil_inode(&self, ino: Ino, spoil: impl FnOnce(&mut Inode)) {
+    pub fn corrupt_inode(&self, ino: Ino, change: impl FnOnce(&mut Inode)) {
         let mut inode = self.inode(ino);
-        spoil(&mut inode);
-        self.spoil(keys::inode(ino), &inode);
+        change(&mut inode);
+        self.put_record(keys::inode(ino), &inode);
     }
 
-    /// Removes a name, its place in the listing and what is known of where it is.
+    /// Removes a directory entry, its listing record and its inode's back link.
     pub fn forget(&self, parent: Ino, text: &str) {
         let entry = self.entry(parent, text);
         self.remove(keys::entry(parent, &name(text)));
         self.remove(keys::listed(parent, entry.cookie));
-        self.store().spoil(&keys::place(entry.ino), None);
+        self.store().put_raw(&keys::place(entry.ino), None);
     }
 
-    pub fn lock_of(&mut self, ino: Ino) {
+    pub fn lock_whole_file(&mut self, ino: Ino) {
         let (kind, mode, range) = (LockKind::Flock, LockMode::Exclusive, LockRange::ALL);
-        let wish = LockWish { ino, handle: LockHandle(1), owner: LockOwner(2), kind, mode, range, pid: 3 };
-        assert!(matches!(self.fs(FsRequest::Lock(wish)), Ok(FsReply::Locked { .. })));
+        let request = LockWish { ino, handle: LockHandle(1), owner: LockOwner(2), kind, mode, range, pid: 3 };
+        assert!(matches!(self.fs(FsRequest::Lock(request)), Ok(FsReply::Locked { .. })));
     }
 }
 
-/// Numbers of what [`tree`] makes.
+/// The inodes that [`tree`] creates.
 pub struct Tree {
     pub dir: Ino,
     pub sub: Ino,
@@ -105,7 +105,7 @@ pub struct Tree {
     pub written: Ino,
 }
 
-/// `/dir/file`, which is `/hard`, too, `/dir/sub/deep`, and `/written`, which is open, locked and was cut.
+/// `/dir/file` with the hard link `/hard`, `/dir/sub/deep`, and `/written`, which is leased for writing and locked.
 fn tree() -> (World, Tree) {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
@@ -116,49 +116,50 @@ fn tree() -> (World, Tree) {
     world.set_xattr(deep, "user.a", b"1").unwrap();
     let written = world.written_file(ROOT, "written", 9000);
     world.acquire(written);
-    world.lock_of(written);
+    world.lock_whole_file(written);
     (world, Tree { dir, sub, file, deep, written })
 }
 
-/// Invariants 1 and 2: every kind of damage is seen and mended, and a sound state has nothing to mend.
+/// Invariants 1 and 2 of `fsck::replicated`: each kind of damage is found and repaired, and a consistent state needs
+/// no repair.
 #[test]
 fn each_flaw_is_mended() {
     for (title, damage, problem, repair, then) in [NAMES, INODES, HELD, NUMBERS].into_iter().flatten() {
         let (mut world, tree) = tree();
-        world.sound();
+        world.assert_consistent();
         assert_eq!(world.repair(), Vec::<String>::new(), "{title}");
         damage(&mut world, &tree);
         world.reopen();
         let report = verify(world.store()).unwrap();
         let problems = &report.problems;
-        assert!(problems.iter().any(|told| told.contains(problem)), "{title}: {problems:?}");
+        assert!(problems.iter().any(|line| line.contains(problem)), "{title}: {problems:?}");
         assert!(report.mendable() > 0, "{title}");
         let done = world.repair();
-        assert!(done.iter().any(|told| told.contains(repair)), "{title}: {done:?}");
+        assert!(done.iter().any(|line| line.contains(repair)), "{title}: {done:?}");
         let left = verify(world.store()).unwrap().problems;
         assert_eq!(left, Vec::<String>::new(), "{title}: {done:?}");
         then(&mut world, &tree);
         world.reopen();
-        world.sound();
-        // And it goes on.
+        world.assert_consistent();
+        // The repaired state accepts new mutations.
         world.session = world.open_session(9);
         world.mkdir(ROOT, "later");
-        world.sound();
+        world.assert_consistent();
     }
 }
 
-/// Invariants 1 and 5: a count that was overtaken is not written.
+/// Invariants 1 and 5 of `fsck::replicated`: a count from an outdated scan is not written.
 #[test]
 fn a_flaw_of_the_past_changes_nothing() {
     let (mut world, tree) = tree();
     let seen = world.inode(tree.file);
     let count = Count { ino: tree.file, ctime: seen.ctime, names: 2, entries: 0, subdirs: 0, parent: ROOT };
     world.unlink(ROOT, "hard").unwrap();
-    assert_eq!(world.mend(Flaw::Names(count)), Vec::<String>::new());
+    assert_eq!(world.repair_one(Flaw::Names(count)), Vec::<String>::new());
     assert_eq!(world.attr(tree.file).nlink, 1);
-    // Everything else is looked at where it is.
+    // The state machine checks every other kind against the current records.
     let dir = Flaw::Dir(LostDir { ino: tree.dir, ..Default::default() });
-    for flaw in [
+    for inconsistency in [
         dir,
         Flaw::NextIno(tree.file),
         Flaw::Entry { parent: tree.dir, name: name("file") },
@@ -186,14 +187,15 @@ fn a_flaw_of_the_past_changes_nothing() {
         Flaw::Tally(Default::default()),
     ] {
         let before = world.store().dump();
-        assert_eq!(world.mend(flaw.clone()), Vec::<String>::new(), "{flaw:?}");
+        assert_eq!(world.repair_one(inconsistency.clone()), Vec::<String>::new(), "{inconsistency:?}");
         let mut after = world.store().dump();
         after.insert(keys::APPLIED.to_vec(), before[keys::APPLIED].clone());
-        assert_eq!(after, before, "{flaw:?}");
+        assert_eq!(after, before, "{inconsistency:?}");
     }
 }
 
-/// Invariant 4: neither is it written over, nor does what it may speak of go.
+/// Invariant 4 of `fsck::replicated`: a repair neither overwrites an unreadable record nor deletes records that it
+/// may refer to.
 #[test]
 fn what_cannot_be_read_is_left_alone() {
     for key in [
@@ -206,16 +208,16 @@ fn what_cannot_be_read_is_left_alone() {
         let key = key(&tree);
         let mut record = world.store().get(&key).unwrap().unwrap();
         record[0] = 9;
-        world.store().spoil(&key, Some(record));
+        world.store().put_raw(&key, Some(record));
         let inodes = |world: &World| world.store().all(b"I").unwrap();
         let (names, before) = (world.store().all(b"D").unwrap(), inodes(&world));
         world.repair();
         assert_eq!((world.store().all(b"D").unwrap(), inodes(&world)), (names, before));
-        assert!(verify(world.store()).unwrap().problems.iter().any(|told| told.contains("format 9")));
+        assert!(verify(world.store()).unwrap().problems.iter().any(|line| line.contains("format 9")));
     }
 }
 
-/// The administrator orders it of the service, is told what was done and where, and nobody else may.
+/// Only the administrator may scan and repair. The reply describes each repair and gives its path.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_administrator_orders_a_repair() {
     let mut cluster = Cluster::new(0, |_| {}).await;
@@ -227,8 +229,9 @@ async fn the_administrator_orders_a_repair() {
         let entry: Entry = load(&db, &keys::entry(ROOT, &name("lost"))).unwrap().unwrap();
         let mut inode: Inode = load(&db, &keys::inode(kept)).unwrap().unwrap();
         inode.nlink = 3;
-        let gone = [keys::entry(ROOT, &name("lost")), keys::listed(ROOT, entry.cookie), keys::place(lost)];
-        let mut changes: std::collections::BTreeMap<_, _> = gone.into_iter().map(|key| (key, None)).collect();
+        let deleted = [keys::entry(ROOT, &name("lost")), keys::listed(ROOT, entry.cookie), keys::place(lost)];
+        let mut changes: std::collections::BTreeMap<_, _> =
+            deleted.into_iter().map(|key| (key, None)).collect();
         changes.insert(keys::inode(kept), Some(encode(&inode).unwrap()));
         db.write(&changes).unwrap();
     }
@@ -242,13 +245,13 @@ async fn the_administrator_orders_a_repair() {
         }
     }
     for request in [CheckRequest::Survey, CheckRequest::OwnSurvey] {
-        let survey = call(&cluster.admin, to, None, 0, ask(request)).await;
-        let Ok(MetaReply::Check(CheckReply::Surveyed { problems, mendable, .. })) = survey else {
-            panic!("{survey:?}")
+        let scan = call(&cluster.admin, to, None, 0, ask(request)).await;
+        let Ok(MetaReply::Check(CheckReply::Surveyed { problems, mendable, .. })) = scan else {
+            panic!("{scan:?}")
         };
         assert!(problems.len() >= 2 && mendable >= 2, "{problems:?}");
     }
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     loop {
         let repaired = call(&cluster.admin, to, None, 0, ask(CheckRequest::Repair)).await;
         let Ok(MetaReply::Check(CheckReply::Repaired { repairs, untold, more, sole })) = repaired else {
@@ -259,13 +262,13 @@ async fn the_administrator_orders_a_repair() {
             break;
         }
         let path = |path: bytes::Bytes| String::from_utf8(path.to_vec()).unwrap();
-        told.extend(repairs.into_iter().filter_map(|repair| Some((repair.what, path(repair.path?)))));
+        reported.extend(repairs.into_iter().filter_map(|repair| Some((repair.what, path(repair.path?)))));
     }
-    let is_told = |what: &str, path: &str| told.iter().any(|(w, p)| w.contains(what) && p == path);
-    assert!(is_told("is 1, and was 3", "/kept"), "{told:?}");
-    assert!(is_told("had no name any more", &format!("/lost+found/#{lost}")), "{told:?}");
-    cluster.sound().await;
-    // Who had it open goes on with it.
+    let is_reported = |what: &str, path: &str| reported.iter().any(|(w, p)| w.contains(what) && p == path);
+    assert!(is_reported("is 1, and was 3", "/kept"), "{reported:?}");
+    assert!(is_reported("had no name any more", &format!("/lost+found/#{lost}")), "{reported:?}");
+    cluster.assert_consistent().await;
+    // A client can still use the file under its inode number.
     let again = client.attr(FsRequest::GetAttr { ino: lost }).await.unwrap();
     assert_eq!((again.size, again.nlink), (7, 1));
 }
@@ -279,7 +282,7 @@ async fn a_check_may_take_many_calls() {
     let ask =
         async |request| call(&cluster.admin, cluster.endpoint(), None, 0, MetaRequest::Check(request)).await;
     let Ok(MetaReply::Check(CheckReply::Running(number))) = ask(CheckRequest::Survey).await else {
-        panic!("the check has ended within a tick of the timer")
+        panic!("the check finished within one tick of the timer")
     };
     let reply = loop {
         match ask(CheckRequest::Await(number)).await.unwrap() {
@@ -287,7 +290,7 @@ async fn a_check_may_take_many_calls() {
             reply => break reply,
         }
     };
-    let sound = CheckReply::Surveyed { inodes: 2001, entries: 2000, problems: Vec::new(), mendable: 0 };
-    assert_eq!(reply, MetaReply::Check(sound));
+    let consistent = CheckReply::Surveyed { inodes: 2001, entries: 2000, problems: Vec::new(), mendable: 0 };
+    assert_eq!(reply, MetaReply::Check(consistent));
     assert_eq!(ask(CheckRequest::Await(number)).await, Err(Status::Malformed));
 }

@@ -13,22 +13,22 @@ use wire::meta::*;
 
 use crate::harness::{ROOT, World, name};
 
-/// Raw material of one step or damage.
+/// The random inputs of one operation or one kind of damage.
 type Raw = (u8, u16, u16, u32);
 
 const TEXTS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// A tree of what happens to be made.
-fn grown(steps: &[Raw]) -> World {
+/// Builds a tree from random operations.
+fn random_tree(steps: &[Raw]) -> World {
     let mut world = World::new();
     let mut dirs = vec![ROOT];
     let mut files = Vec::new();
-    for (verb, a, b, n) in steps {
+    for (operation, a, b, n) in steps {
         let dir = dirs[usize::from(*a) % dirs.len()];
         let text = TEXTS[*n as usize % TEXTS.len()];
         let file: Option<Ino> = files.get(usize::from(*b) % files.len().max(1)).copied();
         let is_free = world.lookup(dir, text).is_err();
-        match (verb % 6, file) {
+        match (operation % 6, file) {
             (0 | 1, _) if is_free => dirs.push(world.mkdir(dir, text)),
             (2, Some(ino)) if is_free => {
                 world.fs(FsRequest::Link { ino, parent: dir, name: name(text) }).unwrap();
@@ -45,8 +45,8 @@ fn grown(steps: &[Raw]) -> World {
     world
 }
 
-/// Damages a record of what there is.
-fn damage(world: &World, (verb, a, b, n): Raw) {
+/// Damages one record of the tree.
+fn damage(world: &World, (operation, a, b, n): Raw) {
     let store = world.store();
     let pick = |tag: &[u8], by: u16| {
         let pairs = store.all(tag).unwrap();
@@ -54,21 +54,21 @@ fn damage(world: &World, (verb, a, b, n): Raw) {
     };
     let any_ino = |by: u16| pick(b"I", by).and_then(|(key, _)| keys::first(&key)).map_or(Ino(9), Ino);
     let ino = any_ino(a);
-    match verb % 17 {
-        0 => pick(b"D", a).into_iter().for_each(|(key, _)| store.spoil(&key, None)),
-        1 => pick(b"R", a).into_iter().for_each(|(key, _)| store.spoil(&key, None)),
-        2 => pick(b"P", a).into_iter().for_each(|(key, _)| store.spoil(&key, None)),
-        3 => store.spoil(&keys::inode(ino), None),
+    match operation % 17 {
+        0 => pick(b"D", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
+        1 => pick(b"R", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
+        2 => pick(b"P", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
+        3 => store.put_raw(&keys::inode(ino), None),
         4 if store.get(&keys::inode(ino)).unwrap().is_some() => {
-            world.spoil_inode(ino, |inode| inode.nlink = n % 5);
+            world.corrupt_inode(ino, |inode| inode.nlink = n % 5);
         }
-        5 if store.get(&keys::inode(ino)).unwrap().is_some() => world.spoil_inode(ino, |inode| {
+        5 if store.get(&keys::inode(ino)).unwrap().is_some() => world.corrupt_inode(ino, |inode| {
             if inode.kind == FileKind::Directory {
                 (inode.size, inode.parent) = (u64::from(n % 7), any_ino(b));
             }
         }),
-        6 => world.spoil(keys::orphan(any_ino(a)), &()),
-        7 => world.spoil(keys::orphan(Ino(u64::from(n % 90))), &()),
+        6 => world.put_record(keys::orphan(any_ino(a)), &()),
+        7 => world.put_record(keys::orphan(Ino(u64::from(n % 90))), &()),
         8 | 9 => {
             let Some((key, value)) = pick(b"D", a) else { return };
             let mut entry: Entry = decode(&key, &value).unwrap();
@@ -80,35 +80,36 @@ fn damage(world: &World, (verb, a, b, n): Raw) {
                     entry.kind = [FileKind::File, FileKind::Directory, FileKind::Symlink][n as usize % 3];
                 }
             }
-            store.spoil(&key, Some(encode(&entry).unwrap()));
+            store.put_raw(&key, Some(encode(&entry).unwrap()));
         }
         10 => {
             let Some((key, value)) = pick(b"R", a) else { return };
             let dir = if n % 2 == 0 { Ino(keys::first(&key).unwrap()) } else { any_ino(b) };
-            store.spoil(&keys::listed(dir, DirCookie(u64::from(n % 50))), Some(value));
+            store.put_raw(&keys::listed(dir, DirCookie(u64::from(n % 50))), Some(value));
         }
         11 if store.get(&keys::inode(ino)).unwrap().is_some() => {
-            world.spoil_inode(ino, |inode| inode.next_cookie = DirCookie(u64::from(n % 20)));
+            world.corrupt_inode(ino, |inode| inode.next_cookie = DirCookie(u64::from(n % 20)));
         }
-        12 => {
-            world.spoil(keys::place(ino), &Place { parent: any_ino(b), cookie: DirCookie(u64::from(n % 40)) })
-        }
+        12 => world.put_record(
+            keys::place(ino),
+            &Place { parent: any_ino(b), cookie: DirCookie(u64::from(n % 40)) },
+        ),
         13 => {
             let mut counters: Counters = load(store, keys::COUNTERS).unwrap().unwrap();
             (counters.inodes, counters.orphans) = (u64::from(n % 50), u64::from(a % 5));
-            world.spoil(keys::COUNTERS.to_vec(), &counters);
+            world.put_record(keys::COUNTERS.to_vec(), &counters);
         }
         14 if store.get(&keys::inode(ino)).unwrap().is_some() => {
-            world.spoil_inode(ino, |inode| inode.xattrs = n % 3);
+            world.corrupt_inode(ino, |inode| inode.xattrs = n % 3);
         }
-        15 => world.spoil(keys::xattr(Ino(u64::from(n % 90)), b"user.z"), &Bytes::new()),
-        16 => pick(b"J", a).into_iter().for_each(|(key, _)| store.spoil(&key, None)),
+        15 => world.put_record(keys::xattr(Ino(u64::from(n % 90)), b"user.z"), &Bytes::new()),
+        16 => pick(b"J", a).into_iter().for_each(|(key, _)| store.put_raw(&key, None)),
         _ => {}
     }
 }
 
-fn raw(most: usize) -> impl Strategy<Value = Vec<Raw>> {
-    prop::collection::vec((any::<u8>(), any::<u16>(), any::<u16>(), any::<u32>()), 1..most)
+fn raw(max: usize) -> impl Strategy<Value = Vec<Raw>> {
+    prop::collection::vec((any::<u8>(), any::<u16>(), any::<u16>(), any::<u32>()), 1..max)
 }
 
 proptest! {
@@ -116,7 +117,7 @@ proptest! {
 
     #[test]
     fn the_size_of_a_page_changes_no_result(steps in raw(60), damages in raw(12), page in 1usize..5) {
-        let world = grown(&steps);
+        let world = random_tree(&steps);
         prop_assert_eq!(verify_in_pages(world.store(), page).unwrap().problems, Vec::<String>::new());
         for raw in &damages {
             damage(&world, *raw);
@@ -127,11 +128,12 @@ proptest! {
         prop_assert_eq!(whole, paged);
     }
 
-    /// Invariant 3: what is left is sound, and every file whose inode is there is there, and has a name.
+    /// Invariant 3 of `fsck::replicated`: the repaired state is consistent, and every surviving inode keeps its
+    /// attributes and has a name, unless it was unlinked.
     #[test]
     fn random_damage_is_mended_and_loses_no_file(steps in raw(60), damages in raw(12)) {
-        let mut world = grown(&steps);
-        world.sound();
+        let mut world = random_tree(&steps);
+        world.assert_consistent();
         for raw in &damages {
             damage(&world, *raw);
         }
@@ -168,6 +170,6 @@ proptest! {
         }
         world.reopen();
         world.mkdir(ROOT, "later");
-        world.sound();
+        world.assert_consistent();
     }
 }

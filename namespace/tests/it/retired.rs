@@ -36,12 +36,12 @@ fn truncate(ino: Ino, size: u64) -> FsRequest {
     FsRequest::SetAttr { ino, changes: AttrChanges { size: Some(size), ..AttrChanges::default() } }
 }
 
-fn report(ino: Ino, end: u64, knew: Timestamp) -> FsRequest {
+fn legacy_flush(ino: Ino, end: u64, knew: Timestamp) -> FsRequest {
     let report = WriteReport { end, mtime: MTIME, allocated_delta_bytes: 4096, knew };
     FsRequest::ReportWrite { ino, report, then: None, closes: false }
 }
 
-fn keep(ino: Ino, content: &'static str, of: Timestamp) -> FsRequest {
+fn store_inline(ino: Ino, content: &'static str, of: Timestamp) -> FsRequest {
     FsRequest::KeepContent { ino, content: content.into(), of, mtime: MTIME, then: None, closes: true }
 }
 
@@ -52,7 +52,7 @@ fn holders(world: &World, ino: Ino) -> Vec<SessionId> {
 /// The commands of protocol 1 must not write a record that a server of release 0.1.0 does not write.
 fn assert_sound_without_lease_records(world: &World) {
     assert_eq!(world.store().all(b"v").unwrap(), []);
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -83,13 +83,13 @@ fn opens_and_closes_add_and_remove_writers() {
 fn a_report_keeps_an_mtime_that_its_writer_did_not_know() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
-    let by_hand = Timestamp { secs: 17, nanos: 0 };
-    let changes = AttrChanges { mtime: Some(SetTime::To(by_hand)), ..AttrChanges::default() };
+    let explicit = Timestamp { secs: 17, nanos: 0 };
+    let changes = AttrChanges { mtime: Some(SetTime::To(explicit)), ..AttrChanges::default() };
     let set = world.attr_of(FsRequest::SetAttr { ino, changes });
-    let before = world.attr_of(report(ino, 10, set.ctime.before()));
+    let before = world.attr_of(legacy_flush(ino, 10, set.ctime.before()));
     assert_eq!((before.size, before.allocated_bytes), (10, 4096));
-    assert_eq!((before.mtime, before.ctime), (by_hand, set.ctime.next()));
-    let after = world.attr_of(report(ino, 5, set.ctime));
+    assert_eq!((before.mtime, before.ctime), (explicit, set.ctime.next()));
+    let after = world.attr_of(legacy_flush(ino, 5, set.ctime));
     assert_eq!((after.size, after.mtime, after.ctime), (10, set.ctime.next(), before.ctime.next()));
     world.fs(open(ino)).unwrap();
     let changes = AttrChanges { mode: Some(0o600), size: Some(3), ..AttrChanges::default() };
@@ -108,25 +108,25 @@ fn a_report_that_raced_with_a_truncation_is_refused() {
     world.fs(open(ino)).unwrap();
     world.session = two;
     let opened = world.attr_of(open(ino));
-    let before = world.attr_of(report(ino, 9000, opened.ctime));
+    let before = world.attr_of(legacy_flush(ino, 9000, opened.ctime));
     let truncated = world.as_session(one, |world| world.attr_of(truncate(ino, 4096)));
-    assert_eq!(world.attr_of(report(ino, 4096, before.ctime)).size, 4096);
+    assert_eq!(world.attr_of(legacy_flush(ino, 4096, before.ctime)).size, 4096);
     for knew in [before.ctime, truncated.ctime] {
-        let reply = world.fs(report(ino, 9000, knew));
+        let reply = world.fs(legacy_flush(ino, 9000, knew));
         assert_eq!(reply, Ok(FsReply::BeenCut { attr: world.attr(ino), size: 4096 }));
     }
     let known = world.attr(ino);
-    assert_eq!(world.attr_of(report(ino, 9000, known.ctime)).size, 9000);
+    assert_eq!(world.attr_of(legacy_flush(ino, 9000, known.ctime)).size, 9000);
     // The record of the truncation goes with the last writer.
     for session in [two, one] {
         world.session = session;
         world.fs(close(ino)).unwrap();
     }
     world.fs(open(ino)).unwrap();
-    assert_eq!(world.attr_of(report(ino, 9001, before.ctime)).size, 9001);
+    assert_eq!(world.attr_of(legacy_flush(ino, 9001, before.ctime)).size, 9001);
     let own = world.attr_of(truncate(ino, 10));
-    assert_eq!(world.attr_of(report(ino, 20, own.ctime)).size, 20);
-    assert!(matches!(world.fs(report(ino, 30, known.ctime)), Ok(FsReply::BeenCut { size: 10, .. })));
+    assert_eq!(world.attr_of(legacy_flush(ino, 20, own.ctime)).size, 20);
+    assert!(matches!(world.fs(legacy_flush(ino, 30, known.ctime)), Ok(FsReply::BeenCut { size: 10, .. })));
     assert_sound_without_lease_records(&world);
 }
 
@@ -134,9 +134,9 @@ fn a_report_that_raced_with_a_truncation_is_refused() {
 fn an_oversized_report_fails_before_it_is_compared_with_a_truncation() {
     let mut world = World::new();
     let ino = world.attr_of(create_or_open("f")).ino;
-    world.fs(report(ino, 9000, MTIME)).unwrap();
+    world.fs(legacy_flush(ino, 9000, MTIME)).unwrap();
     let truncated = world.attr_of(truncate(ino, 10));
-    assert_eq!(world.err(report(ino, MAX_FILE_BYTES + 1, MTIME)), FsError::TooLarge);
+    assert_eq!(world.err(legacy_flush(ino, MAX_FILE_BYTES + 1, MTIME)), FsError::TooLarge);
     assert_eq!(world.attr(ino), truncated);
 }
 
@@ -146,15 +146,15 @@ fn content_is_kept_taken_and_dropped() {
     let (one, two) = (world.session, world.open_session(2));
     let made = world.attr_of(create_or_open("f"));
     let ino = made.ino;
-    let kept = world.attr_of(keep(ino, "hello", made.ctime));
+    let kept = world.attr_of(store_inline(ino, "hello", made.ctime));
     assert_eq!((kept.kept, kept.size, holders(&world, ino)), (true, 5, Vec::new()));
-    assert_eq!(world.fs(keep(ino, "other", made.ctime)), Ok(FsReply::NotKept(kept.clone())));
+    assert_eq!(world.fs(store_inline(ino, "other", made.ctime)), Ok(FsReply::NotKept(kept.clone())));
     let (content, map) = (Bytes::from("hello"), world.machine.map().epoch);
     let taken = Ok(FsReply::Content { attr: kept.clone(), content, taken_by: Some(one), map });
     assert_eq!(world.fs(FsRequest::TakeContent { ino }), taken);
     world.session = two;
     assert_eq!(world.fs(FsRequest::TakeContent { ino }), taken);
-    assert_eq!(world.fs(keep(ino, "other", kept.ctime)), Ok(FsReply::NotKept(kept.clone())));
+    assert_eq!(world.fs(store_inline(ino, "other", kept.ctime)), Ok(FsReply::NotKept(kept.clone())));
     assert!(world.attr_of(FsRequest::DropContent { ino, of: kept.ctime }).kept);
     world.session = one;
     assert!(world.attr_of(FsRequest::DropContent { ino, of: made.ctime }).kept);
@@ -169,12 +169,12 @@ fn a_hole_is_validated_and_noted() {
     let (ino, hole) = (made.ino, |ino, bytes, knew| FsRequest::NoteHole { ino, bytes, knew });
     assert_eq!(world.fs(hole(ino, 10..20, MTIME)), Ok(FsReply::Noted(world.machine.map().epoch)));
     assert_eq!(world.attr(ino), made);
-    let no_time = Timestamp { secs: 0, nanos: 1_000_000_000 };
+    let invalid_time = Timestamp { secs: 0, nanos: 1_000_000_000 };
     for bad in [
         hole(ino, 7..7, MTIME),
         hole(ino, 7..u64::MAX, MTIME),
         hole(ROOT, 1..2, MTIME),
-        hole(ino, 1..2, no_time),
+        hole(ino, 1..2, invalid_time),
     ] {
         assert_eq!(world.err(bad), FsError::Invalid);
     }
@@ -189,9 +189,11 @@ fn writers_over_a_quota_are_answered_full() {
     let (large, small) = (world.file(ROOT, "large"), world.file(ROOT, "small"));
     let limits = Limits { bytes: Some(4096), files: None };
     world.fs(FsRequest::SetQuota { of: QuotaOf::Dir(ROOT), limits }).unwrap();
-    for (ino, request) in
-        [(large, report(large, 9, MTIME)), (large, open(large)), (small, keep(small, "a", MTIME))]
-    {
+    for (ino, request) in [
+        (large, legacy_flush(large, 9, MTIME)),
+        (large, open(large)),
+        (small, store_inline(small, "a", MTIME)),
+    ] {
         let reply = world.fs(request);
         assert_eq!(reply, Ok(FsReply::Full(world.attr(ino))));
     }
@@ -230,7 +232,7 @@ fn stored_answers_of_protocol_1_are_returned_to_retries() {
         let retry = world.command(close(Ino(7)));
         // The record format, `Ok` and `Outcome::Fs` come first.
         let record = [&[1, 0, 1], &reply[..]].concat();
-        world.store().spoil(&keys::answer(world.session, CallSeq(world.seq)), Some(record));
+        world.store().put_raw(&keys::answer(world.session, CallSeq(world.seq)), Some(record));
         world.reopen();
         assert_eq!(world.batch(vec![retry]).answers, [Ok(Outcome::Fs(expected))]);
     }
@@ -241,14 +243,14 @@ fn a_new_leader_term_drops_the_records_that_nothing_reads() {
     let mut world = World::new();
     let ino = world.written_file(ROOT, "f", 9);
     let records = [b'p', b'q', b'w'].map(|tag| [&[tag][..], &ino.0.to_be_bytes()].concat());
-    records.iter().for_each(|key| world.store().spoil(key, Some(vec![1, 0])));
+    records.iter().for_each(|key| world.store().put_raw(key, Some(vec![1, 0])));
     world.reopen();
-    world.sound();
+    world.assert_consistent();
     let (attr, lease) = (world.attr(ino), world.lease(ino));
     world.op(Op::BeginReign(1)).unwrap();
     assert_eq!(records.map(|key| world.store().get(&key).unwrap()), [None, None, None]);
     assert_eq!((world.attr(ino), world.lease(ino)), (attr, lease));
-    world.sound();
+    world.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -265,8 +267,8 @@ async fn the_server_refuses_retired_requests() {
         FsRequest::CloseAll(vec![(ino, Access::Write)]),
         create_or_open("f"),
         truncate(ino, 0),
-        report(ino, 9000, MTIME),
-        keep(ino, "a", MTIME),
+        legacy_flush(ino, 9000, MTIME),
+        store_inline(ino, "a", MTIME),
         FsRequest::TakeContent { ino },
         FsRequest::DropContent { ino, of: MTIME },
         FsRequest::TakeEnd { ino, appended_in: None },

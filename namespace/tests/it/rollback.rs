@@ -1,4 +1,5 @@
-//! A state that was set back, as the machine and the service see it: what it does not know, and what it adopts.
+//! A state that was restored from a backup: how the state machine and the service detect the rollback, and what they
+//! adopt.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ fn with_bricks(count: u32) -> World {
     world
 }
 
-/// The same state once more: its backup, put back.
+/// Copies the state, as a backup and its restore would.
 fn copy(world: &World) -> World {
     let store = MemStore::default();
     let all = world.machine.store().dump().into_iter().map(|(key, value)| (key, Some(value))).collect();
@@ -40,21 +41,21 @@ fn copy(world: &World) -> World {
     World { machine, now: world.now, seq: world.seq, session: world.session }
 }
 
-fn saw(world: &World) -> MapMemory {
+fn seen_map(world: &World) -> MapMemory {
     let map = world.machine.map();
     MapMemory { epoch: map.epoch, mark: MapMark::of(&map) }
 }
 
-fn is_known(world: &World, saw: MapMemory) -> bool {
-    knows(&**world.machine.store(), &world.machine.map(), saw).unwrap()
+fn is_known(world: &World, seen: MapMemory) -> bool {
+    knows(&**world.machine.store(), &world.machine.map(), seen).unwrap()
 }
 
 fn counters(world: &World) -> Counters {
     namespace::txn::load(&**world.machine.store(), keys::COUNTERS).unwrap().unwrap()
 }
 
-/// Whether what a brick has of an inode is to be cut.
-fn is_useless(world: &World, ino: Ino) -> bool {
+/// Whether the chunks of an inode count as garbage.
+fn is_garbage(world: &World, ino: Ino) -> bool {
     let next = counters(world).next_ino;
     useless(&**world.machine.store(), next, ChunkKey { ino, index: 0 }).unwrap().is_some()
 }
@@ -79,41 +80,44 @@ fn add(world: &mut World, store: u8) -> BrickId {
 #[test]
 fn a_state_that_was_set_back_and_went_on_knows_what_it_does_not() {
     let mut world = with_bricks(3);
-    let before = saw(&world);
-    let mut back = copy(&world);
+    let before = seen_map(&world);
+    let mut restored = copy(&world);
     dead(&mut world, 0);
-    let lost = saw(&world);
-    assert!(is_known(&world, before) && is_known(&world, lost) && is_known(&back, before));
-    assert!(!is_known(&back, lost), "it is newer");
-    // The state that was put back goes on: other things get the same epochs, and later ones.
-    dead(&mut back, 1);
-    assert_eq!(saw(&back).epoch, lost.epoch);
-    assert!(!is_known(&back, lost) && is_known(&back, saw(&back)));
-    dead(&mut back, 2);
-    assert!(saw(&back).epoch > lost.epoch && !is_known(&back, lost) && is_known(&back, before));
-    back.reopen();
-    assert!(!is_known(&back, lost));
+    let lost = seen_map(&world);
+    assert!(is_known(&world, before) && is_known(&world, lost) && is_known(&restored, before));
+    assert!(!is_known(&restored, lost), "the lost map is newer");
+    // The restored state continues. It reuses the lost epochs for other maps, and then passes them.
+    dead(&mut restored, 1);
+    assert_eq!(seen_map(&restored).epoch, lost.epoch);
+    assert!(!is_known(&restored, lost) && is_known(&restored, seen_map(&restored)));
+    dead(&mut restored, 2);
+    assert!(
+        seen_map(&restored).epoch > lost.epoch && !is_known(&restored, lost) && is_known(&restored, before)
+    );
+    restored.reopen();
+    assert!(!is_known(&restored, lost));
     let map = world.machine.map();
-    assert_eq!(back.op(Op::Adopt(Box::new(map.as_ref().clone()))), Ok(Outcome::Done));
-    let now = back.machine.map();
-    assert!(is_known(&back, lost) && is_known(&back, saw(&back)));
+    assert_eq!(restored.op(Op::Adopt(Box::new(map.as_ref().clone()))), Ok(Outcome::Done));
+    let now = restored.machine.map();
+    assert!(is_known(&restored, lost) && is_known(&restored, seen_map(&restored)));
     assert!(!now.bricks[&BrickId(0)].alive && now.bricks[&BrickId(1)].alive && now.bricks[&BrickId(2)].alive);
-    back.op(Op::Adopt(Box::new(map.as_ref().clone()))).unwrap();
-    assert_eq!(back.machine.map(), now, "it is known now");
-    back.sound();
+    restored.op(Op::Adopt(Box::new(map.as_ref().clone()))).unwrap();
+    assert_eq!(restored.machine.map(), now, "the map is already adopted");
+    restored.assert_consistent();
 }
 
 #[test]
 fn marks_are_kept_for_long_and_not_for_ever() {
     let mut world = with_bricks(2);
-    let first = saw(&world);
+    let first = seen_map(&world);
     for _ in 0..map_history::MARKS + 10 {
         let session = world.open_session(9);
         world.op(Op::EndSession { session, clean: true }).unwrap();
     }
-    let marks = world.machine.store().dump().into_keys().filter(|key| key.starts_with(keys::MARKS)).count();
-    assert_eq!(marks as u64, map_history::MARKS);
-    assert!(is_known(&world, first) && is_known(&world, saw(&world)));
+    let fingerprints =
+        world.machine.store().dump().into_keys().filter(|key| key.starts_with(keys::MARKS)).count();
+    assert_eq!(fingerprints as u64, map_history::MARKS);
+    assert!(is_known(&world, first) && is_known(&world, seen_map(&world)));
 }
 
 #[test]
@@ -121,9 +125,9 @@ fn no_lost_number_is_given_again() {
     let mut world = with_bricks(3);
     let open = world.file(ROOT, "open");
     let ended = world.session;
-    let stays = world.open_session(2);
-    let mut back = copy(&world);
-    // What is lost: files, sessions, a brick that joined, one whose disk was replaced, one that was removed.
+    let surviving = world.open_session(2);
+    let mut restored = copy(&world);
+    // The rollback loses a file, a session, a new brick, the replacement of a disk and the end of a session.
     let lost_file = world.file(ROOT, "lost");
     let lost_session = world.open_session(7);
     let joined = add(&mut world, 50);
@@ -132,12 +136,12 @@ fn no_lost_number_is_given_again() {
     world.op(Op::RegisterBrick { brick: other, stayed: BTreeSet::new() }).unwrap();
     world.op(Op::EndSession { session: ended, clean: true }).unwrap();
     let newest = world.machine.map();
-    let (before, map_before) = (counters(&back), back.machine.map());
+    let (before, map_before) = (counters(&restored), restored.machine.map());
 
-    back.op(Op::DrainBrick { brick: BrickId(0), drain: true }).unwrap();
-    back.op(Op::Adopt(Box::new(newest.as_ref().clone()))).unwrap();
-    back.sound();
-    let (after, map) = (counters(&back), back.machine.map());
+    restored.op(Op::DrainBrick { brick: BrickId(0), drain: true }).unwrap();
+    restored.op(Op::Adopt(Box::new(newest.as_ref().clone()))).unwrap();
+    restored.assert_consistent();
+    let (after, map) = (counters(&restored), restored.machine.map());
     map.verify().unwrap();
     assert!(map.epoch.0 >= newest.epoch.0 + LOST_EPOCHS);
     assert_eq!((&map.bricks, &map.tables, map.current), (&newest.bricks, &newest.tables, newest.current));
@@ -149,59 +153,61 @@ fn no_lost_number_is_given_again() {
     assert_eq!(after.next_ino, newest.inodes_below + inode_numbers::LOST_INODES);
     assert!(map.inodes_below > after.next_ino);
     assert!(lost_file.0 >= before.next_ino && lost_file.0 < after.next_ino);
-    let new_session = back.open_session(8);
+    let new_session = restored.open_session(8);
     assert!(new_session.0 >= before.next_session + adoption::LOST_SESSIONS && new_session > lost_session);
-    for over in [ended, lost_session, SessionId(new_session.0 - 1)] {
-        assert!(map.blocked.contains_key(&over), "{over} may write");
+    for session in [ended, lost_session, SessionId(new_session.0 - 1)] {
+        assert!(map.blocked.contains_key(&session), "session {session} is not blocked");
     }
-    for lives in [stays, new_session] {
-        assert!(!map.blocked.contains_key(&lives), "{lives} may not write");
+    for live in [surviving, new_session] {
+        assert!(!map.blocked.contains_key(&live), "session {live} is blocked");
     }
-    back.session = stays;
-    assert!(back.file(ROOT, "new").0 >= after.next_ino && open.0 < before.next_ino);
-    assert_eq!(add(&mut back, 60), BrickId(joined.0 + 1));
+    restored.session = surviving;
+    assert!(restored.file(ROOT, "new").0 >= after.next_ino && open.0 < before.next_ino);
+    assert_eq!(add(&mut restored, 60), BrickId(joined.0 + 1));
     let former = registration(0, 3, Endpoint::Memory(1));
-    let refused = back.op(Op::RegisterBrick { brick: former, stayed: BTreeSet::new() });
-    assert_eq!(refused, Err(Status::OtherDisk), "its disk was replaced, which this state did not know");
-    back.reopen();
-    back.sound();
+    let rejected = restored.op(Op::RegisterBrick { brick: former, stayed: BTreeSet::new() });
+    assert_eq!(rejected, Err(Status::OtherDisk), "the adopted map names the new disk");
+    restored.reopen();
+    restored.assert_consistent();
 }
 
 #[test]
 fn what_lost_names_had_is_kept() {
     let mut world = with_bricks(2);
-    let gone = world.written_file(ROOT, "gone", 100);
-    let mut back = copy(&world);
+    let deleted = world.written_file(ROOT, "gone", 100);
+    let mut restored = copy(&world);
     let lost = world.written_file(ROOT, "lost", 100);
     dead(&mut world, 0);
-    back.unlink(ROOT, "gone").unwrap();
-    back.op(Op::Reclaim(vec![gone])).unwrap();
-    back.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
-    assert!(!is_useless(&back, lost), "nobody knows whether it is of use");
-    let owed =
-        namespace::txn::load::<namespace::store::records::Trim>(&**back.machine.store(), &keys::trim(gone));
-    assert_eq!(owed.unwrap().unwrap().owed.len(), 2, "all bricks cut what was removed before");
-    assert_eq!(back.op(Op::Collect(vec![ChunkKey { ino: lost, index: 0 }])), Ok(Outcome::Collected(0)));
-    back.op(Op::FreeLost).unwrap();
-    assert!(is_useless(&back, lost));
-    back.sound();
+    restored.unlink(ROOT, "gone").unwrap();
+    restored.op(Op::Reclaim(vec![deleted])).unwrap();
+    restored.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
+    assert!(!is_garbage(&restored, lost), "the chunks may still be needed");
+    let pending = namespace::txn::load::<namespace::store::records::Trim>(
+        &**restored.machine.store(),
+        &keys::trim(deleted),
+    );
+    assert_eq!(pending.unwrap().unwrap().owed.len(), 2, "the deletion is pending on all bricks");
+    assert_eq!(restored.op(Op::Collect(vec![ChunkKey { ino: lost, index: 0 }])), Ok(Outcome::Collected(0)));
+    restored.op(Op::FreeLost).unwrap();
+    assert!(is_garbage(&restored, lost));
+    restored.assert_consistent();
 }
 
 #[test]
 fn what_is_no_map_of_this_cluster_is_not_adopted() {
     let mut world = with_bricks(2);
     let map = world.machine.map();
-    let mut strange = ClusterMap { epoch: MapEpoch(map.epoch.0 + 1), ..map.as_ref().clone() };
-    strange.cluster = wire::id::ClusterId([0; 16]);
-    assert_eq!(world.op(Op::Adopt(Box::new(strange))), Err(Status::Malformed));
+    let mut foreign = ClusterMap { epoch: MapEpoch(map.epoch.0 + 1), ..map.as_ref().clone() };
+    foreign.cluster = wire::id::ClusterId([0; 16]);
+    assert_eq!(world.op(Op::Adopt(Box::new(foreign))), Err(Status::Malformed));
     let mut broken = ClusterMap { epoch: MapEpoch(map.epoch.0 + 1), ..map.as_ref().clone() };
     broken.bricks.clear();
     assert_eq!(world.op(Op::Adopt(Box::new(broken))), Err(Status::Malformed));
     assert_eq!(world.machine.map(), map);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// The service does nothing from the moment it hears of a newer map, and goes on by that one when all have spoken.
+/// The service stops serving when a brick reports a newer map. It adopts that map once all live bricks have reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_was_set_back_asks_its_bricks() {
     let mut cluster = Cluster::new(2, |_| {}).await;
@@ -217,47 +223,49 @@ async fn a_service_that_was_set_back_asks_its_bricks() {
         };
         newest.bricks.insert(BrickId(id), brick);
     }
-    let come_up = |map: &ClusterMap| ClusterRequest::ComeUp {
+    let register = |map: &ClusterMap| ClusterRequest::ComeUp {
         brick: registration(7, 1, Endpoint::Memory(77)),
         lives: vec![BootId(1)],
         saw: Some(MapMemory { epoch: map.epoch, mark: MapMark::of(map) }),
         records: 0,
     };
-    assert_eq!(cluster.ask(come_up(&before)).await, Err(Status::Busy), "nobody has heard of it");
-    assert_eq!(cluster.ask(come_up(&newest)).await, Ok(ClusterReply::Behind { tell_map: true }));
-    let behind = cluster.status().await.behind.unwrap();
-    assert_eq!((behind.newest, behind.by), (newest.epoch, BrickId(7)));
+    assert_eq!(cluster.request(register(&before)).await, Err(Status::Busy), "the brick is unknown");
+    assert_eq!(cluster.request(register(&newest)).await, Ok(ClusterReply::Behind { tell_map: true }));
+    let rollback = cluster.status().await.behind.unwrap();
+    assert_eq!((rollback.newest, rollback.by), (newest.epoch, BrickId(7)));
     let none = client.cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await;
     assert_eq!(none, Err(Status::NamespaceBehind));
     assert_eq!(client.attr(FsRequest::GetAttr { ino: ROOT }).await, Err(Status::NamespaceBehind));
     assert!(client.renew(None).await.is_err());
-    let dead = ClusterRequest::Farewell { brick: BrickId(0), boot: BootId(1) };
-    assert_eq!(cluster.ask(dead).await, Err(Status::NamespaceBehind));
+    let stopping = ClusterRequest::Farewell { brick: BrickId(0), boot: BootId(1) };
+    assert_eq!(cluster.request(stopping).await, Err(Status::NamespaceBehind));
     let adopt =
         |without: &[u32]| ClusterRequest::Adopt { without: without.iter().copied().map(BrickId).collect() };
-    let refused = cluster.ask(adopt(&[])).await.unwrap();
-    assert!(matches!(refused, ClusterReply::AdoptRefused(AdoptRefusal::WaitsFor(_))), "{refused:?}");
+    let rejected = cluster.request(adopt(&[])).await.unwrap();
+    assert!(matches!(rejected, ClusterReply::AdoptRefused(AdoptRefusal::WaitsFor(_))), "{rejected:?}");
     for id in 0..2 {
-        let said = ClusterRequest::ComeUp {
+        let registration_request = ClusterRequest::ComeUp {
             brick: registration(id, 1, Endpoint::Memory(u64::from(id))),
             lives: Vec::new(),
             saw: Some(MapMemory { epoch: before.epoch, mark: MapMark::of(&before) }),
             records: 0,
         };
-        assert_eq!(cluster.ask(said).await, Ok(ClusterReply::Behind { tell_map: false }));
+        assert_eq!(cluster.request(registration_request).await, Ok(ClusterReply::Behind { tell_map: false }));
     }
-    let tell = ClusterRequest::Saw { brick: BrickId(7), map: Box::new(newest.clone()) };
-    cluster.ask(tell).await.unwrap();
-    crate::cluster::until("it goes on", async || client.attr(FsRequest::GetAttr { ino: ROOT }).await.ok())
-        .await;
+    let report = ClusterRequest::Saw { brick: BrickId(7), map: Box::new(newest.clone()) };
+    cluster.request(report).await.unwrap();
+    crate::cluster::until("the service resumes", async || {
+        client.attr(FsRequest::GetAttr { ino: ROOT }).await.ok()
+    })
+    .await;
     let now = cluster.map().await;
     assert!(
         now.epoch > newest.epoch
             && now.bricks.contains_key(&BrickId(7))
             && now.bricks.contains_key(&BrickId(8))
     );
-    assert!(client.renew(None).await.is_ok(), "its session was not lost");
-    assert_eq!(cluster.ask(adopt(&[])).await, Ok(ClusterReply::AdoptRefused(AdoptRefusal::NotBehind)));
+    assert!(client.renew(None).await.is_ok(), "the session survives");
+    assert_eq!(cluster.request(adopt(&[])).await, Ok(ClusterReply::AdoptRefused(AdoptRefusal::NotBehind)));
     let as_client = cluster.net(Role::Client, 3);
     let denied =
         crate::cluster::call(&as_client, cluster.endpoint(), None, 0, MetaRequest::Cluster(adopt(&[])));
@@ -265,142 +273,152 @@ async fn a_service_that_was_set_back_asks_its_bricks() {
     cluster.stop().await;
 }
 
-/// A brick that runs on tells with its next heartbeat that the state has another map of the epoch it is at.
+/// A running brick's next heartbeat shows that the namespace has a different map for the same epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_brick_that_runs_on_tells_at_once() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     let map = cluster.map().await;
-    let beat = |mark| ClusterRequest::Heartbeat {
+    let heartbeat = |mark| ClusterRequest::Heartbeat {
         brick: BrickId(0),
         boot: BootId(1),
         map: map.epoch,
         mark: Some(mark),
         report: BrickReport::default(),
     };
-    assert!(cluster.ask(beat(MapMark::of(&map))).await.is_ok());
+    assert!(cluster.request(heartbeat(MapMark::of(&map))).await.is_ok());
     assert_eq!(cluster.status().await.behind, None);
-    assert_eq!(cluster.ask(beat(MapMark(1))).await, Err(Status::NamespaceBehind));
-    let behind = cluster.status().await.behind.unwrap();
-    assert_eq!((behind.newest, behind.by), (map.epoch, BrickId(0)));
+    assert_eq!(cluster.request(heartbeat(MapMark(1))).await, Err(Status::NamespaceBehind));
+    let rollback = cluster.status().await.behind.unwrap();
+    assert_eq!((rollback.newest, rollback.by), (map.epoch, BrickId(0)));
     cluster.stop().await;
 }
 
-fn skip(world: &mut World) {
+fn begin_term(world: &mut World) {
     assert_eq!(world.op(Op::BeginReign(7)), Ok(Outcome::Done));
 }
 
-/// No brick, no mount came or went between the backup and the loss: all have seen the same map.
+/// No brick and no session changed between the backup and the loss, so the map does not reveal the rollback.
 #[test]
 fn a_state_set_back_beneath_one_map_gives_no_number_again() {
     let mut world = with_bricks(2);
-    skip(&mut world);
+    begin_term(&mut world);
     let kept = world.written_file(ROOT, "kept", 100);
-    let mut back = copy(&world);
-    let before = saw(&world);
+    let mut restored = copy(&world);
+    let before = seen_map(&world);
     let lost: Vec<Ino> =
         (0..20).map(|number| world.written_file(ROOT, &format!("lost{number}"), 100)).collect();
-    assert_eq!(saw(&world), before);
-    assert!(is_known(&back, before));
-    skip(&mut back);
-    let new: Vec<Ino> = (0..20).map(|number| back.file(ROOT, &format!("new{number}"))).collect();
+    assert_eq!(seen_map(&world), before);
+    assert!(is_known(&restored, before));
+    begin_term(&mut restored);
+    let new: Vec<Ino> = (0..20).map(|number| restored.file(ROOT, &format!("new{number}"))).collect();
     assert!(new.iter().all(|new| !lost.contains(new) && *new > kept), "{new:?} {lost:?}");
-    assert!(lost.iter().all(|ino| !is_useless(&back, *ino)), "nobody knows whether it is of use");
-    back.op(Op::FreeLost).unwrap();
-    assert!(lost.iter().all(|ino| is_useless(&back, *ino)));
-    back.reopen();
-    back.sound();
+    assert!(lost.iter().all(|ino| !is_garbage(&restored, *ino)), "the chunks may still be needed");
+    restored.op(Op::FreeLost).unwrap();
+    assert!(lost.iter().all(|ino| is_garbage(&restored, *ino)));
+    restored.reopen();
+    restored.assert_consistent();
 }
 
-/// A mount has used numbers since the backup that it had been given before, and goes on with those that it has left.
+/// Since the backup, a client has used inode numbers that it reserved before. It continues with the rest of them.
 #[test]
 fn what_was_made_with_numbers_given_ahead_is_kept() {
     let mut world = with_bricks(2);
-    skip(&mut world);
+    begin_term(&mut world);
     let dir = world.mkdir(ROOT, "dir");
-    let first = world.estate(dir, 10);
+    let first = world.delegate(dir, 10);
     let ino = |number: u64| Ino(first.0 + number);
-    world.follow(&[create(dir, "gone", ino(0), false), create(dir, "kept", ino(1), false)]);
+    world.flush_legacy(&[create(dir, "gone", ino(0), false), create(dir, "kept", ino(1), false)]);
     world.unlink(dir, "gone").unwrap();
     world.op(Op::Reclaim(vec![ino(0)])).unwrap();
-    let mut back = copy(&world);
-    world.follow(&[create(dir, "lost", ino(2), false), create(dir, "lost too", ino(3), false)]);
-    let later = world.estate(dir, 10);
-    world.follow(&[create(dir, "later", later, false)]);
-    assert!(!is_useless(&world, ino(4)), "the mount may be about to tell of it");
-    assert!(!is_useless(&back, ino(2)));
+    let mut restored = copy(&world);
+    world.flush_legacy(&[create(dir, "lost", ino(2), false), create(dir, "lost too", ino(3), false)]);
+    let later = world.delegate(dir, 10);
+    world.flush_legacy(&[create(dir, "later", later, false)]);
+    assert!(!is_garbage(&world, ino(4)), "the client may be about to flush the create");
+    assert!(!is_garbage(&restored, ino(2)));
 
-    skip(&mut back);
+    begin_term(&mut restored);
     let lost = [ino(2), ino(3), later];
-    let told = inode_numbers::lost(&**back.machine.store()).unwrap();
-    let is_told = |ino: Ino| told.iter().any(|(first, last)| (*first..=*last).contains(&ino));
-    assert!(lost.iter().all(|ino| is_told(*ino) && !is_useless(&back, *ino)), "{told:?}");
-    assert!(is_useless(&back, ino(0)) && !is_told(ino(0)), "it was removed before the backup");
-    // The mount has not heard of it yet.
+    let ranges = inode_numbers::lost(&**restored.machine.store()).unwrap();
+    let is_listed = |ino: Ino| ranges.iter().any(|(first, last)| (*first..=*last).contains(&ino));
+    assert!(lost.iter().all(|ino| is_listed(*ino) && !is_garbage(&restored, *ino)), "{ranges:?}");
+    assert!(is_garbage(&restored, ino(0)) && !is_listed(ino(0)), "the file was removed before the backup");
+    // The client does not know of the rollback yet.
     let next = Ino(later.0 + 1);
-    let (failures, _) = back.follow(&[create(dir, "new", ino(4), false), create(dir, "newer", next, false)]);
+    let (failures, _) =
+        restored.flush_legacy(&[create(dir, "new", ino(4), false), create(dir, "newer", next, false)]);
     assert!(failures.is_empty(), "{failures:?}");
-    let made = ["new", "newer"].map(|text| back.lookup(dir, text).unwrap().ino);
+    let made = ["new", "newer"].map(|text| restored.lookup(dir, text).unwrap().ino);
     assert_eq!(made, [ino(4), next]);
-    let given = back.estate(dir, 10);
+    let given = restored.delegate(dir, 10);
     assert!(given.0 > later.0 + 10);
-    assert!(lost.iter().all(|ino| !is_useless(&back, *ino)), "what is told later says nothing of them");
-    back.op(Op::FreeLost).unwrap();
-    assert!(lost.iter().all(|ino| is_useless(&back, *ino)) && !is_useless(&back, given));
-    back.reopen();
-    back.sound();
+    assert!(
+        lost.iter().all(|ino| !is_garbage(&restored, *ino)),
+        "a later flush does not make the lost inodes garbage"
+    );
+    restored.op(Op::FreeLost).unwrap();
+    assert!(lost.iter().all(|ino| is_garbage(&restored, *ino)) && !is_garbage(&restored, given));
+    restored.reopen();
+    restored.assert_consistent();
 }
 
 #[test]
 fn unused_numbers_are_remembered_for_long_and_not_for_ever() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let given: Vec<Ino> = (0..inode_numbers::MOST_UNUSED + 2).map(|_| world.estate(dir, 1)).collect();
-    skip(&mut world);
+    let given: Vec<Ino> = (0..inode_numbers::MOST_UNUSED + 2).map(|_| world.delegate(dir, 1)).collect();
+    begin_term(&mut world);
     let lost = inode_numbers::lost(&**world.machine.store()).unwrap();
-    assert_eq!(lost.len(), inode_numbers::MOST_UNUSED + 1, "and what was skipped");
+    assert_eq!(lost.len(), inode_numbers::MOST_UNUSED + 1, "one more range for the skipped numbers");
     assert_eq!(lost[0], (given[2], given[2]));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// A backup is made while nobody leads: whoever leads next gives the same numbers as the one who led after the backup, and is told.
+/// The backup is made while no server leads. The next leader of the restored state reaches the same epoch as the lost
+/// leader did, but its nonce reveals the rollback.
 #[test]
 fn a_state_set_back_to_before_a_reign_is_told() {
     let mut world = with_bricks(2);
-    let mut back = copy(&world);
+    let mut restored = copy(&world);
     world.op(Op::BeginReign(8)).unwrap();
     let lost = world.file(ROOT, "lost");
-    assert!(!is_known(&back, saw(&world)));
-    back.op(Op::BeginReign(9)).unwrap();
-    assert_eq!(saw(&back).epoch, saw(&world).epoch);
-    assert!(!is_known(&back, saw(&world)));
-    let early = back.file(ROOT, "early");
-    assert_ne!(early, lost, "before the first brick has spoken");
-    back.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
-    assert!(back.file(ROOT, "new") > lost.max(early));
-    back.sound();
+    assert!(!is_known(&restored, seen_map(&world)));
+    restored.op(Op::BeginReign(9)).unwrap();
+    assert_eq!(seen_map(&restored).epoch, seen_map(&world).epoch);
+    assert!(!is_known(&restored, seen_map(&world)));
+    let early = restored.file(ROOT, "early");
+    assert_ne!(early, lost, "the numbers differ even before a brick reports");
+    restored.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
+    assert!(restored.file(ROOT, "new") > lost.max(early));
+    restored.assert_consistent();
 }
 
-/// So much was made meanwhile that the map has changed: bricks tell of it.
+/// The lost state allocated so many inodes that it raised the limit in its map, so the bricks can report the
+/// rollback.
 #[test]
 fn a_state_that_gave_more_than_its_map_allowed_had_another_map() {
     let mut world = with_bricks(2);
-    let mut back = copy(&world);
+    let mut restored = copy(&world);
     let allowed = world.machine.map().inodes_below;
-    // Nearly half of what is allowed was made.
+    // Nearly half of the allowed inode numbers are used.
     let given = Counters { next_ino: allowed - inode_numbers::BLOCK / 2 - 5, ..counters(&world) };
     let given = namespace::store::records::encode(&given).unwrap();
     world.machine.store().write(&[(keys::COUNTERS.to_vec(), Some(given))].into()).unwrap();
     world.reopen();
-    let before = saw(&world);
+    let before = seen_map(&world);
     let files: Vec<Ino> = (0..10).map(|number| world.file(ROOT, &format!("file{number}"))).collect();
-    assert_eq!(saw(&world).epoch.0, before.epoch.0 + 1, "bricks see it long before it matters");
-    assert!(files[9].0 + inode_numbers::BLOCK / 4 < allowed && !is_known(&back, saw(&world)));
-    skip(&mut back);
-    assert!(!is_known(&back, saw(&world)), "what it has of that epoch now is another map");
-    back.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
-    let new = back.file(ROOT, "new");
+    assert_eq!(
+        seen_map(&world).epoch.0,
+        before.epoch.0 + 1,
+        "the map changes long before the limit is reached"
+    );
+    assert!(files[9].0 + inode_numbers::BLOCK / 4 < allowed && !is_known(&restored, seen_map(&world)));
+    begin_term(&mut restored);
+    assert!(!is_known(&restored, seen_map(&world)), "the restored state has another map for that epoch");
+    restored.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
+    let new = restored.file(ROOT, "new");
     assert!(new.0 > world.machine.map().inodes_below + inode_numbers::LOST_INODES - 1);
-    back.sound();
+    restored.assert_consistent();
 }
 
 #[test]
@@ -413,21 +431,21 @@ fn skips_are_remembered_for_long_and_not_for_ever() {
     };
     for _ in 0..inode_numbers::MOST_SKIPS {
         file(&mut world);
-        skip(&mut world);
-        skip(&mut world);
+        begin_term(&mut world);
+        begin_term(&mut world);
     }
     let lost = |world: &World| inode_numbers::lost(&**world.machine.store()).unwrap();
-    assert_eq!(lost(&world).len(), inode_numbers::MOST_SKIPS, "twice in a row is once");
+    assert_eq!(lost(&world).len(), inode_numbers::MOST_SKIPS, "two consecutive skips form one range");
     assert_eq!(lost(&world)[0].0, Ino(first + 1));
     let seen = ClusterMap { epoch: MapEpoch(1 << 40), ..world.machine.map().as_ref().clone() };
     world.op(Op::Adopt(Box::new(seen))).unwrap();
     let kept = lost(&world);
     for _ in 0..inode_numbers::MOST_SKIPS + 2 {
         file(&mut world);
-        skip(&mut world);
+        begin_term(&mut world);
     }
     let now = lost(&world);
     assert_eq!(now.len(), inode_numbers::MOST_SKIPS + 1);
-    assert_eq!(now.first(), kept.last(), "what was adopted is kept");
-    world.sound();
+    assert_eq!(now.first(), kept.last(), "the range from the adoption is kept");
+    world.assert_consistent();
 }

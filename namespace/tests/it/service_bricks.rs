@@ -1,4 +1,4 @@
-//! Bricks that are silent, out of reach, restarted or set back, as the service judges them.
+//! How the service treats bricks that are unresponsive, unreachable, restarted or rolled back.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use wire::status::Status;
 
 use crate::cluster::{Cluster, LONG, until};
 
-/// A brick is heard, and nobody can reach it: others go on with its chains, then it is given up, and not let in before it is reached. A
-/// namespace that reaches nobody judges nobody.
+/// A brick sends heartbeats but is unreachable. Other replicas take over its chains, then it is marked dead, and it
+/// is admitted again only once it is reachable. A leader that reaches no brick marks none dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_brick_that_nobody_can_reach_is_set_aside() {
     let quick = |config: &mut Config| config.ask_every = Duration::from_millis(50);
@@ -20,27 +20,27 @@ async fn a_brick_that_nobody_can_reach_is_set_aside() {
     let first = BrickId(0);
     let suspect = async |brick: BrickId| {
         let suspect = ClusterRequest::Suspect { brick, boot: BootId(1) };
-        assert_eq!(cluster.ask(suspect).await, Ok(ClusterReply::Done));
+        assert_eq!(cluster.request(suspect).await, Ok(ClusterReply::Done));
     };
     let serves =
         |map: &ClusterMap| map.chains_of(first).any(|c| c.state_of(first) == Some(MemberState::Serving));
-    let unreached = async |number: usize| {
-        until("so many are out of reach", async || {
+    let until_unreachable = async |number: usize| {
+        until("the expected number of bricks is unreachable", async || {
             (cluster.status().await.unreached_ms.len() == number).then_some(())
         })
         .await;
     };
     for brick in &cluster.bricks {
-        brick.reached.send_replace(false);
+        brick.reachable.send_replace(false);
     }
     for brick in 0..3 {
         suspect(BrickId(brick)).await;
     }
-    unreached(3).await;
+    until_unreachable(3).await;
     assert!(cluster.map().await.chains.values().all(|chain| chain.serving().count() == 2));
-    cluster.bricks[2].reached.send_replace(true);
-    cluster.bricks[1].reached.send_replace(true);
-    let kept_out = async || {
+    cluster.bricks[2].reachable.send_replace(true);
+    cluster.bricks[1].reachable.send_replace(true);
+    let marked_dead = async || {
         let map = cluster.map().await;
         assert!(map.bricks[&first].alive || !serves(&map));
         for other in [BrickId(1), BrickId(2)] {
@@ -49,43 +49,42 @@ async fn a_brick_that_nobody_can_reach_is_set_aside() {
         }
         (!map.bricks[&first].alive).then_some(map)
     };
-    let map = until("it is given up", kept_out).await;
+    let map = until("the brick is marked dead", marked_dead).await;
     assert!(map.chains.values().all(|chain| chain.head().is_some()), "{map:?}");
     assert_eq!(cluster.reboot(0, 1).await, Err(Status::Unreached));
-    cluster.bricks[0].reached.send_replace(true);
+    cluster.bricks[0].reachable.send_replace(true);
     assert!(matches!(cluster.reboot(0, 1).await, Ok(ClusterReply::Map(_))));
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
-/// A brick that is silent is dead; when it is back it first cuts what it owes, then is synced.
+/// A brick without heartbeats is marked dead. On its return it performs its pending truncations, and then resyncs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_brick_is_dead_until_it_is_back() {
     let cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     let file = client.file("f", 10_000).await;
-    cluster.bricks[0].beats.store(false, Ordering::SeqCst);
+    cluster.bricks[0].sends_heartbeats.store(false, Ordering::SeqCst);
     let dead = async || {
         let map = cluster.map().await;
         (!map.bricks[&BrickId(0)].alive).then_some(map)
     };
-    let map = until("a silent brick is dead", dead).await;
+    let map = until("the unresponsive brick is dead", dead).await;
     let state = |map: &wire::map::ClusterMap| map.chains.values().next().unwrap().state_of(BrickId(0));
     assert_eq!(state(&map), Some(MemberState::Offline));
     client.set_size(file, 10).await.unwrap();
-    cluster.bricks[0].beats.store(true, Ordering::SeqCst);
+    cluster.bricks[0].sends_heartbeats.store(true, Ordering::SeqCst);
     cluster.reboot(0, 2).await.unwrap();
     let syncing = async || (state(&cluster.map().await) == Some(MemberState::Syncing)).then_some(());
-    until("it is synced", syncing).await;
-    assert!(cluster.cut_by(file, 10).contains(&0));
+    until("the brick is syncing", syncing).await;
+    assert!(cluster.truncated_by(file, 10).contains(&0));
     let chain = cluster.map().await.chains.values().next().unwrap().clone();
     let done = ClusterRequest::SyncDone { chain: chain.id, epoch: chain.epoch, brick: BrickId(0) };
-    let Ok(ClusterReply::Map(map)) = cluster.ask(done).await else { panic!("no map") };
+    let Ok(ClusterReply::Map(map)) = cluster.request(done).await else { panic!("no map") };
     assert_eq!(state(&map), Some(MemberState::Serving));
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
-/// One brick that restarts is synced from the other, which stayed; when both restart, both
-/// go on serving.
+/// A brick that restarts alone resyncs from the one that kept running. If both restart, both keep serving.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_alone_is_told_from_a_restart_of_all() {
     let cluster = Cluster::new(2, |_| {}).await;
@@ -93,58 +92,66 @@ async fn a_restart_alone_is_told_from_a_restart_of_all() {
     assert!(a.is_ok() && b.is_ok());
     let map = cluster.map().await;
     assert!(map.chains.values().all(|c| c.serving().count() == 2), "{map:?}");
-    let beaten = async || cluster.bricks.iter().all(|b| b.heard.load(Ordering::SeqCst) == 2).then_some(());
-    until("both are heard in their new lives", beaten).await;
+    let both_acknowledged =
+        async || cluster.bricks.iter().all(|b| b.acknowledged_boot.load(Ordering::SeqCst) == 2).then_some(());
+    until("both new incarnations have sent a heartbeat", both_acknowledged).await;
     cluster.reboot(0, 3).await.unwrap();
     let map = cluster.map().await;
     for chain in map.chains.values() {
         assert_eq!(chain.state_of(BrickId(0)), Some(MemberState::Syncing));
         assert_eq!(chain.state_of(BrickId(1)), Some(MemberState::Serving));
     }
-    // A life nobody registered is told to.
-    cluster.bricks[1].beats.store(false, Ordering::SeqCst);
+    // The leader asks an unknown incarnation to register.
+    cluster.bricks[1].sends_heartbeats.store(false, Ordering::SeqCst);
     let boot = wire::id::BootId(9);
     let (brick, map, report) = (BrickId(1), MapEpoch(0), BrickReport::default());
-    let beat = cluster.ask(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
-    assert!(matches!(beat, Ok(ClusterReply::Heartbeat { register: true, .. })));
+    let reply = cluster.request(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
+    assert!(matches!(reply, Ok(ClusterReply::Heartbeat { register: true, .. })));
 }
 
-/// A disk that knows lives, and not the last one, was set back; one that says nothing of them is let in.
+/// A disk whose history lacks the last incarnation was rolled back. A disk that reports no history is admitted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_does_not_know_the_last_life_is_refused() {
     let mut cluster = Cluster::new(2, |_| {}).await;
-    assert_eq!(cluster.reboot_knowing(0, 7, &[5, 6, 7]).await, Err(Status::SetBack));
-    assert!(cluster.reboot_knowing(0, 2, &[1, 2]).await.is_ok());
-    assert_eq!(cluster.reboot_knowing(0, 3, &[1, 3]).await, Err(Status::SetBack), "its last life is 2 now");
+    assert_eq!(cluster.reboot_with_history(0, 7, &[5, 6, 7]).await, Err(Status::SetBack));
+    assert!(cluster.reboot_with_history(0, 2, &[1, 2]).await.is_ok());
+    assert_eq!(
+        cluster.reboot_with_history(0, 3, &[1, 3]).await,
+        Err(Status::SetBack),
+        "the last incarnation is now 2"
+    );
     cluster.restart().await;
-    assert_eq!(cluster.reboot_knowing(0, 4, &[1, 4]).await, Err(Status::SetBack));
-    assert!(cluster.reboot_knowing(0, 5, &[]).await.is_ok());
-    assert!(cluster.reboot_knowing(0, 6, &[2, 5, 6]).await.is_ok());
+    assert_eq!(cluster.reboot_with_history(0, 4, &[1, 4]).await, Err(Status::SetBack));
+    assert!(cluster.reboot_with_history(0, 5, &[]).await.is_ok());
+    assert!(cluster.reboot_with_history(0, 6, &[2, 5, 6]).await.is_ok());
     cluster.stop().await;
 }
 
-/// Right after a start nobody has spoken: the bricks that live by the map are awaited, each until it is heard.
+/// After a start, the leader awaits a first heartbeat from each brick that the map lists as alive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bricks_are_awaited_until_they_speak() {
-    // Nobody is declared dead meanwhile.
+    // With the long grace period, no brick is declared dead during the test.
     let mut cluster = Cluster::new(2, |config| config.brick_grace = LONG * 2).await;
-    until("both are heard", async || cluster.status().await.unheard.is_empty().then_some(())).await;
+    until("both bricks have sent a heartbeat", async || {
+        cluster.status().await.unheard.is_empty().then_some(())
+    })
+    .await;
     for brick in &cluster.bricks {
-        brick.beats.store(false, Ordering::SeqCst);
+        brick.sends_heartbeats.store(false, Ordering::SeqCst);
     }
     cluster.restart().await;
     let status = cluster.status().await;
     assert!(status.map.bricks.values().all(|brick| brick.alive));
     assert_eq!(status.unheard.iter().map(|brick| brick.0).collect::<Vec<_>>(), [0, 1]);
-    cluster.bricks[1].beats.store(true, Ordering::SeqCst);
-    until("one is heard", async || {
-        let unheard = cluster.status().await.unheard;
-        (unheard.len() == 1 && unheard.contains(&BrickId(0))).then_some(())
+    cluster.bricks[1].sends_heartbeats.store(true, Ordering::SeqCst);
+    until("one brick has sent a heartbeat", async || {
+        let awaited = cluster.status().await.unheard;
+        (awaited.len() == 1 && awaited.contains(&BrickId(0))).then_some(())
     })
     .await;
 }
 
-/// After a restart of everything without one brick, the others serve.
+/// If one brick stays down when the whole cluster restarts, the other one serves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_brick_that_is_missing_after_a_restart_is_not_waited_for() {
     for missing in 0..2 {
@@ -154,37 +161,36 @@ async fn a_brick_that_is_missing_after_a_restart_is_not_waited_for() {
         })
         .await;
         for brick in &cluster.bricks {
-            brick.beats.store(false, Ordering::SeqCst);
+            brick.sends_heartbeats.store(false, Ordering::SeqCst);
         }
         cluster.restart().await;
-        let here = 1 - missing;
-        cluster.bricks[here as usize].beats.store(true, Ordering::SeqCst);
-        cluster.reboot(here, 2).await.unwrap();
+        let present = 1 - missing;
+        cluster.bricks[present as usize].sends_heartbeats.store(true, Ordering::SeqCst);
+        cluster.reboot(present, 2).await.unwrap();
         let map = cluster.map().await;
         for chain in map.chains.values() {
-            assert_eq!(chain.state_of(BrickId(here)), Some(MemberState::Serving));
+            assert_eq!(chain.state_of(BrickId(present)), Some(MemberState::Serving));
             assert_eq!(chain.state_of(BrickId(missing)), Some(MemberState::Offline));
         }
     }
 }
 
-/// A brick whose disk failed is out at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_disk_is_out_at_once() {
     let cluster = Cluster::new(2, |config| config.brick_dead_after = LONG).await;
-    cluster.bricks[0].beats.store(false, Ordering::SeqCst);
-    let report = BrickReport { failed: Some("reading: rotten".to_owned()), ..BrickReport::default() };
+    cluster.bricks[0].sends_heartbeats.store(false, Ordering::SeqCst);
+    let report = BrickReport { failed: Some("reading: bad checksum".to_owned()), ..BrickReport::default() };
     let (brick, boot, map) = (BrickId(0), wire::id::BootId(1), MapEpoch(0));
     for _ in 0..2 {
         let report = report.clone();
-        let beat = cluster.ask(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
-        assert!(matches!(beat, Ok(ClusterReply::Heartbeat { register: false, .. })));
+        let reply = cluster.request(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
+        assert!(matches!(reply, Ok(ClusterReply::Heartbeat { register: false, .. })));
     }
     assert!(!cluster.map().await.bricks[&brick].alive);
-    let Ok(ClusterReply::Status(status)) = cluster.ask(ClusterRequest::Status).await else {
+    let Ok(ClusterReply::Status(status)) = cluster.request(ClusterRequest::Status).await else {
         panic!("no status")
     };
-    // The other one may have been heard by now.
-    let told = status.bricks.iter().find(|(of, _)| *of == brick);
-    assert_eq!(told, Some(&(brick, report)), "people read why");
+    // The status may also list the other brick by now.
+    let listed = status.bricks.iter().find(|(of, _)| *of == brick);
+    assert_eq!(listed, Some(&(brick, report)), "the status shows the reason");
 }

@@ -1,4 +1,4 @@
-//! Revocation, renewal and restricted sessions, at the service.
+//! Revocation, renewal and restricted sessions in the service.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -40,14 +40,18 @@ async fn a_revoked_client_loses_its_session_for_good() {
     let (revoked, other) = (cluster.client(1).await, cluster.client(2).await);
     let revoke = |node| ClusterRequest::Credentials(CredentialRequest::Revoke(NodeId([node; 16])));
     assert_eq!(revoked.cluster(revoke(2)).await, Err(Status::Forbidden));
-    assert_eq!(cluster.ask(revoke(250)).await, Err(Status::Malformed), "the administrator's own");
-    assert_eq!(cluster.ask(revoke(1)).await, Ok(ClusterReply::Done));
+    assert_eq!(
+        cluster.request(revoke(250)).await,
+        Err(Status::Malformed),
+        "the administrator cannot revoke its own credential"
+    );
+    assert_eq!(cluster.request(revoke(1)).await, Ok(ClusterReply::Done));
     assert_eq!(revoked.fs(FsRequest::StatFs).await, Err(Status::Revoked));
     assert!(cluster.map().await.blocked.contains_key(&revoked.session));
     cluster.restart().await;
     assert_eq!(cluster.try_client(1, Sharing::Shared).await.err(), Some(Status::Revoked));
     other.create("file", Access::Read).await;
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,12 +66,13 @@ async fn a_renewal_keeps_the_holder_and_its_restrictions() {
     let renewed = credential.with_certificate(&certificate).unwrap().holder();
     assert_eq!((renewed.identity, renewed.restrictions), (credential.identity(), READ_ONLY));
 
-    let list =
-        async |after| match cluster.ask(ClusterRequest::Credentials(CredentialRequest::List { after })).await
-        {
-            Ok(ClusterReply::Credentials(page)) => page,
-            other => panic!("{other:?}"),
-        };
+    let list = async |after| match cluster
+        .request(ClusterRequest::Credentials(CredentialRequest::List { after }))
+        .await
+    {
+        Ok(ClusterReply::Credentials(page)) => page,
+        other => panic!("{other:?}"),
+    };
     let all = list(None).await;
     assert_eq!(
         all.iter().map(|info| info.role).collect::<Vec<_>>(),

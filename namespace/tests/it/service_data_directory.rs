@@ -1,4 +1,4 @@
-//! The directory of a service: which ones are refused, and in what words.
+//! The data directories on which a server refuses to start, and its error messages.
 
 use std::path::{Path, PathBuf};
 
@@ -10,29 +10,29 @@ use wire::net::{Authority, Endpoint, MemoryHub, Role};
 use crate::cluster::{Cluster, copy_dir, net};
 use crate::service_helpers::mkdir;
 
-/// Whatever of a member's directory is gone, empty, garbage or something else: it starts, or says in one line what to do, and not only what
-/// the system or the database says.
+/// Each file of a data directory is in turn deleted, emptied, filled with garbage and replaced by a directory. The
+/// server must start, or give one line with advice, and not only the error of the OS or the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_refusal_of_a_directory_says_what_to_do() {
-    const STEPS: [&str; 6] =
+    const ADVICE: [&str; 6] =
         ["put its backup back", "join anew", "joins in its place", "use a newer", "stop that one", "remove "];
-    let member = |config: &mut Config| {
+    let raft = |config: &mut Config| {
         config.member = Some(MemberConfig::new(7, config.listen, true));
     };
-    let alone = |_: &mut Config| {};
-    let tunes: [&dyn Fn(&mut Config); 2] = [&alone, &member];
-    let mut refused = 0;
+    let standalone = |_: &mut Config| {};
+    let tunes: [&dyn Fn(&mut Config); 2] = [&standalone, &raft];
+    let mut failures = 0;
     for tune in tunes {
         let mut cluster = Cluster::new(1, tune).await;
         cluster.client(1).await.fs(mkdir("d")).await.unwrap();
         cluster.stop().await;
-        let whole = cluster.config.dir.clone();
+        let intact = cluster.config.dir.clone();
         let mut files = Vec::new();
-        list(&whole, Path::new(""), &mut files);
+        list(&intact, Path::new(""), &mut files);
         for file in files {
             for damage in ["gone", "empty", "garbage", "a directory"] {
                 let image = cluster.dir.path().join("image");
-                copy_dir(&whole, &image);
+                copy_dir(&intact, &image);
                 let path = image.join(&file);
                 std::fs::remove_file(&path).unwrap();
                 match damage {
@@ -45,44 +45,44 @@ async fn every_refusal_of_a_directory_says_what_to_do() {
                 match start(config, cluster.net(Role::Namespace, 251)).await {
                     Ok(running) => running.stop().await,
                     Err(error) => {
-                        refused += 1;
-                        let said =
+                        failures += 1;
+                        let message =
                             error.advice().map_or(error.to_string(), |advice| format!("{error}; {advice}"));
-                        let what = format!("{} {damage}: {said}", file.display());
-                        assert!(STEPS.iter().any(|step| said.contains(step)), "{what}");
-                        assert_eq!(said.lines().count(), 1, "{what}");
+                        let what = format!("{} {damage}: {message}", file.display());
+                        assert!(ADVICE.iter().any(|step| message.contains(step)), "{what}");
+                        assert_eq!(message.lines().count(), 1, "{what}");
                     }
                 }
                 std::fs::remove_dir_all(&image).unwrap();
             }
         }
     }
-    assert!(refused > 10, "{refused} refusals");
+    assert!(failures > 10, "only {failures} starts failed");
 }
 
-/// The files in a directory and below.
+/// Lists the files in a directory, recursively.
 fn list(root: &Path, below: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(root.join(below)).unwrap() {
         let entry = entry.unwrap();
         let name = below.join(entry.file_name());
         match entry.file_type().unwrap().is_dir() {
             true => list(root, &name, files),
-            // What the database says of itself for people, and who has it.
+            // Skip the database's info log and its lock file.
             false if name.to_string_lossy().contains("LOG") || name.ends_with("LOCK") => {}
             false => files.push(name),
         }
     }
 }
 
-/// A directory of another cluster, or one in use, is refused by name.
+/// Each of the two cases has its own error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_peoples_directories_are_refused() {
     let cluster = Cluster::new(0, |_| {}).await;
     let hub = MemoryHub::new();
     let config = Config::new(&cluster.config.dir, Endpoint::Memory(1));
-    let stranger = Authority::create(ClusterId([3; 16])).unwrap();
-    let refused = start(config.clone(), net(&stranger, &hub, Role::Namespace, 1)).await;
-    assert!(matches!(refused.err(), Some(Error::OtherCluster { .. })));
-    let refused = start(config, net(&cluster.authority, &hub, Role::Namespace, 1)).await;
-    assert!(matches!(refused.err(), Some(Error::InUse { .. })));
+    let foreign = Authority::create(ClusterId([3; 16])).unwrap();
+    let started = start(config.clone(), net(&foreign, &hub, Role::Namespace, 1)).await;
+    assert!(matches!(started.err(), Some(Error::OtherCluster { .. })));
+    let started = start(config, net(&cluster.authority, &hub, Role::Namespace, 1)).await;
+    assert!(matches!(started.err(), Some(Error::InUse { .. })));
 }

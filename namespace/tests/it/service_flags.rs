@@ -39,7 +39,7 @@ async fn flags_are_set_after_the_holders_writes() {
     assert_eq!(writer.fs(acquire(ino, WriteMode::Exclusive, None)).await, Err(FsError::NotPermitted.into()));
     let file = file_state(writer.fs(read(ino)).await);
     assert_eq!((file.flags, file.attr.size), (IMMUTABLE, 300));
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
 /// With its lease, the holder could return and write to the immutable file.
@@ -75,7 +75,7 @@ async fn a_delegation_is_recalled_for_flags_and_then_refused() {
     for dir in dirs {
         assert!(matches!(holder.fs(take(dir)).await, Ok(FsReply::Attr(_))));
     }
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,5 +110,5 @@ async fn an_expired_day_keeps_its_immutable_files() {
     assert_eq!(client.find(&protected).await, Some(ino));
     client.fs(FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into() }).await.unwrap();
     until("the day expires", async || client.find(&day).await.is_none().then_some(())).await;
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }

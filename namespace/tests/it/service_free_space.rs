@@ -1,4 +1,4 @@
-//! The room that bricks have: what the service tells of it and of files, and where new files go.
+//! The free space of bricks: what the service reports about space and files, and where it places new files.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,17 +10,18 @@ use wire::meta::*;
 use crate::cluster::{Cluster, call, until};
 use crate::service_helpers::mkdir;
 
-/// Space is what bricks report, for one copy; pages of files tell what a check needs.
+/// `statfs` reports the bricks' space divided by the number of replicas. The paged list of files has what a check
+/// needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn space_and_files_are_told() {
     let cluster = Cluster::new(4, |_| {}).await;
     let client = cluster.client(1).await;
-    let told = async || match client.fs(FsRequest::StatFs).await {
-        Ok(FsReply::StatFs(told)) if told.total_bytes == 2000 << 30 => Some(told),
+    let stats = async || match client.fs(FsRequest::StatFs).await {
+        Ok(FsReply::StatFs(stats)) if stats.total_bytes == 2000 << 30 => Some(stats),
         _ => None,
     };
-    let told = until("four bricks have reported", told).await;
-    assert_eq!((told.free_bytes, told.inodes), (1000 << 30, 1));
+    let stats = until("four bricks have reported", stats).await;
+    assert_eq!((stats.free_bytes, stats.inodes), (1000 << 30, 1));
     let open = client.create("open", Access::Write).await;
     let closed = client.file("closed", 5).await;
     client.fs(mkdir("d")).await.unwrap();
@@ -41,7 +42,7 @@ async fn space_and_files_are_told() {
     assert_eq!(page(closed, 1).await, (Vec::new(), true));
 }
 
-/// Nobody hears that there is no room only because whoever has begun to lead has not heard the bricks yet.
+/// A new leader must not report zero free space because the bricks have not sent it a heartbeat yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn room_is_known_whoever_leads() {
     let mut cluster = Cluster::new(4, |_| {}).await;
@@ -49,22 +50,23 @@ async fn room_is_known_whoever_leads() {
     for _ in 0..3 {
         cluster.restart().await;
         let answered = async || match client.fs(FsRequest::Room { ino: Ino::ROOT }).await {
-            Ok(FsReply::StatFs(told)) => Some(told),
+            Ok(FsReply::StatFs(stats)) => Some(stats),
             _ => None,
         };
-        let told = until("somebody leads", answered).await;
-        assert_eq!((told.total_bytes, told.free_bytes), (2000 << 30, 1000 << 30));
+        let stats = until("a server leads", answered).await;
+        assert_eq!((stats.total_bytes, stats.free_bytes), (2000 << 30, 1000 << 30));
     }
 }
 
-/// Returns when the loop that plans has made a whole pass: each begins by forgetting what was told of bricks that are not in the map.
-async fn planned(cluster: &Cluster) {
+/// Waits for a full pass of the planner. Each pass starts by dropping the reports of bricks that are not in the map.
+async fn await_planner_pass(cluster: &Cluster) {
     let (brick, boot, map) = (BrickId(99), BootId(1), MapEpoch(0));
     // The first pass is over when the second one begins.
     for _ in 0..2 {
-        // Of such a brick only a failure is noted.
-        let report = BrickReport { failed: Some("reading: rotten".to_owned()), ..BrickReport::default() };
-        cluster.ask(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await.unwrap();
+        // The leader records the report of an unknown brick only if it has a failure.
+        let report =
+            BrickReport { failed: Some("reading: bad checksum".to_owned()), ..BrickReport::default() };
+        cluster.request(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await.unwrap();
         until("a pass begins", async || {
             cluster.status().await.bricks.iter().all(|(of, _)| *of != brick).then_some(())
         })
@@ -72,8 +74,8 @@ async fn planned(cluster: &Cluster) {
     }
 }
 
-/// A brick that is dead by the map may only not have spoken yet: after a start new files go where they went until it has told its room,
-/// or its grace is over.
+/// A brick that the map lists as dead may be about to register. After a start, the table for new files stays until
+/// that brick has reported its free space or the grace period has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_table_for_new_files_waits_for_dead_bricks_after_a_start() {
     let mut cluster = Cluster::new(4, |config| {
@@ -82,37 +84,40 @@ async fn the_table_for_new_files_waits_for_dead_bricks_after_a_start() {
         config.brick_dead_after = Duration::from_secs(600);
     })
     .await;
-    let (full, away) = (BrickId(0), BrickId(3));
+    let (full, down) = (BrickId(0), BrickId(3));
     let takes_new_files = |map: &ClusterMap| {
         map.current_table().unwrap().iter().any(|chain| map.chains[chain].state_of(full).is_some())
     };
-    cluster.bricks[3].beats.store(false, Ordering::SeqCst);
-    cluster.ask(ClusterRequest::Farewell { brick: away, boot: BootId(1) }).await.unwrap();
+    cluster.bricks[3].sends_heartbeats.store(false, Ordering::SeqCst);
+    cluster.request(ClusterRequest::Farewell { brick: down, boot: BootId(1) }).await.unwrap();
     let before = cluster.map().await;
-    assert!(!before.bricks[&away].alive && takes_new_files(&before));
+    assert!(!before.bricks[&down].alive && takes_new_files(&before));
     cluster.stop().await;
-    cluster.bricks[0].free.store(1 << 30, Ordering::SeqCst);
+    cluster.bricks[0].free_bytes.store(1 << 30, Ordering::SeqCst);
     cluster.restart_stopped().await;
-    until("the living have told their room", async || {
-        let told = cluster.status().await.bricks;
-        let free = told.iter().map(|(brick, report)| (brick.0, report.free_bytes >> 30));
+    until("the live bricks have reported their free space", async || {
+        let reports = cluster.status().await.bricks;
+        let free = reports.iter().map(|(brick, report)| (brick.0, report.free_bytes >> 30));
         free.eq([(0, 1), (1, 500), (2, 500)]).then_some(())
     })
     .await;
-    planned(&cluster).await;
-    assert_eq!(cluster.map().await.current, before.current, "one brick has not spoken");
+    await_planner_pass(&cluster).await;
+    assert_eq!(cluster.map().await.current, before.current, "one brick has not reported yet");
     cluster.reboot(3, 2).await.unwrap();
-    cluster.bricks[3].beats.store(true, Ordering::SeqCst);
-    until("the full one takes no new files", async || (!takes_new_files(&cluster.map().await)).then_some(()))
-        .await;
-    // After the grace only the living count.
-    cluster.bricks[3].beats.store(false, Ordering::SeqCst);
-    cluster.ask(ClusterRequest::Farewell { brick: away, boot: BootId(2) }).await.unwrap();
+    cluster.bricks[3].sends_heartbeats.store(true, Ordering::SeqCst);
+    until("the full brick gets no new files", async || {
+        (!takes_new_files(&cluster.map().await)).then_some(())
+    })
+    .await;
+    // After the grace period, only live bricks count.
+    cluster.bricks[3].sends_heartbeats.store(false, Ordering::SeqCst);
+    cluster.request(ClusterRequest::Farewell { brick: down, boot: BootId(2) }).await.unwrap();
     cluster.stop().await;
-    cluster.bricks[0].free.store(500 << 30, Ordering::SeqCst);
+    cluster.bricks[0].free_bytes.store(500 << 30, Ordering::SeqCst);
     cluster.config.brick_grace = Duration::from_secs(1);
     cluster.restart_stopped().await;
-    until("it takes new files again", async || takes_new_files(&cluster.map().await).then_some(())).await;
-    assert!(!cluster.map().await.bricks[&away].alive);
+    until("the brick gets new files again", async || takes_new_files(&cluster.map().await).then_some(()))
+        .await;
+    assert!(!cluster.map().await.bricks[&down].alive);
     cluster.stop().await;
 }

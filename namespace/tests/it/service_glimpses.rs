@@ -85,7 +85,7 @@ async fn stat_shows_writes_that_were_flushed_while_it_waited() {
     assert_eq!(stat.await.unwrap(), Ok(FsReply::Attr(flushed)));
 }
 
-/// A holder that always takes longer than the leader's interval between questions must not block `stat` for ever.
+/// A holder that always takes longer than the leader's interval between glimpses must not block `stat` forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_counts_after_its_question_was_repeated() {
     let cluster = Cluster::new(0, |_| {}).await;
@@ -107,7 +107,7 @@ async fn stat_stops_waiting_for_a_session_that_ends() {
     let ino = writer.create("f", Access::Write).await;
     let stat = other.spawn(FsRequest::GetAttr { ino });
     writer.until_glimpsed().await;
-    cluster.ask(ClusterRequest::EndSession(writer.session)).await.unwrap();
+    cluster.request(ClusterRequest::EndSession(writer.session)).await.unwrap();
     assert!(matches!(stat.await.unwrap(), Ok(FsReply::Attr(attr)) if attr.size == 0));
 }
 
@@ -147,7 +147,7 @@ async fn questions_about_files_do_not_hold_up_a_new_map() {
     assert!(matches!(poll(map.epoch).await, ClusterReply::Wanted { .. }));
 }
 
-/// A session that does not give up a broken lock in time is evicted, so it has to hear of it.
+/// A session that does not release a broken lock in time is evicted, so glimpses must not starve that recall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn questions_about_files_take_turns_with_broken_locks() {
     let cluster = Cluster::new(0, |config| config.recall_grace = Duration::from_secs(600)).await;

@@ -1,4 +1,4 @@
-//! Calls and waits that tests of the service over the net share.
+//! Requests and waits that the service tests share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,12 +39,12 @@ pub async fn exists(client: &Client, ino: Ino) -> bool {
     }
 }
 
-pub async fn gone(client: &Client, ino: Ino) {
+pub async fn until_freed(client: &Client, ino: Ino) {
     until("a removed file is freed", async || (!exists(client, ino).await).then_some(())).await;
 }
 
 impl Cluster {
-    /// Clients that tasks can share.
+    /// Opens sessions for `N` clients, which tasks can share.
     pub async fn clients<const N: usize>(&self) -> [Arc<Client>; N] {
         let mut clients = Vec::new();
         for node in 1..=N {
@@ -102,7 +102,7 @@ impl Client {
         Ok(file_state(Ok(flushed)).attr)
     }
 
-    /// The leader's questions to this session, after waiting for some for at most `wait_ms`.
+    /// The recalls and glimpses for this session. Waits at most `wait_ms` for one.
     pub async fn recalls(&self, wait_ms: u32) -> Recalls {
         match self.cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms }).await {
             Ok(ClusterReply::Wanted { files, .. }) => files,

@@ -1,4 +1,4 @@
-//! Locks over the net: whose holders are silent, close their files, or are told to give them up.
+//! File locks over the network, with holders that are unresponsive, close their files or have their locks broken.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,119 +23,119 @@ pub fn whole_file(ino: Ino) -> LockWish {
     }
 }
 
-/// A mount that is not heard any more keeps what it has until somebody needs it, and can go on with it. Then it is over, and
-/// nobody else: who asks for its lock gets it.
+/// An unresponsive client keeps its session and locks until another client needs one of them. Then only that session
+/// is evicted, and the other client gets the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_session_ends_when_it_is_in_the_way() {
     let cluster = Cluster::new(2, |config| config.session_ttl = Duration::from_secs(2)).await;
-    let (silent, bystander, other) =
+    let (unresponsive, bystander, other) =
         (cluster.client(1).await, cluster.client(2).await, cluster.client(3).await);
-    let heard_late = async |session| {
-        until("it is silent", async || {
+    let until_unresponsive = async |session| {
+        until("the session is unresponsive", async || {
             let sessions = cluster.status().await.sessions;
             sessions.iter().find(|s| s.session == session).filter(|s| s.heard_ms > 2200).map(drop)
         })
         .await;
     };
-    let ino = silent.file("f", 100).await;
-    let wish = whole_file(ino);
-    assert!(matches!(silent.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
-    let FsReply::Locks { locks, .. } = silent.fs(FsRequest::ListLocks { ino }).await.unwrap() else {
+    let ino = unresponsive.file("f", 100).await;
+    let lock = whole_file(ino);
+    assert!(matches!(unresponsive.fs(FsRequest::Lock(lock)).await, Ok(FsReply::Locked { .. })));
+    let FsReply::Locks { locks, .. } = unresponsive.fs(FsRequest::ListLocks { ino }).await.unwrap() else {
         panic!()
     };
-    // Heard again before anybody needed it: nothing is lost.
-    heard_late(silent.session).await;
-    assert_eq!(silent.renew(None).await, Ok(false));
-    let held = other.fs(FsRequest::Lock(wish)).await.unwrap();
-    assert_eq!(held, FsReply::LockedBy(Some(locks[0].1)), "it was heard just now");
-    // Somebody who waits has it when its time is over.
-    let waits = FsRequest::AwaitLock { wish, wait_ms: 20_000 };
+    // The client renews before another one needs the lock, so it loses nothing.
+    until_unresponsive(unresponsive.session).await;
+    assert_eq!(unresponsive.renew(None).await, Ok(false));
+    let held = other.fs(FsRequest::Lock(lock)).await.unwrap();
+    assert_eq!(held, FsReply::LockedBy(Some(locks[0].1)), "the holder has just renewed its session");
+    // A waiter gets the lock when the holder's TTL expires.
+    let waiting = FsRequest::AwaitLock { wish: lock, wait_ms: 20_000 };
     other.renew(None).await.unwrap();
-    assert_eq!(other.fs(waits).await, Ok(FsReply::LockedBy(None)));
-    assert!(matches!(other.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
-    assert_eq!(silent.renew(None).await, Err(Status::SessionGone));
-    assert!(cluster.map().await.blocked.contains_key(&silent.session));
-    // One who only tries has it at once, of one who is silent.
-    heard_late(other.session).await;
+    assert_eq!(other.fs(waiting).await, Ok(FsReply::LockedBy(None)));
+    assert!(matches!(other.fs(FsRequest::Lock(lock)).await, Ok(FsReply::Locked { .. })));
+    assert_eq!(unresponsive.renew(None).await, Err(Status::SessionGone));
+    assert!(cluster.map().await.blocked.contains_key(&unresponsive.session));
+    // If the holder is already unresponsive, a non-blocking request gets the lock at once.
+    until_unresponsive(other.session).await;
     let third = cluster.client(4).await;
-    assert!(matches!(third.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
+    assert!(matches!(third.fs(FsRequest::Lock(lock)).await, Ok(FsReply::Locked { .. })));
     assert_eq!(other.renew(None).await, Err(Status::SessionGone));
-    // Nobody needed anything of this one.
+    // This session blocked no other client.
     assert_eq!(bystander.renew(None).await, Ok(false));
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
-/// A descriptor was closed, and it was not the last one: who meets the lock waits to learn that, for a limited time, and not at all
-/// where somebody is in line whom he would pass.
+/// The holder has closed a descriptor that may be the last one. A conflicting request waits a limited time for the
+/// lock's release. It does not wait if another client is queued for the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_that_may_be_closed_is_waited_for() {
     let cluster = Cluster::new(0, |_| {}).await;
     let (holder, other, waiter) = (cluster.client(1).await, cluster.client(2).await, cluster.client(3).await);
-    let wish = whole_file(holder.file("f", 0).await);
-    assert!(matches!(holder.fs(FsRequest::Lock(wish)).await, Ok(FsReply::Locked { .. })));
-    let close = async || holder.fs(FsRequest::MayDropLocks { handle: wish.handle }).await.unwrap();
-    let time_of_refusal = async || {
-        let begun = Instant::now();
+    let lock = whole_file(holder.file("f", 0).await);
+    assert!(matches!(holder.fs(FsRequest::Lock(lock)).await, Ok(FsReply::Locked { .. })));
+    let close = async || holder.fs(FsRequest::MayDropLocks { handle: lock.handle }).await.unwrap();
+    let time_until_denied = async || {
+        let started = Instant::now();
         close().await;
-        assert!(matches!(other.fs(FsRequest::Lock(wish)).await, Ok(FsReply::LockedBy(Some(_)))));
-        begun.elapsed()
+        assert!(matches!(other.fs(FsRequest::Lock(lock)).await, Ok(FsReply::LockedBy(Some(_)))));
+        started.elapsed()
     };
-    assert!(time_of_refusal().await >= RELEASED_WITHIN);
+    assert!(time_until_denied().await >= RELEASED_WITHIN);
     tokio::select! {
-        took = time_of_refusal() => assert!(took < 20 * RELEASED_WITHIN, "{took:?}"),
+        took = time_until_denied() => assert!(took < 20 * RELEASED_WITHIN, "{took:?}"),
         _ = async { loop { close().await; } } => {}
     }
     tokio::select! {
-        () = until("it is refused at once", async || (time_of_refusal().await < RELEASED_WITHIN).then_some(())) => {}
-        _ = async { loop { waiter.fs(FsRequest::AwaitLock { wish, wait_ms: 20_000 }).await.unwrap(); } } => {}
+        () = until("the lock is denied at once", async || (time_until_denied().await < RELEASED_WITHIN).then_some(())) => {}
+        _ = async { loop { waiter.fs(FsRequest::AwaitLock { wish: lock, wait_ms: 20_000 }).await.unwrap(); } } => {}
     }
 }
 
-/// A lock that is broken is given up by its mount, which is told at once; a mount that does not do so in time is over.
+/// The leader recalls a broken lock at once, and evicts a holder that does not release it in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn broken_locks_are_told_and_enforced() {
     let mut cluster = Cluster::new(0, |config| config.recall_grace = Duration::from_millis(700)).await;
     let (holder, other) = (Arc::new(cluster.client(1).await), Arc::new(cluster.client(2).await));
     let ino = holder.file("f", 100).await;
-    let wish = whole_file(ino);
-    let locked = async |client: &Client| match client.fs(FsRequest::Lock(wish)).await {
+    let lock = whole_file(ino);
+    let locked = async |client: &Client| match client.fs(FsRequest::Lock(lock)).await {
         Ok(FsReply::Locked { generation, .. }) => generation,
         other => panic!("{other:?}"),
     };
     let generation = locked(&holder).await;
     let epoch = cluster.map().await.epoch;
-    let waits = {
+    let waiting = {
         let holder = holder.clone();
         tokio::spawn(
             async move { holder.cluster(ClusterRequest::GetMap { after: epoch, wait_ms: 20_000 }).await },
         )
     };
-    let breaks = {
+    let breaking = {
         let other = other.clone();
         tokio::spawn(async move { other.fs(FsRequest::BreakLock { ino, generation }).await })
     };
-    let Ok(ClusterReply::Recalls { recalls, .. }) = timeout(LONG, waits).await.unwrap().unwrap() else {
-        panic!("it was not told")
+    let Ok(ClusterReply::Recalls { recalls, .. }) = timeout(LONG, waiting).await.unwrap().unwrap() else {
+        panic!("the lock was not recalled")
     };
     assert_eq!(recalls, [Recall { ino, handle: LockHandle(5) }]);
     holder.fs(FsRequest::DropLocks { ino, handle: LockHandle(5) }).await.unwrap();
-    assert_eq!(breaks.await.unwrap(), Ok(FsReply::Done));
-    assert_eq!(holder.renew(None).await, Ok(false), "it did what it was told");
-    // And one that does nothing, over a restart of the namespace.
+    assert_eq!(breaking.await.unwrap(), Ok(FsReply::Done));
+    assert_eq!(holder.renew(None).await, Ok(false), "a holder that releases the lock keeps its session");
+    // A holder that ignores the recall is evicted, even across a restart of the namespace.
     let generation = locked(&other).await;
-    let breaks = {
+    let breaking = {
         let holder = holder.clone();
         tokio::spawn(async move { holder.fs_as(77, FsRequest::BreakLock { ino, generation }).await })
     };
-    until("it is told", async || {
-        let told = other.cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await;
-        matches!(told, Ok(ClusterReply::Recalls { .. })).then_some(())
+    until("the lock is recalled", async || {
+        let reply = other.cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await;
+        matches!(reply, Ok(ClusterReply::Recalls { .. })).then_some(())
     })
     .await;
     cluster.restart().await;
-    let _ = breaks.await.unwrap();
+    let _ = breaking.await.unwrap();
     let again = holder.fs_as(77, FsRequest::BreakLock { ino, generation }).await;
     assert_eq!(again, Ok(FsReply::Done));
     assert_eq!(other.renew(None).await, Err(Status::SessionGone));
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }

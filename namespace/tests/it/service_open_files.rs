@@ -1,4 +1,4 @@
-//! Files that are removed while they are open, and when the service frees them.
+//! Files that are unlinked while they are open, and when the service frees them.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use wire::status::{FsError, Status};
 
 use crate::cluster::{Cluster, until};
 use crate::harness::{ROOT, file_state, name, new, release};
-use crate::service_helpers::{CREATORS_GRANT, close, exists, gone, open};
+use crate::service_helpers::{CREATORS_GRANT, close, exists, open, until_freed};
 
-/// Invariant 2 of the room.
+/// Invariant 2 of the crate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unlinked_files_live_while_open() {
     let cluster = Cluster::new(2, |_| {}).await;
@@ -20,24 +20,24 @@ async fn unlinked_files_live_while_open() {
     two.fs(open(kept, Access::Read)).await.unwrap();
     one.unlink("kept").await;
     one.unlink("other").await;
-    gone(&one, other).await;
+    until_freed(&one, other).await;
     assert_eq!(one.attr(FsRequest::GetAttr { ino: kept }).await.unwrap().nlink, 0);
     assert_eq!(cluster.status().await.orphans, 1);
     two.fs(close(kept, Access::Read)).await.unwrap();
-    gone(&one, kept).await;
-    until("chunks are cut", async || (cluster.cut_by(kept, 0).len() == 2).then_some(())).await;
-    until("nothing is owed", async || (cluster.status().await.trims == 0).then_some(())).await;
+    until_freed(&one, kept).await;
+    until("the chunks are deleted", async || (cluster.truncated_by(kept, 0).len() == 2).then_some(())).await;
+    until("no truncation is pending", async || (cluster.status().await.trims == 0).then_some(())).await;
     assert_eq!(two.fs(open(kept, Access::Read)).await, Err(FsError::Stale.into()));
-    // A session that ends lets go of what it had.
+    // The end of a session closes its files.
     let held = two.create("held", Access::Read).await;
     one.unlink("held").await;
     assert!(exists(&one, held).await);
     two.cluster(ClusterRequest::CloseSession).await.unwrap();
-    gone(&one, held).await;
-    cluster.sound().await;
+    until_freed(&one, held).await;
+    cluster.assert_consistent().await;
 }
 
-/// Its repetition was answered, and the file opened again.
+/// A close arrives late, after its retry was answered and the file was opened again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_close_frees_no_file() {
     let cluster = Cluster::new(0, |_| {}).await;
@@ -49,13 +49,13 @@ async fn a_late_close_frees_no_file() {
     one.fs_as(seq, close(ino, Access::Read)).await.unwrap();
     one.unlink("kept").await;
     one.unlink("other").await;
-    gone(&one, other).await;
+    until_freed(&one, other).await;
     assert!(exists(&one, ino).await);
     one.fs(close(ino, Access::Read)).await.unwrap();
-    gone(&one, ino).await;
+    until_freed(&one, ino).await;
 }
 
-/// After a restart nothing is freed before every session has said what it has open.
+/// After a restart, no file is freed until every session has reported its open files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_files_survive_a_restart() {
     let mut cluster = Cluster::new(2, |_| {}).await;
@@ -68,18 +68,19 @@ async fn open_files_survive_a_restart() {
     let Ok(ClusterReply::Renewed { map, .. }) = renewal(MapEpoch(0), None).await else { panic!() };
     cluster.restart().await;
     renewal(map, Some(Vec::new())).await.unwrap();
-    assert!(one.renew(None).await.unwrap(), "it is asked, though a list for the reign before has come");
+    assert!(one.renew(None).await.unwrap(), "a list for the previous leader term does not count");
     assert!(!one.renew(Some(vec![(kept, Access::Read)])).await.unwrap());
-    assert!(exists(&one, other).await, "the second was not heard yet");
+    assert!(exists(&one, other).await, "the second session has not reported yet");
     assert!(!two.renew(Some(Vec::new())).await.unwrap());
-    gone(&one, other).await;
+    until_freed(&one, other).await;
     assert!(exists(&one, kept).await);
     one.fs(close(kept, Access::Read)).await.unwrap();
-    gone(&one, kept).await;
-    cluster.sound().await;
+    until_freed(&one, kept).await;
+    cluster.assert_consistent().await;
 }
 
-/// After a restart files that were removed wait for those to be heard who may have them open, and not for ever.
+/// After a restart, unlinked files wait for every session's list of open files, but an unresponsive session is
+/// evicted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_files_do_not_wait_for_the_silent() {
     let mut cluster = Cluster::new(0, |config| {
@@ -87,23 +88,23 @@ async fn removed_files_do_not_wait_for_the_silent() {
         config.sweep = Duration::from_millis(100);
     })
     .await;
-    let (silent, other) = (cluster.client(1).await, cluster.client(2).await);
+    let (unresponsive, other) = (cluster.client(1).await, cluster.client(2).await);
     let kept = other.create("kept", Access::Read).await;
     other.unlink("kept").await;
     cluster.restart().await;
     assert_eq!(other.renew(Some(vec![])).await, Ok(false));
-    gone(&other, kept).await;
-    assert_eq!(silent.renew(None).await, Err(Status::SessionGone));
-    // With nothing to be freed it would have lived.
-    let silent = cluster.client(1).await;
+    until_freed(&other, kept).await;
+    assert_eq!(unresponsive.renew(None).await, Err(Status::SessionGone));
+    // With no file to free, an unresponsive session is not evicted.
+    let unresponsive = cluster.client(1).await;
     cluster.restart().await;
     assert_eq!(other.renew(Some(vec![])).await, Ok(false));
-    until("it is silent", async || {
+    until("the session is unresponsive", async || {
         let sessions = cluster.status().await.sessions;
-        sessions.iter().find(|s| s.session == silent.session).filter(|s| s.heard_ms > 700).map(drop)
+        sessions.iter().find(|s| s.session == unresponsive.session).filter(|s| s.heard_ms > 700).map(drop)
     })
     .await;
-    assert_eq!(silent.renew(None).await, Ok(true));
+    assert_eq!(unresponsive.renew(None).await, Ok(true));
 }
 
 /// A lease outlives `close`, so the leader has to recall it before it frees the file.
@@ -117,9 +118,9 @@ async fn an_unlinked_file_is_recalled_from_its_holder_and_freed() {
     assert_eq!(holder.until_recalled(ino, grant).await, RecalledFor::Reader);
     assert!(exists(&holder, ino).await);
     holder.fs(release(ino, grant)).await.unwrap();
-    gone(&other, ino).await;
-    until("the chunks are freed", async || (cluster.cut_by(ino, 0).len() == 2).then_some(())).await;
-    cluster.sound().await;
+    until_freed(&other, ino).await;
+    until("the chunks are freed", async || (cluster.truncated_by(ino, 0).len() == 2).then_some(())).await;
+    cluster.assert_consistent().await;
 }
 
 /// Only the write lease keeps a created file until its client reports the open.
@@ -137,27 +138,27 @@ async fn a_reported_open_outlives_the_creators_lease() {
     client.unlink("named").await;
     let later = client.file("later", 0).await;
     client.unlink("later").await;
-    gone(&client, later).await;
+    until_freed(&client, later).await;
     assert!(exists(&client, named).await && exists(&client, unnamed).await);
     client.acquire(unnamed).await;
     let link = FsRequest::Link { ino: unnamed, parent: ROOT, name: name("linked") };
     assert_eq!(client.attr(link).await.unwrap().nlink, 1);
     client.fs(close(named, Access::Write)).await.unwrap();
-    gone(&client, named).await;
+    until_freed(&client, named).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_open_does_not_keep_the_file() {
     let cluster = Cluster::new(0, |_| {}).await;
     let (runner, writer) = (cluster.client(1).await, cluster.client(2).await);
-    let (refused, read) = (runner.file("refused", 9).await, runner.file("read", 9).await);
+    let (rejected, read) = (runner.file("rejected", 9).await, runner.file("read", 9).await);
     file_state(writer.fs(open(read, Access::Read)).await);
-    for (text, ino) in [("read", read), ("refused", refused)] {
+    for (text, ino) in [("read", read), ("rejected", rejected)] {
         file_state(runner.fs(open(ino, Access::Execute)).await);
         assert_eq!(writer.fs(open(ino, Access::Write)).await, Err(FsError::TextBusy.into()));
         runner.fs(close(ino, Access::Execute)).await.unwrap();
         runner.unlink(text).await;
     }
-    gone(&runner, refused).await;
+    until_freed(&runner, rejected).await;
     assert!(exists(&runner, read).await, "an earlier open of the same session still counts");
 }

@@ -1,4 +1,4 @@
-//! Calls over the net: who may make them, that each is carried out once, and that answers last.
+//! RPCs: which roles may send them, that each is executed once, and that acknowledged mutations are durable.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::cluster::{Cluster, call, copy_dir};
 use crate::harness::CLUSTER;
 use crate::service_helpers::mkdir;
 
-/// Invariant 1 of the room: the directory at the moment of an answer has what was answered,
-/// and many callers share a flush.
+/// Invariant 1 of the crate: the data directory holds a mutation by the time it is acknowledged. Concurrent requests
+/// share a flush.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_survive_a_crash() {
     let cluster = Cluster::new(2, |_| {}).await;
@@ -34,10 +34,10 @@ async fn answers_survive_a_crash() {
     Machine::open(db, CLUSTER, 2, Timestamp::now()).unwrap();
     let metrics = cluster.running.as_ref().unwrap().metrics();
     assert!(metrics.commands >= 200 && metrics.batches < metrics.commands, "{metrics:?}");
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
-/// The same call arriving many times, also while the first is under way, is one call.
+/// Duplicates of a request get the same reply, even while the first is still in progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_is_carried_out_once() {
     let mut cluster = Cluster::new(0, |_| {}).await;
@@ -54,15 +54,14 @@ async fn a_call_is_carried_out_once() {
     assert_eq!(client.fs(mkdir("d")).await, Err(Status::Fs(FsError::Exists)));
 }
 
-/// Everybody keeps to the calls of its role.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn roles_keep_to_their_calls() {
     let cluster = Cluster::new(0, |_| {}).await;
-    let look = || MetaRequest::Fs(FsRequest::GetAttr { ino: Ino::ROOT });
+    let get_attr = || MetaRequest::Fs(FsRequest::GetAttr { ino: Ino::ROOT });
     let (brick, client) = (cluster.net(Role::Brick, 1), cluster.net(Role::Client, 2));
     let to = cluster.endpoint();
-    assert_eq!(call(&brick, to, None, 0, look()).await, Err(Status::Forbidden));
-    assert!(call(&client, to, None, 0, look()).await.is_ok());
+    assert_eq!(call(&brick, to, None, 0, get_attr()).await, Err(Status::Forbidden));
+    assert!(call(&client, to, None, 0, get_attr()).await.is_ok());
     let add = MetaRequest::Cluster(ClusterRequest::AddBricks(Vec::new()));
     assert_eq!(call(&client, to, None, 0, add).await, Err(Status::Forbidden));
     assert_eq!(call(&client, to, None, 0, MetaRequest::Fs(mkdir("d"))).await, Err(Status::Malformed));

@@ -1,4 +1,4 @@
-//! Sessions over the net: what ends them, and what does not.
+//! Sessions over the network, and what ends them.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use wire::status::Status;
 use crate::cluster::{Cluster, until};
 use crate::service_helpers::{exists, mkdir};
 
-/// The mount has its session from the next attempt. Another process takes it all the same.
+/// An attempt to open a session arrives after the client's next attempt has succeeded, and must not end that session.
+/// An attempt from another incarnation does end it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_opening_ends_no_session() {
     let cluster = Cluster::new(0, |_| {}).await;
@@ -29,13 +30,13 @@ async fn a_late_opening_ends_no_session() {
     assert_eq!(one.renew(None).await, Err(Status::SessionGone));
 }
 
-/// A cluster that somebody has for himself can be mounted by others once he is not heard any more.
+/// Other clients can mount a cluster once its sole mount is unresponsive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_mount_keeps_nobody_out() {
     let cluster = Cluster::new(0, |config| config.session_ttl = Duration::from_secs(2)).await;
     let sole = cluster.try_client(1, Sharing::Sole).await.unwrap();
     assert_eq!(cluster.try_client(2, Sharing::Shared).await.map(|c| c.session), Err(Status::NotAlone));
-    until("it is silent", async || {
+    until("the session is unresponsive", async || {
         cluster.status().await.sessions.first().filter(|s| s.heard_ms > 2200).map(drop)
     })
     .await;
@@ -44,7 +45,8 @@ async fn a_silent_mount_keeps_nobody_out() {
     other.fs(mkdir("a")).await.unwrap();
 }
 
-/// A mount that is not heard for very long is over: blocked, its tails cut, its files let go.
+/// A session that stays unresponsive for `session_keep` is evicted. The map blocks it, and its files are truncated to
+/// their flushed sizes and released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_session_expires() {
     let cluster = Cluster::new(2, |config| {
@@ -52,24 +54,26 @@ async fn a_silent_session_expires() {
         config.session_keep = Duration::from_secs(1);
     })
     .await;
-    let silent = cluster.client(1).await;
-    let written = silent.file("written", 100).await;
-    silent.acquire(written).await;
+    let unresponsive = cluster.client(1).await;
+    let written = unresponsive.file("written", 100).await;
+    unresponsive.acquire(written).await;
     let before = cluster.map().await;
-    let waited = cluster.ask(ClusterRequest::GetMap { after: before.epoch, wait_ms: 20_000 }).await.unwrap();
+    let waited =
+        cluster.request(ClusterRequest::GetMap { after: before.epoch, wait_ms: 20_000 }).await.unwrap();
     let ClusterReply::MapChanges(changes) = waited else { panic!("{waited:?}") };
     let map = before.with_changes(&changes).unwrap();
-    assert!(map.epoch > before.epoch && map.blocked.contains_key(&silent.session));
-    assert_eq!(silent.fs(mkdir("d")).await, Err(Status::SessionGone));
-    assert_eq!(silent.renew(None).await, Err(Status::SessionGone));
-    until("the tail is cut", async || (cluster.cut_by(written, 100).len() == 2).then_some(())).await;
+    assert!(map.epoch > before.epoch && map.blocked.contains_key(&unresponsive.session));
+    assert_eq!(unresponsive.fs(mkdir("d")).await, Err(Status::SessionGone));
+    assert_eq!(unresponsive.renew(None).await, Err(Status::SessionGone));
+    until("the tail is truncated", async || (cluster.truncated_by(written, 100).len() == 2).then_some(()))
+        .await;
     let again = cluster.client(1).await;
-    assert!(again.session > silent.session);
+    assert!(again.session > unresponsive.session);
     assert!(exists(&again, written).await);
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
-/// A mount that comes up again under its name ends its earlier session.
+/// A client that opens a new session under the same node id ends its earlier one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_session_ends_the_earlier_one() {
     let cluster = Cluster::new(0, |_| {}).await;

@@ -13,7 +13,7 @@ use wire::status::{FsError, Status};
 use crate::cluster::{Client, Cluster, LONG, until};
 use crate::delegations::create;
 use crate::harness::{ROOT, acquire, empty_flush, file_state, flush, name, new, release, written};
-use crate::raft_harness::Members;
+use crate::raft_harness::RaftCluster;
 use crate::service_helpers::{CREATORS_GRANT, close, mkdir, open, read};
 
 impl Client {
@@ -21,8 +21,8 @@ impl Client {
     async fn leased(&self, request: FsRequest) -> (FsReply, Option<Leased>) {
         let (session, seq, request) = (Some(self.session), CallSeq(self.next()), MetaRequest::Fs(request));
         let call = MetaCall { session, seq, answered_below: CallSeq(0), request };
-        let keeper = Keeper::default().to_payload();
-        match self.net.request::<MetaProtocol>(&self.to, &call, keeper, Instant::now() + LONG).await {
+        let lease_request = Keeper::default().to_payload();
+        match self.net.request::<MetaProtocol>(&self.to, &call, lease_request, Instant::now() + LONG).await {
             Ok((MetaReply::Fs(reply), payload)) => (reply, Leased::of_payload(&payload).unwrap()),
             other => panic!("{other:?}"),
         }
@@ -53,7 +53,7 @@ async fn a_reader_waits_for_the_writer() {
     writer.write_and_release(ino, CREATORS_GRANT, 300).await;
     let file = file_state(reading.await.unwrap());
     assert_eq!((file.attr.size, file.others_write), (300, false));
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -144,7 +144,7 @@ async fn a_truncation_and_a_change_of_mtime_come_after_the_holders_writes() {
     assert!(
         matches!(touching.await.unwrap(), Ok(FsReply::Attr(attr)) if (attr.size, attr.mtime) == (300, mtime))
     );
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,7 +168,7 @@ async fn readers_and_exclusive_writers_recall_every_shared_writer() {
         let file = file_state(waiting.await.unwrap());
         assert_eq!((file.attr.size, file.others_write), (size, false));
     }
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,12 +183,12 @@ async fn only_a_writer_evicts_an_unresponsive_holder() {
 
     let granted = other.acquire(ino).await;
     assert_eq!(holder.renew(None).await, Err(Status::SessionGone));
-    assert_eq!(cluster.cut_by(ino, 100).len(), 2, "the bytes past the flushed size are gone");
+    assert_eq!(cluster.truncated_by(ino, 100).len(), 2, "the bytes past the flushed size are truncated");
     assert!(cluster.map().await.blocked.since(holder.session).is_some_and(|since| since <= granted.map));
     let returned = cluster.client(1).await;
     assert_eq!(returned.fs(acquire(ino, Exclusive, Some(lost))).await, Ok(FsReply::Superseded));
     assert!(other.recalls(0).await.leases.is_empty(), "a superseded request recalls nothing");
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -273,11 +273,11 @@ async fn a_repeated_delegated_create_recalls_read_leases() {
         panic!("{taken:?}")
     };
     let steps = vec![Step { at, session: creator.session, deed: create(dir, "f", ino, true) }];
-    let follow = FsRequest::FollowOnce { life: wire::id::BootId(7), first: 1, steps, numbers: 0 };
-    creator.fs(follow.clone()).await.unwrap();
+    let flush_steps = FsRequest::FollowOnce { life: wire::id::BootId(7), first: 1, steps, numbers: 0 };
+    creator.fs(flush_steps.clone()).await.unwrap();
     let returned = cluster.client(1).await;
     assert!(reader.leased(FsRequest::GetAttr { ino }).await.1.is_some());
-    returned.fs(follow).await.unwrap();
+    returned.fs(flush_steps).await.unwrap();
     assert_eq!(reader.recalled_inodes().await, [ino]);
 }
 
@@ -295,21 +295,21 @@ async fn an_open_for_writing_says_whether_the_quota_is_used_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_lease_outlives_its_leader() {
-    let mut members = Members::new(3, |_| {}).await;
-    let (holder, other) = (members.caller(1).await, members.caller(2).await);
+    let mut servers = RaftCluster::new(3, |_| {}).await;
+    let (holder, other) = (servers.caller(1).await, servers.caller(2).await);
     let mknod =
         FsRequest::Mknod { parent: ROOT, name: name("f"), new: new(0o644), kind: FileKind::File, rdev: 0 };
     let ino = holder.fs(mknod).await.unwrap().attr().unwrap().ino;
     let grant = file_state(holder.fs(acquire(ino, Exclusive, None)).await).versions.data;
-    members.kill(members.leader().await).await;
+    servers.kill(servers.leader().await).await;
     let waiting = tokio::spawn(async move { other.fs(acquire(ino, Exclusive, None)).await });
     until("the new leader recalls the grant", async || {
         holder
             .cluster(ClusterRequest::Renew { map: MapEpoch(u64::MAX), open: Some(Vec::new()) })
             .await
             .unwrap();
-        let asked = holder.cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms: 500 }).await;
-        let ClusterReply::Wanted { files, .. } = asked.unwrap() else { return None };
+        let reply = holder.cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms: 500 }).await;
+        let ClusterReply::Wanted { files, .. } = reply.unwrap() else { return None };
         (files.leases == [(ino, grant, RecalledFor::Writer)]).then_some(())
     })
     .await;
@@ -318,7 +318,7 @@ async fn a_write_lease_outlives_its_leader() {
     file_state(holder.fs(flush(last)).await);
     let file = file_state(waiting.await.unwrap());
     assert_eq!((file.attr.size, file.versions.data.0), (300, grant.0 + 1));
-    members.agree(&BTreeSet::from(["f".to_owned()])).await;
+    servers.stop_and_compare(&BTreeSet::from(["f".to_owned()])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

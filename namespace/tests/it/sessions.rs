@@ -1,4 +1,4 @@
-//! Sessions, as the state machine sees them.
+//! Sessions in the state machine.
 
 use namespace::command::Op;
 use wire::meta::Sharing;
@@ -6,8 +6,8 @@ use wire::status::Status;
 
 use crate::harness::World;
 
-/// A mount whose kernel remembers everything goes with no other one, whoever comes first; its own
-/// next life is no other one.
+/// A sole mount lets its kernel cache everything, so it excludes every other session, whichever opens first. A
+/// restart of the same client replaces its earlier session.
 #[test]
 fn a_sole_session_is_alone() {
     let mut world = World::new();
@@ -15,7 +15,7 @@ fn a_sole_session_is_alone() {
     assert_eq!(world.try_session(2, Sharing::Sole), Err(Status::NotAlone));
     assert!(world.try_session(3, Sharing::Shared).is_ok());
     world.op(Op::EndSession { session: shared, clean: true }).unwrap();
-    assert_eq!(world.try_session(2, Sharing::Sole), Err(Status::NotAlone), "one is still there");
+    assert_eq!(world.try_session(2, Sharing::Sole), Err(Status::NotAlone), "one shared session remains");
     let third = world.try_session(3, Sharing::Sole).unwrap();
     let again = world.try_session(3, Sharing::Sole).unwrap();
     assert_ne!(again, third);

@@ -1,4 +1,4 @@
-//! A store in memory, for histories by the thousand.
+//! An in-memory store, fast enough for thousands of random histories.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,7 +14,8 @@ impl MemStore {
         self.0.lock().unwrap().clone()
     }
 
-    pub fn spoil(&self, key: &[u8], value: Option<Vec<u8>>) {
+    /// Writes or deletes a record without the state machine.
+    pub fn put_raw(&self, key: &[u8], value: Option<Vec<u8>>) {
         match value {
             Some(value) => self.0.lock().unwrap().insert(key.to_vec(), value),
             None => self.0.lock().unwrap().remove(key),
@@ -28,7 +29,7 @@ impl Read for MemStore {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
-        // Visitors read on, so nothing is locked while they do.
+        // Visitors read the store too, so the lock is released before they run.
         let pairs: Vec<_> = {
             let map = self.0.lock().unwrap();
             map.range(from.to_vec()..to.to_vec()).map(|(k, v)| (k.clone(), v.clone())).collect()

@@ -1,4 +1,4 @@
-//! Join tokens: who is taken in, and until when.
+//! Join tokens: which nodes they admit, and for how long.
 
 use namespace::command::{NewToken, Op, Outcome};
 use namespace::config::TOKEN_KEPT_S;
@@ -25,12 +25,12 @@ fn make(world: &mut World, hash: TokenHash, role: Role, now: i64, ttl_s: u32, us
 
 fn redeem(world: &mut World, hash: TokenHash, role: Role, node: u8, now: i64) -> Option<JoinRefusal> {
     match world.op(Op::RedeemToken { hash, role, node: NodeId([node; 16]), now: at(now) }) {
-        Ok(Outcome::Joined(refusal)) => refusal,
+        Ok(Outcome::Joined(rejection)) => rejection,
         other => panic!("{other:?}"),
     }
 }
 
-/// As often as it says, for the role it says, and not at all if nobody made it.
+/// A token admits only its number of nodes, and only in its role. An unknown token admits none.
 #[test]
 fn tokens_are_used_up() {
     let mut world = World::new();
@@ -50,7 +50,7 @@ fn tokens_are_used_up() {
     }
 }
 
-/// The node whose answer was lost asks again and is taken in again, without a second use.
+/// A node whose reply was lost retries, and is admitted again without using the token twice.
 #[test]
 fn a_lost_answer_costs_no_second_use() {
     let mut world = World::new();
@@ -59,11 +59,12 @@ fn a_lost_answer_costs_no_second_use() {
         assert_eq!(redeem(&mut world, HASH, Role::Brick, 1, now), None);
     }
     assert_eq!(redeem(&mut world, HASH, Role::Brick, 2, 13), Some(JoinRefusal::UsedUp));
-    // Not for ever, though.
+    // The retry is still subject to the expiry.
     assert_eq!(redeem(&mut world, HASH, Role::Brick, 1, 110), Some(JoinRefusal::Expired));
 }
 
-/// A clock set back revives nothing, also not over a restart; long after, it is unknown.
+/// Setting the clock back does not revive a token, even after a restart. Long after its expiry, the token is
+/// forgotten.
 #[test]
 fn an_expired_token_stays_expired() {
     let mut world = World::new();
@@ -74,7 +75,7 @@ fn an_expired_token_stays_expired() {
         assert_eq!(redeem(&mut world, HASH, Role::Brick, 2, now), Some(JoinRefusal::Expired), "at {now}");
         world.reopen();
     }
-    // A token that is made after the clock was set back lives as long as it should.
+    // A token that is created after the clock was set back gets its full lifetime.
     let young = TokenHash([9; 32]);
     make(&mut world, young, Role::Brick, 500, 100, 1);
     assert_eq!(redeem(&mut world, young, Role::Brick, 2, 1299), None);
@@ -84,8 +85,8 @@ fn an_expired_token_stays_expired() {
 }
 
 proptest! {
-    /// Whatever the clock does: no more nodes than uses, and none after the latest time seen has
-    /// passed the end.
+    /// However the clock moves, a token admits no more nodes than it has uses, and none once any time past its expiry
+    /// has been seen.
     #[test]
     fn no_history_takes_in_too_many(
         uses in 1u32..4, ttl in 1u32..50, steps in prop::collection::vec((0u8..6, 0i64..100), 0..30),
@@ -93,18 +94,18 @@ proptest! {
         let mut world = World::new();
         make(&mut world, HASH, Role::Client, 20, ttl, uses);
         let mut latest = 20;
-        let mut taken = std::collections::BTreeSet::new();
+        let mut admitted = std::collections::BTreeSet::new();
         for (node, now) in steps {
             latest = latest.max(now);
-            let refusal = redeem(&mut world, HASH, Role::Client, node, now);
-            if refusal.is_none() {
+            let rejection = redeem(&mut world, HASH, Role::Client, node, now);
+            if rejection.is_none() {
                 prop_assert!(latest < 20 + i64::from(ttl));
-                taken.insert(node);
+                admitted.insert(node);
             } else if latest < 20 + i64::from(ttl) {
-                prop_assert_eq!(refusal, Some(JoinRefusal::UsedUp));
-                prop_assert!(!taken.contains(&node));
+                prop_assert_eq!(rejection, Some(JoinRefusal::UsedUp));
+                prop_assert!(!admitted.contains(&node));
             }
-            prop_assert!(taken.len() <= uses as usize);
+            prop_assert!(admitted.len() <= uses as usize);
         }
     }
 }

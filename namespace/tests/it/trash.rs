@@ -1,4 +1,4 @@
-//! Removed files: where they go, who gets at them there, and when they go for good.
+//! The trash: where removed files go, who can access them there, and when they are freed.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +31,8 @@ impl World {
         self.paths(&[ino]).remove(0)
     }
 
-    /// It has no name, and waits to be freed.
-    fn is_free(&self, ino: Ino) -> bool {
+    /// Whether the inode has no name and awaits freeing.
+    fn is_orphan(&self, ino: Ino) -> bool {
         self.machine.store().get(&keys::orphan(ino)).unwrap().is_some()
     }
 
@@ -49,14 +49,15 @@ impl World {
     }
 }
 
-/// A removed or replaced file has its path below the day in the trash, and is the same file; everything else goes as ever.
+/// An unlinked or replaced file keeps its inode, and its path below the day's directory in the trash. Pipes and
+/// directories are freed as usual.
 #[test]
 fn what_loses_its_last_name_is_kept() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let sub = world.mkdir(dir, "sub");
     let outside = world.file(ROOT, "outside");
-    world.keep_removed(dir);
+    world.enable_trash(dir);
     let (file, two) = (world.written_file(sub, "file", 300), world.written_file(sub, "two", 5));
     world.fs(FsRequest::Link { ino: two, parent: dir, name: name("other") }).unwrap();
     let target = FsRequest::Symlink { parent: dir, name: name("link"), target: "to".into(), new: new(0) };
@@ -71,13 +72,13 @@ fn what_loses_its_last_name_is_kept() {
     }
     assert_eq!(world.path(file), "/dir/.trash/1970-01-01/sub/file");
     assert_eq!(world.path(link), "/dir/.trash/1970-01-01/link");
-    assert_eq!(world.attr(two).nlink, 1, "its other name is left");
+    assert_eq!(world.attr(two).nlink, 1, "the other name remains");
     assert_eq!(world.lookup(dir, "other").unwrap().ino, two);
     let after = world.attr(file);
     assert!(after.ctime > before.ctime);
     assert_eq!(Attr { ctime: before.ctime, ..after }, before);
-    assert!(world.is_free(pipe) && world.is_free(outside));
-    // By a rename, also within the directory that has the trash, and by one from elsewhere.
+    assert!(world.is_orphan(pipe) && world.is_orphan(outside));
+    // A rename puts the replaced file in the trash, whether it comes from outside or from the same directory.
     let (old, fresh) = (world.file(dir, "state"), world.file(ROOT, "new"));
     world.rename((ROOT, "new"), (dir, "state"), RenameMode::Replace).unwrap();
     assert_eq!(
@@ -86,33 +87,33 @@ fn what_loses_its_last_name_is_kept() {
     );
     world.rename((dir, "state"), (dir, "other"), RenameMode::Replace).unwrap();
     assert_eq!(world.path(two), "/dir/.trash/1970-01-01/other");
-    // Back by a plain rename, and for good by a plain unlink.
-    let (home, day) = (world.lookup(dir, ".trash").unwrap().ino, "1970-01-01");
-    let day = world.lookup(home, day).unwrap().ino;
+    // A plain rename restores a file, and a plain unlink frees it.
+    let (trash, day) = (world.lookup(dir, ".trash").unwrap().ino, "1970-01-01");
+    let day = world.lookup(trash, day).unwrap().ino;
     let stored = world.lookup(day, "sub").unwrap().ino;
     world.rename((stored, "file"), (sub, "file"), RenameMode::NoReplace).unwrap();
     assert_eq!(world.path(file), "/dir/sub/file");
     world.unlink(day, "state").unwrap();
-    assert!(world.is_free(old));
+    assert!(world.is_orphan(old));
     world.fs(FsRequest::Rmdir { parent: day, name: name("sub") }).unwrap();
-    assert!(world.is_free(stored), "directories go as ever");
-    world.sound();
+    assert!(world.is_orphan(stored), "directories are freed as usual");
+    world.assert_consistent();
 }
 
-/// The nearest directory above that says something counts, wherever it is moved.
+/// The rule of the nearest ancestor applies, even after that directory is moved.
 #[test]
 fn the_nearest_directory_says_what_is_kept() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (scratch, home) = (world.mkdir(dir, "scratch"), world.mkdir(dir, "home"));
     let deep = world.mkdir(scratch, "deep");
-    world.keep_removed(ROOT);
-    world.keep_removed(home);
+    world.enable_trash(ROOT);
+    world.enable_trash(home);
     world.set_trash(scratch, TrashRule::Free).unwrap();
     let mut removed = |parent| {
         let file = world.file(parent, "file");
         world.unlink(parent, "file").unwrap();
-        if world.is_free(file) { None } else { Some(world.path(file)) }
+        if world.is_orphan(file) { None } else { Some(world.path(file)) }
     };
     assert_eq!(removed(dir).as_deref(), Some("/.trash/1970-01-01/dir/file"));
     assert_eq!(removed(home).as_deref(), Some("/dir/home/.trash/1970-01-01/file"));
@@ -127,16 +128,16 @@ fn the_nearest_directory_says_what_is_kept() {
     };
     assert_eq!(removed(home), "/moved/.trash/1970-01-01/file.~2~");
     assert_eq!(removed(deep), "/.trash/1970-01-01/dir/scratch/deep/file");
-    let FsReply::Trashes(told) = world.fs(FsRequest::ListTrashes { of: None }).unwrap() else { panic!() };
+    let FsReply::Trashes(listed) = world.fs(FsRequest::ListTrashes { of: None }).unwrap() else { panic!() };
     let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0 };
     let setting = |dir, path: &'static str| TrashSetting { dir, path: path.into(), rule };
-    assert_eq!(told, [setting(ROOT, ""), setting(home, "/moved")]);
-    let told = world.fs(FsRequest::ListTrashes { of: Some(scratch) }).unwrap();
-    assert_eq!(told, FsReply::Trashes(vec![]));
-    world.sound();
+    assert_eq!(listed, [setting(ROOT, ""), setting(home, "/moved")]);
+    let listed = world.fs(FsRequest::ListTrashes { of: Some(scratch) }).unwrap();
+    assert_eq!(listed, FsReply::Trashes(vec![]));
+    world.assert_consistent();
 }
 
-/// What lives for a moment is freed, and what somebody has open without anything in it.
+/// Files younger than the minimum age are freed, and so are empty files that are open for writing.
 #[test]
 fn what_is_passing_is_freed() {
     let mut world = World::new();
@@ -145,7 +146,7 @@ fn what_is_passing_is_freed() {
     world.unlink(ROOT, "young").unwrap();
     world.now += 60;
     world.unlink(ROOT, "old").unwrap();
-    assert!(world.is_free(young) && !world.is_free(old));
+    assert!(world.is_orphan(young) && !world.is_orphan(old));
     let (lock, log, empty) =
         (world.file(ROOT, "lock"), world.written_file(ROOT, "log", 5), world.file(ROOT, "empty"));
     for ino in [lock, log] {
@@ -155,25 +156,26 @@ fn what_is_passing_is_freed() {
     for text in ["lock", "log", "empty"] {
         world.unlink(ROOT, text).unwrap();
     }
-    assert!(world.is_free(lock) && !world.is_free(log) && !world.is_free(empty));
-    // Who has it open goes on with it.
+    assert!(world.is_orphan(lock) && !world.is_orphan(log) && !world.is_orphan(empty));
+    // The holder of the write lease can keep writing.
     let written = written(900, world.at());
     world.flush(log, |empty| Flush { written, release: true, ..empty });
     assert_eq!((world.attr(log).size, world.path(log)), (900, "/.trash/1970-01-01/log".into()));
     let unnamed = world.attr_of(FsRequest::CreateUnnamed { parent: ROOT, new: new(0o600) }).ino;
     world.now += 60;
     world.release(unnamed);
-    assert!(world.is_free(unnamed));
-    world.sound();
+    assert!(world.is_orphan(unnamed));
+    world.assert_consistent();
 }
 
-/// Directories in the trash have the rights of those they stand for. One that had others meanwhile gets a second one.
+/// A directory in the trash has the permissions of its original. If these have changed, the trash gets a second
+/// directory.
 #[test]
 fn what_was_private_stays_private() {
     let mut world = World::new();
     let top = world.mkdir(ROOT, "top");
     let dir = world.mkdir(top, "dir");
-    world.keep_removed(top);
+    world.enable_trash(top);
     let list = vec![
         2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 5, 0, 9, 0, 0, 0, 4, 0, 0, 0, 255, 255, 255, 255,
     ]
@@ -190,18 +192,18 @@ fn what_was_private_stays_private() {
         let file = world.file(dir, "file");
         world.unlink(dir, "file").unwrap();
         let path = world.path(file);
-        let stored = path.trim_start_matches('/').split('/').fold(vec![ROOT], |mut way, part| {
-            way.push(world.lookup(way[way.len() - 1], part).unwrap().ino);
-            way
+        let stored = path.trim_start_matches('/').split('/').fold(vec![ROOT], |mut ancestors, part| {
+            ancestors.push(world.lookup(ancestors[ancestors.len() - 1], part).unwrap().ino);
+            ancestors
         });
         let (day, stored) = (stored[3], stored[4]);
-        let rights = |world: &mut World, ino| {
+        let permissions = |world: &mut World, ino| {
             let attr = world.attr(ino);
             let list = world.fs(FsRequest::GetXattr { ino, name: ACL_ACCESS.into() }).ok();
             (attr.uid, attr.gid, attr.mode, list)
         };
-        assert_eq!(rights(world, stored), rights(world, dir));
-        assert_eq!(rights(world, day), rights(world, top));
+        assert_eq!(permissions(world, stored), permissions(world, dir));
+        assert_eq!(permissions(world, day), permissions(world, top));
         path
     };
     assert_eq!(removed(&mut world), "/top/.trash/1970-01-01/dir/file");
@@ -222,16 +224,16 @@ fn what_was_private_stays_private() {
     assert_eq!(removed(&mut world), "/top/.trash/1970-01-01/dir/file.~2~");
     world.chmod(top, 0o750);
     assert_eq!(removed(&mut world), "/top/.trash/1970-01-01.~2~/dir/file");
-    let home = world.lookup(top, ".trash").unwrap();
-    assert_eq!((home.uid, home.gid, home.mode), (0, 0, 0o755));
-    world.sound();
+    let trash = world.lookup(top, ".trash").unwrap();
+    assert_eq!((trash.uid, trash.gid, trash.mode), (0, 0, 0o755));
+    world.assert_consistent();
 }
 
-/// Names of 255 bytes, a hundred files of one name, and directories below hundreds of others.
+/// Covers names of 255 bytes, a hundred files with the same name, and a depth of 300 directories.
 #[test]
 fn names_and_paths_of_any_length_are_kept() {
     let mut world = World::new();
-    world.keep_removed(ROOT);
+    world.enable_trash(ROOT);
     let long = "x".repeat(255);
     let mut at = ROOT;
     for _ in 0..300 {
@@ -247,87 +249,91 @@ fn names_and_paths_of_any_length_are_kept() {
         })
         .collect();
     let paths = world.paths(&files);
-    let way = "/deeper".repeat(300);
-    assert_eq!(paths[0], format!("/.trash/1970-01-01{way}/file"));
-    assert_eq!(paths[297], format!("/.trash/1970-01-01{way}/file.~100~"));
-    assert_eq!(paths[1], format!("/.trash/1970-01-01{way}/{long}"));
-    assert_eq!(paths[298], format!("/.trash/1970-01-01.~100~{way}/{long}"));
+    let ancestors = "/deeper".repeat(300);
+    assert_eq!(paths[0], format!("/.trash/1970-01-01{ancestors}/file"));
+    assert_eq!(paths[297], format!("/.trash/1970-01-01{ancestors}/file.~100~"));
+    assert_eq!(paths[1], format!("/.trash/1970-01-01{ancestors}/{long}"));
+    assert_eq!(paths[298], format!("/.trash/1970-01-01.~100~{ancestors}/{long}"));
     assert_eq!(paths[299], format!("/.trash/1970-01-01.~100~/{long}"));
-    world.sound();
+    world.assert_consistent();
 }
 
-/// The name of a trash is the machine's; what has it before there is a trash stays what it is.
+/// Only the state machine creates or renames `.trash`. A user's existing directory of that name is left as it is.
 #[test]
 fn nobody_takes_the_place_of_a_trash() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let other = world.mkdir(dir, ".trash");
     let keep = TrashRule::Keep { for_s: 9, min_age_s: 0 };
-    assert_eq!(world.set_trash(dir, keep), Err(FsError::Exists.into()), "a user's own");
+    assert_eq!(world.set_trash(dir, keep), Err(FsError::Exists.into()), "a user's directory has the name");
     world.rename((dir, ".trash"), (dir, "other"), RenameMode::Replace).unwrap();
-    world.keep_removed(dir);
-    let home = world.lookup(dir, ".trash").unwrap().ino;
+    world.enable_trash(dir);
+    let trash = world.lookup(dir, ".trash").unwrap().ino;
     for mode in [RenameMode::Replace, RenameMode::Exchange] {
         assert_eq!(world.rename((dir, ".trash"), (dir, "other"), mode), Err(FsError::NotPermitted.into()));
         assert_eq!(world.rename((dir, "other"), (dir, ".trash"), mode), Err(FsError::NotPermitted.into()));
     }
-    assert_eq!(world.set_trash(home, keep), Err(FsError::Invalid.into()));
+    assert_eq!(world.set_trash(trash, keep), Err(FsError::Invalid.into()));
     assert_eq!(world.set_trash(dir, TrashRule::Keep { for_s: 0, min_age_s: 0 }), Err(Status::Malformed));
-    // It may be removed when it is empty, and is made again.
+    // An empty trash can be removed, and is recreated when needed.
     world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash") }).unwrap();
     let request = FsRequest::Mkdir { parent: dir, name: name(".trash"), new: new(0o777) };
     assert_eq!(world.err(request), FsError::NotPermitted);
     let file = world.file(other, "file");
     world.unlink(other, "file").unwrap();
     assert_eq!(world.path(file), "/dir/.trash/1970-01-01/other/file");
-    assert_ne!(world.lookup(dir, ".trash").unwrap().ino, home);
-    world.sound();
+    assert_ne!(world.lookup(dir, ".trash").unwrap().ino, trash);
+    world.assert_consistent();
 }
 
-/// A trash that gets nothing any more goes when it is empty; what a directory said goes with it.
+/// A disabled trash is removed once it is empty. A rule is removed with its directory.
 #[test]
 fn a_trash_ends() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    world.keep_removed(dir);
+    world.enable_trash(dir);
     world.set_trash(dir, TrashRule::AsAbove).unwrap();
     assert_eq!(world.lookup(dir, ".trash").unwrap_err(), FsError::NotFound.into());
     assert!(world.trashes().is_empty());
-    world.keep_removed(dir);
+    world.enable_trash(dir);
     let file = world.written_file(dir, "file", 4096);
     world.unlink(dir, "file").unwrap();
     world.set_trash(dir, TrashRule::Free).unwrap();
-    assert_eq!(world.path(file), "/dir/.trash/1970-01-01/file", "what is there stays for its time");
+    assert_eq!(world.path(file), "/dir/.trash/1970-01-01/file", "files in the trash stay until they expire");
     let next = world.file(dir, "file");
     world.unlink(dir, "file").unwrap();
-    assert!(world.is_free(next));
+    assert!(world.is_orphan(next));
     world.set_trash(dir, TrashRule::AsAbove).unwrap();
-    let home = world.lookup(dir, ".trash").unwrap().ino;
-    let day = world.lookup(home, "1970-01-01").unwrap().ino;
-    assert_eq!(world.discard(dir, vec![(day, name("file")), (home, name("1970-01-01"))]), (2, 4096));
+    let trash = world.lookup(dir, ".trash").unwrap().ino;
+    let day = world.lookup(trash, "1970-01-01").unwrap().ino;
+    assert_eq!(world.discard(dir, vec![(day, name("file")), (trash, name("1970-01-01"))]), (2, 4096));
     assert!(world.trashes().is_empty() && world.attr(dir).size == 0);
     world.set_trash(dir, TrashRule::Free).unwrap();
     world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir") }).unwrap();
-    assert!(world.trashes().is_empty(), "a directory that is gone says nothing");
-    world.sound();
+    assert!(world.trashes().is_empty(), "the rule is removed with its directory");
+    world.assert_consistent();
 }
 
-/// What was taken out of the trash meanwhile stays, and nothing that is not in it goes.
+/// A discard skips entries that were moved out of the trash meanwhile, and entries that were never in it.
 #[test]
 fn only_what_is_in_the_trash_is_discarded() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let sub = world.mkdir(dir, "sub");
-    world.keep_removed(dir);
+    world.enable_trash(dir);
     for text in ["a", "b"] {
         world.written_file(sub, text, 10);
         world.unlink(sub, text).unwrap();
     }
     world.file(sub, "here");
-    let home = world.lookup(dir, ".trash").unwrap().ino;
-    let day = world.lookup(home, "1970-01-01").unwrap().ino;
+    let trash = world.lookup(dir, ".trash").unwrap().ino;
+    let day = world.lookup(trash, "1970-01-01").unwrap().ino;
     let stored = world.lookup(day, "sub").unwrap().ino;
-    assert_eq!(world.discard(dir, vec![(home, name("1970-01-01")), (day, name("sub"))]), (0, 0), "not empty");
+    assert_eq!(
+        world.discard(dir, vec![(trash, name("1970-01-01")), (day, name("sub"))]),
+        (0, 0),
+        "not empty"
+    );
     let wrong = vec![
         (sub, name("here")),
         (ROOT, name("dir")),
@@ -336,39 +342,39 @@ fn only_what_is_in_the_trash_is_discarded() {
         (stored, name("c")),
     ];
     assert_eq!(world.discard(dir, wrong), (0, 0));
-    assert_eq!(world.discard(sub, vec![(stored, name("a"))]), (0, 0), "that has no trash");
+    assert_eq!(world.discard(sub, vec![(stored, name("a"))]), (0, 0), "the directory has no trash");
     world.rename((day, "sub"), (dir, "back"), RenameMode::Replace).unwrap();
-    assert_eq!(world.discard(dir, vec![(stored, name("a")), (home, name("1970-01-01"))]), (1, 0));
+    assert_eq!(world.discard(dir, vec![(stored, name("a")), (trash, name("1970-01-01"))]), (1, 0));
     assert_eq!(world.lookup(stored, "a").unwrap().size, 10);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Removing works where the trash does not.
+/// An unlink succeeds even if the trash cannot take the file.
 #[test]
 fn what_cannot_be_kept_is_freed() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    world.keep_removed(dir);
+    world.enable_trash(dir);
     let (full, damaged, lost) =
         (world.file(dir, "full"), world.file(dir, "damaged"), world.file(dir, "lost"));
     world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash") }).unwrap();
-    world.spoil_inode(dir, |dir| dir.nlink = MAX_DIR_LINKS);
+    world.corrupt_inode(dir, |dir| dir.nlink = MAX_DIR_LINKS);
     world.unlink(dir, "full").unwrap();
-    assert!(world.is_free(full));
-    world.spoil_inode(dir, |dir| dir.nlink = 2);
+    assert!(world.is_orphan(full));
+    world.corrupt_inode(dir, |dir| dir.nlink = 2);
     let sub = world.mkdir(dir, "sub");
-    world.spoil(keys::entry(dir, &name(".trash")), &7u8);
+    world.put_record(keys::entry(dir, &name(".trash")), &7u8);
     world.unlink(dir, "damaged").unwrap();
-    assert!(world.is_free(damaged));
+    assert!(world.is_orphan(damaged));
     world.remove(keys::entry(dir, &name(".trash")));
-    // A directory whose name is not known has its number for one.
+    // A directory without a back link is named after its inode number.
     world.rename((dir, "lost"), (sub, "lost"), RenameMode::Replace).unwrap();
     world.remove(keys::place(sub));
     world.unlink(sub, "lost").unwrap();
     assert_eq!(world.path(lost), format!("/dir/.trash/1970-01-01/#{sub}/lost"));
 }
 
-/// One step of a history: a verb, two directories, two names, a number.
+/// One random step: an operation, two directories, two names and a number.
 type Step = (u8, usize, usize, usize, usize, u16);
 
 const NAMES: [&str; 4] = ["a", "b", "a.~2~", "c"];
@@ -377,7 +383,7 @@ fn step() -> impl Strategy<Value = Step> {
     (0u8..12, 0usize..8, 0usize..8, 0usize..4, 0usize..4, any::<u16>())
 }
 
-/// Names by which the inodes of a directory and of those below it are found.
+/// Collects the paths of all files below a directory.
 fn files_below(world: &mut World, dir: Ino, path: &str, found: &mut BTreeMap<Ino, Vec<String>>) {
     for entry in world.page(dir, DirCookie(0), 1000).0 {
         let path = format!("{path}/{}", entry.name);
@@ -391,34 +397,34 @@ fn files_below(world: &mut World, dir: Ino, path: &str, found: &mut BTreeMap<Ino
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Whatever happens to names and rights of directories, no file is ever lost where all are kept: one that has lost its last name is
-    /// in the trash by the path that it had, in directories with the rights they had.
+    /// No sequence of changes to names and directory permissions loses a file. A file without its last name is in the
+    /// trash under its old path, in directories with the old permissions.
     #[test]
     fn what_is_removed_is_found_where_it_was(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
         let top = world.mkdir(ROOT, "top");
-        world.keep_removed(top);
+        world.enable_trash(top);
         let mut dirs = vec![top, world.mkdir(top, "d"), world.mkdir(top, "e")];
         let mut files: BTreeMap<Ino, Vec<String>> = BTreeMap::new();
-        for (verb, d, e, x, y, n) in steps {
+        for (operation, d, e, x, y, n) in steps {
             let (parent, other) = (dirs[d % dirs.len()], dirs[e % dirs.len()]);
             let (x, y) = (name(NAMES[x]), name(NAMES[y]));
             let inodes: Vec<Ino> = files.keys().copied().collect();
             let mode = [RenameMode::Replace, RenameMode::Replace, RenameMode::Exchange][usize::from(n) % 3];
-            // What may lose a name, and its path.
-            let mut loses = None;
-            let request = match verb {
+            // The entry that the request may remove or replace.
+            let mut victim = None;
+            let request = match operation {
                 0 => FsRequest::Mkdir { parent, name: x, new: new(0o755) },
                 1..=4 => FsRequest::Mknod { parent, name: x, new: new(0o644), kind: FileKind::File, rdev: 0 },
                 5 if !inodes.is_empty() => {
                     FsRequest::Link { ino: inodes[usize::from(n) % inodes.len()], parent, name: x }
                 }
                 6 | 7 => {
-                    loses = Some((parent, x.clone()));
+                    victim = Some((parent, x.clone()));
                     FsRequest::Unlink { parent, name: x }
                 }
                 8 | 9 => {
-                    loses = Some((other, y.clone()));
+                    victim = Some((other, y.clone()));
                     FsRequest::Rename { parent, name: x, new_parent: other, new_name: y, mode }
                 }
                 10 => FsRequest::Rmdir { parent, name: x },
@@ -427,7 +433,7 @@ proptest! {
                     FsRequest::SetAttr { ino: parent, changes }
                 }
             };
-            let was = loses.map(|(dir, name)| (dir, format!("{}/{name}", world.path(dir))));
+            let was = victim.map(|(dir, name)| (dir, format!("{}/{name}", world.path(dir))));
             let command = world.command(request);
             let answers = world.batch(vec![command.clone(), command]).answers;
             prop_assert_eq!(&answers[0], &answers[1], "a retry does nothing");
@@ -437,35 +443,35 @@ proptest! {
             {
                 dirs.push(attr.ino);
             }
-            dirs.retain(|dir| !world.is_free(*dir));
+            dirs.retain(|dir| !world.is_orphan(*dir));
             let mut now = BTreeMap::new();
             files_below(&mut world, top, "/top", &mut now);
             for (ino, before) in &files {
                 let paths = now.get(ino);
                 prop_assert!(paths.is_some(), "{before:?} is lost");
-                let is_kept = |path: &&String| path.starts_with("/top/.trash/");
-                let Some(stored) = paths.and_then(|paths| paths.iter().find(is_kept)) else { continue };
-                if before.iter().any(|path| is_kept(&path)) {
+                let is_in_trash = |path: &&String| path.starts_with("/top/.trash/");
+                let Some(stored) = paths.and_then(|paths| paths.iter().find(is_in_trash)) else { continue };
+                if before.iter().any(|path| is_in_trash(&path)) {
                     continue;
                 }
                 let (dir, was) = was.as_ref().unwrap();
                 let parts = stored.split('/').skip(4).map(|part| String::from_utf8_lossy(original(part.as_bytes())));
                 let decoded = parts.fold("/top".to_owned(), |path, part| format!("{path}/{part}"));
                 prop_assert_eq!(&decoded, was);
-                // Up from where it is and from where it was.
-                let (mut at, mut like) = (place(&world, *ino), *dir);
+                // Compare the ancestors in the trash with the original ones.
+                let (mut at, mut source) = (parent_of(&world, *ino), *dir);
                 loop {
-                    let (one, other) = (inode(&world, at), inode(&world, like));
+                    let (one, other) = (inode(&world, at), inode(&world, source));
                     prop_assert_eq!((one.uid, one.gid, one.mode), (other.uid, other.gid, other.mode));
-                    if like == top {
+                    if source == top {
                         break;
                     }
-                    (at, like) = (one.parent, other.parent);
+                    (at, source) = (one.parent, other.parent);
                 }
             }
             files = now;
         }
-        world.sound();
+        world.assert_consistent();
     }
 }
 
@@ -473,7 +479,7 @@ fn inode(world: &World, ino: Ino) -> Inode {
     namespace::txn::load(&**world.machine.store(), &keys::inode(ino)).unwrap().unwrap()
 }
 
-fn place(world: &World, ino: Ino) -> Ino {
+fn parent_of(world: &World, ino: Ino) -> Ino {
     let place: namespace::store::records::Place =
         namespace::txn::load(&**world.machine.store(), &keys::place(ino)).unwrap().unwrap();
     place.parent
@@ -484,7 +490,7 @@ impl Client {
         self.attr(FsRequest::Mkdir { parent, name: name(text), new: new(0o755) }).await.unwrap().ino
     }
 
-    /// What a path stands for, from the root.
+    /// Resolves a path from the root.
     pub async fn find(&self, path: &str) -> Option<Ino> {
         let mut at = Ino::ROOT;
         for part in path.split('/') {
@@ -497,7 +503,7 @@ impl Client {
         Some(at)
     }
 
-    /// Makes files in a directory and removes them.
+    /// Creates `count` files in a directory and removes them.
     pub async fn remove_files(&self, parent: Ino, count: usize, bytes: u64) {
         for number in 0..count {
             let name = name(&format!("file{number}"));
@@ -515,7 +521,7 @@ fn keep_for(for_s: u32) -> TrashRule {
     TrashRule::Keep { for_s, min_age_s: 0 }
 }
 
-/// A day goes when it has been over for as long as its directory says, and not before, however much is in it.
+/// A day's directory expires after the retention time of its rule, and not earlier, however many files it has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_day_ends_when_its_time_is_over() {
     let mut cluster = Cluster::new(2, |_| {}).await;
@@ -525,53 +531,57 @@ async fn a_day_ends_when_its_time_is_over() {
     client.fs(FsRequest::SetTrash { ino: late, rule: keep_for(7 * 86_400) }).await.unwrap();
     let today = Day::of(Timestamp::now().secs);
     let deep = client.mkdir(soon, "deep").await;
-    // More than one command removes.
+    // These are more files than one command discards.
     client.remove_files(deep, 300, 10).await;
     client.remove_files(late, 2, 10).await;
     let stored = [format!("soon/.trash/{today}"), format!("late/.trash/{today}")];
     assert!(client.find(&stored[0]).await.is_some() && client.find(&stored[1]).await.is_some());
     // Three hours into the next day; then ten days later.
     let offset = today.end_s() + 3 * 3600 - Timestamp::now().secs;
-    for (offset, gone) in [(offset, &stored[0]), (offset + 10 * DAY_S, &stored[1])] {
+    for (offset, expired) in [(offset, &stored[0]), (offset + 10 * DAY_S, &stored[1])] {
         assert!(client.find(&stored[1]).await.is_some());
         cluster.config.clock_offset_s = offset;
         cluster.restart().await;
-        until("the day is over", async || client.find(gone).await.is_none().then_some(())).await;
+        until("the day has expired", async || client.find(expired).await.is_none().then_some(())).await;
     }
-    assert!(client.find("soon/.trash").await.is_some(), "there is a trash still");
-    cluster.sound().await;
+    assert!(client.find("soon/.trash").await.is_some(), "the trash itself remains");
+    cluster.assert_consistent().await;
 }
 
-/// The machine's clock was far ahead once, and the state has seen that: what is removed now stays for its time.
+/// The leader's clock was once far ahead, and the state has recorded that time. Files that are removed now still stay
+/// for their retention time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_that_was_ahead_takes_nothing() {
     let mut cluster = Cluster::new(2, |config| config.clock_offset_s = 100 * DAY_S).await;
     let token = ClusterRequest::MakeToken { hash: TokenHash([7; 32]), role: Role::Brick, ttl_s: 60, uses: 1 };
-    cluster.ask(token).await.unwrap();
+    cluster.request(token).await.unwrap();
     cluster.config.clock_offset_s = 0;
     cluster.restart().await;
     let client = cluster.client(1).await;
-    let (kept, passing) = (client.mkdir(Ino::ROOT, "kept").await, client.mkdir(Ino::ROOT, "passing").await);
-    for ino in [kept, passing] {
+    let (kept, expiring) = (client.mkdir(Ino::ROOT, "kept").await, client.mkdir(Ino::ROOT, "passing").await);
+    for ino in [kept, expiring] {
         client.fs(FsRequest::SetTrash { ino, rule: keep_for(3600) }).await.unwrap();
     }
     let today = Day::of(Timestamp::now().secs).to_string();
     client.remove_files(kept, 1, 10).await;
-    // The second one goes after everything was looked at.
+    // When the second day has expired, the leader has made a full pass over all trashes.
     for day in ["2020-01-01", "2020-01-02"] {
-        client.remove_files(passing, 1, 10).await;
+        client.remove_files(expiring, 1, 10).await;
         let parent = client.find("passing/.trash").await.unwrap();
         let (new_parent, mode) = (parent, RenameMode::Replace);
         let rename = FsRequest::Rename { parent, name: name(&today), new_parent, new_name: name(day), mode };
         client.fs(rename).await.unwrap();
         let old = format!("passing/.trash/{day}");
-        until("an old day is over", async || client.find(&old).await.is_none().then_some(())).await;
+        until("the old day has expired", async || client.find(&old).await.is_none().then_some(())).await;
     }
-    assert!(client.find(&format!("kept/.trash/{today}/file0")).await.is_some(), "it was removed just now");
-    cluster.sound().await;
+    assert!(
+        client.find(&format!("kept/.trash/{today}/file0")).await.is_some(),
+        "the file was removed just now"
+    );
+    cluster.assert_consistent().await;
 }
 
-/// Where room is short, the oldest day of all trashes goes first, and no more than it takes.
+/// When space is short, the oldest day of all trashes is discarded first, and only as much as is needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_cluster_takes_from_the_trash() {
     let cluster = Cluster::new(2, |config| config.brick_grace = std::time::Duration::from_millis(100)).await;
@@ -591,21 +601,22 @@ async fn a_full_cluster_takes_from_the_trash() {
         };
         client.fs(rename).await.unwrap();
     }
-    // What is freed is not reported before the bricks have cut it: more would go if nobody waited for that.
+    // The bricks report freed space only after they have deleted the chunks. A leader that did not wait for that
+    // would discard too much.
     for brick in &cluster.bricks {
-        brick.gate.send_replace(false);
-        brick.free.store(20 << 30, Ordering::SeqCst);
+        brick.may_truncate.send_replace(false);
+        brick.free_bytes.store(20 << 30, Ordering::SeqCst);
     }
-    // 62.5 GiB of 1000 are to be free: 42.5 are missing.
-    until("the second oldest file is gone", async || {
+    // 62.5 of 1000 GiB must be free, so 42.5 GiB are missing.
+    until("the second oldest file is discarded", async || {
         client.find("a/.trash/2020-02-02/file0").await.is_none().then_some(())
     })
     .await;
     assert_eq!(client.find("b/.trash/2020-01-01").await, None);
     assert!(client.find("c/.trash/2020-03-03/file0").await.is_some());
     for brick in &cluster.bricks {
-        brick.free.store(500 << 30, Ordering::SeqCst);
-        brick.gate.send_replace(true);
+        brick.free_bytes.store(500 << 30, Ordering::SeqCst);
+        brick.may_truncate.send_replace(true);
     }
-    cluster.sound().await;
+    cluster.assert_consistent().await;
 }

@@ -1,4 +1,4 @@
-//! What directories hold in all and users have, and limits of both.
+//! Usage accounting and quotas, for directories and users.
 
 use namespace::store::{Read, keys};
 use wire::id::Ino;
@@ -17,8 +17,8 @@ impl World {
         }
     }
 
-    /// Blocks, files and directories in a directory.
-    fn held(&mut self, dir: Ino) -> (u64, u64, u64) {
+    /// The blocks, files and directories below a directory.
+    fn usage(&mut self, dir: Ino) -> (u64, u64, u64) {
         let Usage { bytes, files, dirs } = self.quota(QuotaOf::Dir(dir)).usage;
         (bytes / BLOCK, files, dirs)
     }
@@ -37,7 +37,7 @@ impl World {
         }
     }
 
-    /// Writes so many blocks; whether more may be stored.
+    /// Allocates `blocks` more blocks. Returns whether the quota allows further writes.
     fn write(&mut self, ino: Ino, blocks: i64) -> bool {
         let mtime = Timestamp { secs: self.now, nanos: 5 };
         let allocated_delta_bytes = blocks * BLOCK as i64;
@@ -47,7 +47,7 @@ impl World {
     }
 }
 
-/// Sums follow what is made, written, moved and removed, at every depth.
+/// Usage follows creates, writes, renames and unlinks, at every depth.
 #[test]
 fn sums_follow_everything() {
     let mut world = World::new();
@@ -55,30 +55,30 @@ fn sums_follow_everything() {
     let sub = world.mkdir(a, "sub");
     let deep = world.mkdir(sub, "deep");
     world.written_file(deep, "file", 3 * BLOCK);
-    assert_eq!((world.held(ROOT), world.held(a), world.held(deep)), ((3, 1, 4), (3, 1, 2), (3, 1, 0)));
+    assert_eq!((world.usage(ROOT), world.usage(a), world.usage(deep)), ((3, 1, 4), (3, 1, 2), (3, 1, 0)));
     world.rename((a, "sub"), (b, "sub"), RenameMode::Replace).unwrap();
-    assert_eq!((world.held(ROOT), world.held(a), world.held(b)), ((3, 1, 4), (0, 0, 0), (3, 1, 2)));
-    // What takes the place of another one, and two that change places.
+    assert_eq!((world.usage(ROOT), world.usage(a), world.usage(b)), ((3, 1, 4), (0, 0, 0), (3, 1, 2)));
+    // A rename that replaces a file, and then an exchange.
     world.written_file(a, "new", BLOCK);
     world.rename((a, "new"), (deep, "file"), RenameMode::Replace).unwrap();
-    assert_eq!((world.held(ROOT), world.held(b)), ((1, 1, 4), (1, 1, 2)));
+    assert_eq!((world.usage(ROOT), world.usage(b)), ((1, 1, 4), (1, 1, 2)));
     world.written_file(a, "large", 9 * BLOCK);
     world.rename((a, "large"), (b, "sub"), RenameMode::Exchange).unwrap();
-    assert_eq!((world.held(ROOT), world.held(a), world.held(b)), ((10, 2, 4), (1, 1, 2), (9, 1, 0)));
+    assert_eq!((world.usage(ROOT), world.usage(a), world.usage(b)), ((10, 2, 4), (1, 1, 2), (9, 1, 0)));
     world.rename((ROOT, "a"), (b, "a"), RenameMode::Replace).unwrap();
-    assert_eq!((world.held(ROOT), world.held(b)), ((10, 2, 4), (10, 2, 3)));
-    world.sound();
-    // Files that are open still count for their owner, and in no directory.
+    assert_eq!((world.usage(ROOT), world.usage(b)), ((10, 2, 4), (10, 2, 3)));
+    world.assert_consistent();
+    // An unlinked file counts for its owner until it is freed, but for no directory.
     world.unlink(b, "sub").unwrap();
     assert_eq!(
-        (world.held(b), world.quota(QuotaOf::User(10)).usage.bytes),
+        (world.usage(b), world.quota(QuotaOf::User(10)).usage.bytes),
         ((1, 1, 3), 10 * BLOCK + 3 * BLOCK)
     );
     world.reopen();
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Invariant 2.
+/// Invariant 2 of `tree::replicated::usage`.
 #[test]
 fn what_has_several_names_counts_once() {
     let mut world = World::new();
@@ -87,22 +87,22 @@ fn what_has_several_names_counts_once() {
     for (dir, text) in [(b, "two"), (c, "three")] {
         world.fs(FsRequest::Link { ino: file, parent: dir, name: name(text) }).unwrap();
     }
-    let held = |world: &mut World| [a, b, c, ROOT].map(|dir| world.held(dir).0);
-    assert_eq!(held(&mut world), [0, 0, 2, 2]);
+    let usage = |world: &mut World| [a, b, c, ROOT].map(|dir| world.usage(dir).0);
+    assert_eq!(usage(&mut world), [0, 0, 2, 2]);
     world.unlink(b, "two").unwrap();
-    assert_eq!(held(&mut world), [0, 0, 2, 2]);
+    assert_eq!(usage(&mut world), [0, 0, 2, 2]);
     assert_eq!(world.paths(&[file]), ["/c/three"]);
     world.unlink(c, "three").unwrap();
-    assert_eq!((held(&mut world), world.paths(&[file])), ([2, 0, 0, 2], vec!["/a/one".to_owned()]));
+    assert_eq!((usage(&mut world), world.paths(&[file])), ([2, 0, 0, 2], vec!["/a/one".to_owned()]));
     world.fs(FsRequest::Link { ino: file, parent: b, name: name("again") }).unwrap();
     world.rename((a, "one"), (c, "moved"), RenameMode::Replace).unwrap();
-    assert_eq!(held(&mut world), [0, 0, 2, 2]);
+    assert_eq!(usage(&mut world), [0, 0, 2, 2]);
     world.write(file, 1);
-    assert_eq!(held(&mut world), [0, 0, 3, 3]);
-    world.sound();
+    assert_eq!(usage(&mut world), [0, 0, 3, 3]);
+    world.assert_consistent();
 }
 
-/// Invariant 3, of directories.
+/// Invariant 3 of `tree::replicated::usage`, for directories.
 #[test]
 fn a_limit_stops_what_makes_more() {
     let mut world = World::new();
@@ -113,17 +113,17 @@ fn a_limit_stops_what_makes_more() {
     world.limit(QuotaOf::Dir(home), Some(4 * BLOCK), Some(4));
     assert!(!world.acquire(file).is_full);
     assert!(world.write(file, 1));
-    let refused = Err(wire::status::Status::Fs(FsError::QuotaExceeded));
-    assert_eq!(world.rename((other, "large"), (ann, "large"), RenameMode::Replace), refused);
-    // What is written is written, whatever it comes to; only nothing more is made then.
+    let exceeded = Err(wire::status::Status::Fs(FsError::QuotaExceeded));
+    assert_eq!(world.rename((other, "large"), (ann, "large"), RenameMode::Replace), exceeded);
+    // A flush succeeds even over the limit. Only later creates fail.
     assert!(!world.write(file, 3));
-    assert_eq!(world.held(home), (6, 1, 1));
+    assert_eq!(world.usage(home), (6, 1, 1));
     assert_eq!(world.make(ann, "new"), Err(FsError::QuotaExceeded));
     assert!(world.acquire(file).is_full);
-    // Within the same limit all may be moved, and out of it.
+    // A rename within the quota's directory, or out of it, is allowed.
     world.rename((ann, "file"), (home, "file"), RenameMode::Replace).unwrap();
     let elsewhere = world.written_file(other, "small", 0);
-    assert!(world.write(elsewhere, 1), "nothing limits that one");
+    assert!(world.write(elsewhere, 1), "no quota covers this file");
     world.rename((home, "file"), (other, "file"), RenameMode::Replace).unwrap();
     assert!(world.write(file, 1));
     for text in ["1", "2", "3"] {
@@ -134,8 +134,8 @@ fn a_limit_stops_what_makes_more() {
     assert_eq!(world.err(mkdir), FsError::QuotaExceeded);
     world.unlink(ann, "1").unwrap();
     world.make(ann, "4").unwrap();
-    world.sound();
-    // A limit goes with its directory, and none is told of any more.
+    world.assert_consistent();
+    // A quota is no longer listed once its directory is removed or its limits are cleared.
     world.limit(QuotaOf::Dir(ann), Some(1), None);
     let listed = |world: &mut World| match world.fs(FsRequest::ListQuotas) {
         Ok(FsReply::Quotas(quotas)) => quotas.into_iter().filter_map(|quota| quota.path).collect::<Vec<_>>(),
@@ -148,10 +148,10 @@ fn a_limit_stops_what_makes_more() {
     world.fs(FsRequest::Rmdir { parent: home, name: name("ann") }).unwrap();
     world.limit(QuotaOf::Dir(home), None, None);
     assert_eq!(listed(&mut world), Vec::<bytes::Bytes>::new());
-    world.sound();
+    world.assert_consistent();
 }
 
-/// Invariant 3, of users.
+/// Invariant 3 of `tree::replicated::usage`, for users.
 #[test]
 fn users_have_limits() {
     let mut world = World::new();
@@ -164,8 +164,8 @@ fn users_have_limits() {
     world.limit(QuotaOf::EachUser, None, Some(3));
     world.make(dir, "1").unwrap();
     world.make(dir, "2").unwrap();
-    assert_eq!(world.make(dir, "3"), Err(FsError::QuotaExceeded), "with the directory these are three");
-    // His own limits are all that counts for him.
+    assert_eq!(world.make(dir, "3"), Err(FsError::QuotaExceeded), "the directory is the third inode");
+    // A user's own limits replace the default ones.
     world.limit(user, Some(9 * BLOCK), None);
     world.make(dir, "3").unwrap();
     let given = world.lookup(dir, "3").unwrap().ino;
@@ -173,12 +173,12 @@ fn users_have_limits() {
     assert_eq!(world.quota(user).usage, Usage { bytes: 0, files: 2, dirs: 1 });
     world.limit(user, None, Some(3));
     assert_eq!(world.err(chown(given, 10)), FsError::QuotaExceeded);
-    // Nothing limits root.
+    // Root cannot have a quota.
     let limits = Limits { bytes: None, files: Some(0) };
     assert_eq!(world.err(FsRequest::SetQuota { of: QuotaOf::User(0), limits }), FsError::Invalid);
     world.reopen();
     assert_eq!(world.quota(user).limits, Limits { bytes: None, files: Some(3) });
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -192,10 +192,10 @@ fn a_holder_learns_that_the_owners_quota_is_used_up() {
     assert!(world.acquire(file).is_full);
     world.set_size(file, 0);
     assert!(!world.flush(file, |empty| empty).is_full);
-    world.sound();
+    world.assert_consistent();
 }
 
-/// A state of before these were counted is counted when it is opened.
+/// Opening a state from before usage accounting counts its usage.
 #[test]
 fn older_states_are_counted() {
     let mut world = World::new();
@@ -205,10 +205,10 @@ fn older_states_are_counted() {
     let before = world.store().dump();
     for tag in [&b"G"[..], b"Y", b"Z"] {
         for (key, _) in world.store().all(tag).unwrap() {
-            world.store().spoil(&key, None);
+            world.store().put_raw(&key, None);
         }
     }
-    world.store().spoil(keys::COUNTS_USAGE, None);
+    world.store().put_raw(keys::COUNTS_USAGE, None);
     world.reopen();
     assert_eq!(world.store().dump(), before);
 }

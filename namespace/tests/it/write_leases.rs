@@ -13,7 +13,7 @@ use crate::harness::{
     ROOT, World, acquire, empty_flush, file_state, flush, registration, release, truncation, written,
 };
 
-const SET_BY_HAND: Timestamp = Timestamp { secs: 17, nanos: 0 };
+const EXPLICIT_MTIME: Timestamp = Timestamp { secs: 17, nanos: 0 };
 
 #[test]
 fn a_late_flush_changes_nothing() {
@@ -33,7 +33,7 @@ fn a_late_flush_changes_nothing() {
         assert_eq!(world.fs(release(ino, grant)), Ok(FsReply::Done));
         assert_eq!((world.attr(ino), world.lease(ino)), before);
     }
-    world.sound();
+    world.assert_consistent();
 }
 
 /// A write and another client's truncation are ordered by the lease, so neither undoes the other.
@@ -51,7 +51,7 @@ fn a_truncation_comes_before_or_after_another_clients_writes() {
     let again = world.acquire(ino);
     assert_eq!((again.attr.size, again.versions.truncations), (4096, first.truncations + 1));
     assert_eq!(world.flush(ino, |empty| Flush { written, ..empty }).attr.size, 9000);
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn shared_holders_extend_a_file_and_do_not_truncate_it() {
     }
     world.as_session(one, |world| world.release(ino));
     assert_eq!(world.acquire(ino).mode, Exclusive);
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn an_evicted_holder_resumes_unless_another_client_had_the_lease() {
     world.reopen();
     assert_eq!(world.fs(acquire(ino, Exclusive, Some(lost))), Ok(FsReply::Superseded));
     assert!(world.lease(ino).grants.is_empty());
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_file_of_zeros_takes_another_layout() {
     assert_eq!((attr.layout, attr.size, attr.allocated_bytes), (wider, 9000, 0));
     world.acquire_shared(shared);
     assert_eq!(take(&mut world, shared, layout), Err(Status::Malformed));
-    world.sound();
+    world.assert_consistent();
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn only_regular_files_have_leases_and_batches_are_limited() {
 fn every_flushed_write_moves_the_times_forward() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
-    let changes = AttrChanges { mtime: Some(SetTime::To(SET_BY_HAND)), ..AttrChanges::default() };
+    let changes = AttrChanges { mtime: Some(SetTime::To(EXPLICIT_MTIME)), ..AttrChanges::default() };
     let set = world.attr_of(FsRequest::SetAttr { ino, changes });
     world.acquire(ino);
     let write = |world: &mut World, end, secs| {
@@ -158,7 +158,7 @@ fn every_flushed_write_moves_the_times_forward() {
     assert_eq!(ahead.mtime.secs, world.now);
     assert_eq!(world.flush(ino, |empty| Flush { release: true, ..empty }).attr, ahead);
     assert_eq!(world.acquire(ino).attr, ahead, "a grant changes no attribute");
-    world.sound();
+    world.assert_consistent();
 }
 
 /// `cp -p` writes and then sets the attributes.
@@ -174,11 +174,11 @@ fn a_flush_applies_attribute_changes_after_its_writes() {
         world.try_flush(ino, |empty| Flush { written, then: Some(LateChanges { changes, at }), ..empty })
     };
     let none = AttrChanges::default();
-    let (mtime, atime) = (Some(SetTime::To(SET_BY_HAND)), Some(SetTime::Now));
+    let (mtime, atime) = (Some(SetTime::To(EXPLICIT_MTIME)), Some(SetTime::Now));
     let changes = AttrChanges { mode: Some(0o4711), uid: Some(5), mtime, atime, ..none };
     let attr = file_state(apply(&mut world, written(10, wrote), changes)).attr;
     assert_eq!((attr.mode, attr.uid, attr.size, attr.allocated_bytes), (0o4711, 5, 10, 10));
-    assert_eq!((attr.mtime, attr.atime, attr.ctime), (SET_BY_HAND, at, at));
+    assert_eq!((attr.mtime, attr.atime, attr.ctime), (EXPLICIT_MTIME, at, at));
     let truncated =
         file_state(apply(&mut world, written(5000, at), AttrChanges { size: Some(3), ..none })).attr;
     assert_eq!((truncated.size, truncated.mtime), (3, truncated.ctime));
@@ -189,8 +189,8 @@ fn a_flush_applies_attribute_changes_after_its_writes() {
         apply(&mut world, written(77, at), AttrChanges { mtime, ..none }),
         Err(FsError::Invalid.into())
     );
-    assert_eq!(world.attr(ino), last, "a refused flush stores none of its parts");
-    world.sound();
+    assert_eq!(world.attr(ino), last, "a rejected flush stores none of its parts");
+    world.assert_consistent();
 }
 
 /// The deduplication table knows the create in incarnation 7, and does not know it in incarnation 8.
@@ -199,14 +199,14 @@ fn a_repeated_delegated_create_takes_no_lease_from_another_client() {
     for incarnation in [7, 8] {
         let mut world = World::new();
         let dir = world.mkdir(ROOT, "dir");
-        let ino = world.estate(dir, 1);
-        let (deeds, before) = ([create(dir, "f", ino, true)], world.session);
-        world.follow_once(before, (7, 1), &deeds);
+        let ino = world.delegate(dir, 1);
+        let (ops, before) = ([create(dir, "f", ino, true)], world.session);
+        world.flush_delegated(before, (7, 1), &ops);
         assert_eq!(world.grant(ino), Some(DataVersion(0)));
         world.session = world.open_session(1);
         let other = world.open_session(2);
         world.as_session(other, |world| world.acquire(ino));
-        world.follow_once(before, (incarnation, 1), &deeds);
+        world.flush_delegated(before, (incarnation, 1), &ops);
         assert_eq!(Vec::from_iter(world.lease(ino).grants.into_keys()), [other], "{incarnation}");
     }
 }
