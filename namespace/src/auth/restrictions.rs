@@ -1,12 +1,13 @@
-//! What a restricted client may ask about files (`docs/admin/credentials.md`).
+//! Checks a restricted client's requests about files (`docs/admin/credentials.md`).
 //!
 //! A request names inodes and no user, so every inode in it is checked, whether or not the client looked it up.
 //!
-//! - **A directory.** An inode is within reach if one of its names is below that directory. An inode without a name
-//!   counts as being where it was made. A file that the session has open stays within reach when it is moved away.
-//! - **No root.** The client may still act as any other user. On an inode that root owns it therefore has the rights
-//!   that the mode and the ACL give to somebody else. An inode is within reach only through directories that it may
-//!   search.
+//! - **A directory.** An inode is reachable if one of its entries is below that directory. An inode without an entry
+//!   counts as being in the directory where it was created. A file that the session has open stays reachable when it is
+//!   moved out.
+//! - **No root.** The client may still act as any other user. On an inode that root owns, it therefore has the rights
+//!   that the mode and the ACL give to any other user. An inode is reachable only through directories that the client
+//!   may search.
 
 use bytes::Bytes;
 use wire::id::Ino;
@@ -21,9 +22,9 @@ use crate::store::{Read, keys};
 use crate::tree::replicated::acl::Acl;
 use crate::txn::{Do, Fail, load};
 
-/// The user and the group that own what root creates without its rights.
+/// The user and the group that replace root as the owner of a new inode.
 const NOBODY: u32 = 65534;
-/// A longer path is a ring, which `check` finds.
+/// A longer path is a directory cycle, which `check` finds.
 const MAX_DEPTH: usize = 1 << 16;
 const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
@@ -48,7 +49,7 @@ fn allow(is_allowed: bool) -> Do<()> {
     if is_allowed { Ok(()) } else { Err(Status::Denied.into()) }
 }
 
-/// Refuses what takes root's privileges, with the error that a local filesystem gives.
+/// Rejects an operation that needs root's privileges, with the error that a local filesystem gives.
 fn unprivileged(is_unprivileged: bool) -> Do<()> {
     if is_unprivileged { Ok(()) } else { Err(FsError::NotPermitted.into()) }
 }
@@ -76,15 +77,15 @@ fn writes(request: &FsRequest) -> bool {
 }
 
 impl Guard<'_> {
-    /// Refuses a request, or adjusts it: it replaces root as the owner of a new inode, and drops the forbidden files of
-    /// a batch.
+    /// Rejects a request, or adjusts it: replaces root as the owner of a new inode, and drops the forbidden files of a
+    /// batch.
     pub fn admit(&self, request: &mut FsRequest) -> Do<()> {
         use FsRequest as F;
         if self.restrictions.read_only && writes(request) {
             return Err(FsError::ReadOnly.into());
         }
         match request {
-            F::Lookup { parent, name } => self.look_up(*parent, name),
+            F::Lookup { parent, name } => self.lookup(*parent, name),
             F::GetAttr { ino } | F::LookupParent { ino } if self.leads_to_top(*ino)? => Ok(()),
             F::GetAttr { ino }
             | F::LookupParent { ino }
@@ -94,10 +95,12 @@ impl Guard<'_> {
             | F::Room { ino }
             | F::GetQuota(QuotaOf::Dir(ino))
             | F::ListTrashes { of: Some(ino) } => self.see(*ino),
-            F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => self.need(*ino, READ | EXECUTE).map(drop),
-            F::List(list) => self.need(list.dir, READ | EXECUTE).map(drop),
-            F::GetContent { ino } => self.need(*ino, READ).map(drop),
-            F::GetInline(files) => retain(files, |ino| self.need(*ino, READ).map(drop)),
+            F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => {
+                self.require(*ino, READ | EXECUTE).map(drop)
+            }
+            F::List(list) => self.require(list.dir, READ | EXECUTE).map(drop),
+            F::GetContent { ino } => self.require(*ino, READ).map(drop),
+            F::GetInline(files) => retain(files, |ino| self.require(*ino, READ).map(drop)),
             F::GetXattr { ino, name } => self.get_xattr(*ino, name),
 
             F::Create { parent, name, new, exclusive, access } => {
@@ -115,8 +118,8 @@ impl Guard<'_> {
             | F::Symlink { parent, new, .. }
             | F::CreateUnnamed { parent, new } => self.create(*parent, new),
             F::Link { ino, parent, .. } => {
-                self.need(*ino, READ | WRITE)?;
-                self.need(*parent, WRITE | EXECUTE).map(drop)
+                self.require(*ino, READ | WRITE)?;
+                self.require(*parent, WRITE | EXECUTE).map(drop)
             }
             F::Unlink { parent, name } | F::Rmdir { parent, name } => self.remove(*parent, name, false),
             F::Rename { parent, name, new_parent, new_name, .. } => {
@@ -129,11 +132,11 @@ impl Guard<'_> {
                 self.change_xattr(*ino, name)
             }
             F::RemoveXattr { ino, name } => self.change_xattr(*ino, name),
-            F::BreakLock { ino, .. } => self.own(*ino),
+            F::BreakLock { ino, .. } => self.require_owner(*ino),
 
             F::Lease(request) => self.lease(request),
-            F::Lock(wish) | F::TestLock(wish) | F::AwaitLock { wish, .. } => {
-                self.need_any(wish.ino, READ | WRITE)
+            F::Lock(lock) | F::TestLock(lock) | F::AwaitLock { wish: lock, .. } => {
+                self.require_any(lock.ino, READ | WRITE)
             }
 
             // These concern only the client's own session, or show no names.
@@ -144,11 +147,11 @@ impl Guard<'_> {
             | F::StatFs
             | F::GetQuota(_) => Ok(()),
             F::ListQuotas | F::ListTrashes { of: None } => allow(self.restrictions.dir.is_none()),
-            // The operations under a delegation would reach the namespace only after they have returned.
+            // The namespace sees delegated operations only after they have returned, which is too late to check them.
             F::TakeEstate { .. } | F::GiveEstate { .. } | F::Follow { .. } | F::FollowOnce { .. } => {
                 allow(false)
             }
-            // These could lift what the administrator has set.
+            // These could remove limits that the administrator has set.
             F::SetQuota { .. } | F::SetTrash { .. } => allow(false),
             F::Open { .. }
             | F::Close { .. }
@@ -164,22 +167,22 @@ impl Guard<'_> {
         }
     }
 
-    /// Drops the files that the client cannot have open from its report.
+    /// Removes the files that the client may not open from its list of open files.
     pub fn admit_opens(&self, opens: &mut Vec<(Ino, Access)>) -> Do<()> {
-        retain(opens, |(ino, _)| self.need_any(*ino, READ | WRITE | EXECUTE))
+        retain(opens, |(ino, _)| self.require_any(*ino, READ | WRITE | EXECUTE))
     }
 
-    /// Refuses an inode that is out of reach.
+    /// Rejects an inode that the client cannot reach.
     pub fn see(&self, ino: Ino) -> Do<()> {
-        self.need(ino, 0).map(drop)
+        self.require(ino, 0).map(drop)
     }
 
     fn lease(&self, request: &mut LeaseRequest) -> Do<()> {
         match request {
             LeaseRequest::Open { ino, access } => self.open(*ino, *access),
             LeaseRequest::Opens { opened, .. } => self.admit_opens(opened),
-            LeaseRequest::Read { ino } => self.need_any(*ino, READ | WRITE | EXECUTE),
-            LeaseRequest::Acquire { ino, .. } => self.need(*ino, WRITE).map(drop),
+            LeaseRequest::Read { ino } => self.require_any(*ino, READ | WRITE | EXECUTE),
+            LeaseRequest::Acquire { ino, .. } => self.require(*ino, WRITE).map(drop),
             // The grant proves that the client may write.
             LeaseRequest::Flush(flush) => match &mut flush.then {
                 Some(then) => self.set_attr(flush.ino, &mut then.changes),
@@ -191,22 +194,22 @@ impl Guard<'_> {
 
     fn open(&self, ino: Ino, access: Access) -> Do<()> {
         match access {
-            Access::Read => self.need_any(ino, READ),
-            Access::Write => self.need_any(ino, WRITE),
-            Access::Execute => self.need_any(ino, EXECUTE),
+            Access::Read => self.require_any(ino, READ),
+            Access::Write => self.require_any(ino, WRITE),
+            Access::Execute => self.require_any(ino, EXECUTE),
         }
     }
 
-    fn look_up(&self, parent: Ino, name: &Name) -> Do<()> {
+    fn lookup(&self, parent: Ino, name: &Name) -> Do<()> {
         if self.top() != parent && self.leads_to_top(parent)? {
             let Some(entry) = self.entry(parent, name)? else { return allow(false) };
             return allow(self.leads_to_top(entry.ino)?);
         }
-        self.need(parent, EXECUTE).map(drop)
+        self.require(parent, EXECUTE).map(drop)
     }
 
     fn create(&self, parent: Ino, new: &mut NewInode) -> Do<()> {
-        let dir = self.need(parent, WRITE | EXECUTE)?;
+        let dir = self.require(parent, WRITE | EXECUTE)?;
         if self.restrictions.no_root {
             for id in [&mut new.uid, &mut new.gid].into_iter().filter(|id| **id == 0) {
                 *id = NOBODY;
@@ -218,17 +221,17 @@ impl Guard<'_> {
         Ok(())
     }
 
-    /// Checks the removal or the replacement of a name. `moves`: it goes to another directory.
+    /// Checks the removal or replacement of an entry. `moves` is set if its inode goes to another directory.
     fn remove(&self, parent: Ino, name: &Name, moves: bool) -> Do<()> {
-        let dir = self.need(parent, WRITE | EXECUTE)?;
+        let dir = self.require(parent, WRITE | EXECUTE)?;
         let Some(entry) = self.entry(parent, name)? else { return Ok(()) };
         let inode = self.inode(entry.ino)?;
-        unprivileged(!(dir.mode & STICKY != 0 && self.is_roots(&dir) && self.is_roots(&inode)))?;
+        unprivileged(!(dir.mode & STICKY != 0 && self.is_root_owned(&dir) && self.is_root_owned(&inode)))?;
         allow(!(moves && inode.kind == FileKind::Directory) || self.rights(entry.ino, &inode)? & WRITE != 0)
     }
 
     fn set_attr(&self, ino: Ino, changes: &mut AttrChanges) -> Do<()> {
-        let inode = self.need(ino, 0)?;
+        let inode = self.require(ino, 0)?;
         if !self.restrictions.no_root {
             return Ok(());
         }
@@ -245,44 +248,44 @@ impl Guard<'_> {
     }
 
     fn get_xattr(&self, ino: Ino, name: &[u8]) -> Do<()> {
-        self.need(ino, if name.starts_with(b"user.") { READ } else { 0 })?;
+        self.require(ino, if name.starts_with(b"user.") { READ } else { 0 })?;
         let is_hidden = self.restrictions.no_root && name.starts_with(b"trusted.");
         if is_hidden { Err(FsError::NoAttribute.into()) } else { Ok(()) }
     }
 
     fn change_xattr(&self, ino: Ino, name: &[u8]) -> Do<()> {
         unprivileged(!(self.restrictions.no_root && (name.starts_with(b"trusted.") || name == FLAGS_XATTR)))?;
-        // The kernel removes the capabilities of a file for whoever writes to it.
+        // The kernel removes the capabilities of a file on behalf of any user who writes to it.
         if name.starts_with(b"user.") || name == CAPABILITY_XATTR {
-            self.need(ino, WRITE).map(drop)
+            self.require(ino, WRITE).map(drop)
         } else {
-            self.own(ino)
+            self.require_owner(ino)
         }
     }
 
-    /// Checks what only an inode's owner may do.
-    fn own(&self, ino: Ino) -> Do<()> {
-        unprivileged(!self.is_roots(&self.need(ino, 0)?))
+    /// Checks an operation that only the inode's owner may do.
+    fn require_owner(&self, ino: Ino) -> Do<()> {
+        unprivileged(!self.is_root_owned(&self.require(ino, 0)?))
     }
 
-    /// An inode that is within reach, and on which the client has all of these rights.
-    fn need(&self, ino: Ino, rights: u16) -> Do<Inode> {
+    /// Returns the inode if it is reachable and the client has all of `rights` on it.
+    fn require(&self, ino: Ino, rights: u16) -> Do<Inode> {
         let inode = self.inode(ino)?;
-        allow(self.reaches(ino, &inode)? || (self.is_open)(ino)?)?;
+        allow(self.is_reachable(ino, &inode)? || (self.is_open)(ino)?)?;
         allow(self.rights(ino, &inode)? & rights == rights)?;
         Ok(inode)
     }
 
-    fn need_any(&self, ino: Ino, rights: u16) -> Do<()> {
-        allow(self.rights(ino, &self.need(ino, 0)?)? & rights != 0)
+    fn require_any(&self, ino: Ino, rights: u16) -> Do<()> {
+        allow(self.rights(ino, &self.require(ino, 0)?)? & rights != 0)
     }
 
-    fn is_roots(&self, inode: &Inode) -> bool {
+    fn is_root_owned(&self, inode: &Inode) -> bool {
         self.restrictions.no_root && inode.uid == 0
     }
 
     fn rights(&self, ino: Ino, inode: &Inode) -> Do<u16> {
-        let rights = if self.is_roots(inode) { self.rights_of_others(ino, inode)? } else { 7 };
+        let rights = if self.is_root_owned(inode) { self.rights_of_others(ino, inode)? } else { 7 };
         // A write would keep the bits that make a program run as root.
         let runs_as_root = inode.kind == FileKind::File
             && ((inode.uid == 0 && inode.mode & SET_UID != 0)
@@ -301,17 +304,17 @@ impl Guard<'_> {
         Ok((group | inode.mode) & 7)
     }
 
-    /// The highest directory within reach.
+    /// The highest directory that the client can reach.
     fn top(&self) -> Ino {
         self.restrictions.dir.unwrap_or(Ino::ROOT)
     }
 
-    fn reaches(&self, ino: Ino, inode: &Inode) -> Do<bool> {
+    fn is_reachable(&self, ino: Ino, inode: &Inode) -> Do<bool> {
         if ino == self.top() || (self.restrictions.dir.is_none() && !self.restrictions.no_root) {
             return Ok(true);
         }
         let newest = load::<Place>(self.state, &keys::place(ino))?;
-        if self.can_enter(newest.map_or(inode.parent, |place| place.parent))? {
+        if self.can_enter(newest.map_or(inode.parent, |link| link.parent))? {
             return Ok(true);
         }
         for (key, _) in self.state.all(&keys::other_places(ino))? {

@@ -1,5 +1,5 @@
-//! Writes down that time has passed while there are join tokens, so that one that has expired
-//! stays so whatever becomes of the machine's clock. Period: `token_sweep`.
+//! Records the time in the replicated state when a join token expires, so that a change of the system clock cannot
+//! revive the token. The loop runs every `token_sweep`.
 
 use std::sync::Arc;
 
@@ -14,20 +14,20 @@ use crate::error::Error;
 use crate::store::Read;
 use crate::store::records::{TokenRecord, decode};
 
-/// Runs until told to stop.
+/// Runs until `stop` is signalled.
 pub async fn run(auth: Arc<Auth>, mut stop: Stop) {
-    let mut noted = Timestamp::default();
+    let mut last_sweep = Timestamp::default();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
             () = sleep(auth.ctx.config.token_sweep) => {}
         }
         let now = auth.steady_now();
-        match ended_since(&auth, noted, now) {
+        match needs_sweep(&auth, last_sweep, now) {
             Ok(false) => {}
             Ok(true) => match auth.ctx.propose(Op::ForgetTokens { now }).await {
-                Ok(_) => noted = now,
-                Err(status) => warn!(%status, "could not note that a join token has expired; trying again"),
+                Ok(_) => last_sweep = now,
+                Err(status) => warn!(%status, "could not record the expiry of a join token; trying again"),
             },
             Err(error) => {
                 auth.ctx.failed(&error);
@@ -36,12 +36,12 @@ pub async fn run(auth: Arc<Auth>, mut stop: Stop) {
     }
 }
 
-/// Whether a token has ended since then, or is to be forgotten.
-fn ended_since(auth: &Auth, noted: Timestamp, now: Timestamp) -> Result<bool, Error> {
+/// Whether a token has expired since the last sweep, or is old enough to be deleted.
+fn needs_sweep(auth: &Auth, last_sweep: Timestamp, now: Timestamp) -> Result<bool, Error> {
     for (key, value) in auth.ctx.db.all(b"K")? {
         let token: TokenRecord = decode(&key, &value)?;
-        let kept_until = token.expires.secs.saturating_add(crate::config::TOKEN_KEPT_S);
-        if (token.expires > noted && token.expires <= now) || kept_until <= now.secs {
+        let delete_at_s = token.expires.secs.saturating_add(crate::config::TOKEN_KEPT_S);
+        if (token.expires > last_sweep && token.expires <= now) || delete_at_s <= now.secs {
             return Ok(true);
         }
     }

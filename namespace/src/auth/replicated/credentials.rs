@@ -16,7 +16,7 @@ use crate::store::records::decode;
 use crate::store::{Read, keys};
 use crate::txn::{Do, Txn};
 
-/// Registers a credential. For a known one it records only a later expiry, and a host where there was none.
+/// Registers a credential. For a known credential it records only a later expiry, and the host if that was unknown.
 pub fn note(txn: &mut Txn<'_>, info: &CredentialInfo) -> Do<()> {
     let key = keys::credential(info.node);
     let mut record = txn.load(&key)?.unwrap_or_else(|| info.clone());
@@ -27,7 +27,7 @@ pub fn note(txn: &mut Txn<'_>, info: &CredentialInfo) -> Do<()> {
     txn.put(key, &record)
 }
 
-/// The page of credentials after a node.
+/// The page of credentials that starts after the node `after`.
 ///
 /// # Errors
 /// The state cannot be read.
@@ -41,7 +41,7 @@ pub fn list(state: &dyn Read, after: Option<NodeId>) -> Result<Vec<CredentialInf
     Ok(page)
 }
 
-/// Opens a session that ends with its owner's revocation.
+/// Opens a session that ends when its owner's credential is revoked.
 pub fn open_session(txn: &mut Txn<'_>, new: &NewSession, owner: NodeId) -> Do<SessionId> {
     if txn.map.revoked.contains(&owner) {
         return Err(Status::Revoked.into());

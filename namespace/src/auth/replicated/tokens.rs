@@ -1,12 +1,12 @@
-//! Join tokens: made by an administrator, redeemed by machines.
+//! Join tokens. An administrator creates a token, and a new machine redeems it for a credential.
 //!
-//! The state knows a token by a hash of its secret. Times are compared with the latest time the
-//! state has ever seen, so a clock that was set back revives nothing.
+//! The state stores only a hash of the token's secret. Expiry is compared with the latest time that the state has seen,
+//! so a clock that steps back revives no token.
 //!
-//! 1. A token is redeemed at most as often as it says, and never after its time
-//!    (`tokens_are_used_up`, `an_expired_token_stays_expired`).
-//! 2. The same node may redeem it again while it lives without using it up further: its first answer
-//!    was lost (`a_lost_answer_costs_no_second_use`).
+//! 1. A token is redeemed at most as often as it allows, and never after it expires (`tokens_are_used_up`,
+//!    `an_expired_token_stays_expired`).
+//! 2. Until a token expires, the same node can redeem it again at no cost, because the first reply may have been lost
+//!    (`a_lost_answer_costs_no_second_use`).
 
 use wire::handshake::Role;
 use wire::id::NodeId;
@@ -20,8 +20,8 @@ use crate::store::records::{TokenRecord, decode};
 use crate::store::{Read, keys};
 use crate::txn::{Do, Txn};
 
-/// The latest time the state knows, moved on to `now`.
-fn present(txn: &mut Txn<'_>, now: Timestamp) -> Do<Timestamp> {
+/// Advances the replicated clock to `now`, unless it is later already, and returns its time.
+fn advance_clock(txn: &mut Txn<'_>, now: Timestamp) -> Do<Timestamp> {
     let seen: Option<Timestamp> = txn.load(keys::CLOCK)?;
     match seen {
         Some(seen) if seen >= now => Ok(seen),
@@ -32,13 +32,13 @@ fn present(txn: &mut Txn<'_>, now: Timestamp) -> Do<Timestamp> {
     }
 }
 
-fn later(time: Timestamp, seconds: i64) -> Timestamp {
+fn add_seconds(time: Timestamp, seconds: i64) -> Timestamp {
     Timestamp { secs: time.secs.saturating_add(seconds), nanos: time.nanos }
 }
 
-/// Makes a token.
+/// Creates a token.
 pub fn make(txn: &mut Txn<'_>, token: &NewToken, now: Timestamp) -> Do<()> {
-    let now = present(txn, now)?;
+    let now = advance_clock(txn, now)?;
     forget(txn, now)?;
     if token.uses == 0 || token.role == Role::Admin {
         return Err(Status::Malformed.into());
@@ -48,14 +48,14 @@ pub fn make(txn: &mut Txn<'_>, token: &NewToken, now: Timestamp) -> Do<()> {
     }
     let record = TokenRecord {
         role: token.role,
-        expires: later(now, i64::from(token.ttl_s)),
+        expires: add_seconds(now, i64::from(token.ttl_s)),
         uses_left: token.uses,
         redeemed: Vec::new(),
     };
     txn.put(keys::token(token.hash), &record)
 }
 
-/// Uses a token for a node; `None` if that is right.
+/// Redeems a token for a node. Returns the rejection, or `None` on success.
 pub fn redeem(
     txn: &mut Txn<'_>,
     hash: TokenHash,
@@ -63,7 +63,7 @@ pub fn redeem(
     node: NodeId,
     now: Timestamp,
 ) -> Do<Option<JoinRefusal>> {
-    let now = present(txn, now)?;
+    let now = advance_clock(txn, now)?;
     let key = keys::token(hash);
     let Some(mut token) = txn.load::<TokenRecord>(&key)? else { return Ok(Some(JoinRefusal::Unknown)) };
     if token.role != role {
@@ -84,12 +84,12 @@ pub fn redeem(
     Ok(None)
 }
 
-/// Takes note of the time, and forgets tokens that ended long ago.
+/// Advances the replicated clock, and deletes the tokens that expired long ago.
 pub fn forget(txn: &mut Txn<'_>, now: Timestamp) -> Do<()> {
-    let now = present(txn, now)?;
+    let now = advance_clock(txn, now)?;
     for (key, value) in txn.all(b"K")? {
         let token: TokenRecord = decode(&key, &value)?;
-        if now >= later(token.expires, TOKEN_KEPT_S) {
+        if now >= add_seconds(token.expires, TOKEN_KEPT_S) {
             txn.delete(keys::token_restrictions(&key[1..]));
             txn.delete(key);
         }

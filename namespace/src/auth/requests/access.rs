@@ -1,4 +1,4 @@
-//! Who may make which call: by revocation, by role and by the restrictions of a credential.
+//! The access check of every request: revocation, then the caller's role, then the restrictions of its credential.
 
 use wire::id::{Ino, NodeId, SessionId};
 use wire::meta::{Beside, ClusterRequest, CredentialRequest, Keeper, MetaCall, MetaRequest, Sharing};
@@ -11,8 +11,8 @@ use crate::coherence::requests::delegations;
 use crate::store::{Read, keys};
 use crate::txn::{Do, load};
 
-/// Who may make a call. Owners and modes are the kernels' matter.
-fn may(role: Role, request: &MetaRequest) -> bool {
+/// Whether a role may send a request. The client's kernel checks the owners and modes of files.
+fn role_allows(role: Role, request: &MetaRequest) -> bool {
     use ClusterRequest as C;
     let client = matches!(role, Role::Client | Role::Admin);
     match request {
@@ -63,7 +63,7 @@ fn may(role: Role, request: &MetaRequest) -> bool {
 }
 
 impl Auth {
-    /// Refuses a call, or fits it and its payload to the caller's restrictions.
+    /// Rejects a request, or adjusts it and its payload to the caller's restrictions.
     pub(crate) async fn admit(
         &self,
         peer: &Peer,
@@ -74,7 +74,7 @@ impl Auth {
         if self.ctx.map().refuses(&peer.identity) {
             return Err(Status::Revoked);
         }
-        if !may(peer.identity.role, &call.request) {
+        if !role_allows(peer.identity.role, &call.request) {
             return Err(Status::Forbidden);
         }
         if !peer.restrictions.any() {
@@ -86,7 +86,7 @@ impl Auth {
             MetaRequest::Cluster(C::Members | C::Hears { .. }) => Ok(()),
             MetaRequest::LookBack(request) => self.guard(peer, None, |guard| guard.admit(request)),
             MetaRequest::Fs(request) => {
-                self.own_session(peer, session)?;
+                self.check_session_owner(peer, session)?;
                 // Another client's delegation may hide a change of mode or name.
                 self.coherence.until_everybodys(session, &delegations::concerned(request)).await?;
                 self.guard(peer, session, |guard| guard.admit(request))?;
@@ -96,7 +96,7 @@ impl Auth {
                 Ok(())
             }
             MetaRequest::Cluster(request) => {
-                self.own_session(peer, session)?;
+                self.check_session_owner(peer, session)?;
                 self.restrict_cluster(peer, session, request)
             }
             MetaRequest::Check(_) | MetaRequest::Peer => Err(Status::Denied),
@@ -112,7 +112,7 @@ impl Auth {
         match request {
             ClusterRequest::OpenSession { sharing: Sharing::Sole, .. } => Err(Status::Denied),
             ClusterRequest::OpenSession { client, .. } => {
-                // A new session ends the earlier one of the same client, so the name must be no other client's.
+                // A new session ends the earlier one of the same client, so the id must not be another client's.
                 *client = peer.identity.node.for_purpose(&format!("restricted client {client}"));
                 Ok(())
             }
@@ -124,8 +124,8 @@ impl Auth {
         }
     }
 
-    /// Session numbers are easy to guess, so a restricted client is held to those that it has opened.
-    fn own_session(&self, peer: &Peer, session: Option<SessionId>) -> Result<(), Status> {
+    /// Session numbers are easy to guess, so a restricted client may use only the sessions that it has opened.
+    fn check_session_owner(&self, peer: &Peer, session: Option<SessionId>) -> Result<(), Status> {
         self.ctx.leads()?;
         let Some(session) = session else { return Ok(()) };
         let owner: Option<NodeId> =
@@ -133,12 +133,12 @@ impl Auth {
         if owner == Some(peer.identity.node) { Ok(()) } else { Err(Status::SessionGone) }
     }
 
-    /// Whether the reply may grant read leases. Under one, a client opens a file without asking. The reply also shows the
-    /// attributes of the inodes that the client gives back.
+    /// Whether the reply may grant read leases. Under a read lease, a client opens a file without a request. The reply
+    /// also shows the attributes of the inodes that the client releases.
     fn may_cache(&self, peer: &Peer, session: Option<SessionId>, payload: &[u8]) -> Result<bool, Status> {
-        let given_back = Keeper::of_payload(payload)?.unwrap_or_default().given_back;
-        let sees = |ino: &Ino| self.guard(peer, session, |guard| guard.see(*ino)).is_ok();
-        Ok(!peer.restrictions.no_root && given_back.iter().all(sees))
+        let released = Keeper::of_payload(payload)?.unwrap_or_default().given_back;
+        let is_visible = |ino: &Ino| self.guard(peer, session, |guard| guard.see(*ino)).is_ok();
+        Ok(!peer.restrictions.no_root && released.iter().all(is_visible))
     }
 
     fn guard(

@@ -24,7 +24,7 @@ impl Auth {
                 self.ctx.log.read_barrier().await?;
                 // `brickyard init` issues these two before there is a register.
                 self.note_caller(peer, "").await;
-                self.note_unregistered(self.ctx.net.holder(), "").await;
+                self.register_if_unknown(self.ctx.net.holder(), "").await;
                 let page =
                     credentials::list(&*self.ctx.db, after).map_err(|error| self.ctx.failed(&error))?;
                 Ok(ClusterReply::Credentials(page))
@@ -58,29 +58,29 @@ impl Auth {
         Ok(certificate)
     }
 
-    /// Registers the caller's credential if 0.1.0 or somebody with the authority's key has issued it.
+    /// Registers the caller's credential if it is unknown: 0.1.0 or a holder of the authority's key has issued it.
     pub(crate) async fn note_caller(&self, peer: &Peer, host: &str) {
         let Peer { identity, restrictions, expires_s, .. } = *peer;
-        self.note_unregistered(Holder { identity, restrictions, expires_s }, host).await;
+        self.register_if_unknown(Holder { identity, restrictions, expires_s }, host).await;
     }
 
-    async fn note_unregistered(&self, holder: Holder, host: &str) {
+    async fn register_if_unknown(&self, holder: Holder, host: &str) {
         // Without an authority, as in `brickyard up`, the processes make their own credentials at every start.
         if self.ctx.config.authority.is_none() {
             return;
         }
         let known = load::<CredentialInfo>(&*self.ctx.db, &keys::credential(holder.identity.node));
-        let noted = match known {
+        let registered = match known {
             Ok(Some(known)) if host.is_empty() || !known.host.is_empty() => return,
             Ok(_) => self.ctx.propose(Op::NoteCredential(info(holder, host))).await.map(drop),
             Err(error) => Err(self.ctx.failed(&error)),
         };
-        if let Err(status) = noted {
-            tracing::debug!(%status, "could not register a credential; its next use will");
+        if let Err(status) = registered {
+            tracing::debug!(%status, "could not register a credential; trying again at its next use");
         }
     }
 
-    /// What certifies those who join.
+    /// The certificate authority that signs the credentials of new nodes.
     pub(crate) fn authority(&self) -> Result<ClusterReply, Status> {
         let authority = self.ctx.config.authority.as_ref().ok_or(Status::Forbidden)?;
         Ok(ClusterReply::Authority(AuthorityText(authority.to_pem())))

@@ -1,4 +1,4 @@
-//! Who is taken into the cluster: join tokens are made and redeemed.
+//! Admits new nodes to the cluster: creates and redeems join tokens.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -18,12 +18,12 @@ use crate::sync::lock;
 use crate::txn::load;
 
 impl Auth {
-    /// The present that tokens expire by.
+    /// The current time for the expiry of tokens. It never goes back.
     pub(crate) fn steady_now(&self) -> Timestamp {
         lock(&self.clock).now(self.ctx.wall_now(), Instant::now())
     }
 
-    /// Makes a join token.
+    /// Creates a join token.
     pub(crate) async fn make_token(
         &self,
         token: NewToken,
@@ -42,27 +42,27 @@ impl Auth {
             false => Op::MakeToken { token, now },
         };
         self.ctx.propose(op).await?;
-        tracing::info!(%role, ttl_s, uses, ?restrictions, "made a join token");
+        tracing::info!(%role, ttl_s, uses, ?restrictions, "created a join token");
         Ok(ClusterReply::Done)
     }
 
-    /// Takes somebody in who has a token.
-    async fn take_in(&self, request: JoinRequest, from: &str) -> JoinAnswer {
+    /// Answers a join request, and logs the result.
+    async fn admit_node(&self, request: JoinRequest, from: &str) -> JoinAnswer {
         let JoinRequest { secret, role, key, host, replaces } = request;
         let answer = self.certify(secret.hash(), role, (&key, &host), replaces).await;
         match &answer {
             JoinAnswer::Granted { .. } => {
-                tracing::info!(%role, node = %key.node(), host, from, "took a new node into the cluster");
+                tracing::info!(%role, node = %key.node(), host, from, "admitted a new node to the cluster");
             }
-            JoinAnswer::Refused(refusal) => {
-                tracing::info!(%role, host, from, %refusal, "turned away somebody who wanted to join");
+            JoinAnswer::Refused(rejection) => {
+                tracing::info!(%role, host, from, %rejection, "rejected a join request");
             }
         }
         answer
     }
 
-    /// Why nobody can take the place of a brick. Judged again when somebody does.
-    fn keeps_its_place(&self, replaced: Replaced) -> Option<JoinRefusal> {
+    /// The reason why a brick cannot be replaced, if there is one. The replacement itself checks this again.
+    fn replacement_obstacle(&self, replaced: Replaced) -> Option<JoinRefusal> {
         let (map, brick) = (self.ctx.map(), replaced.brick);
         match map.bricks.get(&brick) {
             None => Some(JoinRefusal::NoBrick(brick)),
@@ -82,54 +82,54 @@ impl Auth {
         (key, host): (&PublicKey, &str),
         replaces: Option<Replaced>,
     ) -> JoinAnswer {
-        let refused = JoinAnswer::Refused;
-        let Some(authority) = &self.ctx.config.authority else { return refused(JoinRefusal::Busy) };
+        let rejected = JoinAnswer::Refused;
+        let Some(authority) = &self.ctx.config.authority else { return rejected(JoinRefusal::Busy) };
         if role == Role::Admin || !key.is_well_formed() {
-            return refused(JoinRefusal::Malformed);
+            return rejected(JoinRefusal::Malformed);
         }
-        // Who does not lead knows no token for sure; another member may.
+        // Only the leader is sure to know every token. The node tries another server.
         if self.ctx.leads().is_err() || self.ctx.log.read_barrier().await.is_err() {
-            return refused(JoinRefusal::Busy);
+            return rejected(JoinRefusal::Busy);
         }
-        // Guessing costs those who guess a connection, and us no flush of the disk.
+        // An unknown token is rejected without a proposal, so that guessing tokens causes no disk flush.
         match self.ctx.db.get(&keys::token(hash)) {
             Ok(Some(_)) => {}
-            Ok(None) => return refused(JoinRefusal::Unknown),
+            Ok(None) => return rejected(JoinRefusal::Unknown),
             Err(error) => {
                 self.ctx.failed(&error);
-                return refused(JoinRefusal::Busy);
+                return rejected(JoinRefusal::Busy);
             }
         }
         if let Some(replaced) = replaces {
             self.bricks.until_heard_of(replaced.brick).await;
-            if let Some(refusal) = self.keeps_its_place(replaced) {
-                return refused(refusal);
+            if let Some(rejection) = self.replacement_obstacle(replaced) {
+                return rejected(rejection);
             }
         }
-        // Read before the token is redeemed: a token that is forgotten meanwhile takes this record with it.
+        // Read before the token is redeemed, because a sweep that deletes the token also deletes this record.
         let restrictions = match load(&*self.ctx.db, &keys::token_restrictions(&hash.0)) {
             Ok(restrictions) => restrictions.unwrap_or_default(),
             Err(error) => {
                 self.ctx.failed(&error);
-                return refused(JoinRefusal::Busy);
+                return rejected(JoinRefusal::Busy);
             }
         };
         let redeem = Op::RedeemToken { hash, role, node: key.node(), now: self.steady_now() };
         match self.ctx.propose(redeem).await {
             Ok(Outcome::Joined(None)) => {}
-            Ok(Outcome::Joined(Some(refusal))) => return refused(refusal),
-            Ok(_) | Err(_) => return refused(JoinRefusal::Busy),
+            Ok(Outcome::Joined(Some(rejection))) => return rejected(rejection),
+            Ok(_) | Err(_) => return rejected(JoinRefusal::Busy),
         }
         match self.issue((role, key.node()), restrictions, key, host).await {
             Ok(certificate) => {
                 JoinAnswer::Granted { certificate, authority: authority.certificate_pem().to_owned() }
             }
-            Err(_) => refused(JoinRefusal::Busy),
+            Err(_) => rejected(JoinRefusal::Busy),
         }
     }
 }
 
-/// Where joiners come in; it does not own the service.
+/// Receives join requests from the transport. The reference is weak, so that it does not keep the service alive.
 pub struct Doorway(pub Weak<Auth>);
 
 impl Joiner for Doorway {
@@ -137,7 +137,7 @@ impl Joiner for Doorway {
         let auth = self.0.upgrade();
         Box::pin(async move {
             match auth {
-                Some(auth) => auth.take_in(request, &from).await,
+                Some(auth) => auth.admit_node(request, &from).await,
                 None => JoinAnswer::Refused(JoinRefusal::Busy),
             }
         })

@@ -1,7 +1,8 @@
-//! Open files that hold locks and may have just been closed.
+//! Open files that hold locks and may just have been closed.
 //!
-//! Linux tells a mount of each descriptor that is closed, and waits for the answer; that it was the last one, which ends `flock` and OFD
-//! locks, it tells afterwards, and does not wait. A program that asks elsewhere next would meet a lock of a file that is closed.
+//! Linux reports each closed descriptor to the mount, and waits for the reply. The last close releases `flock` and OFD
+//! locks, but Linux reports afterwards that it was the last, and does not wait. Without this table, a program that next
+//! locks the file on another mount would conflict with the lock of a closed file.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,59 +12,60 @@ use wire::id::{LockHandle, SessionId};
 use wire::meta::LockHeld;
 use wire::timing::RELEASED_WITHIN;
 
-/// Longest wait for the log to take that the locks of a closed file are gone.
+/// The longest wait for the log to commit the release of a closed file's locks.
 const DROPPED_WITHIN: Duration = Duration::from_secs(2);
 
-/// What is known of an open file.
+/// An open file of which a descriptor was closed.
 #[derive(Debug, Clone, Copy)]
 struct Closing {
-    /// Its last descriptor is closed for certain.
+    /// Whether the last descriptor is known to be closed.
     is_closed: bool,
-    /// Its locks are gone by then, or stay.
-    known_by: Instant,
+    /// Locks that still exist at this time count as held.
+    deadline: Instant,
 }
 
-/// See the module's head.
+/// The open files whose locks may be about to be released.
 #[derive(Debug, Default)]
 pub struct Closings {
     files: BTreeMap<(SessionId, LockHandle), Closing>,
 }
 
 impl Closings {
-    /// A descriptor of an open file is closed.
+    /// Records the close of a descriptor that may be the file's last.
     pub fn told(&mut self, session: SessionId, handle: LockHandle, now: Instant) {
-        self.note((session, handle), Closing { is_closed: false, known_by: now + RELEASED_WITHIN }, now);
+        self.insert((session, handle), Closing { is_closed: false, deadline: now + RELEASED_WITHIN }, now);
     }
 
-    /// It was the last one: its locks go as soon as that is durable.
+    /// Records the close of the last descriptor. The locks are released as soon as that is durable.
     pub fn closed(&mut self, session: SessionId, handle: LockHandle, now: Instant) {
-        self.note((session, handle), Closing { is_closed: true, known_by: now + DROPPED_WITHIN }, now);
+        self.insert((session, handle), Closing { is_closed: true, deadline: now + DROPPED_WITHIN }, now);
     }
 
-    /// That is over.
+    /// Forgets a file when the release of its locks has succeeded or failed.
     pub fn forget(&mut self, session: SessionId, handle: LockHandle) {
         self.files.remove(&(session, handle));
     }
 
-    fn note(&mut self, file: (SessionId, LockHandle), closing: Closing, now: Instant) {
-        self.files.retain(|_, closing| closing.known_by > now);
+    fn insert(&mut self, file: (SessionId, LockHandle), closing: Closing, now: Instant) {
+        self.files.retain(|_, closing| closing.deadline > now);
         self.files.insert(file, closing);
     }
 
-    /// Until when it may turn out that all of these locks have ended, for somebody who waits `since` then; `None` if there are none, or one
-    /// is known to be held. Descriptors that are closed one after the other hold nobody up for longer than one does.
+    /// The time until which a request that has waited from `since` should wait for the release of all `locks`. `None`
+    /// if there are no locks, or one is known to be held. A series of closes delays a request no longer than one close
+    /// does.
     pub fn may_end<'a>(
         &self,
         locks: impl Iterator<Item = &'a LockHeld>,
         since: Instant,
         now: Instant,
     ) -> Option<Instant> {
-        let known_by = |lock: &LockHeld| {
+        let deadline = |lock: &LockHeld| {
             let closing = self.files.get(&(lock.session, lock.handle))?;
             let longest = if closing.is_closed { DROPPED_WITHIN } else { RELEASED_WITHIN };
-            Some(closing.known_by.min(since + longest))
+            Some(closing.deadline.min(since + longest))
         };
-        locks.map(known_by).min().flatten().filter(|by| *by > now)
+        locks.map(deadline).min().flatten().filter(|by| *by > now)
     }
 }
 
@@ -90,30 +92,31 @@ mod tests {
     #[test]
     fn locks_are_waited_for_while_all_may_end() {
         let (mut closings, start) = (Closings::default(), Instant::now());
-        let (locks, later, over) = ([held(1), held(2)], start + RELEASED_WITHIN / 2, start + RELEASED_WITHIN);
+        let (locks, later, expired) =
+            ([held(1), held(2)], start + RELEASED_WITHIN / 2, start + RELEASED_WITHIN);
         closings.told(SessionId(1), LockHandle(1), start);
         closings.told(SessionId(2), LockHandle(2), start);
         assert_eq!(closings.may_end([].iter(), start, start), None);
         assert_eq!(
             closings.may_end(locks.iter(), start, start),
             None,
-            "another file of the second was closed"
+            "the second session closed a different file"
         );
         closings.told(SessionId(2), LockHandle(1), later);
-        assert_eq!(closings.may_end(locks.iter(), later, later), Some(over));
-        assert_eq!(closings.may_end(locks.iter(), over, over), None);
-        closings.told(SessionId(3), LockHandle(1), over);
-        assert_eq!(closings.files.len(), 2, "what is over is forgotten");
+        assert_eq!(closings.may_end(locks.iter(), later, later), Some(expired));
+        assert_eq!(closings.may_end(locks.iter(), expired, expired), None);
+        closings.told(SessionId(3), LockHandle(1), expired);
+        assert_eq!(closings.files.len(), 2, "expired entries are dropped");
     }
 
-    /// A slow disk does not make a closed file an open one.
+    /// On a slow disk, the locks of a closed file must not count as held.
     #[test]
     fn only_what_is_closed_for_certain_is_waited_for_longer() {
         let (mut closings, start) = (Closings::default(), Instant::now());
-        let (locks, later, over) = ([held(1)], start + RELEASED_WITHIN / 2, start + RELEASED_WITHIN);
+        let (locks, later, expired) = ([held(1)], start + RELEASED_WITHIN / 2, start + RELEASED_WITHIN);
         closings.told(SessionId(1), LockHandle(1), later);
-        assert_eq!(closings.may_end(locks.iter(), start, over), None);
+        assert_eq!(closings.may_end(locks.iter(), start, expired), None);
         closings.closed(SessionId(1), LockHandle(1), later);
-        assert_eq!(closings.may_end(locks.iter(), start, over), Some(start + DROPPED_WITHIN));
+        assert_eq!(closings.may_end(locks.iter(), start, expired), Some(start + DROPPED_WITHIN));
     }
 }

@@ -1,4 +1,4 @@
-//! Who has which directory for itself, as who leads knows it, and what is asked of whom (`docs/internals/caching.md`).
+//! The leader's copy of the delegations, and the recalls that it has yet to deliver (`docs/internals/caching.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,57 +7,57 @@ use wire::id::{Ino, SessionId};
 
 use crate::store::records;
 
-/// See the module's head.
+/// The holder of each delegated directory, and the undelivered recalls of each session.
 #[derive(Debug, Default)]
 pub struct Estates {
     holders: Arc<records::Estates>,
-    wanted: BTreeMap<SessionId, BTreeSet<Ino>>,
+    recalls: BTreeMap<SessionId, BTreeSet<Ino>>,
 }
 
 impl Estates {
-    /// It is so from now on.
+    /// Replaces the holders, and drops the recalls of directories that are no longer delegated.
     pub fn set(&mut self, holders: Arc<records::Estates>) {
-        self.wanted.retain(|_, dirs| {
+        self.recalls.retain(|_, dirs| {
             dirs.retain(|dir| holders.contains_key(dir));
             !dirs.is_empty()
         });
         self.holders = holders;
     }
 
-    /// Has those asked who have some of these directories for themselves, except a session that may. Who that is.
+    /// Queues recalls of those `dirs` that are delegated to a session other than `except`. Returns their holders.
     pub fn ask(&mut self, except: Option<SessionId>, dirs: &[Ino]) -> BTreeSet<SessionId> {
-        let mut asked = BTreeSet::new();
+        let mut recalled = BTreeSet::new();
         if self.holders.is_empty() {
-            return asked;
+            return recalled;
         }
         for dir in dirs {
             if let Some(holder) = self.holders.get(dir).copied().filter(|holder| Some(*holder) != except) {
-                self.wanted.entry(holder).or_default().insert(*dir);
-                asked.insert(holder);
+                self.recalls.entry(holder).or_default().insert(*dir);
+                recalled.insert(holder);
             }
         }
-        asked
+        recalled
     }
 
-    /// Whether a session has a directory for itself.
+    /// Whether a directory is delegated to this session.
     pub fn is_of(&self, session: SessionId, dir: Ino) -> bool {
         self.holders.get(&dir) == Some(&session)
     }
 
-    /// Whether any session has a directory for itself.
+    /// Whether a directory is delegated to any session.
     pub fn is_taken(&self, dir: Ino) -> bool {
         self.holders.contains_key(&dir)
     }
 
-    /// Whether none of these belongs to another session.
+    /// Whether none of `dirs` is delegated to another session.
     pub fn are_free(&self, session: SessionId, dirs: &[Ino]) -> bool {
         self.holders.is_empty()
             || dirs.iter().all(|dir| self.holders.get(dir).is_none_or(|holder| *holder == session))
     }
 
-    /// What a session is to be asked for, once each time that somebody wants it.
+    /// Takes the undelivered recalls of a session. A request that still waits queues its recall again.
     pub fn wanted(&mut self, session: SessionId) -> Vec<Ino> {
-        self.wanted.remove(&session).into_iter().flatten().collect()
+        self.recalls.remove(&session).into_iter().flatten().collect()
     }
 }
 
@@ -65,18 +65,17 @@ impl Estates {
 mod tests {
     use super::*;
 
-    /// Only others are asked, and for what they have.
     #[test]
     fn who_has_a_directory_is_asked_for_it() {
         let (one, other) = (SessionId(1), SessionId(2));
-        let mut estates = Estates::default();
-        assert!(estates.ask(Some(one), &[Ino(7)]).is_empty());
-        estates.set(Arc::new(records::Estates::from([(Ino(7), one), (Ino(8), other)])));
-        assert!(estates.ask(Some(one), &[Ino(7), Ino(9)]).is_empty());
-        assert_eq!(estates.ask(Some(other), &[Ino(7), Ino(8)]), BTreeSet::from([one]));
-        assert_eq!((estates.wanted(one), estates.wanted(one)), (vec![Ino(7)], Vec::new()));
-        assert_eq!(estates.ask(None, &[Ino(7), Ino(8)]), BTreeSet::from([one, other]));
-        estates.set(Arc::new(records::Estates::from([(Ino(8), other)])));
-        assert_eq!((estates.wanted(one), estates.wanted(other)), (Vec::new(), vec![Ino(8)]));
+        let mut table = Estates::default();
+        assert!(table.ask(Some(one), &[Ino(7)]).is_empty());
+        table.set(Arc::new(records::Estates::from([(Ino(7), one), (Ino(8), other)])));
+        assert!(table.ask(Some(one), &[Ino(7), Ino(9)]).is_empty());
+        assert_eq!(table.ask(Some(other), &[Ino(7), Ino(8)]), BTreeSet::from([one]));
+        assert_eq!((table.wanted(one), table.wanted(one)), (vec![Ino(7)], Vec::new()));
+        assert_eq!(table.ask(None, &[Ino(7), Ino(8)]), BTreeSet::from([one, other]));
+        table.set(Arc::new(records::Estates::from([(Ino(8), other)])));
+        assert_eq!((table.wanted(one), table.wanted(other)), (Vec::new(), vec![Ino(8)]));
     }
 }

@@ -34,8 +34,9 @@ use crate::error::Error;
 use crate::store::{Read, Witness, keys};
 use crate::sync::lock;
 
-/// A delegated directory counts as needed for this long after the state machine has rejected another session's change to it.
-const NEEDED: Duration = Duration::from_secs(2);
+/// After the state machine has rejected another session's change to a delegated directory, an unresponsive holder can
+/// lose its delegations for this long.
+const REVOCATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// The tables and signals that the requests of [`crate::coherence`] share.
 pub struct State {
@@ -119,7 +120,7 @@ impl State {
             // The rejected client repeats its request.
             let holders = lock(&self.delegations).ask(None, &effects.wanted);
             for holder in holders {
-                lock(&self.sessions).need_estates(holder, now + NEEDED);
+                lock(&self.sessions).need_estates(holder, now + REVOCATION_WINDOW);
                 self.recall_notifiers.ring(holder);
             }
         }

@@ -1,42 +1,43 @@
-//! The files that sessions have open, so that inodes without a link live on and running programs are not written.
+//! The files that sessions have open. The table keeps unlinked inodes alive, and writers away from running programs.
 //!
-//! 1. An inode that somebody has open is not freed, also when the opening and the freeing
-//!    meet: whoever comes second sees the first (`opening_and_freeing_exclude_each_other`).
-//! 2. A file that `create` found or made is open from before it could have been freed
+//! 1. An open inode is not freed. If an open races with the freeing, the second of them sees the first
+//!    (`opening_and_freeing_exclude_each_other`).
+//! 2. A file that `create` finds or creates counts as open before it can be freed
 //!    (`orphans_wait_for_creates_under_way`).
-//! 3. A close that comes after a later opening closes nothing (`namespace/tests`: `a_late_close_frees_no_file`).
+//! 3. A close that arrives after a later open has no effect (`a_late_close_frees_no_file`).
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use wire::id::{CallSeq, Ino, SessionId};
 use wire::meta::Access;
 
-/// A `create` under way that will open what it finds.
+/// A `create` in progress, which will open the file that it finds or creates.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Creating(u64);
 
-/// Who has what open.
+/// The open files of all sessions.
 #[derive(Debug, Default)]
 pub struct Opens {
-    /// Each with the last call that opened it.
+    /// The open files of each session, each with the last request that opened it.
     by_session: HashMap<SessionId, HashMap<(Ino, Access), CallSeq>>,
     holders: HashMap<Ino, BTreeSet<(Access, SessionId)>>,
     /// Opens that wait for other sessions, and may still fail.
     pending: HashMap<Ino, Vec<(Access, SessionId)>>,
+    /// The orphans that are being freed, and cannot be opened.
     freeing: HashSet<Ino>,
     next_create: u64,
     creating: BTreeSet<u64>,
-    /// Orphans seen and not freed yet, with the number the next create had then.
+    /// The orphans that are not freed yet, each with the value of `next_create` when it was first seen.
     seen: HashMap<Ino, u64>,
 }
 
-/// Files that are open for writing count as open for reading: the write lease says who writes.
+/// An open for writing counts as an open for reading, because the write lease tracks the writers.
 fn kind(access: Access) -> Access {
     if access == Access::Write { Access::Read } else { access }
 }
 
 impl Opens {
-    /// The session has it open now, by this call; false if it is being freed.
+    /// Records that request `seq` has opened a file. Returns false if the file is being freed.
     #[must_use]
     pub fn open(&mut self, session: SessionId, seq: CallSeq, ino: Ino, access: Access) -> bool {
         if self.freeing.contains(&ino) {
@@ -48,7 +49,8 @@ impl Opens {
         true
     }
 
-    /// An open begins to wait. It counts as open until [`Opens::end_pending`]. False if the file is being freed.
+    /// Records an open that begins to wait. It counts as open until [`Opens::end_pending`]. Returns false if the file
+    /// is being freed.
     #[must_use]
     pub fn begin_pending(&mut self, session: SessionId, ino: Ino, access: Access) -> bool {
         if self.freeing.contains(&ino) {
@@ -58,7 +60,7 @@ impl Opens {
         true
     }
 
-    /// A pending open has failed, or is recorded by [`Opens::open`].
+    /// Ends a pending open, which has failed or is recorded by [`Opens::open`].
     pub fn end_pending(&mut self, session: SessionId, ino: Ino, access: Access) {
         let Some(pending) = self.pending.get_mut(&ino) else { return };
         if let Some(index) = pending.iter().position(|open| *open == (access, session)) {
@@ -69,7 +71,7 @@ impl Opens {
         }
     }
 
-    /// The session has it open no more, unless a later call than this has opened it.
+    /// Records a close, unless a request later than `seq` has opened the file.
     pub fn close(&mut self, session: SessionId, seq: CallSeq, ino: Ino, access: Access) {
         let key = (ino, kind(access));
         if let Some(files) = self.by_session.get_mut(&session)
@@ -83,7 +85,7 @@ impl Opens {
         }
     }
 
-    /// The session is over.
+    /// Closes all files of a session.
     pub fn end(&mut self, session: SessionId) {
         for key in self.by_session.remove(&session).unwrap_or_default().into_keys() {
             self.release(session, key);
@@ -118,7 +120,7 @@ impl Opens {
         holders.chain(pending).map(|(_, session)| *session).collect()
     }
 
-    /// A create begins; hand what it gives to [`Opens::created`].
+    /// Records the start of a `create`. Pass the result to [`Opens::end_create`].
     pub fn creating(&mut self) -> Creating {
         let number = self.next_create;
         self.next_create += 1;
@@ -126,17 +128,17 @@ impl Opens {
         Creating(number)
     }
 
-    /// A create is over, and what it found is open.
+    /// Records the end of a `create`. The file that it opened must be recorded first.
     pub fn created(&mut self, create: &Creating) {
         self.creating.remove(&create.0);
     }
 
-    /// Those of `orphans` that may be freed: nobody has them open, and from now on nobody can.
+    /// Returns those `orphans` that no session has open. They cannot be opened until [`Opens::end_free`].
     pub fn free(&mut self, orphans: &[Ino]) -> Vec<Ino> {
         let oldest = self.creating.first().copied().unwrap_or(u64::MAX);
         let mut free = Vec::new();
         for ino in orphans {
-            // Creates that begin once it is an orphan cannot find it.
+            // A create that began after the inode became an orphan cannot find it.
             let seen = *self.seen.entry(*ino).or_insert(self.next_create);
             if oldest >= seen && !self.is_open(*ino) && self.freeing.insert(*ino) {
                 free.push(*ino);
@@ -145,7 +147,7 @@ impl Opens {
         free
     }
 
-    /// The attempt to free these is over, one way or the other.
+    /// Ends the attempt to free these inodes, whether or not it has succeeded.
     pub fn freed(&mut self, inos: &[Ino]) {
         for ino in inos {
             self.freeing.remove(ino);

@@ -1,17 +1,21 @@
-//! Who knows which inodes, and names in them, without asking. Pure: it is told what is written, and what the time is.
+//! The table of read leases: the inodes and directory entries that each session may cache. It does no I/O: the caller
+//! passes in mutations and the time.
 //!
-//! 1. While a session may use what it was told of an inode, nobody is told of a later change there
+//! 1. No reply shows a change of an inode while a session may still use its cached copy
 //!    (`nobody_hears_of_a_change_that_somebody_does_not_know`).
-//! 2. What was read while it was changed, or before, is no ground for a lease (`what_was_read_earlier_gives_no_lease`).
-//! 3. A session that does not answer is waited for until its leases are over, and gets none for some time
+//! 2. A read that began before or during a change of the inode gets no lease (`what_was_read_earlier_gives_no_lease`).
+//! 3. The leader waits for an unresponsive session until its leases expire, and then grants it none for a while
 //!    (`who_does_not_answer_is_waited_for_until_its_leases_are_over`).
-//! 4. Who changes an inode itself has given it back before it asks, and is not waited for (`who_changes_it_has_given_it_back`); a request
-//!    that comes late gives back nothing newer (`a_late_request_gives_back_nothing_newer`).
-//! 5. It is told whether anything else has changed there since; where that is not certain, it has (`names_outlast_only_changes_of_ones_own`).
+//! 4. A session releases an inode with the request that changes it, so the leader does not wait for that session
+//!    (`who_changes_it_has_given_it_back`). A late request releases no newer lease
+//!    (`a_late_request_gives_back_nothing_newer`).
+//! 5. That session learns whether its change was the only one since the release. In doubt, it was not
+//!    (`names_outlast_only_changes_of_ones_own`).
 //! 6. A session can resume leases that have lapsed, once it has acknowledged every recall since
-//!    (`lapsed_leases_are_resumed_after_their_recalls`). Nobody waits for it meanwhile.
+//!    (`lapsed_leases_are_resumed_after_their_recalls`). No reply waits for it meanwhile.
 //!
-//! In memory only, and of the leader: when the next one leads, all that this one gave are over ([`crate::server::term::outlast`]).
+//! Only the leader's memory holds the table. A new leader waits until its predecessor's leases have expired
+//! ([`crate::server::term::outlast`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,42 +26,44 @@ use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::meta::{LEASE_COUNTED, LEASE_RESUMABLE};
 
-/// Inodes share places by their number: those that do seem to change together.
-const PLACES: usize = 1 << 16;
-/// A recalled inode is leased to nobody for a time between these two. It grows with each recall that closely follows another.
-const SETTLING: Duration = Duration::from_millis(25);
-const BUSY: Duration = Duration::from_secs(1);
-/// Who did not say that it had forgotten something gets no leases for this long: everybody would wait for it again.
-const SILENT: Duration = Duration::from_secs(10);
-/// Most inodes that a session knows. Then it gets no more leases until those are over, and begins anew.
-const MOST: usize = 16_384;
-/// With so many it is told of no new ones, so that there is room for the directories that they are in.
-const MOST_MADE: usize = MOST / 2;
+/// Inodes map to buckets by their number. A change of one inode counts as a change of all in its bucket.
+const BUCKETS: usize = 1 << 16;
+/// After a recall, an inode is not leased for a pause between this and [`MAX_PAUSE`]. The pause grows with each recall
+/// that closely follows another.
+const MIN_PAUSE: Duration = Duration::from_millis(25);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// A session that has missed a recall gets no leases for this long, because every mutation would wait for it again.
+const UNRESPONSIVE_PAUSE: Duration = Duration::from_secs(10);
+/// The most inodes that a session leases. At the limit it gets no more leases until all have expired.
+const MAX_LEASES: usize = 16_384;
+/// A session with this many leases gets none on inodes that it creates. The rest of the limit is for their directories.
+const MAX_LEASES_FOR_CREATED: usize = MAX_LEASES / 2;
 
-/// When inodes changed last.
+/// The recent changes and recalls of the inodes that share a bucket.
 #[derive(Debug, Clone, Copy, Default)]
-struct Place {
-    /// Number of the last change.
+struct ChangeBucket {
+    /// The number of the last change.
     changed: u64,
-    /// Changes that are being written.
+    /// The count of changes that are being written.
     writing: u32,
+    /// The time of the last recall.
     recalled: Option<Instant>,
-    /// How long there is no lease after that.
+    /// How long after that recall no lease is granted.
     pause: Duration,
 }
 
-impl Place {
+impl ChangeBucket {
     fn was_recalled_within(&self, time: Duration, now: Instant) -> bool {
         self.recalled.is_some_and(|at| now < at + time)
     }
 
-    fn note_recall(&mut self, now: Instant) {
+    fn record_recall(&mut self, now: Instant) {
         // One change recalls the leases of several sessions at the same instant.
         if self.recalled != Some(now) {
-            self.pause = if self.was_recalled_within(self.pause + BUSY, now) {
-                (self.pause * 4).min(BUSY)
+            self.pause = if self.was_recalled_within(self.pause + MAX_PAUSE, now) {
+                (self.pause * 4).min(MAX_PAUSE)
             } else {
-                SETTLING
+                MIN_PAUSE
             };
             self.recalled = Some(now);
         }
@@ -68,68 +74,73 @@ impl Place {
     }
 }
 
+/// The leases of one session.
 #[derive(Debug)]
 struct Holder {
-    /// See [`wire::meta::Leased::row`].
-    row: u64,
-    /// When its leases are over.
+    /// The counter in [`wire::meta::ReadLeaseGrant::generation`], or 0 without leases.
+    generation: u64,
+    /// When the leases lapse.
     until: Instant,
-    /// With the number of the question that each was an answer to.
+    /// The leased inodes, each with the client's count of invalidations in the newest request that leased it.
     inodes: HashMap<Ino, u64>,
+    /// Whether the session has reached [`MAX_LEASES`].
     is_full: bool,
-    /// A change has had to wait for one of `recalls`.
+    /// Whether a change has had to wait for one of `recalls`.
     is_awaited: bool,
-    /// What it may still use, by the change that is to be told.
+    /// The unacknowledged recalls: the inodes, by the number of the change that recalled them.
     recalls: BTreeMap<u64, Vec<Ino>>,
+    /// Wakes the session's request that waits for recalls.
     recalled: Arc<Notify>,
 }
 
 impl Holder {
-    fn owes(&self, now: Instant) -> bool {
+    fn has_unacknowledged(&self, now: Instant) -> bool {
         self.until > now && !self.recalls.is_empty()
     }
 
     /// Whether its leases have lapsed and cannot be resumed.
-    fn is_over(&self, now: Instant) -> bool {
-        let is_resumable = self.row != 0 && !self.is_full && !self.is_awaited;
+    fn is_expired(&self, now: Instant) -> bool {
+        let is_resumable = self.generation != 0 && !self.is_full && !self.is_awaited;
         now >= self.until + if is_resumable { LEASE_RESUMABLE } else { Duration::ZERO }
     }
 }
 
-/// What a session does to an inode itself.
+/// A session's mutations of an inode that it has released.
 #[derive(Debug, Default)]
-struct Own {
-    /// How many requests are under way.
+struct OwnChange {
+    /// The count of its requests in progress.
     requests: u32,
-    /// How often something was written there since it was given back.
+    /// The count of batches that have written the inode since the release.
     writes: u32,
-    /// It has changed it.
-    done: bool,
-    /// Others have, too, or may have, or several requests of its own do.
+    /// Whether the session has changed the inode.
+    is_applied: bool,
+    /// Whether another change may have happened too: by another session, or by another request of this one.
     disturbed: bool,
 }
 
-/// See the module's head.
+/// The read leases of all sessions.
 #[derive(Debug)]
 pub struct Leases {
-    reign: u64,
+    leader_nonce: u64,
+    /// The number of the last change. It rises before and after each batch is written.
     changes: u64,
-    places: Vec<Place>,
-    rows: u64,
+    buckets: Vec<ChangeBucket>,
+    /// The last generation that was given to a session.
+    generations: u64,
     holders: HashMap<SessionId, Holder>,
-    /// Sessions that get no leases, until then.
-    silent: HashMap<SessionId, Instant>,
-    /// Nobody gets any until then: another member is to lead.
+    /// The sessions that have missed a recall, each with the time until which it gets no leases.
+    unresponsive: HashMap<SessionId, Instant>,
+    /// No lease is granted until this time, because leadership is being transferred.
     paused_until: Option<Instant>,
-    /// Nobody owes anything from then on: every answer asks for that.
-    owed_until: Option<Instant>,
+    /// By this time the leases of all unacknowledged recalls have lapsed. It saves each reply a scan of the holders.
+    recalls_expire: Option<Instant>,
     by_inode: HashMap<Ino, BTreeSet<SessionId>>,
-    /// Inodes that sessions are changing: they would not keep what they are told of them.
-    own_changes: HashMap<Ino, BTreeMap<SessionId, Own>>,
+    /// The inodes that sessions are changing. A session would not cache them meanwhile, so it gets no lease on them.
+    own_changes: HashMap<Ino, BTreeMap<SessionId, OwnChange>>,
 }
 
-/// A session does not know an inode any more.
-fn no_more(by_inode: &mut HashMap<Ino, BTreeSet<SessionId>>, ino: Ino, session: SessionId) {
+/// Removes a session from the holders of an inode.
+fn remove_holder(by_inode: &mut HashMap<Ino, BTreeSet<SessionId>>, ino: Ino, session: SessionId) {
     if let Some(sessions) = by_inode.get_mut(&ino) {
         sessions.remove(&session);
         if sessions.is_empty() {
@@ -141,14 +152,14 @@ fn no_more(by_inode: &mut HashMap<Ino, BTreeSet<SessionId>>, ino: Ino, session: 
 impl Default for Leases {
     fn default() -> Self {
         Self {
-            reign: 0,
+            leader_nonce: 0,
             changes: 0,
-            places: vec![Place::default(); PLACES],
-            rows: 0,
+            buckets: vec![ChangeBucket::default(); BUCKETS],
+            generations: 0,
             holders: HashMap::new(),
-            silent: HashMap::new(),
+            unresponsive: HashMap::new(),
             paused_until: None,
-            owed_until: None,
+            recalls_expire: None,
             by_inode: HashMap::new(),
             own_changes: HashMap::new(),
         }
@@ -156,31 +167,31 @@ impl Default for Leases {
 }
 
 impl Leases {
-    fn place(&mut self, ino: Ino) -> &mut Place {
-        &mut self.places[ino.0 as usize % PLACES]
+    fn bucket(&mut self, ino: Ino) -> &mut ChangeBucket {
+        &mut self.buckets[ino.0 as usize % BUCKETS]
     }
 
-    /// This member leads from now on, by this name, and all leases of before are over.
-    pub fn begin(&mut self, reign: u64) {
-        // What is being written stays.
-        self.reign = reign;
+    /// Starts a leader term. All earlier leases have expired.
+    pub fn begin(&mut self, leader_nonce: u64) {
+        // The buckets stay, because they count the changes that are being written.
+        self.leader_nonce = leader_nonce;
         self.holders.clear();
         self.by_inode.clear();
-        self.silent.clear();
+        self.unresponsive.clear();
         self.paused_until = None;
         self.own_changes.clear();
     }
 
-    /// Gives none until then.
+    /// Grants no leases until then.
     pub fn pause(&mut self, until: Instant) {
         self.paused_until = Some(until);
     }
 
-    /// These inodes are about to be changed: nobody has read that yet.
+    /// Recalls the leases on inodes that a batch is about to write. No request can read the change yet.
     pub fn changing(&mut self, inodes: &BTreeSet<Ino>, now: Instant) {
         self.changes += 1;
         for &ino in inodes {
-            self.place(ino).writing += 1;
+            self.bucket(ino).writing += 1;
             self.own_changes.get_mut(&ino).into_iter().flatten().for_each(|(_, own)| own.writes += 1);
             for session in self.by_inode.remove(&ino).unwrap_or_default() {
                 let Some(holder) = self.holders.get_mut(&session) else { continue };
@@ -188,59 +199,59 @@ impl Leases {
                 holder.is_awaited |= holder.until > now;
                 holder.recalls.entry(self.changes).or_default().push(ino);
                 holder.recalled.notify_one();
-                self.owed_until = self.owed_until.max(Some(holder.until));
-                if now < holder.until + BUSY {
-                    self.place(ino).note_recall(now);
+                self.recalls_expire = self.recalls_expire.max(Some(holder.until));
+                if now < holder.until + MAX_PAUSE {
+                    self.bucket(ino).record_recall(now);
                 }
             }
         }
     }
 
-    /// They are changed.
+    /// Records that the batch is written.
     pub fn changed(&mut self, inodes: &BTreeSet<Ino>) {
         self.changes += 1;
         let changes = self.changes;
         for &ino in inodes {
-            let place = self.place(ino);
-            place.writing = place.writing.saturating_sub(1);
-            place.changed = changes;
+            let bucket = self.bucket(ino);
+            bucket.writing = bucket.writing.saturating_sub(1);
+            bucket.changed = changes;
         }
     }
 
     /// Whether a lease on the inode was recalled, or had just lapsed, at a change within the last second.
     pub fn was_just_recalled(&mut self, ino: Ino, now: Instant) -> bool {
-        self.place(ino).was_recalled_within(BUSY, now)
+        self.bucket(ino).was_recalled_within(MAX_PAUSE, now)
     }
 
-    /// Whether an inode may have changed since [`Leases::now`] returned `read`.
+    /// Whether an inode may have changed since [`ReadLeases::change_number`] returned `read`.
     pub fn may_have_changed(&mut self, ino: Ino, read: u64) -> bool {
-        let place = self.place(ino);
-        place.writing > 0 || place.changed > read
+        let bucket = self.bucket(ino);
+        bucket.writing > 0 || bucket.changed > read
     }
 
-    /// Number of the last change: to be asked for before something is read that a lease is to be given on.
+    /// The number of the last change. Call this before reading an inode that is to be leased.
     pub fn now(&self) -> u64 {
         self.changes
     }
 
-    /// Sessions have changed these.
+    /// Records which session has changed each inode. `None` is the namespace itself.
     pub fn touched(&mut self, inodes: &[(Ino, Option<SessionId>)]) {
         if self.own_changes.is_empty() {
             return;
         }
-        for (ino, who) in inodes {
+        for (ino, author) in inodes {
             for (session, own) in self.own_changes.get_mut(ino).into_iter().flatten() {
-                match Some(*session) == *who {
-                    true => own.done = true,
+                match Some(*session) == *author {
+                    true => own.is_applied = true,
                     false => own.disturbed = true,
                 }
             }
         }
     }
 
-    /// Whether a session is to be told of inodes that it makes.
+    /// Whether a session gets leases on the inodes that it creates.
     pub fn has_room(&self, session: SessionId) -> bool {
-        self.holders.get(&session).is_none_or(|holder| holder.inodes.len() < MOST_MADE)
+        self.holders.get(&session).is_none_or(|holder| holder.inodes.len() < MAX_LEASES_FOR_CREATED)
     }
 
     /// Whether an inode that was read after `read` is quiet enough for a lease.
@@ -248,65 +259,65 @@ impl Leases {
         let own = self.own_changes.get(&ino).and_then(|own| own.get(&session));
         own.is_none_or(|own| own.requests == 0)
             && !self.may_have_changed(ino, read)
-            && !self.place(ino).is_paused(now)
+            && !self.bucket(ino).is_paused(now)
     }
 
-    /// Gives a session leases on inodes that were read after `read`, for a question of this number, if there can be one on each:
-    /// which [row](wire::meta::Leased::row) they are of.
+    /// Grants leases on all `inodes` or on none. They were read after change `read`, for a request with this count of
+    /// `invalidations`. Returns the [generation](wire::meta::ReadLeaseGrant::generation) of the leases.
     pub fn give(
         &mut self,
-        (session, asked): (SessionId, u64),
+        (session, invalidations): (SessionId, u64),
         inodes: &[Ino],
         read: u64,
         now: Instant,
     ) -> Option<(u64, u64)> {
-        let may = inodes.iter().all(|ino| self.can_lease(session, *ino, read, now));
+        let can_lease_all = inodes.iter().all(|ino| self.can_lease(session, *ino, read, now));
         let must_wait =
-            |holder: &Holder| !holder.is_over(now) && (holder.is_full || !holder.recalls.is_empty());
-        if !may || self.holders.get(&session).is_some_and(must_wait) {
+            |holder: &Holder| !holder.is_expired(now) && (holder.is_full || !holder.recalls.is_empty());
+        if !can_lease_all || self.holders.get(&session).is_some_and(must_wait) {
             return None;
         }
-        let begins = self.holders.get(&session).is_none_or(|holder| holder.is_over(now));
-        if begins {
-            self.forget_those_over(now);
-            self.rows += 1;
+        let is_new_generation = self.holders.get(&session).is_none_or(|holder| holder.is_expired(now));
+        if is_new_generation {
+            self.drop_expired(now);
+            self.generations += 1;
         }
-        if self.silent.get(&session).is_some_and(|until| *until > now)
+        if self.unresponsive.get(&session).is_some_and(|until| *until > now)
             || self.paused_until.is_some_and(|until| until > now)
         {
             return None;
         }
-        let (reign, rows) = (self.reign, self.rows);
+        let (leader_nonce, generations) = (self.leader_nonce, self.generations);
         let holder = self.holder(session, now);
-        if holder.inodes.len() + inodes.len() > MOST {
+        if holder.inodes.len() + inodes.len() > MAX_LEASES {
             holder.is_full = true;
             return None;
         }
-        if begins {
-            holder.row = rows;
+        if is_new_generation {
+            holder.generation = generations;
         }
-        let row = (reign, holder.row);
+        let generation = (leader_nonce, holder.generation);
         holder.until = now + LEASE_COUNTED;
         for ino in inodes {
             let number = holder.inodes.entry(*ino).or_default();
-            *number = asked.max(*number);
+            *number = invalidations.max(*number);
         }
         for ino in inodes {
             self.by_inode.entry(*ino).or_default().insert(session);
         }
-        Some(row)
+        Some(generation)
     }
 
-    /// Lengthens the leases of a session that has some and is to forget nothing: which row they are of.
+    /// Extends a session's leases, if it has some and no unacknowledged recall. Returns their generation.
     pub fn renew(&mut self, session: SessionId, now: Instant) -> Option<(u64, u64)> {
         let holder = self.holders.get(&session)?;
-        let has_any = !holder.is_over(now) && !holder.inodes.is_empty();
+        let has_any = !holder.is_expired(now) && !holder.inodes.is_empty();
         if has_any { self.give((session, 0), &[], self.changes, now) } else { None }
     }
 
     fn holder(&mut self, session: SessionId, now: Instant) -> &mut Holder {
         self.holders.entry(session).or_insert_with(|| Holder {
-            row: 0,
+            generation: 0,
             until: now,
             inodes: HashMap::new(),
             is_full: false,
@@ -316,61 +327,61 @@ impl Leases {
         })
     }
 
-    /// Sessions that use nothing any more.
-    fn forget_those_over(&mut self, now: Instant) {
-        let Self { holders, by_inode, silent, .. } = self;
-        silent.retain(|_, until| *until > now);
+    /// Drops the leases that have lapsed and cannot be resumed.
+    fn drop_expired(&mut self, now: Instant) {
+        let Self { holders, by_inode, unresponsive, .. } = self;
+        unresponsive.retain(|_, until| *until > now);
         holders.retain(|session, holder| {
-            if !holder.is_over(now) {
+            if !holder.is_expired(now) {
                 return true;
             }
             if holder.is_awaited {
-                silent.insert(*session, holder.until + SILENT);
+                unresponsive.insert(*session, holder.until + UNRESPONSIVE_PAUSE);
             }
-            holder.inodes.keys().for_each(|ino| no_more(by_inode, *ino, *session));
-            // Somebody may be asking for what is recalled: it is told by the same bell.
+            holder.inodes.keys().for_each(|ino| remove_holder(by_inode, *ino, *session));
+            // The holder stays while a request waits for its recalls, so that the same signal wakes that request.
             holder.inodes.clear();
-            (holder.row, holder.is_full, holder.is_awaited) = (0, false, false);
+            (holder.generation, holder.is_full, holder.is_awaited) = (0, false, false);
             holder.recalls.clear();
             Arc::strong_count(&holder.recalled) > 1
         });
     }
 
-    /// A session asks for a change of these, and uses no answer to a question that it had asked by then.
-    pub fn give_back(&mut self, (session, asked): (SessionId, u64), inodes: &[Ino], now: Instant) {
+    /// Starts a session's mutation of `inodes`, and releases the leases that it had requested by `invalidations`.
+    pub fn give_back(&mut self, (session, invalidations): (SessionId, u64), inodes: &[Ino], now: Instant) {
         for ino in inodes {
-            let mut had = false;
+            let mut had_lease = false;
             if let Some(holder) = self.holders.get_mut(&session)
-                && holder.inodes.get(ino).is_some_and(|number| *number <= asked)
+                && holder.inodes.get(ino).is_some_and(|number| *number <= invalidations)
             {
-                had = !holder.is_over(now);
+                had_lease = !holder.is_expired(now);
                 holder.inodes.remove(ino);
-                no_more(&mut self.by_inode, *ino, session);
+                remove_holder(&mut self.by_inode, *ino, session);
             }
             let sessions = self.own_changes.entry(*ino).or_default();
             let is_first = !sessions.contains_key(&session);
             let own = sessions.entry(session).or_default();
             own.requests += 1;
-            own.disturbed |= !is_first || !had;
+            own.disturbed |= !is_first || !had_lease;
         }
     }
 
-    /// The change is made, or refused: from now on it keeps what it is told.
+    /// Records that the mutation is applied or rejected. The session can lease the inodes again.
     pub fn answered(&mut self, session: SessionId, inodes: &[Ino]) {
         for ino in inodes {
             let own = self.own_changes.get_mut(ino).and_then(|sessions| sessions.get_mut(&session));
-            // Who leads may have changed meanwhile, and nothing be known of it.
+            // A new leader term may have dropped the entry.
             own.into_iter().for_each(|own| own.requests = own.requests.saturating_sub(1));
         }
     }
 
-    /// Whether nothing but the change of this session was made there until now, since it gave that back.
+    /// Whether the session's mutation is the only change of the inode since the session released it.
     pub fn is_undisturbed(&self, session: SessionId, ino: Ino) -> bool {
         let own = self.own_changes.get(&ino).and_then(|sessions| sessions.get(&session));
-        own.is_some_and(|own| own.requests == 0 && own.writes == 1 && own.done && !own.disturbed)
+        own.is_some_and(|own| own.requests == 0 && own.writes == 1 && own.is_applied && !own.disturbed)
     }
 
-    /// The session was told what came of its change.
+    /// Forgets a mutation when its reply is complete.
     pub fn told(&mut self, session: SessionId, inodes: &[Ino]) {
         for ino in inodes {
             let Some(sessions) = self.own_changes.get_mut(ino) else { continue };
@@ -381,9 +392,10 @@ impl Leases {
         }
     }
 
-    /// A session has forgotten what was recalled up to a number by who led then. Whether somebody may have waited for that.
-    pub fn forgotten(&mut self, session: SessionId, reign: u64, number: u64) -> bool {
-        let Some(holder) = self.holders.get_mut(&session).filter(|_| reign == self.reign) else {
+    /// Acknowledges the recalls up to `number` of the leader with this nonce. Returns whether any was pending.
+    pub fn forgotten(&mut self, session: SessionId, leader_nonce: u64, number: u64) -> bool {
+        let Some(holder) = self.holders.get_mut(&session).filter(|_| leader_nonce == self.leader_nonce)
+        else {
             return false;
         };
         let left = holder.recalls.split_off(&number.saturating_add(1));
@@ -391,31 +403,32 @@ impl Leases {
         !std::mem::replace(&mut holder.recalls, left).is_empty()
     }
 
-    /// What a session is to forget: who says so, up to which number, and which inodes; and what tells of more.
+    /// A session's pending recalls: the leader nonce, their highest number, their inodes, and the signal for more.
     pub fn recalled(&mut self, session: SessionId, now: Instant) -> (u64, u64, Vec<Ino>, Arc<Notify>) {
-        let reign = self.reign;
+        let leader_nonce = self.leader_nonce;
         let holder = self.holder(session, now);
         let number = holder.recalls.last_key_value().map_or(0, |(number, _)| *number);
         let inodes = holder.recalls.values().flatten().copied().collect();
-        (reign, number, inodes, holder.recalled.clone())
+        (leader_nonce, number, inodes, holder.recalled.clone())
     }
 
-    /// Number of the last change that an answer about these inodes may show, or one about any if none are given.
+    /// The number of the last change that a reply about these inodes may show. An empty list stands for all inodes.
     pub fn shown(&mut self, about: &[Ino]) -> u64 {
         let all = self.changes;
-        let of = |place: &Place| if place.writing > 0 { all } else { place.changed };
-        about.iter().map(|ino| of(self.place(*ino))).max().unwrap_or(all)
+        let of = |bucket: &ChangeBucket| if bucket.writing > 0 { all } else { bucket.changed };
+        about.iter().map(|ino| of(self.bucket(*ino))).max().unwrap_or(all)
     }
 
-    /// When to look again whether everybody has forgotten what was before a change up to this number; nothing if so.
+    /// The next time at which a lease lapses whose recall, up to change `number`, is unacknowledged. `None` if there is
+    /// no such lease.
     pub fn known_until(&self, number: u64, now: Instant) -> Option<Instant> {
-        if self.owed_until.is_none_or(|until| until <= now) {
+        if self.recalls_expire.is_none_or(|until| until <= now) {
             return None;
         }
-        let owe = self.holders.values().filter(|holder| holder.owes(now));
-        let owe =
-            owe.filter(|holder| holder.recalls.first_key_value().is_some_and(|(first, _)| *first <= number));
-        owe.map(|holder| holder.until).min()
+        let blocking = self.holders.values().filter(|holder| holder.has_unacknowledged(now));
+        let blocking = blocking
+            .filter(|holder| holder.recalls.first_key_value().is_some_and(|(first, _)| *first <= number));
+        blocking.map(|holder| holder.until).min()
     }
 }
 
@@ -450,33 +463,36 @@ mod tests {
         let now = Instant::now();
         let mut leases = leased(&[A, B], now);
         let other = change(&mut leases, Ino(8), now);
-        assert_eq!(leases.known_until(other, now), None, "nobody knew that one");
+        assert_eq!(leases.known_until(other, now), None, "that inode was not leased");
         let changed = change(&mut leases, DIR, now);
-        assert_eq!(leases.known_until(other, now), None, "of earlier changes everybody may hear");
+        assert_eq!(leases.known_until(other, now), None, "earlier changes do not wait");
         assert!(leases.known_until(changed, now).is_some());
-        assert_eq!(leases.shown(&[Ino(8)]), other, "an answer about that shows nothing of it");
+        assert_eq!(leases.shown(&[Ino(8)]), other, "a reply about another inode does not show the change");
         assert_eq!((leases.shown(&[Ino(8), DIR]), leases.shown(&[])), (changed, changed));
         for session in [A, B] {
-            assert!(leases.known_until(changed, now).is_some(), "{session} has it");
-            let (reign, number, dirs, _) = leases.recalled(session, now);
-            assert_eq!((reign, &dirs[..]), (5, &[DIR][..]));
-            assert!(!leases.forgotten(session, 4, number), "that was said to somebody else");
-            assert!(leases.forgotten(session, reign, number) && !leases.forgotten(session, reign, number));
+            assert!(leases.known_until(changed, now).is_some(), "{session} has not acknowledged");
+            let (leader_nonce, number, dirs, _) = leases.recalled(session, now);
+            assert_eq!((leader_nonce, &dirs[..]), (5, &[DIR][..]));
+            assert!(!leases.forgotten(session, 4, number), "the acknowledgement is for another leader");
+            assert!(
+                leases.forgotten(session, leader_nonce, number)
+                    && !leases.forgotten(session, leader_nonce, number)
+            );
         }
         assert_eq!(leases.known_until(changed, now), None);
         let read = leases.now();
-        assert_eq!(leases.give((A, 1), &[DIR], read, now), None, "others are at work there");
-        assert!(leases.give((A, 1), &[DIR], read, now + BUSY).is_some());
+        assert_eq!(leases.give((A, 1), &[DIR], read, now), None, "the inode was just recalled");
+        assert!(leases.give((A, 1), &[DIR], read, now + MAX_PAUSE).is_some());
     }
 
     #[test]
     fn a_contended_inode_is_not_leased_for_longer() {
         let mut now = Instant::now();
         let mut leases = leased(&[A], now);
-        for pause in [SETTLING, SETTLING * 4, SETTLING * 16, BUSY, BUSY] {
+        for pause in [MIN_PAUSE, MIN_PAUSE * 4, MIN_PAUSE * 16, MAX_PAUSE, MAX_PAUSE] {
             let read = change(&mut leases, DIR, now);
-            let (reign, number, ..) = leases.recalled(A, now);
-            leases.forgotten(A, reign, number);
+            let (leader_nonce, number, ..) = leases.recalled(A, now);
+            leases.forgotten(A, leader_nonce, number);
             now += pause;
             assert_eq!(leases.give((A, 1), &[DIR], read, now - Duration::from_millis(1)), None);
             assert!(leases.give((A, 1), &[DIR], read, now).is_some());
@@ -503,7 +519,7 @@ mod tests {
         assert!(leases.give((A, 1), &[DIR], after, now).is_some());
     }
 
-    /// The database shows a change a moment before the table hears that it is written.
+    /// The database shows a change a moment before the table learns that it is written.
     #[test]
     fn a_change_that_is_being_written_may_follow_any_read() {
         let (mut leases, inodes) = (Leases::default(), BTreeSet::from([DIR]));
@@ -524,23 +540,22 @@ mod tests {
         assert_eq!(until, now + LEASE_COUNTED);
         let read = leases.now();
         let late = until - Duration::from_millis(1);
-        assert_eq!(leases.give((A, 1), &[Ino(9)], read, late), None, "it would go on using the other one");
+        assert_eq!(leases.give((A, 1), &[Ino(9)], read, late), None, "that would extend the recalled lease");
         assert!(leases.known_until(changed, late).is_some());
         assert_eq!(leases.known_until(changed, until), None);
-        assert_eq!(leases.give((A, 1), &[Ino(9)], read, until), None, "everybody would wait for it again");
-        assert!(leases.recalled(A, until).2.is_empty(), "it has forgotten all by itself");
-        assert!(leases.give((A, 1), &[Ino(9)], read, until + SILENT).is_some());
+        assert_eq!(leases.give((A, 1), &[Ino(9)], read, until), None, "the session has missed a recall");
+        assert!(leases.recalled(A, until).2.is_empty(), "expired leases need no recall");
+        assert!(leases.give((A, 1), &[Ino(9)], read, until + UNRESPONSIVE_PAUSE).is_some());
     }
 
-    /// Whoever hands over to another member gives none before.
     #[test]
     fn none_are_given_before_another_one_leads() {
         let now = Instant::now();
         let mut leases = leased(&[A], now);
         let read = leases.now();
-        leases.pause(now + BUSY);
+        leases.pause(now + MAX_PAUSE);
         assert_eq!(leases.give((A, 1), &[DIR], read, now), None);
-        assert!(leases.give((A, 1), &[DIR], read, now + BUSY).is_some());
+        assert!(leases.give((A, 1), &[DIR], read, now + MAX_PAUSE).is_some());
     }
 
     /// Invariant 4.
@@ -550,28 +565,28 @@ mod tests {
         let mut leases = leased(&[A, B], now);
         leases.give_back((A, 2), &[DIR], now);
         let read = leases.now();
-        assert_eq!(leases.give((A, 2), &[DIR], read, now), None, "it would not keep that");
+        assert_eq!(leases.give((A, 2), &[DIR], read, now), None, "the session would not cache the inode");
         let changed = change(&mut leases, DIR, now);
         leases.answered(A, &[DIR]);
-        assert!(leases.recalled(A, now).2.is_empty(), "it knows");
-        let (reign, number, dirs, _) = leases.recalled(B, now);
+        assert!(leases.recalled(A, now).2.is_empty(), "a released lease needs no recall");
+        let (leader_nonce, number, dirs, _) = leases.recalled(B, now);
         assert_eq!(dirs, [DIR]);
-        leases.forgotten(B, reign, number);
+        leases.forgotten(B, leader_nonce, number);
         assert_eq!(leases.known_until(changed, now), None);
     }
 
-    /// Invariant 4, the rest of it.
+    /// Invariant 4.
     #[test]
     fn a_late_request_gives_back_nothing_newer() {
         let now = Instant::now();
         let mut leases = leased(&[], now);
         let read = leases.now();
         assert!(leases.give((A, 7), &[DIR], read, now).is_some());
-        // Nor does an earlier question that is answered later make it older.
+        // An earlier request that is answered later does not make the lease older.
         assert!(leases.give((A, 5), &[DIR], read, now).is_some());
         leases.give_back((A, 6), &[DIR], now);
         let changed = change(&mut leases, DIR, now);
-        assert!(leases.known_until(changed, now).is_some(), "it uses what it was told since");
+        assert!(leases.known_until(changed, now).is_some(), "the session still uses the newer lease");
         assert_eq!(leases.recalled(A, now).2, [DIR]);
     }
 
@@ -579,30 +594,30 @@ mod tests {
     #[test]
     fn names_outlast_only_changes_of_ones_own() {
         let now = Instant::now();
-        // One batch, with commands of these.
-        let batch = |leases: &mut Leases, who: &[Option<SessionId>]| {
+        // Applies one batch with commands of these sessions.
+        let batch = |leases: &mut Leases, authors: &[Option<SessionId>]| {
             change(leases, DIR, now);
-            leases.touched(&who.iter().map(|who| (DIR, *who)).collect::<Vec<_>>());
+            leases.touched(&authors.iter().map(|authors| (DIR, *authors)).collect::<Vec<_>>());
         };
-        // Whether A is told that it was alone, if this is done while it changes the directory.
-        let told = |knew: &[SessionId], batches: &[&[Option<SessionId>]]| {
-            let mut leases = leased(knew, now);
+        // Whether A's change counts as the only one, if these batches are applied during its request.
+        let is_only_change = |holders: &[SessionId], batches: &[&[Option<SessionId>]]| {
+            let mut leases = leased(holders, now);
             leases.give_back((A, 2), &[DIR], now);
-            batches.iter().for_each(|who| batch(&mut leases, who));
-            assert!(!leases.is_undisturbed(A, DIR), "it is not answered yet");
+            batches.iter().for_each(|authors| batch(&mut leases, authors));
+            assert!(!leases.is_undisturbed(A, DIR), "the request is still in progress");
             leases.answered(A, &[DIR]);
-            let told = leases.is_undisturbed(A, DIR);
+            let is_only_change = leases.is_undisturbed(A, DIR);
             leases.told(A, &[DIR]);
             assert!(leases.own_changes.is_empty());
-            told
+            is_only_change
         };
-        assert!(told(&[A], &[&[Some(A)]]));
-        assert!(!told(&[], &[&[Some(A)]]), "it did not know before whether it was");
-        assert!(!told(&[A], &[&[Some(A), Some(B)]]), "in one batch");
-        assert!(!told(&[A], &[&[Some(A), None]]), "the namespace itself");
-        assert!(!told(&[A], &[&[Some(B)], &[Some(A)]]), "before");
-        assert!(!told(&[A], &[&[]]), "somebody, and not A");
-        // What is written a moment later is not told yet.
+        assert!(is_only_change(&[A], &[&[Some(A)]]));
+        assert!(!is_only_change(&[], &[&[Some(A)]]), "A had no lease");
+        assert!(!is_only_change(&[A], &[&[Some(A), Some(B)]]), "B changed it in the same batch");
+        assert!(!is_only_change(&[A], &[&[Some(A), None]]), "the namespace changed it too");
+        assert!(!is_only_change(&[A], &[&[Some(B)], &[Some(A)]]), "B changed it first");
+        assert!(!is_only_change(&[A], &[&[]]), "the change was not A's");
+        // A later change counts as soon as its write begins.
         let mut leases = leased(&[A], now);
         leases.give_back((A, 2), &[DIR], now);
         batch(&mut leases, &[Some(A)]);
@@ -610,7 +625,7 @@ mod tests {
         assert!(leases.is_undisturbed(A, DIR));
         leases.changing(&BTreeSet::from([DIR]), now);
         assert!(!leases.is_undisturbed(A, DIR));
-        // Two of its own, of which nobody says which came first.
+        // The order of two requests of the same session is unknown.
         let mut leases = leased(&[A], now);
         leases.give_back((A, 2), &[DIR], now);
         leases.give_back((A, 2), &[DIR], now);
@@ -621,13 +636,13 @@ mod tests {
         }
     }
 
-    /// What was looked at once does not keep out what is looked at now.
+    /// Old leases must not keep a session from leasing the inodes that it uses now.
     #[test]
     fn who_knows_too_much_begins_anew() {
         let now = Instant::now();
         let mut leases = leased(&[], now);
         let read = leases.now();
-        let all: Vec<Ino> = (0..MOST as u64).map(Ino).collect();
+        let all: Vec<Ino> = (0..MAX_LEASES as u64).map(Ino).collect();
         let first = leases.give((A, 1), &all, read, now);
         assert!(first.is_some() && !leases.has_room(A));
         let later = now + LEASE_COUNTED / 2;
@@ -643,20 +658,20 @@ mod tests {
         let now = Instant::now();
         let mut leases = leased(&[], now);
         let first = leases.give((A, 1), &[DIR, Ino(8)], leases.now(), now);
-        let lapsed = now + LEASE_COUNTED + BUSY;
+        let lapsed = now + LEASE_COUNTED + MAX_PAUSE;
         let changed = change(&mut leases, DIR, lapsed);
-        assert_eq!(leases.known_until(changed, lapsed), None, "nobody waits for a lapsed lease");
+        assert_eq!(leases.known_until(changed, lapsed), None, "no reply waits for a lapsed lease");
         assert_eq!(leases.renew(A, lapsed), None);
         assert_eq!(leases.give((A, 1), &[Ino(9)], changed, lapsed), None, "that would resume the others too");
-        let (reign, number, inodes, _) = leases.recalled(A, lapsed);
+        let (leader_nonce, number, inodes, _) = leases.recalled(A, lapsed);
         assert_eq!(inodes, [DIR]);
-        leases.forgotten(A, reign, number);
+        leases.forgotten(A, leader_nonce, number);
         assert!(first.is_some() && leases.renew(A, lapsed) == first);
         let changed = change(&mut leases, Ino(8), lapsed);
         assert_eq!(leases.known_until(changed, lapsed), Some(lapsed + LEASE_COUNTED));
     }
 
-    /// Whoever had none for a while is told so: its clock may have stood still.
+    /// The client cannot rely on its own clock to notice the expiry, because that clock may have stopped.
     #[test]
     fn leases_that_begin_anew_are_told_apart() {
         let now = Instant::now();
@@ -664,9 +679,9 @@ mod tests {
         let read = leases.now();
         let first = leases.give((A, 1), &[DIR], read, now);
         assert_eq!(leases.give((A, 1), &[Ino(8)], read, now + LEASE_COUNTED / 2), first);
-        assert_eq!(leases.renew(A, now + LEASE_COUNTED), first, "they go on");
+        assert_eq!(leases.renew(A, now + LEASE_COUNTED), first, "a renewal keeps the generation");
         let over = now + LEASE_COUNTED * 2 + LEASE_RESUMABLE;
-        assert_eq!(leases.renew(A, over), None, "there are none any more");
+        assert_eq!(leases.renew(A, over), None, "the leases have expired");
         let other = leases.give((A, 1), &[Ino(9)], read, over);
         assert!(other.is_some() && other != first);
         leases.begin(6);

@@ -1,14 +1,15 @@
-//! Where sessions hear that they are asked for something: nobody else is woken by that (`only_who_is_asked_is_woken`).
+//! Wakes the long poll of a session that has a recall or a glimpse, and not those of all sessions
+//! (`only_who_is_asked_is_woken`).
 
 use tokio::sync::watch;
 use wire::id::SessionId;
 
-/// Where there are more sessions some share one: who is woken looks what it is asked for.
-const BELLS: usize = 256;
+/// With more sessions than this, some share a channel. A long poll that is woken in vain waits again.
+const CHANNELS: usize = 256;
 
-/// See the module's head.
+/// The channels that wake the long polls, indexed by session number.
 #[derive(Debug)]
-pub struct Bells([watch::Sender<u64>; BELLS]);
+pub struct Bells([watch::Sender<u64>; CHANNELS]);
 
 impl Default for Bells {
     fn default() -> Self {
@@ -17,18 +18,18 @@ impl Default for Bells {
 }
 
 impl Bells {
-    fn of(&self, session: SessionId) -> &watch::Sender<u64> {
-        &self.0[session.0 as usize % BELLS]
+    fn channel(&self, session: SessionId) -> &watch::Sender<u64> {
+        &self.0[session.0 as usize % CHANNELS]
     }
 
-    /// Changes whenever the session is asked for something.
+    /// A receiver that changes at each notification of the session.
     pub fn hear(&self, session: SessionId) -> watch::Receiver<u64> {
-        self.of(session).subscribe()
+        self.channel(session).subscribe()
     }
 
-    /// There is something that the session is asked for.
+    /// Wakes the session's long poll.
     pub fn ring(&self, session: SessionId) {
-        self.of(session).send_modify(|n| *n += 1);
+        self.channel(session).send_modify(|n| *n += 1);
     }
 }
 
@@ -36,12 +37,11 @@ impl Bells {
 mod tests {
     use super::*;
 
-    /// See the module's head.
     #[test]
     fn only_who_is_asked_is_woken() {
-        let bells = Bells::default();
-        let [one, other] = [1, 2].map(|number| bells.hear(SessionId(number)));
-        bells.ring(SessionId(1));
+        let notifiers = Bells::default();
+        let [one, other] = [1, 2].map(|number| notifiers.hear(SessionId(number)));
+        notifiers.ring(SessionId(1));
         assert_eq!((one.has_changed().ok(), other.has_changed().ok()), (Some(true), Some(false)));
     }
 }

@@ -1,11 +1,16 @@
-//! When each session was heard last, and who is in somebody's way.
+//! The last renewal of each session, and the sessions that block other clients.
 //!
-//! 1. A session that is silent is given up when somebody needs what it has, not before, and not any more when nobody does; in the end
-//!    all the same, so that what the dead had open is freed (`sessions_are_given_up_for_somebody`).
-//! 2. One that has directories for itself that others need loses these and nothing else (`who_is_silent_loses_its_estates_first`).
-//! 3. Nobody becomes silent by time in which nobody could be heard (`sessions_outlive_a_leader_without_a_majority`).
-//! 4. An attempt to open a session that comes to this leader after a later one ends nothing (`namespace/tests`: `a_late_opening_ends_no_session`).
-//! 5. A list of open files that was made for an earlier reign does not count as having told (`namespace/tests`: `open_files_survive_a_restart`).
+//! 1. An unresponsive session is evicted only while another client waits for something that it holds. After a long
+//!    silence it is evicted anyway, so that the open files of dead clients are freed
+//!    (`sessions_are_given_up_for_somebody`).
+//! 2. An unresponsive session that blocks others only by its delegations loses only these
+//!    (`who_is_silent_loses_its_estates_first`).
+//! 3. Time in which the leader could accept no renewal makes no session unresponsive
+//!    (`sessions_outlive_a_leader_without_a_majority`).
+//! 4. An attempt to open a session that reaches this leader after a later attempt ends no session
+//!    (`a_late_opening_ends_no_session`).
+//! 5. A list of open files that was made for an earlier leader term does not count as the session's report
+//!    (`open_files_survive_a_restart`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,57 +21,59 @@ use wire::meta::{Attempt, SessionClass};
 
 use crate::config::Ttls;
 
-/// Longer than a call can be on its way.
-const ATTEMPTS_KEPT: Duration = Duration::from_secs(120);
+/// How long an attempt to open a session is remembered. No request is in flight for so long.
+const ATTEMPT_RETENTION: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy)]
-struct Live {
+struct LiveSession {
     class: SessionClass,
-    heard: Instant,
-    told: bool,
-    /// Until when somebody needs what it has.
-    needed: Option<Instant>,
-    /// The same of directories that it has for itself.
-    estates_needed: Option<Instant>,
+    /// The time of the last renewal.
+    renewed: Instant,
+    /// Whether this leader knows the files that the session has open.
+    has_reported_opens: bool,
+    /// The session is evicted if it is unresponsive before this time.
+    evict_until: Option<Instant>,
+    /// The session loses its delegations if it is unresponsive before this time.
+    revoke_until: Option<Instant>,
 }
 
-impl Live {
-    fn heard(class: SessionClass, heard: Instant, told: bool) -> Self {
-        Self { class, heard, told, needed: None, estates_needed: None }
+impl LiveSession {
+    fn new(class: SessionClass, renewed: Instant, has_reported_opens: bool) -> Self {
+        Self { class, renewed, has_reported_opens, evict_until: None, revoke_until: None }
     }
 }
 
-/// When a session was heard.
+/// The last renewal of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heard {
-    /// Which.
+    /// The session.
     pub session: SessionId,
-    /// Time since then.
+    /// The time since the renewal.
     pub ago: Duration,
-    /// Whether that was within its time to live.
+    /// Whether that time is less than the session's time to live.
     pub lives: bool,
 }
 
-/// Sessions that live.
+/// The sessions that have not ended.
 #[derive(Debug, Default)]
 pub struct Sessions {
     ttls: Ttls,
-    /// Of the map with which this reign began.
+    /// The epoch of the map with which this leader term began.
     since: MapEpoch,
-    live: HashMap<SessionId, Live>,
-    /// The latest of each mount, and when it came.
+    live: HashMap<SessionId, LiveSession>,
+    /// The latest attempt of each client to open a session, and its time of arrival.
     attempts: HashMap<NodeId, (Attempt, Instant)>,
 }
 
 impl Sessions {
-    /// None yet, in a reign that begins with this map.
+    /// An empty table for a leader term that begins with the map of epoch `since`.
     pub fn new(ttls: Ttls, since: MapEpoch) -> Self {
         Self { ttls, since, ..Self::default() }
     }
 
-    /// A mount wants a session. Whether no later attempt of the same process has come.
+    /// Records an attempt to open a session. Returns false if a later attempt of the same process has arrived.
     pub fn is_latest(&mut self, client: NodeId, attempt: Attempt, now: Instant) -> bool {
-        self.attempts.retain(|_, (_, came)| now < *came + ATTEMPTS_KEPT);
+        self.attempts.retain(|_, (_, arrived)| now < *arrived + ATTEMPT_RETENTION);
         let is_later =
             |(known, _): &(Attempt, Instant)| known.life == attempt.life && known.number > attempt.number;
         let is_latest = !self.attempts.get(&client).is_some_and(is_later);
@@ -76,127 +83,130 @@ impl Sessions {
         is_latest
     }
 
-    /// One that is known from before the start: it has a full time to live, and is asked what it
-    /// has open.
+    /// Adds a session that began before this leader term. It gets a full time to live, and must report its open files.
     pub fn known(&mut self, session: SessionId, class: SessionClass, now: Instant) {
-        self.live.insert(session, Live::heard(class, now, false));
+        self.live.insert(session, LiveSession::new(class, now, false));
     }
 
-    /// One that began now, with nothing open.
+    /// Adds a new session, which has no open files.
     pub fn began(&mut self, session: SessionId, class: SessionClass, now: Instant) {
-        self.live.insert(session, Live::heard(class, now, true));
+        self.live.insert(session, LiveSession::new(class, now, true));
     }
 
-    /// One is over.
+    /// Removes a session.
     pub fn ended(&mut self, session: SessionId) {
         self.live.remove(&session);
     }
 
-    /// Whether it lives.
+    /// Whether a session has begun and not ended.
     pub fn lives(&self, session: SessionId) -> bool {
         self.live.contains_key(&session)
     }
 
-    /// It was heard; `told` if it said what it has open, when it was asked with that map. Gives whether it has to be asked
-    /// for that, or nothing if it does not live.
-    pub fn renew(&mut self, session: SessionId, now: Instant, told: Option<MapEpoch>) -> Option<bool> {
+    /// Records a renewal. If it lists the open files, `reported_at` is the epoch of the map for which the client made
+    /// the list. Returns whether the session has yet to report its open files, or `None` if it has ended.
+    pub fn renew(&mut self, session: SessionId, now: Instant, reported_at: Option<MapEpoch>) -> Option<bool> {
         let live = self.live.get_mut(&session)?;
-        live.heard = now;
-        live.told |= told.is_some_and(|asked| asked >= self.since);
-        Some(!live.told)
+        live.renewed = now;
+        live.has_reported_opens |= reported_at.is_some_and(|epoch| epoch >= self.since);
+        Some(!live.has_reported_opens)
     }
 
-    /// Whether all have said what they have open.
+    /// Whether all sessions have reported their open files.
     pub fn all_told(&self) -> bool {
-        self.live.values().all(|live| live.told)
+        self.live.values().all(|live| live.has_reported_opens)
     }
 
-    /// The same, leaving out unresponsive sessions.
+    /// Whether all responsive sessions have reported their open files.
     pub fn have_responsive_told(&self, now: Instant) -> bool {
-        self.live.values().all(|live| live.told || self.is_late(live, now))
+        self.live.values().all(|live| live.has_reported_opens || self.is_past_ttl(live, now))
     }
 
-    /// Somebody needs what it has, until then.
+    /// Marks a session for eviction if it is unresponsive before `until`.
     pub fn need(&mut self, session: SessionId, until: Instant) {
         if let Some(live) = self.live.get_mut(&session) {
-            live.needed = live.needed.max(Some(until));
+            live.evict_until = live.evict_until.max(Some(until));
         }
     }
 
-    /// Somebody needs a directory that it has for itself, until then.
+    /// Marks a session for the loss of its delegations if it is unresponsive before `until`.
     pub fn need_estates(&mut self, session: SessionId, until: Instant) {
         if let Some(live) = self.live.get_mut(&session) {
-            live.estates_needed = live.estates_needed.max(Some(until));
+            live.revoke_until = live.revoke_until.max(Some(until));
         }
     }
 
-    /// Silent ones that have directories for themselves which somebody needs, each once for whoever said so.
+    /// Returns the unresponsive sessions that are marked for the loss of their delegations, and clears their marks.
     pub fn losing_estates(&mut self, now: Instant) -> Vec<SessionId> {
-        let mut losing = self.silent(now);
-        losing.retain(|session| {
-            let needed = self.live.get_mut(session).and_then(|live| live.estates_needed.take());
+        let mut revoked = self.silent(now);
+        revoked.retain(|session| {
+            let needed = self.live.get_mut(session).and_then(|live| live.revoke_until.take());
             needed.is_some_and(|until| until >= now)
         });
-        losing
+        revoked
     }
 
-    /// Somebody has to know what those have open that have not said so, until then.
+    /// Like [`Sessions::request_eviction`], for every session that has not reported its open files.
     pub fn need_untold(&mut self, until: Instant) {
-        for live in self.live.values_mut().filter(|live| !live.told) {
-            live.needed = live.needed.max(Some(until));
+        for live in self.live.values_mut().filter(|live| !live.has_reported_opens) {
+            live.evict_until = live.evict_until.max(Some(until));
         }
     }
 
-    /// Whether it is not heard for its time to live.
+    /// Whether a session has not been renewed for its time to live.
     pub fn is_silent(&self, session: SessionId, now: Instant) -> bool {
-        self.live.get(&session).is_some_and(|live| self.is_late(live, now))
+        self.live.get(&session).is_some_and(|live| self.is_past_ttl(live, now))
     }
 
-    /// All that are.
+    /// All sessions that have not been renewed for their time to live.
     pub fn silent(&self, now: Instant) -> Vec<SessionId> {
-        self.live.iter().filter(|(_, live)| self.is_late(live, now)).map(|(session, _)| *session).collect()
+        self.live
+            .iter()
+            .filter(|(_, live)| self.is_past_ttl(live, now))
+            .map(|(session, _)| *session)
+            .collect()
     }
 
-    fn is_late(&self, live: &Live, now: Instant) -> bool {
-        now.saturating_duration_since(live.heard) >= self.ttls.of(live.class)
+    fn is_past_ttl(&self, live: &LiveSession, now: Instant) -> bool {
+        now.saturating_duration_since(live.renewed) >= self.ttls.of(live.class)
     }
 
-    /// Those to be given up: silent, and somebody needs what they have, or silent for `longest`.
-    pub fn expired(&self, now: Instant, longest: Duration) -> Vec<SessionId> {
-        let late = |live: &Live| {
-            let needed = live.needed.is_some_and(|until| until >= now);
-            let forgotten = now.saturating_duration_since(live.heard) >= longest;
-            self.is_late(live, now) && (needed || forgotten)
+    /// The sessions to evict: the unresponsive ones that are marked, or have not been renewed for `max_silence`.
+    pub fn expired(&self, now: Instant, max_silence: Duration) -> Vec<SessionId> {
+        let is_due = |live: &LiveSession| {
+            let is_marked = live.evict_until.is_some_and(|until| until >= now);
+            let is_abandoned = now.saturating_duration_since(live.renewed) >= max_silence;
+            self.is_past_ttl(live, now) && (is_marked || is_abandoned)
         };
-        self.live.iter().filter(|(_, live)| late(live)).map(|(session, _)| *session).collect()
+        self.live.iter().filter(|(_, live)| is_due(live)).map(|(session, _)| *session).collect()
     }
 
-    /// Whether any is not heard for half of its time to live.
+    /// Whether any session has not been renewed for half of its time to live.
     pub fn is_any_missed(&self, now: Instant) -> bool {
-        self.live.values().any(|live| self.is_late(live, now + self.ttls.of(live.class) / 2))
+        self.live.values().any(|live| self.is_past_ttl(live, now + self.ttls.of(live.class) / 2))
     }
 
-    /// Nobody can be heard now: all have at least half of their time left.
+    /// Leaves every session at least half of its time to live, because the leader can accept no renewals now.
     pub fn reprieve(&mut self, now: Instant) {
         for live in self.live.values_mut() {
             let half = self.ttls.of(live.class) / 2;
-            live.heard += now.saturating_duration_since(live.heard).saturating_sub(half);
+            live.renewed += now.saturating_duration_since(live.renewed).saturating_sub(half);
         }
     }
 
-    /// This process stood still for that long: nobody could be heard.
+    /// Extends every session by the length of a stall of this process, in which it accepted no renewals.
     pub fn extend(&mut self, by: Duration) {
         for live in self.live.values_mut() {
-            live.heard += by;
+            live.renewed += by;
         }
     }
 
-    /// All, and when they were heard.
+    /// The last renewal of each session.
     pub fn heard(&self, now: Instant) -> Vec<Heard> {
-        let one = |(session, live): (&SessionId, &Live)| Heard {
+        let one = |(session, live): (&SessionId, &LiveSession)| Heard {
             session: *session,
-            ago: now.saturating_duration_since(live.heard),
-            lives: !self.is_late(live, now),
+            ago: now.saturating_duration_since(live.renewed),
+            lives: !self.is_past_ttl(live, now),
         };
         self.live.iter().map(one).collect()
     }
@@ -207,18 +217,18 @@ mod tests {
     use super::*;
 
     const TTL: Duration = Duration::from_secs(12);
-    const LONGEST: Duration = Duration::from_secs(3600);
+    const MAX_SILENCE: Duration = Duration::from_secs(3600);
     const STANDARD: SessionClass = SessionClass::Standard;
 
-    fn none() -> Sessions {
+    fn no_sessions() -> Sessions {
         Sessions::new(Ttls { standard: TTL, ha: Duration::from_secs(5) }, MapEpoch(1))
     }
 
-    /// A session lives for its time from the last renewal, longer when this process stood still.
+    /// The time to live counts from the last renewal, and a stall of this process extends it.
     #[test]
     fn sessions_expire_when_not_renewed() {
         let start = Instant::now();
-        let mut sessions = none();
+        let mut sessions = no_sessions();
         sessions.began(SessionId(1), STANDARD, start);
         sessions.began(SessionId(2), STANDARD, start);
         let later = start + Duration::from_secs(10);
@@ -227,31 +237,31 @@ mod tests {
             sessions.need(SessionId(session), soon(start));
         }
         assert_eq!(sessions.renew(SessionId(2), later, None), Some(false));
-        assert!(sessions.expired(later, LONGEST).is_empty());
-        let mut heard = sessions.heard(start + TTL);
-        heard.sort_by_key(|heard| heard.session);
-        let ago = |heard: &Heard| (heard.ago.as_secs(), heard.lives);
-        assert_eq!(heard.iter().map(ago).collect::<Vec<_>>(), [(12, false), (2, true)]);
+        assert!(sessions.expired(later, MAX_SILENCE).is_empty());
+        let mut renewals = sessions.heard(start + TTL);
+        renewals.sort_by_key(|renewal| renewal.session);
+        let ago = |renewal: &Heard| (renewal.ago.as_secs(), renewal.lives);
+        assert_eq!(renewals.iter().map(ago).collect::<Vec<_>>(), [(12, false), (2, true)]);
         sessions.began(SessionId(3), SessionClass::Ha, later);
         sessions.need(SessionId(3), soon(start));
-        assert_eq!(sessions.expired(start + TTL, LONGEST), [SessionId(1)]);
+        assert_eq!(sessions.expired(start + TTL, MAX_SILENCE), [SessionId(1)]);
         assert_eq!(
-            sessions.expired(later + Duration::from_secs(5), LONGEST).len(),
+            sessions.expired(later + Duration::from_secs(5), MAX_SILENCE).len(),
             2,
-            "its class has less time"
+            "the HA class has a shorter time to live"
         );
         sessions.ended(SessionId(3));
         sessions.extend(Duration::from_secs(1));
-        assert!(sessions.expired(start + TTL, LONGEST).is_empty());
+        assert!(sessions.expired(start + TTL, MAX_SILENCE).is_empty());
         sessions.ended(SessionId(1));
         assert_eq!(sessions.renew(SessionId(1), later, None), None);
     }
 
-    /// After a restart a session is asked what it has open until it says so.
+    /// After a restart, the leader asks a session for its open files until it reports them.
     #[test]
     fn known_sessions_are_asked() {
         let start = Instant::now();
-        let mut sessions = none();
+        let mut sessions = no_sessions();
         sessions.known(SessionId(1), STANDARD, start);
         assert!(!sessions.all_told());
         assert_eq!(sessions.renew(SessionId(1), start, None), Some(true));
@@ -263,41 +273,41 @@ mod tests {
     #[test]
     fn sessions_are_given_up_for_somebody() {
         let start = Instant::now();
-        let mut sessions = none();
+        let mut sessions = no_sessions();
         sessions.began(SessionId(1), STANDARD, start);
         let late = start + TTL * 2;
         let second = Duration::from_secs(1);
         assert!(sessions.is_silent(SessionId(1), late) && !sessions.is_silent(SessionId(1), start + second));
         assert_eq!(sessions.silent(late), [SessionId(1)]);
-        assert!(sessions.expired(late, LONGEST).is_empty());
+        assert!(sessions.expired(late, MAX_SILENCE).is_empty());
         sessions.need(SessionId(1), late + second);
-        assert_eq!(sessions.expired(late, LONGEST), [SessionId(1)]);
-        // Whoever needed it has gone.
-        assert!(sessions.expired(late + second * 2, LONGEST).is_empty());
+        assert_eq!(sessions.expired(late, MAX_SILENCE), [SessionId(1)]);
+        // The waiting client has left.
+        assert!(sessions.expired(late + second * 2, MAX_SILENCE).is_empty());
         sessions.need(SessionId(1), late + second);
         assert_eq!(sessions.renew(SessionId(1), late, None), Some(false));
-        assert!(sessions.expired(late, LONGEST).is_empty() && !sessions.is_silent(SessionId(1), late));
-        assert_eq!(sessions.expired(late + LONGEST, LONGEST), [SessionId(1)]);
+        assert!(sessions.expired(late, MAX_SILENCE).is_empty() && !sessions.is_silent(SessionId(1), late));
+        assert_eq!(sessions.expired(late + MAX_SILENCE, MAX_SILENCE), [SessionId(1)]);
         sessions.known(SessionId(2), STANDARD, start);
         sessions.need_untold(late);
-        assert_eq!(sessions.expired(late, LONGEST), [SessionId(2)], "what it has open nobody knows");
+        assert_eq!(sessions.expired(late, MAX_SILENCE), [SessionId(2)], "its open files are unknown");
     }
 
     /// Invariant 2.
     #[test]
     fn who_is_silent_loses_its_estates_first() {
         let start = Instant::now();
-        let mut sessions = none();
+        let mut sessions = no_sessions();
         sessions.began(SessionId(1), STANDARD, start);
         let (late, second) = (start + TTL * 2, Duration::from_secs(1));
-        assert!(sessions.losing_estates(late).is_empty(), "nobody needs them");
+        assert!(sessions.losing_estates(late).is_empty(), "no client waits for the delegations");
         sessions.need_estates(SessionId(1), late);
-        assert!(sessions.losing_estates(start + second).is_empty(), "it is heard");
-        assert!(sessions.expired(late, LONGEST).is_empty());
+        assert!(sessions.losing_estates(start + second).is_empty(), "the session is responsive");
+        assert!(sessions.expired(late, MAX_SILENCE).is_empty());
         assert_eq!(sessions.losing_estates(late), [SessionId(1)]);
-        assert!(sessions.losing_estates(late).is_empty(), "that was done");
+        assert!(sessions.losing_estates(late).is_empty(), "the mark is cleared");
         sessions.need_estates(SessionId(1), late);
-        assert!(sessions.losing_estates(late + second).is_empty(), "whoever needed them has gone");
+        assert!(sessions.losing_estates(late + second).is_empty(), "the mark has expired");
         assert!(sessions.lives(SessionId(1)));
     }
 }

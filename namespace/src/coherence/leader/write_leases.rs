@@ -1,6 +1,7 @@
-//! The leader's volatile state for write leases: who waits for one, and what it asks of the holders.
+//! The leader's volatile state for write leases: the queues of waiting requests, and the recalls and glimpses for
+//! holders.
 //!
-//! The holders are in the replicated state. A new leader starts with nothing here, because waiting clients ask again.
+//! The holders are in the replicated state. A new leader starts empty, because waiting clients repeat their requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -9,16 +10,16 @@ use tokio::sync::{Mutex, oneshot};
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{MAX_LEASE_BATCH, RecalledFor, Recalls, Written};
 
-/// The leader's questions to one session that it has not delivered yet.
+/// The recalls and glimpses that the leader has yet to deliver to one session.
 #[derive(Debug, Default)]
 struct Outbox {
     leases: BTreeMap<Ino, (DataVersion, RecalledFor)>,
     glimpses: BTreeMap<u64, Ino>,
-    /// See [`FileLeases::is_turn_of_locks`].
+    /// See [`WriteLeases::is_turn_of_locks`].
     is_turn_of_locks: bool,
 }
 
-/// See the module's documentation.
+/// The queue of each file, the outbox of each session, and the unanswered glimpses.
 #[derive(Debug, Default)]
 pub struct FileLeases {
     queues: HashMap<Ino, Weak<Mutex<()>>>,
@@ -45,13 +46,13 @@ impl FileLeases {
         queue
     }
 
-    /// Asks a session to release a grant.
+    /// Queues the recall of a grant.
     pub fn recall(&mut self, holder: SessionId, ino: Ino, grant: DataVersion, reason: RecalledFor) {
-        let asked = self.outboxes.entry(holder).or_default().leases.entry(ino).or_insert((grant, reason));
-        *asked = (grant, reason).max(*asked);
+        let queued = self.outboxes.entry(holder).or_default().leases.entry(ino).or_insert((grant, reason));
+        *queued = (grant, reason).max(*queued);
     }
 
-    /// Numbers a question to a session about its unflushed writes, for [`FileLeases::send_glimpse`].
+    /// Numbers a glimpse of a session's unflushed writes, for [`WriteLeases::send_glimpse`].
     pub fn new_glimpse(&mut self, holder: SessionId) -> (u64, oneshot::Receiver<Option<Written>>) {
         if self.awaited.len() == self.awaited.capacity() {
             self.forget_abandoned();
@@ -62,7 +63,7 @@ impl FileLeases {
         (self.glimpses, answered)
     }
 
-    /// Sends a question unless it is answered. A repeated question keeps its number, so a slow answer still counts.
+    /// Queues a glimpse unless it is answered. A repeated glimpse keeps its number, so a slow answer still counts.
     pub fn send_glimpse(&mut self, number: u64, ino: Ino) {
         if let Some((holder, _)) = self.awaited.get(&number) {
             self.outboxes.entry(*holder).or_default().glimpses.insert(number, ino);
@@ -86,14 +87,14 @@ impl FileLeases {
         }
     }
 
-    /// Alternates while a session has broken locks to give up, so that neither they nor the questions here starve.
+    /// Alternates while a session has broken locks to release, so that neither their recalls nor the outbox starve.
     pub fn is_turn_of_locks(&mut self, session: SessionId) -> bool {
         let outbox = self.outboxes.entry(session).or_default();
         outbox.is_turn_of_locks = !outbox.is_turn_of_locks;
         outbox.is_turn_of_locks
     }
 
-    /// Takes questions for a session, at most [`MAX_LEASE_BATCH`] of each kind.
+    /// Takes a session's recalls and glimpses, at most [`MAX_LEASE_BATCH`] of each.
     pub fn take(&mut self, session: SessionId) -> Recalls {
         let Some(outbox) = self.outboxes.get_mut(&session) else { return Recalls::default() };
         let leases = std::iter::from_fn(|| outbox.leases.pop_first()).take(MAX_LEASE_BATCH);
@@ -102,7 +103,7 @@ impl FileLeases {
         Recalls { leases, glimpses }
     }
 
-    /// Forgets a session. Whoever waits for its answer stops waiting.
+    /// Forgets a session. Requests that wait for its answer to a glimpse stop waiting.
     pub fn ended(&mut self, session: SessionId) {
         self.outboxes.remove(&session);
         self.awaited.retain(|_, (holder, _)| *holder != session);

@@ -9,17 +9,21 @@ use crate::coherence::replicated::locks;
 use crate::command::Op;
 use crate::sync::lock;
 
-/// Mounts that were told to give up locks and did not in time.
+/// Evicts the sessions that have not released a broken lock within `recall_grace`.
 pub(crate) async fn evict_for_broken_locks(coherence: &Coherence, now: Instant) {
     let grace = coherence.ctx.config.recall_grace;
-    let since = |told: &Instant| now.saturating_duration_since(*told);
+    let since = |recalled_at: &Instant| now.saturating_duration_since(*recalled_at);
     let due: Vec<SessionId> = {
         let recalls = lock(&coherence.leader.broken_locks);
-        recalls.iter().filter(|(_, told)| since(told) >= grace).map(|(session, _)| *session).collect()
+        recalls
+            .iter()
+            .filter(|(_, recalled_at)| since(recalled_at) >= grace)
+            .map(|(session, _)| *session)
+            .collect()
     };
     for session in due {
         match locks::recalls(&*coherence.ctx.db, session) {
-            Ok(left) if left.is_empty() => {
+            Ok(recalls) if recalls.is_empty() => {
                 lock(&coherence.leader.broken_locks).remove(&session);
                 continue;
             }
@@ -30,7 +34,7 @@ pub(crate) async fn evict_for_broken_locks(coherence: &Coherence, now: Instant) 
             }
         }
         coherence.ctx.metrics.session_expired();
-        warn!(%session, "a mount has not given up a lock that was broken: its session is ended");
+        warn!(%session, "evicting a session that has not released a broken lock");
         end(coherence, session).await;
     }
 }
@@ -42,24 +46,26 @@ async fn end(coherence: &Coherence, session: SessionId) {
     }
 }
 
+/// Revokes the delegations of unresponsive sessions, or evicts the sessions, as [`crate::coherence::leader::sessions`]
+/// decides.
 pub(crate) async fn evict_unresponsive(coherence: &Coherence, now: Instant) {
-    let are_missed = lock(&coherence.leader.sessions).is_any_missed(now);
-    if are_missed && coherence.ctx.log.read_lease().await.is_err() {
-        // It is this member that is cut off, and takes no renewals.
+    let is_any_overdue = lock(&coherence.leader.sessions).is_any_missed(now);
+    if is_any_overdue && coherence.ctx.log.read_lease().await.is_err() {
+        // This server has lost its quorum and accepts no renewals, so the sessions are not at fault.
         lock(&coherence.leader.sessions).reprieve(Instant::now());
         return;
     }
-    let losing = lock(&coherence.leader.sessions).losing_estates(now);
-    for session in losing {
-        info!(%session, "a session was not renewed in time: directories that were its own are everybody's");
+    let revoked = lock(&coherence.leader.sessions).losing_estates(now);
+    for session in revoked {
+        info!(%session, "revoking the delegations of a session that was not renewed in time");
         if let Err(status) = coherence.ctx.propose(Op::LoseEstates(session)).await {
-            // Who needs them says so again.
-            warn!(%session, %status, "could not take directories from a session");
+            // The waiting request marks the session again.
+            warn!(%session, %status, "could not revoke the delegations of a session");
         }
     }
     let expired = lock(&coherence.leader.sessions).expired(now, coherence.ctx.config.session_keep);
     for session in expired {
-        info!(%session, "a session was not renewed in time, and others need what it has: it is over");
+        info!(%session, "evicting a session that was not renewed in time");
         coherence.ctx.metrics.session_expired();
         end(coherence, session).await;
     }

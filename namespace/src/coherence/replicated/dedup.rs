@@ -1,9 +1,9 @@
-//! How far mounts have told what they did in their estates: when an answer is lost together with the session, the same steps are told in
-//! another one.
+//! The deduplication table: the last delegated step that each client has flushed. If a reply is lost together with the
+//! session, the client flushes the same steps again in a new session.
 //!
-//! 1. A step is taken or refused once (`an_answer_lost_with_the_session_repeats_nothing`).
-//! 2. A mount that says goodbye is forgotten, another life of it takes the place of the one before, and of more than [`MOST`] the one that
-//!    was silent for longest is forgotten (`tellers_are_forgotten`).
+//! 1. A step is applied or rejected once (`an_answer_lost_with_the_session_repeats_nothing`).
+//! 2. A clean unmount deletes the client's record, and a new incarnation replaces it. Beyond [`MAX_CLIENTS`] records,
+//!    the oldest is deleted (`tellers_are_forgotten`).
 
 use wire::id::{BootId, NodeId, SessionId};
 use wire::meta::MAX_STEPS;
@@ -13,58 +13,57 @@ use crate::store::records::{Session, Teller};
 use crate::store::{Read, keys};
 use crate::txn::{Do, Txn};
 
-/// Most mounts that are remembered.
+/// The most clients in the table.
 pub const MOST: usize = 4096;
 
-/// Steps that a mount tells, and what it had told before.
+/// A flush in progress, with the client's record from before it.
 #[derive(Debug)]
 pub struct Telling {
     client: NodeId,
-    /// The number of the first one.
+    /// The number of the flush's first step.
     first: u64,
-    before: Teller,
+    previous: Teller,
 }
 
 impl Telling {
-    /// A session tells steps, of which the first has this number.
-    pub fn begin(txn: &Txn<'_>, session: SessionId, life: BootId, first: u64) -> Do<Self> {
+    /// Starts a flush whose first step has the number `first`.
+    pub fn begin(txn: &Txn<'_>, session: SessionId, incarnation: BootId, first: u64) -> Do<Self> {
         if first == 0 || first.checked_add(MAX_STEPS as u64).is_none() {
             return Err(Status::Malformed.into());
         }
         let record: Session = txn.load(&keys::session(session))?.ok_or(Status::SessionGone)?;
         let known: Option<Teller> = txn.load(&keys::teller(record.client))?;
-        let before = match known {
-            Some(known) if known.life == life => known,
-            _ => Teller { life, upto: 0, refused: Vec::new(), at: txn.at },
+        let previous = match known {
+            Some(known) if known.life == incarnation => known,
+            _ => Teller { life: incarnation, upto: 0, refused: Vec::new(), at: txn.at },
         };
-        Ok(Self { client: record.client, first, before })
+        Ok(Self { client: record.client, first, previous })
     }
 
-    /// What came of one of the steps when it was told before, if it was.
+    /// The result of the step at this index of the flush, if an earlier flush has applied or rejected it.
     pub fn answer(&self, number: u32) -> Option<Result<(), FsError>> {
         let step = self.first + u64::from(number);
-        if step > self.before.upto {
+        if step > self.previous.upto {
             return None;
         }
-        let refused = self.before.refused.iter().find(|(refused, _)| *refused == step);
-        Some(refused.map_or(Ok(()), |(_, error)| Err(*error)))
+        let rejected = self.previous.refused.iter().find(|(rejected, _)| *rejected == step);
+        Some(rejected.map_or(Ok(()), |(_, error)| Err(*error)))
     }
 
-    /// Notes that so many steps were told, and which of them could not be taken.
+    /// Records the count of flushed steps, and those that were rejected.
     pub fn end(self, txn: &mut Txn<'_>, steps: usize, failures: &[(u32, FsError)]) -> Do<()> {
         let key = keys::teller(self.client);
         if txn.get(&key)?.is_none() {
-            txn.make_room(keys::TELLERS, MOST, |teller: Teller| teller.at)?;
+            txn.make_room(keys::TELLERS, MOST, |record: Teller| record.at)?;
         }
-        let upto = self.before.upto.max(self.first - 1 + steps as u64);
+        let upto = self.previous.upto.max(self.first - 1 + steps as u64);
         let step = |number: u32| self.first + u64::from(number);
-        let refused = failures.iter().map(|(number, error)| (step(*number), *error)).collect();
-        let teller = Teller { life: self.before.life, upto, refused, at: txn.at };
-        txn.put(key, &teller)
+        let rejected = failures.iter().map(|(number, error)| (step(*number), *error)).collect();
+        txn.put(key, &Teller { life: self.previous.life, upto, refused: rejected, at: txn.at })
     }
 }
 
-/// A mount has told all, and is gone.
+/// Deletes the record of a client that has flushed everything and unmounted.
 pub fn forget(txn: &mut Txn<'_>, client: NodeId) {
     txn.delete(keys::teller(client));
 }

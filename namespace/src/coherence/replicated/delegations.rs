@@ -1,17 +1,20 @@
-//! Estates: directories that belong to one session for a while, with all that it makes in them (`docs/internals/caching.md`).
+//! Directory write delegations. A delegated directory, and everything that its holder creates in it, belongs to one
+//! session for a while (`docs/internals/caching.md`).
 //!
-//! 1. Nobody but its session changes an estate or a name in it (`an_estate_is_changed_by_its_session_only`).
-//! 2. What was done there is told later and in order. Each step is taken wholly or not at all, and one that was taken is not taken again, in whatever
-//!    session it is told (`what_was_done_is_told_once`; [`crate::coherence::replicated::dedup`]).
-//! 3. Numbers of inodes that a mount was given are given to nobody else (`numbers_given_ahead_are_given_once`).
-//! 4. Who is not heard may lose its estates and nothing else. What it has done there undoes nothing that others have done since
-//!    (`a_silent_session_loses_only_its_estates`).
-//! 5. What was written to a small file takes the place of nothing that others have written, or are about to, and where it is lost the file takes
-//!    no other one's place (`what_was_written_is_told_without_harm`).
-//! 6. What comes late and can't have its name gets another one beside it: who has made it may have removed what it is a copy of
-//!    (`what_cannot_have_its_name_is_set_aside`).
+//! A step is *late* if its session has ended or lost its delegations between the step and its flush.
 //!
-//! What is made in an estate is nobody else's because nobody else can have found it: no record says so.
+//! 1. Only the holder changes a delegated directory or its entries (`an_estate_is_changed_by_its_session_only`).
+//! 2. The holder flushes its steps later and in order. Each step is applied atomically and at most once, in whatever
+//!    session it is flushed (`what_was_done_is_told_once`; [`crate::coherence::replicated::dedup`]).
+//! 3. An inode number that a client has reserved is allocated to no other inode (`numbers_given_ahead_are_given_once`).
+//! 4. An unresponsive session can lose its delegations and keep everything else. Its late steps undo nothing that other
+//!    clients have done since (`a_silent_session_loses_only_its_estates`).
+//! 5. A delegated write to a small file replaces no data that other clients have written or are about to write. If the
+//!    write is lost, the file replaces no other file (`what_was_written_is_told_without_harm`).
+//! 6. A late step that cannot create its entry creates one with another name, because the program may have deleted the
+//!    source of a copy (`what_cannot_have_its_name_is_set_aside`).
+//!
+//! Inodes that the holder creates need no record of their own, because no other client can have looked them up.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,61 +39,62 @@ use crate::tree::replicated::inline_data::{self, Brought};
 use crate::tree::replicated::{files, flags, inode_numbers, lost_found, rename, trash, usage};
 use crate::txn::{Do, Txn};
 
-/// Most estates of all sessions.
-const MOST: usize = 4096;
-/// Nanoseconds of a second.
+/// The most delegations of all sessions together.
+const MAX_DELEGATIONS: usize = 4096;
+/// The nanoseconds in a second.
 const SECOND_NS: u32 = 1_000_000_000;
 
-/// Who has which.
+/// The holder of each delegated directory.
 ///
 /// # Errors
-/// If the state can't be read.
+/// The state cannot be read.
 pub fn read(state: &(impl Read + ?Sized)) -> Result<Estates, Error> {
-    let mut estates = Estates::new();
+    let mut delegations = Estates::new();
     for (key, holder) in state.all(keys::ESTATES)? {
         let dir = keys::first(&key).map(Ino).ok_or_else(|| Error::Corrupt {
             key: key.escape_ascii().to_string(),
-            detail: "it names no directory".to_owned(),
+            detail: "the key has no inode number".to_owned(),
         })?;
-        estates.insert(dir, decode(&key, &holder)?);
+        delegations.insert(dir, decode(&key, &holder)?);
     }
-    Ok(estates)
+    Ok(delegations)
 }
 
-/// How many inodes may have been made in estates that nobody knows of, if this session has one.
-fn unseen(estates: &Estates, session: SessionId) -> u64 {
-    let others: BTreeSet<_> = estates.values().filter(|holder| **holder != session).collect();
+/// The most inodes that the holders of delegations, including this session, can create without a flush.
+fn max_unflushed_inodes(delegations: &Estates, session: SessionId) -> u64 {
+    let others: BTreeSet<_> = delegations.values().filter(|holder| **holder != session).collect();
     (others.len() as u64 + 1) * MAX_UNTOLD as u64
 }
 
-/// A session asks for a directory. What may get names by itself, as one that has a trash, belongs to nobody; nor does one where limits are near.
-pub fn take(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, numbers: u32) -> Do<FsReply> {
+/// Delegates a directory to a session, or replies with only its attributes. A directory is not delegated if the
+/// namespace may add entries to it, as for a trash, or if a quota is nearly used up.
+pub fn take(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve: u32) -> Do<FsReply> {
     let inode = txn.live_dir(dir)?;
     let holder = txn.estates.get(&dir).copied();
-    let unseen = unseen(&txn.estates, session);
-    let is_refused = holder.is_some_and(|holder| holder != session)
-        || (holder.is_none() && txn.estates.len() >= MOST)
+    let unflushed = max_unflushed_inodes(&txn.estates, session);
+    let is_denied = holder.is_some_and(|holder| holder != session)
+        || (holder.is_none() && txn.estates.len() >= MAX_DELEGATIONS)
         || inode.size > MAX_ESTATE_NAMES
         || txn.trashes.contains_key(&dir)
         || trash::is_in_trash(txn, dir)?
         || flags::any_in(txn, dir)?
-        || usage::is_scarce(txn, &BTreeSet::from([dir]), &BTreeSet::from([uid]), unseen)?;
-    if is_refused {
+        || usage::is_scarce(txn, &BTreeSet::from([dir]), &BTreeSet::from([uid]), unflushed)?;
+    if is_denied {
         return Ok(FsReply::Attr(inode.attr(dir)));
     }
     Arc::make_mut(&mut txn.estates).insert(dir, session);
     txn.put(keys::estate(dir), &session)?;
-    // As if it had changed: who knows it without asking has to forget it.
+    // Writing the inode recalls the read leases on it.
     txn.put_inode(dir, &inode)?;
     Ok(FsReply::Estate {
         attr: inode.attr(dir),
         at: txn.at,
-        numbers: inode_numbers::give_ahead(txn, session, numbers.min(MAX_NUMBERS))?,
+        numbers: inode_numbers::give_ahead(txn, session, reserve.min(MAX_NUMBERS))?,
         only_for: usage::limits_users(txn)?.then_some(uid),
     })
 }
 
-/// A session does not have a directory for itself, or not any more.
+/// Releases a delegation, if the session holds it.
 pub fn give(txn: &mut Txn<'_>, session: SessionId, dir: Ino) -> FsReply {
     if txn.estates.get(&dir) == Some(&session) {
         forget_delegation(txn, dir);
@@ -98,10 +102,10 @@ pub fn give(txn: &mut Txn<'_>, session: SessionId, dir: Ino) -> FsReply {
     FsReply::Done
 }
 
-/// A session is over: what it had is everybody's.
+/// Removes all delegations of a session, and records the time.
 pub fn end(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
-    let had = txn.estates.iter().filter(|(_, holder)| **holder == session);
-    let dirs: Vec<Ino> = had.map(|(dir, _)| *dir).collect();
+    let held = txn.estates.iter().filter(|(_, holder)| **holder == session);
+    let dirs: Vec<Ino> = held.map(|(dir, _)| *dir).collect();
     if dirs.is_empty() {
         return Ok(());
     }
@@ -110,7 +114,7 @@ pub fn end(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
     txn.put(keys::ESTATES_LOST.to_vec(), &now)
 }
 
-/// A session is not heard, and others need what it has for itself: all of that is everybody's. Steps that it took before come late.
+/// Revokes all delegations of an unresponsive session. The steps that it has not flushed become late.
 pub fn lose(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
     if txn.estates.values().any(|holder| *holder == session) {
         end(txn, session)?;
@@ -120,30 +124,30 @@ pub fn lose(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
     Ok(())
 }
 
-/// Refuses a command that has changed what belongs to another session, which is to be asked for it.
-/// `before`: who had which before it, since one that it has removed is nobody's by now.
-pub fn guard(txn: &mut Txn<'_>, before: &Estates, who: Option<SessionId>, op: &Op) -> Do<()> {
+/// Rejects a command that has changed a directory delegated to another session, and has that delegation recalled.
+/// `before` has the holders before the command, because removing a directory also removes its delegation.
+pub fn guard(txn: &mut Txn<'_>, before: &Estates, caller: Option<SessionId>, op: &Op) -> Do<()> {
     if before.is_empty() || !matches!(op, Op::Fs(_) | Op::Discard { .. }) {
         return Ok(());
     }
-    let is_anothers = |dir: &Ino| before.get(dir).is_some_and(|holder| Some(*holder) != who);
-    let anothers: Vec<Ino> = txn.changed().filter(is_anothers).collect();
-    if anothers.is_empty() {
+    let is_foreign = |dir: &Ino| before.get(dir).is_some_and(|holder| Some(*holder) != caller);
+    let foreign: Vec<Ino> = txn.changed().filter(is_foreign).collect();
+    if foreign.is_empty() {
         return Ok(());
     }
-    txn.wanted.extend(anothers);
+    txn.wanted.extend(foreign);
     Err(Status::Busy.into())
 }
 
-/// Takes the steps that a mount has taken in its estates. `telling`: which they are, where that was said.
+/// Applies the steps of a flush. `flush` numbers them for deduplication, and is `None` for a legacy request.
 pub fn follow(
     txn: &mut Txn<'_>,
     session: SessionId,
-    telling: Option<Telling>,
+    flush: Option<Telling>,
     steps: &[Step],
-    numbers: u32,
+    reserve: u32,
 ) -> Do<FsReply> {
-    // Every member takes what is in the log: nothing there may be more than it can reckon with.
+    // Every server applies the log, so a command must not hold values that would overflow.
     if steps.len() > MAX_STEPS || steps.iter().any(|step| step.at.nanos >= SECOND_NS) {
         return Err(Status::Malformed.into());
     }
@@ -153,15 +157,15 @@ pub fn follow(
     let (mut parents, mut users) = (BTreeSet::new(), BTreeSet::new());
     let mut used = BTreeSet::new();
     for (number, step) in (0..).zip(steps) {
-        // By the clock of this service, as who led then had it: the mount has shown these times already.
+        // The client has already shown this time to programs. It is the client's estimate of the leader's clock.
         txn.at = step.at;
         let is_late = step.session != session || lost.is_some_and(|lost| step.at <= lost);
-        let done = match telling.as_ref().and_then(|telling| telling.answer(number)) {
+        let done = match flush.as_ref().and_then(|flush| flush.answer(number)) {
             None => {
-                let done = txn.step(|txn| take_step(txn, session, step, is_late))?;
+                let done = txn.step(|txn| apply_step(txn, session, step, is_late))?;
                 match (&done, &step.deed) {
-                    (Err(_), Deed::Write { ino, .. }) => leave_to_others(txn, *ino, now)?,
-                    (Err(Status::Fs(_)), _) if is_late => set_aside(txn, session, step)?,
+                    (Err(_), Deed::Write { ino, .. }) => mark_write_lost(txn, *ino, now)?,
+                    (Err(Status::Fs(_)), _) if is_late => apply_with_lost_name(txn, session, step)?,
                     _ => {}
                 }
                 done
@@ -181,28 +185,28 @@ pub fn follow(
         {
             parents.insert(*parent);
             users.insert(new.uid);
-            // Also where it could not be made: the mount has given it up.
+            // The client does not use the number again, even if the step has failed.
             used.insert(*ino);
         }
     }
     txn.at = now;
-    if let Some(telling) = telling {
-        telling.end(txn, steps.len(), &failures)?;
+    if let Some(flush) = flush {
+        flush.end(txn, steps.len(), &failures)?;
     }
-    // What these steps have made is counted after them.
-    let unseen = unseen(&txn.estates, session) + steps.len() as u64;
-    let is_scarce = usage::is_scarce(txn, &parents, &users, unseen)?;
+    // The usage totals include the inodes of these steps only after the command.
+    let unflushed = max_unflushed_inodes(&txn.estates, session) + steps.len() as u64;
+    let is_near_quota = usage::is_scarce(txn, &parents, &users, unflushed)?;
     inode_numbers::use_up(txn, session, used)?;
-    let numbers = inode_numbers::give_ahead(txn, session, numbers.min(MAX_NUMBERS))?;
-    Ok(FsReply::Followed { at: now, numbers, layouts, failures, is_scarce })
+    let reserved = inode_numbers::give_ahead(txn, session, reserve.min(MAX_NUMBERS))?;
+    Ok(FsReply::Followed { at: now, numbers: reserved, layouts, failures, is_scarce: is_near_quota })
 }
 
-/// Whether others have changed an inode since a step was taken `at` that time.
-fn is_anothers(txn: &Txn<'_>, at: Timestamp, ino: Ino) -> Do<bool> {
-    /// What was done by the step itself, and by others of the same moment, is a little later.
-    const MOMENT_NS: u32 = 1_000_000;
+/// Whether another client has changed an inode since the step at time `at`.
+fn changed_since(txn: &Txn<'_>, at: Timestamp, ino: Ino) -> Do<bool> {
+    /// The step itself, and other steps of the same moment, leave a ctime that is slightly later than `at`.
+    const TOLERANCE_NS: u32 = 1_000_000;
     let Timestamp { secs, nanos } = at;
-    let until = match nanos + MOMENT_NS {
+    let until = match nanos + TOLERANCE_NS {
         nanos @ ..SECOND_NS => Timestamp { secs, nanos },
         nanos => Timestamp { secs: secs.saturating_add(1), nanos: nanos - SECOND_NS },
     };
@@ -210,17 +214,17 @@ fn is_anothers(txn: &Txn<'_>, at: Timestamp, ino: Ino) -> Do<bool> {
     Ok(inode.is_some_and(|inode| inode.ctime > until))
 }
 
-/// Takes one; where the bytes of a file go that was made and is open. `is_late`: the directory was others', too, since it was taken, as its session
-/// is over or has lost its estates.
-fn take_step(
+/// Applies one step. Returns the layout of a file that it creates and leaves open. If the step `is_late`, other clients
+/// may have used the directory since.
+fn apply_step(
     txn: &mut Txn<'_>,
     session: SessionId,
     step: &Step,
     is_late: bool,
 ) -> Do<Option<(Ino, FileLayout)>> {
-    let untouched = |txn: &Txn<'_>, ino: Ino| -> Do<()> {
+    let check_unchanged = |txn: &Txn<'_>, ino: Ino| -> Do<()> {
         let is_theirs =
-            is_late && (is_anothers(txn, step.at, ino)? || inline_data::others_write(txn, session, ino)?);
+            is_late && (changed_since(txn, step.at, ino)? || inline_data::others_write(txn, session, ino)?);
         if is_theirs { Err(FsError::Stale.into()) } else { Ok(()) }
     };
     flags::check_delegated(txn, &step.deed)?;
@@ -247,25 +251,25 @@ fn take_step(
             }
         }
         Deed::Unlink { parent, name, ino } => {
-            if stands_for(txn, *parent, name, *ino)? {
-                untouched(txn, *ino)?;
+            if entry_refers_to(txn, *parent, name, *ino)? {
+                check_unchanged(txn, *ino)?;
                 dirs::unlink(txn, *parent, name)?;
             }
         }
         Deed::Rmdir { parent, name, ino } => {
-            if stands_for(txn, *parent, name, *ino)? {
-                untouched(txn, *ino)?;
+            if entry_refers_to(txn, *parent, name, *ino)? {
+                check_unchanged(txn, *ino)?;
                 dirs::rmdir(txn, *parent, name)?;
             }
         }
         Deed::Rename { parent, name, ino, new_parent, new_name } => {
-            if stands_for(txn, *parent, name, *ino)? {
-                untouched(txn, *ino)?;
+            if entry_refers_to(txn, *parent, name, *ino)? {
+                check_unchanged(txn, *ino)?;
                 if let Some(replaced) = txn.entry(*new_parent, new_name)? {
-                    untouched(txn, replaced.ino)?;
+                    check_unchanged(txn, replaced.ino)?;
                 }
                 rename::rename(txn, (*parent, name), (*new_parent, new_name), RenameMode::Replace)?;
-            } else if !stands_for(txn, *new_parent, new_name, *ino)? {
+            } else if !entry_refers_to(txn, *new_parent, new_name, *ino)? {
                 return Err(FsError::NotFound.into());
             }
         }
@@ -273,8 +277,8 @@ fn take_step(
             if changes.size.is_some() {
                 return Err(Status::Malformed.into());
             }
-            // What others have set since came later.
-            if !(is_late && is_anothers(txn, step.at, *ino)?) {
+            // Attributes that other clients have set since are newer, and stay.
+            if !(is_late && changed_since(txn, step.at, *ino)?) {
                 files::set_attr(txn, session, *ino, changes)?;
             }
         }
@@ -282,8 +286,8 @@ fn take_step(
             files::close_for_write(txn, session, *ino)?;
         }
         Deed::Link { parent, name, ino } => {
-            if !stands_for(txn, *parent, name, *ino)? {
-                untouched(txn, *ino)?;
+            if !entry_refers_to(txn, *parent, name, *ino)? {
+                check_unchanged(txn, *ino)?;
                 dirs::link(txn, session, *ino, *parent, name)?;
             }
         }
@@ -292,57 +296,58 @@ fn take_step(
                 dirs::mknod(txn, *parent, name, new, *kind, 0)?;
             }
         }
-        Deed::Write { ino, content, of, mtime } => {
-            // Exactly: who has written by a clock that is behind has hardly moved it.
-            if is_late && txn.inode(*ino)?.ctime != *of {
+        Deed::Write { ino, content: data, of: base_ctime, mtime } => {
+            // The comparison has no tolerance, because a writer with a slow clock barely advances the ctime.
+            if is_late && txn.inode(*ino)?.ctime != *base_ctime {
                 return Err(FsError::Stale.into());
             }
-            write(txn, session, *ino, content, *mtime)?;
+            write(txn, session, *ino, data, *mtime)?;
         }
     }
     Ok(None)
 }
 
-/// Gives what a refused step was to give a name another one, see [`Deed::set_aside`]: in the same directory, or in `/lost+found` if others have
-/// removed that or made it immutable.
-fn set_aside(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<()> {
-    let Some(mut deed) = step.deed.set_aside() else { return Ok(()) };
+/// Applies a rejected step under another name, see [`DelegatedOp::with_lost_name`]. The entry goes into the same
+/// directory, or into `/lost+found` if another client has removed the directory or made it immutable.
+fn apply_with_lost_name(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<()> {
+    let Some(mut op) = step.deed.set_aside() else { return Ok(()) };
     let done = txn.step(|txn| {
         if let Deed::Create { parent, .. }
         | Deed::Mkdir { parent, .. }
         | Deed::Symlink { parent, .. }
-        | Deed::Link { parent, .. } = &mut deed
+        | Deed::Link { parent, .. } = &mut op
             && (txn.load::<Inode>(&keys::inode(*parent))?.is_none_or(|dir| dir.nlink == 0)
                 || flags::of_number(txn, *parent)?.immutable)
         {
             lost_found::make_lost_found(txn)?;
             *parent = lost_found::lost_found(txn)?.ok_or(FsError::NotFound)?;
         }
-        take_step(txn, session, &Step { deed, ..*step }, false)
+        apply_step(txn, session, &Step { deed: op, ..*step }, false)
     })?;
     match done {
-        // Others have removed it; or it is a directory, which keeps the name that it has.
+        // Another client has removed the inode, or it is a directory, which keeps its present name.
         Ok(_) | Err(Status::Fs(_)) => Ok(()),
         Err(status) => Err(status.into()),
     }
 }
 
-/// Keeps what was written to a small file, unless others are writing to it.
+/// Stores a delegated write as inline data, unless another session writes to the file.
 fn write(txn: &mut Txn<'_>, session: SessionId, ino: Ino, bytes: &Bytes, mtime: Timestamp) -> Do<()> {
     if mtime.nanos >= SECOND_NS {
         return Err(FsError::Invalid.into());
     }
-    let of = txn.inode(ino)?.ctime;
-    match inline_data::keep(txn, session, ino, &Brought { bytes, of, mtime, then: None, closes: false })? {
+    let base_ctime = txn.inode(ino)?.ctime;
+    let write = Brought { bytes, of: base_ctime, mtime, then: None, closes: false };
+    match inline_data::keep(txn, session, ino, &write)? {
         FsReply::Attr(_) => Ok(()),
         _ => Err(FsError::Stale.into()),
     }
 }
 
-/// What was written to a file is lost. It counts as changed by others from now on, so that what was done to it later is not done either: it would
-/// take the place of another one without its content.
-fn leave_to_others(txn: &mut Txn<'_>, ino: Ino, now: Timestamp) -> Do<()> {
-    // File flags refuse those later operations anyway.
+/// Marks a file whose delegated write is lost as changed by another client. Later steps on the file are then rejected
+/// too: a rename would replace another file with one that lacks its data.
+fn mark_write_lost(txn: &mut Txn<'_>, ino: Ino, now: Timestamp) -> Do<()> {
+    // File flags reject those later steps anyway.
     if let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))?
         && !flags::of(txn, ino, &inode)?.any()
     {
@@ -352,8 +357,8 @@ fn leave_to_others(txn: &mut Txn<'_>, ino: Ino, now: Timestamp) -> Do<()> {
     Ok(())
 }
 
-/// One that was taken when it was told in a session that is over: what others have done since stays, and only what belongs to a session is done in
-/// this one. Where the bytes of a file go that was made and is open.
+/// Handles a step that an earlier session has already flushed. It repeats only the grant or release of the write lease,
+/// which belongs to the session. Returns the layout of a file that the step creates and leaves open.
 fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<(Ino, FileLayout)>> {
     match &step.deed {
         Deed::Create { parent, ino, is_open: true, .. } => {
@@ -361,10 +366,11 @@ fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<
                 write_leases::grant_to_creator(txn, session, *ino, &mut inode)?;
                 return Ok(Some((*ino, inode.layout)));
             }
-            // Removed by others since. Who writes to it learns that as with any file: when its bytes have gone somewhere, and that is reported.
+            // Another client has removed the file. As with any file, the writer learns that at its next attribute
+            // flush.
             let dir: Option<Inode> = txn.load(&keys::inode(*parent))?;
-            let said = dir.map(|dir| dir.layout).unwrap_or_default();
-            Ok(Some((*ino, dirs::layout_of(txn, *ino, said))))
+            let template = dir.map(|dir| dir.layout).unwrap_or_default();
+            Ok(Some((*ino, dirs::layout_of(txn, *ino, template))))
         }
         Deed::Close { ino } => {
             files::close_for_write(txn, session, *ino)?;
@@ -374,6 +380,6 @@ fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<
     }
 }
 
-fn stands_for(txn: &Txn<'_>, parent: Ino, name: &Name, ino: Ino) -> Do<bool> {
+fn entry_refers_to(txn: &Txn<'_>, parent: Ino, name: &Name, ino: Ino) -> Do<bool> {
     Ok(txn.entry(parent, name)?.is_some_and(|entry| entry.ino == ino))
 }

@@ -1,20 +1,21 @@
-//! Locks on files, of all mounts.
+//! The file locks of all sessions.
 //!
 //! ```text
-//! L ino kind       -> who holds what, in order of the first byte
+//! L ino kind       -> the locks, in the order of their first bytes
 //! H session ino    -> the session holds locks on the inode
-//! B session ino    -> open files of the session of which a lock on the inode was broken, and that hold it still
+//! B session ino    -> the session's open files that still hold a broken lock on the inode
 //! ```
-//! 1. Locks of different owners that exclude each other do not overlap, and what one owner holds of a kind on a file
-//!    never overlaps itself (`locks_match_the_model`).
-//! 2. Taking a lock replaces what its owner held of those bytes, in one step or not at all; of `flock` what it held goes
-//!    first, as on Linux, so that two that share a lock and both want it alone do not wait for each other for ever
+//!
+//! 1. Conflicting locks of different owners never overlap. Neither do one owner's locks of the same kind on a file
 //!    (`locks_match_the_model`).
-//! 3. A later grant has a higher generation, over all files (`generations_grow`).
-//! 4. Who takes a lock is told the map by which its former holders are blocked (`a_grant_names_the_map`).
-//! 5. With its session a lock is gone (`locks_match_the_model`); sessions that ended hold none, which [`crate::fsck::scan`] checks.
-//! 6. An open file of which a lock was broken gets no more locks, and keeps what it has until it gives all of it up or its session ends:
-//!    nobody takes over before nothing more can come through it (`a_broken_lock_is_held_until_its_file_gives_it_up`).
+//! 2. A new lock atomically replaces its owner's locks on the same bytes. For `flock`, the old lock is released first,
+//!    as on Linux, so that two readers that both upgrade do not deadlock (`locks_match_the_model`).
+//! 3. A later grant has a higher generation, across all files (`generations_grow`).
+//! 4. A grant names the map that blocks the former holders of the lock (`a_grant_names_the_map`).
+//! 5. The end of a session releases its locks (`locks_match_the_model`). [`crate::fsck::scan`] checks this too.
+//! 6. An open file with a broken lock gets no more locks. It keeps its locks until it releases them all or its session
+//!    ends, so no other client takes over while it can still write
+//!    (`a_broken_lock_is_held_until_its_file_gives_it_up`).
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,7 @@ use crate::txn::{Do, Txn, load};
 
 const KINDS: [LockKind; 2] = [LockKind::Flock, LockKind::Range];
 
-/// Who holds a lock, in the whole cluster.
+/// Identifies the owner of a lock in the whole cluster.
 pub type Holder = (SessionId, LockOwner);
 
 fn holder(lock: &LockHeld) -> Holder {
@@ -40,53 +41,56 @@ fn holder(lock: &LockHeld) -> Holder {
 /// The locks of a kind on a file.
 ///
 /// # Errors
-/// If the disk fails or the record is not one.
+/// The state cannot be read.
 pub fn held(state: &(impl Read + ?Sized), ino: Ino, kind: LockKind) -> Result<Vec<LockHeld>, Error> {
     Ok(load(state, &keys::locks(ino, kind))?.unwrap_or_default())
 }
 
-/// Those that are in the way of somebody's wish.
+/// The locks of other owners that conflict with a request.
 pub fn in_the_way<'a>(
     held: &'a [LockHeld],
-    who: Holder,
-    wish: &LockWish,
+    owner_id: Holder,
+    request: &LockWish,
 ) -> impl Iterator<Item = &'a LockHeld> {
-    let (range, mode) = (wish.range, wish.mode);
-    held.iter()
-        .filter(move |lock| holder(lock) != who && lock.range.overlaps(range) && lock.mode.excludes(mode))
+    let (range, mode) = (request.range, request.mode);
+    held.iter().filter(move |lock| {
+        holder(lock) != owner_id && lock.range.overlaps(range) && lock.mode.excludes(mode)
+    })
 }
 
-/// Takes a range away from an owner; whether it had any of it.
-fn give_up(held: &mut Vec<LockHeld>, who: Holder, range: LockRange) -> bool {
+/// Removes a range from an owner's locks. Returns whether the owner held any of it.
+fn remove_range(held: &mut Vec<LockHeld>, owner_id: Holder, range: LockRange) -> bool {
     let mut any = false;
-    let mut left = Vec::with_capacity(held.len() + 1);
+    let mut remaining = Vec::with_capacity(held.len() + 1);
     for lock in held.drain(..) {
-        if holder(&lock) != who || !lock.range.overlaps(range) {
-            left.push(lock);
+        if holder(&lock) != owner_id || !lock.range.overlaps(range) {
+            remaining.push(lock);
             continue;
         }
         any = true;
         if let Some(end) = range.start.checked_sub(1).filter(|end| lock.range.start <= *end) {
-            left.push(LockHeld { range: LockRange { end, ..lock.range }, ..lock });
+            remaining.push(LockHeld { range: LockRange { end, ..lock.range }, ..lock });
         }
         if let Some(start) = range.end.checked_add(1).filter(|start| *start <= lock.range.end) {
-            left.push(LockHeld { range: LockRange { start, ..lock.range }, ..lock });
+            remaining.push(LockHeld { range: LockRange { start, ..lock.range }, ..lock });
         }
     }
-    *held = left;
+    *held = remaining;
     any
 }
 
-/// Makes one of locks of an owner that are alike and touch, with the generation of the latest; sorts all.
-fn join(held: &mut Vec<LockHeld>, who: Holder) {
+/// Sorts all locks, and merges an owner's adjacent locks of the same mode and handle. The newest generation stays.
+fn coalesce(held: &mut Vec<LockHeld>, owner_id: Holder) {
     held.sort_by_key(|lock| (lock.range, lock.generation));
     let mut joined: Vec<LockHeld> = Vec::with_capacity(held.len());
     for lock in held.drain(..) {
-        // Between two that touch there may be one of somebody else's, shared as they are.
-        let own = joined.iter_mut().rev().find(|last| holder(last) == who);
+        // Another owner's shared lock may be sorted between two adjacent shared locks.
+        let own = joined.iter_mut().rev().find(|last| holder(last) == owner_id);
         match own.filter(|last| {
-            let alike = (last.mode, last.handle) == (lock.mode, lock.handle);
-            holder(&lock) == who && alike && last.range.end.checked_add(1) == Some(lock.range.start)
+            let is_compatible = (last.mode, last.handle) == (lock.mode, lock.handle);
+            holder(&lock) == owner_id
+                && is_compatible
+                && last.range.end.checked_add(1) == Some(lock.range.start)
         }) {
             Some(last) => {
                 last.range.end = lock.range.end;
@@ -100,7 +104,7 @@ fn join(held: &mut Vec<LockHeld>, who: Holder) {
     *held = joined;
 }
 
-/// Writes the locks of a kind on a file, and what sessions hold of it. `before`: who held some.
+/// Writes the locks of one kind on a file, and updates the records of their sessions. `before` has the old locks.
 fn put(txn: &mut Txn<'_>, ino: Ino, kind: LockKind, held: Vec<LockHeld>, before: &[LockHeld]) -> Do<()> {
     let other =
         self::held(txn, ino, if kind == LockKind::Flock { LockKind::Range } else { LockKind::Flock })?;
@@ -135,70 +139,77 @@ fn put(txn: &mut Txn<'_>, ino: Ino, kind: LockKind, held: Vec<LockHeld>, before:
     txn.put(key, &held)
 }
 
-/// Whether it makes sense.
+/// Checks that the range is not empty, and that an `flock` covers the whole file.
 ///
 /// # Errors
 /// [`FsError::Invalid`].
-pub fn check(wish: &LockWish) -> Result<(), FsError> {
-    let whole = wish.kind == LockKind::Range || wish.range == LockRange::ALL;
-    if whole && wish.range.start <= wish.range.end { Ok(()) } else { Err(FsError::Invalid) }
+pub fn check(request: &LockWish) -> Result<(), FsError> {
+    let whole = request.kind == LockKind::Range || request.range == LockRange::ALL;
+    if whole && request.range.start <= request.range.end { Ok(()) } else { Err(FsError::Invalid) }
 }
 
 /// Takes a lock.
-pub fn lock(txn: &mut Txn<'_>, session: SessionId, wish: &LockWish) -> Do<FsReply> {
-    check(wish)?;
-    txn.inode(wish.ino)?;
-    let who = (session, wish.owner);
-    let before = held(txn, wish.ino, wish.kind)?;
-    let recalled = recalled(txn, session, wish.ino)?;
+pub fn lock(txn: &mut Txn<'_>, session: SessionId, request: &LockWish) -> Do<FsReply> {
+    check(request)?;
+    txn.inode(request.ino)?;
+    let owner_id = (session, request.owner);
+    let before = held(txn, request.ino, request.kind)?;
+    let recalled = recalled(txn, session, request.ino)?;
     if !recalled.is_empty() {
-        // Its mount is about to tell the program; by another open file nothing is taken out of its hands either.
-        let mut all = all_held(txn, wish.ino)?.into_iter().map(|(_, lock)| lock);
+        // The client is about to notify the program. The owner cannot replace the broken lock through another open file
+        // either.
+        let mut all = all_held(txn, request.ino)?.into_iter().map(|(_, lock)| lock);
         let broken = all.find(|lock| {
-            let concerned = lock.handle == wish.handle || holder(lock) == who;
-            lock.session == session && concerned && recalled.contains(&lock.handle)
+            let is_affected = lock.handle == request.handle || holder(lock) == owner_id;
+            lock.session == session && is_affected && recalled.contains(&lock.handle)
         });
         if broken.is_some() {
             return Ok(FsReply::LockedBy(broken));
         }
     }
     let mut after = before.clone();
-    let gave_up = wish.kind == LockKind::Flock && give_up(&mut after, who, LockRange::ALL);
-    let other = in_the_way(&after, who, wish).next().copied();
+    let released = request.kind == LockKind::Flock && remove_range(&mut after, owner_id, LockRange::ALL);
+    let other = in_the_way(&after, owner_id, request).next().copied();
     if let Some(other) = other {
-        if gave_up {
-            put(txn, wish.ino, wish.kind, after, &before)?;
-            txn.effects.unlocked.push(wish.ino);
+        if released {
+            put(txn, request.ino, request.kind, after, &before)?;
+            txn.effects.unlocked.push(request.ino);
         }
         return Ok(FsReply::LockedBy(Some(other)));
     }
-    // What it held of the range may have excluded more than what it gets.
-    if give_up(&mut after, who, wish.range) || gave_up {
-        txn.effects.unlocked.push(wish.ino);
+    // The old lock on the range may have blocked waiters that the new one does not.
+    if remove_range(&mut after, owner_id, request.range) || released {
+        txn.effects.unlocked.push(request.ino);
     }
     let last: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
     let generation = LockGeneration(last.0 + 1);
     txn.put(keys::LOCK_GENERATION.to_vec(), &generation)?;
-    let &LockWish { owner, handle, range, mode, pid, .. } = wish;
+    let &LockWish { owner, handle, range, mode, pid, .. } = request;
     after.push(LockHeld { session, owner, handle, range, mode, pid, generation, since: txn.at });
-    join(&mut after, who);
+    coalesce(&mut after, owner_id);
     if after.len() > LOCKS_A_FILE {
         return Err(FsError::NoLocks.into());
     }
-    put(txn, wish.ino, wish.kind, after, &before)?;
+    put(txn, request.ino, request.kind, after, &before)?;
     Ok(FsReply::Locked { generation, map: txn.map.epoch })
 }
 
-/// Gives up what an owner holds of a range.
-pub fn unlock(txn: &mut Txn<'_>, who: Holder, ino: Ino, kind: LockKind, range: LockRange) -> Do<FsReply> {
+/// Releases an owner's locks on a range.
+pub fn unlock(
+    txn: &mut Txn<'_>,
+    owner_id: Holder,
+    ino: Ino,
+    kind: LockKind,
+    range: LockRange,
+) -> Do<FsReply> {
     if range.start > range.end {
         return Err(FsError::Invalid.into());
     }
     let before = held(txn, ino, kind)?;
     let mut after = before.clone();
-    if give_up(&mut after, who, range) {
+    if remove_range(&mut after, owner_id, range) {
         if after.len() > LOCKS_A_FILE {
-            // A hole in a lock makes two of it.
+            // Unlocking the middle of a lock splits it in two.
             return Err(FsError::NoLocks.into());
         }
         put(txn, ino, kind, after, &before)?;
@@ -207,11 +218,11 @@ pub fn unlock(txn: &mut Txn<'_>, who: Holder, ino: Ino, kind: LockKind, range: L
     Ok(FsReply::Done)
 }
 
-/// Gives up those on a file that `which` says.
-fn drop_those(txn: &mut Txn<'_>, ino: Ino, which: impl Fn(&LockHeld) -> bool) -> Do<()> {
+/// Releases the locks on a file that match a predicate.
+fn release_matching(txn: &mut Txn<'_>, ino: Ino, matches: impl Fn(&LockHeld) -> bool) -> Do<()> {
     for kind in KINDS {
         let before = held(txn, ino, kind)?;
-        let after: Vec<LockHeld> = before.iter().filter(|lock| !which(lock)).copied().collect();
+        let after: Vec<LockHeld> = before.iter().filter(|lock| !matches(lock)).copied().collect();
         if after.len() < before.len() {
             put(txn, ino, kind, after, &before)?;
             txn.effects.unlocked.push(ino);
@@ -220,27 +231,27 @@ fn drop_those(txn: &mut Txn<'_>, ino: Ino, which: impl Fn(&LockHeld) -> bool) ->
     Ok(())
 }
 
-/// Gives up all that was taken through an open file.
+/// Releases all locks that were taken through an open file.
 pub fn drop_handle(txn: &mut Txn<'_>, session: SessionId, ino: Ino, handle: LockHandle) -> Do<FsReply> {
-    drop_those(txn, ino, |lock| lock.session == session && lock.handle == handle)?;
+    release_matching(txn, ino, |lock| lock.session == session && lock.handle == handle)?;
     Ok(FsReply::Done)
 }
 
-/// Gives up all that a session holds.
+/// Releases all locks of a session.
 pub fn drop_session(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
     for (key, _) in txn.all(&keys::held_by(session))? {
         let ino = keys::second(&key).map(Ino).ok_or(Status::Malformed)?;
-        drop_those(txn, ino, |lock| lock.session == session)?;
+        release_matching(txn, ino, |lock| lock.session == session)?;
     }
     Ok(())
 }
 
-/// Gives up all that is held on an inode that is no more.
+/// Releases all locks on an inode that is being freed.
 pub fn drop_inode(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
-    drop_those(txn, ino, |_| true)
+    release_matching(txn, ino, |_| true)
 }
 
-/// Breaks the lock with this generation: its open file is to give up all its locks on the file.
+/// Breaks the lock with this generation. Its open file must release all its locks on the inode.
 pub fn break_lock(txn: &mut Txn<'_>, ino: Ino, generation: LockGeneration) -> Do<FsReply> {
     txn.inode(ino)?;
     let broken = all_held(txn, ino)?.into_iter().find(|(_, lock)| lock.generation == generation);
@@ -256,15 +267,15 @@ pub fn break_lock(txn: &mut Txn<'_>, ino: Ino, generation: LockGeneration) -> Do
     Ok(FsReply::Done)
 }
 
-/// Open files of a session that are to give up their locks on a file.
+/// The open files of a session that must release their locks on an inode.
 fn recalled(state: &(impl Read + ?Sized), session: SessionId, ino: Ino) -> Result<Vec<LockHandle>, Error> {
     Ok(load(state, &keys::recalled(session, ino))?.unwrap_or_default())
 }
 
-/// All open files of a session that are to give up their locks.
+/// All open files of a session that must release their locks.
 ///
 /// # Errors
-/// If the disk fails or a record is not one.
+/// The state cannot be read.
 pub fn recalls(state: &(impl Read + ?Sized), session: SessionId) -> Result<Vec<Recall>, Error> {
     let mut recalls = Vec::new();
     for (key, value) in state.all(&keys::recalled_of(session))? {
@@ -278,7 +289,7 @@ pub fn recalls(state: &(impl Read + ?Sized), session: SessionId) -> Result<Vec<R
 /// All locks on an inode, by kind and in order of their first bytes.
 ///
 /// # Errors
-/// If the disk fails or a record is not one.
+/// The state cannot be read.
 pub fn all_held(state: &(impl Read + ?Sized), ino: Ino) -> Result<Vec<(LockKind, LockHeld)>, Error> {
     let mut all = Vec::new();
     for kind in KINDS {
@@ -287,7 +298,7 @@ pub fn all_held(state: &(impl Read + ?Sized), ino: Ino) -> Result<Vec<(LockKind,
     Ok(all)
 }
 
-/// All locks on an inode, with who holds them.
+/// All locks on an inode, with the host and mount point of each session that holds one.
 pub fn list(state: &dyn Read, ino: Ino) -> Do<FsReply> {
     let locks = all_held(state, ino)?;
     let sessions: BTreeSet<SessionId> = locks.iter().map(|(_, lock)| lock.session).collect();

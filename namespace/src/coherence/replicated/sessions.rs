@@ -1,4 +1,4 @@
-//! Sessions begin and end.
+//! Opens and ends sessions. The end of a session releases everything that it holds.
 
 use wire::id::{Ino, SessionId};
 use wire::meta::{SessionClass, Sharing};
@@ -13,8 +13,8 @@ use crate::store::{Read, keys};
 use crate::tree::replicated::{files, inline_data, inode_numbers};
 use crate::txn::{Do, Txn, load};
 
-/// A new session; the earlier one of the same client ends as one that died. A session that is the
-/// only one of its cluster and any other one exclude each other.
+/// Opens a session, and evicts the earlier one of the same client. The session of an exclusive mount cannot coexist
+/// with any other.
 pub fn open(txn: &mut Txn<'_>, new: &NewSession) -> Do<SessionId> {
     let NewSession { client, host, mount, sharing, class } = new;
     let mut earlier = None;
@@ -51,25 +51,24 @@ pub fn open(txn: &mut Txn<'_>, new: &NewSession) -> Do<SessionId> {
 /// The class of a session.
 ///
 /// # Errors
-/// If the disk fails or the record is not one.
+/// The state cannot be read.
 pub fn class(state: &(impl Read + ?Sized), session: SessionId) -> Result<SessionClass, Error> {
     Ok(load(state, &keys::class(session))?.unwrap_or_default())
 }
 
-/// A session is over. One that did not say goodbye may have written more than it reported, and
-/// may still be writing: it is blocked, and what it had open for writing is cut at the size
-/// that is known.
+/// Ends a session and blocks it. Unless the end is `clean`, the client may have written more than it has flushed, and
+/// may still be writing. The files that it was writing are therefore truncated to their known sizes.
 pub fn end(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
     let Some(record) = txn.load::<Session>(&keys::session(session))? else { return Ok(()) };
     if clean {
         dedup::forget(txn, record.client);
     }
-    give_up(txn, session, clean)
+    release_all(txn, session, clean)
 }
 
-/// Takes all from a session that has no record and still has something, as from one that died. Whether it did.
+/// Releases the leftovers of a session that has no record, as an eviction does. Returns whether there were any.
 pub fn bury(txn: &mut Txn<'_>, session: SessionId) -> Do<bool> {
-    // Were one blocked that is yet to begin, it could do nothing then.
+    // A session number that is not allocated yet must not be blocked, or its future session could do nothing.
     if txn.get(&keys::session(session))?.is_some() || session.0 >= txn.counters.next_session {
         return Ok(false);
     }
@@ -86,14 +85,14 @@ pub fn bury(txn: &mut Txn<'_>, session: SessionId) -> Do<bool> {
         txn.delete(key);
     }
     txn.delete(keys::answered(session));
-    give_up(txn, session, false)?;
+    release_all(txn, session, false)?;
     for (key, _) in txn.all(&keys::recalled_of(session))? {
         txn.delete(key);
     }
     Ok(true)
 }
 
-fn give_up(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
+fn release_all(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
     txn.delete(keys::session(session));
     txn.delete(keys::class(session));
     txn.delete(keys::owner(session));
@@ -126,7 +125,7 @@ fn give_up(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
             files::cut_tail(txn, ino, &mut inode, Targets::AllBricks)?;
         }
     }
-    // Also one that said goodbye: nothing of it is under way, and so the list stays short.
+    // A cleanly ended session is blocked too. It has no requests in flight, and this keeps the ranges few.
     let map = txn.change_map();
     map.blocked.insert(session, map.epoch);
     Ok(())

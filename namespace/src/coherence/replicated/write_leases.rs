@@ -1,7 +1,7 @@
 //! Write leases in the replicated state: grants, attribute flushes and releases (`docs/internals/leases.md`).
 //!
-//! A `W ino session` record makes a session a holder, and tells other code that the bricks may have bytes past the
-//! size. The `v ino` record has the versions and the grants. A file whose only holder was its creator has none.
+//! A `W ino session` record makes a session a holder, and shows that the bricks may have bytes past the size. The `v
+//! ino` record has the versions and the grants. A file whose only holder was its creator has no such record.
 //!
 //! 1. A flush or release under a grant that the session does not hold changes nothing (`a_late_flush_changes_nothing`).
 //! 2. Every grant writes the inode, so the leader recalls the read leases on it (`a_grant_recalls_read_leases`).
@@ -44,7 +44,7 @@ pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: 
     txn.put_inode(ino, inode)
 }
 
-/// What a session is told about a regular file. `state` must not change meanwhile.
+/// The state of a regular file, as a session sees it. `state` must not change meanwhile.
 pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -> Do<FileState> {
     let (inode, lease) = (regular(state, ino)?, get(state, ino)?);
     let content: Option<Content> = if inode.is_kept() { load(state, &keys::content(ino))? } else { None };
@@ -130,8 +130,8 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
     match storage {
         Some(Storage::Inline(bytes)) => {
             let mtime = written.map_or(txn.at, |written| written.mtime);
-            let brought = Brought { bytes, of: inode.ctime, mtime, then: then.as_ref(), closes: release };
-            inline_data::keep(txn, session, ino, &brought)?;
+            let write = Brought { bytes, of: inode.ctime, mtime, then: then.as_ref(), closes: release };
+            inline_data::keep(txn, session, ino, &write)?;
             return reply(txn, session, ino);
         }
         Some(Storage::Moving) => drop(inline_data::take(txn, session, ino)?),
@@ -153,13 +153,13 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
         }
         None => {}
     }
-    let report = written.map_or(WriteReport::NOTHING, |written| as_report(written, inode.ctime));
+    let report = written.map_or(WriteReport::NOTHING, |written| to_legacy_flush(written, inode.ctime));
     files::report(txn, session, ino, &report, then.as_ref(), release)?;
     reply(txn, session, ino)
 }
 
 /// A change of the mtime recalls the lease, so a holder's writes came after every such change up to `ctime`.
-fn as_report(written: Written, ctime: Timestamp) -> WriteReport {
+fn to_legacy_flush(written: Written, ctime: Timestamp) -> WriteReport {
     let Written { end, mtime, allocated_delta_bytes } = written;
     WriteReport { end, mtime, allocated_delta_bytes, knew: ctime }
 }

@@ -7,7 +7,7 @@ use wire::status::Status;
 use crate::coherence::Coherence;
 use crate::command::Caller;
 
-/// Who makes a call, and which of its calls it is.
+/// The session and the sequence number of a request. Unlike a [`Caller`], it may have no session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Numbered {
     pub(crate) session: Option<SessionId>,
@@ -16,9 +16,9 @@ pub(crate) struct Numbered {
 }
 
 impl Coherence {
-    /// A call about files, whoever may know what without asking.
-    pub(super) async fn fs(&self, who: Numbered, request: FsRequest) -> Result<FsReply, Status> {
-        let Numbered { session, seq, answered_below } = who;
+    /// Handles a request about files. The caller deals with read leases and delegations.
+    pub(super) async fn fs(&self, header: Numbered, request: FsRequest) -> Result<FsReply, Status> {
+        let Numbered { session, seq, answered_below } = header;
         if request.is_retired() {
             return Err(Status::Malformed);
         }
@@ -30,18 +30,18 @@ impl Coherence {
             let session = self.session(session)?;
             return self.change(Caller { session, seq, answered_below }, request).await;
         }
-        // Tools may look without a session; one that is told must live.
+        // Tools may query without a session. A session that the request names must exist.
         let session = session.map(|s| self.session(Some(s))).transpose()?;
         match request {
-            FsRequest::TestLock(wish) => self.test_lock(session.ok_or(Status::Malformed)?, &wish).await,
-            FsRequest::AwaitLock { wish, wait_ms } => {
-                self.await_lock(session.ok_or(Status::Malformed)?, wish, wait_ms).await
+            FsRequest::TestLock(lock) => self.test_lock(session.ok_or(Status::Malformed)?, &lock).await,
+            FsRequest::AwaitLock { wish: lock, wait_ms } => {
+                self.await_lock(session.ok_or(Status::Malformed)?, lock, wait_ms).await
             }
             FsRequest::MayDropLocks { handle } => {
                 Ok(self.may_drop_locks(session.ok_or(Status::Malformed)?, handle))
             }
-            FsRequest::Watch { dir, after, most, wait_ms } => {
-                self.tree.watch(dir, after, most, wait_ms).await
+            FsRequest::Watch { dir, after, most: max, wait_ms } => {
+                self.tree.watch(dir, after, max, wait_ms).await
             }
             _ => self.look_at(session, &request).await,
         }

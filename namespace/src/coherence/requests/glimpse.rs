@@ -54,13 +54,13 @@ impl Coherence {
         read: u64,
     ) -> Result<(), Status> {
         // A listing can name a file twice.
-        let (mut questions, mut shared) = (BTreeSet::new(), BTreeSet::new());
+        let (mut glimpses, mut shared) = (BTreeSet::new(), BTreeSet::new());
         for attr in &files {
             let lease = self.file_lease(attr.ino)?;
-            questions.extend(lease.others(session).into_iter().map(|(holder, _)| (holder, attr.ino)));
+            glimpses.extend(lease.others(session).into_iter().map(|(holder, _)| (holder, attr.ino)));
             shared.extend((lease.mode == WriteMode::Shared).then_some(attr.ino));
         }
-        let mut answers = self.ask_holders(questions).await?;
+        let mut answers = self.ask_holders(glimpses).await?;
         answers.values_mut().for_each(|of_file| of_file.sort_unstable_by_key(|written| written.mtime));
         for attr in &mut files {
             // A holder may have flushed, and even released its lease, since the attributes were read.
@@ -88,13 +88,13 @@ impl Coherence {
     /// Returns the unflushed writes of the holders that are responsive, by file.
     async fn ask_holders(
         &self,
-        mut questions: BTreeSet<(SessionId, Ino)>,
+        mut glimpses: BTreeSet<(SessionId, Ino)>,
     ) -> Result<HashMap<Ino, Vec<Written>>, Status> {
         let until = Instant::now() + PATIENCE;
         let can_answer = |holder| self.session(Some(holder)).is_ok() && !self.is_unresponsive(holder);
-        questions.retain(|(holder, _)| can_answer(*holder));
+        glimpses.retain(|(holder, _)| can_answer(*holder));
         let ask = |(holder, ino)| (holder, ino, lock(&self.leader.write_leases).new_glimpse(holder));
-        let mut unanswered: Vec<_> = questions.into_iter().map(ask).collect();
+        let mut unanswered: Vec<_> = glimpses.into_iter().map(ask).collect();
         let mut answers: HashMap<Ino, Vec<Written>> = HashMap::new();
         while !unanswered.is_empty() {
             if Instant::now() >= until || *self.ctx.stopping.borrow() {
@@ -109,7 +109,7 @@ impl Coherence {
                 match timeout_at(ask_again, &mut answer).await {
                     Ok(Ok(written)) => answers.entry(ino).or_default().extend(written),
                     _ if !can_answer(holder) => {}
-                    // A new leader term has dropped the question.
+                    // A new leader term has dropped the glimpse.
                     Ok(Err(_)) => return Err(Status::Busy),
                     Err(_) => unanswered.push((holder, ino, (number, answer))),
                 }

@@ -14,14 +14,14 @@ use crate::sync::lock;
 type Leasable = (Attr, Option<(Ino, FileVersions)>);
 
 impl Coherence {
-    /// Lists a page for a session and its question number.
+    /// Lists a page. `requester` is the session and its count of cache invalidations.
     pub(super) async fn list_under_lease(
         &self,
-        asker: (SessionId, u64),
+        requester: (SessionId, u64),
         list: &List,
     ) -> Result<(Box<Page>, Option<Leased>), Status> {
-        let session = self.session(Some(asker.0))?;
-        // A session gets no lease while it owes an acknowledgement, and the reply would wait for that anyway.
+        let session = self.session(Some(requester.0))?;
+        // A session gets no lease while it has an unacknowledged recall, and the reply would wait for that anyway.
         self.until_forgotten(&[]).await;
         let read = lock(&self.leader.read_leases).now();
         let FsReply::Page(mut page) = self.look(&FsRequest::List(list.clone())).await? else {
@@ -35,8 +35,8 @@ impl Coherence {
         }
         let wanted = page.entries.iter().filter(|_| list.with_attrs);
         let states = wanted.map(|entry| self.leasable(session, entry.ino)).collect::<Result<_, _>>()?;
-        let leased = self.lease_page(asker, &mut page, states, read);
-        Ok((page, leased))
+        let grant = self.lease_page(requester, &mut page, states, read);
+        Ok((page, grant))
     }
 
     fn leasable(&self, session: SessionId, ino: Ino) -> Result<Option<Leasable>, Status> {
@@ -52,27 +52,27 @@ impl Coherence {
     /// Leases the directory and those entries that have not changed since `read`, and adds their attributes to the page.
     fn lease_page(
         &self,
-        asker: (SessionId, u64),
+        requester: (SessionId, u64),
         page: &mut Page,
         mut states: Vec<Option<Leasable>>,
         read: u64,
     ) -> Option<Leased> {
         // A delegation that is granted after this recalls the leases.
-        let estates = lock(&self.leader.delegations);
+        let delegations = lock(&self.leader.delegations);
         let (mut leases, now) = (lock(&self.leader.read_leases), Instant::now());
-        let mut is_quiet = |ino| !estates.is_taken(ino) && leases.can_lease(asker.0, ino, read, now);
+        let mut is_quiet = |ino| !delegations.is_taken(ino) && leases.can_lease(requester.0, ino, read, now);
         let dir = is_quiet(page.dir.ino).then(|| page.dir.clone());
         states.iter_mut().for_each(|state| _ = state.take_if(|(attr, _)| !is_quiet(attr.ino)));
         let attrs = dir.iter().chain(states.iter().flatten().map(|(attr, _)| attr));
         let inodes: Vec<Ino> = attrs.map(|attr| attr.ino).collect();
-        let row = leases.give(asker, &inodes, read, now)?;
-        let mut leased = Leased { row, inodes: dir.into_iter().collect(), ..Leased::default() };
+        let generation = leases.give(requester, &inodes, read, now)?;
+        let mut grant = Leased { row: generation, inodes: dir.into_iter().collect(), ..Leased::default() };
         for (entry, state) in page.entries.iter_mut().zip(states) {
             if let Some((attr, versions)) = state {
                 entry.attr = Some(attr);
-                leased.versions.extend(versions);
+                grant.versions.extend(versions);
             }
         }
-        Some(leased)
+        Some(grant)
     }
 }

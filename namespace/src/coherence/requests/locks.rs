@@ -1,5 +1,5 @@
-//! Waiting for locks. What is held is in the state; who waits is known to the member that leads only, and says so again to
-//! the next one.
+//! Requests that test or wait for locks. The locks are in the replicated state. Only the leader knows the waiters, and
+//! they repeat their requests to the next leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,28 +16,28 @@ use crate::coherence::replicated::locks::{self, Holder, in_the_way};
 use crate::config::LOCK_WAIT_MS;
 use crate::sync::lock;
 
-/// How long somebody counts as waiting who has just been told to ask again.
-const NEEDED_LONGER: Duration = Duration::from_secs(1);
+/// How long a client still counts as waiting after its request has timed out.
+const RETRY_GRACE: Duration = Duration::from_secs(1);
 
-/// Somebody who waits, until this is dropped.
+/// A request's position in the queue for a lock. Dropping it leaves the queue.
 struct Waiting<'a> {
     coherence: &'a Coherence,
     number: u64,
     changed: Arc<Notify>,
-    /// When it was told to ask again.
-    told: Option<Instant>,
+    /// When the request timed out, if it has.
+    timed_out: Option<Instant>,
 }
 
 impl<'a> Waiting<'a> {
-    fn begin(coherence: &'a Coherence, who: Holder, wish: LockWish) -> Self {
-        let (number, changed) = lock(&coherence.leader.lock_waits).begin(who, wish, Instant::now());
-        Self { coherence, number, changed, told: None }
+    fn begin(coherence: &'a Coherence, holder: Holder, request: LockWish) -> Self {
+        let (number, changed) = lock(&coherence.leader.lock_waits).begin(holder, request, Instant::now());
+        Self { coherence, number, changed, timed_out: None }
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        lock(&self.coherence.leader.lock_waits).end(self.number, self.told);
+        lock(&self.coherence.leader.lock_waits).end(self.number, self.timed_out);
     }
 }
 
@@ -47,37 +47,40 @@ fn age_ms(then: Timestamp, now: Timestamp) -> u64 {
 }
 
 impl Coherence {
-    fn held(&self, wish: &LockWish) -> Result<Vec<LockHeld>, Status> {
-        locks::held(&*self.ctx.db, wish.ino, wish.kind).map_err(|error| self.ctx.failed(&error))
+    fn held(&self, request: &LockWish) -> Result<Vec<LockHeld>, Status> {
+        locks::held(&*self.ctx.db, request.ino, request.kind).map_err(|error| self.ctx.failed(&error))
     }
 
-    /// A descriptor of an open file with locks is closed.
+    /// Records the close of a descriptor of an open file that has locks.
     pub(super) fn may_drop_locks(&self, session: SessionId, handle: LockHandle) -> FsReply {
         lock(&self.leader.closings).told(session, handle, Instant::now());
         FsReply::Done
     }
 
-    /// Returns when what is in the way of a lock is really held: by files that are open, in sessions that are heard.
-    pub(super) async fn clear_the_way(&self, session: SessionId, wish: &LockWish) -> Result<(), Status> {
+    /// Gets rid of conflicting locks that are stale: evicts unresponsive holders, and waits for files that are closing.
+    pub(super) async fn clear_the_way(&self, session: SessionId, request: &LockWish) -> Result<(), Status> {
         let holders: BTreeSet<SessionId> =
-            in_the_way(&self.held(wish)?, (session, wish.owner), wish).map(|lock| lock.session).collect();
+            in_the_way(&self.held(request)?, (session, request.owner), request)
+                .map(|lock| lock.session)
+                .collect();
         if holders.is_empty() {
             return Ok(());
         }
-        self.end_silent_holders(holders).await;
-        self.wait_for_closings(session, wish).await
+        self.evict_unresponsive_holders(holders).await;
+        self.wait_for_closings(session, request).await
     }
 
-    /// Not where somebody is in line, who would be passed; nor for the session's own files, of which its mount knows more.
-    async fn wait_for_closings(&self, session: SessionId, wish: &LockWish) -> Result<(), Status> {
+    /// Does not wait if the lock has waiters, which this request would overtake. Ignores the session's own files,
+    /// because its client knows whether they are closed.
+    async fn wait_for_closings(&self, session: SessionId, request: &LockWish) -> Result<(), Status> {
         let (mut unlocked, since) = (self.leader.locks_released.subscribe(), Instant::now());
-        while !lock(&self.leader.lock_waits).has_line(wish) {
+        while !lock(&self.leader.lock_waits).has_line(request) {
             unlocked.borrow_and_update();
-            let (held, now) = (self.held(wish)?, Instant::now());
+            let (held, now) = (self.held(request)?, Instant::now());
             let others =
-                in_the_way(&held, (session, wish.owner), wish).filter(|lock| lock.session != session);
+                in_the_way(&held, (session, request.owner), request).filter(|lock| lock.session != session);
             let Some(until) = lock(&self.leader.closings).may_end(others, since, now) else { break };
-            // When the time is over it may be known that the file is closed.
+            // After a timeout the loop checks again, because the last close may have been reported meanwhile.
             if matches!(timeout_at(until, unlocked.changed()).await, Ok(Err(_))) {
                 break;
             }
@@ -85,8 +88,8 @@ impl Coherence {
         Ok(())
     }
 
-    /// Ends those of these sessions that are not heard any more.
-    async fn end_silent_holders(&self, mut holders: BTreeSet<SessionId>) {
+    /// Evicts those `holders` that are unresponsive.
+    async fn evict_unresponsive_holders(&self, mut holders: BTreeSet<SessionId>) {
         let now = Instant::now();
         holders.retain(|holder| lock(&self.leader.sessions).is_silent(*holder, now));
         if !holders.is_empty() {
@@ -94,20 +97,20 @@ impl Coherence {
         }
     }
 
-    /// A lock that is in the way.
-    pub(super) async fn test_lock(&self, session: SessionId, wish: &LockWish) -> Result<FsReply, Status> {
-        locks::check(wish)?;
+    /// Replies with a conflicting lock, if there is one.
+    pub(super) async fn test_lock(&self, session: SessionId, request: &LockWish) -> Result<FsReply, Status> {
+        locks::check(request)?;
         self.ctx.log.read_barrier().await?;
-        self.clear_the_way(session, wish).await?;
-        let held = self.held(wish)?;
-        let other = in_the_way(&held, (session, wish.owner), wish).next();
+        self.clear_the_way(session, request).await?;
+        let held = self.held(request)?;
+        let other = in_the_way(&held, (session, request.owner), request).next();
         Ok(FsReply::LockedBy(other.copied()))
     }
 
-    /// Waits until nobody holds the lock with this generation any more.
+    /// Waits until the lock with this generation is released.
     ///
     /// # Errors
-    /// "Busy" if that takes too long: the same call may be made again.
+    /// [`Status::Busy`] if that takes too long. The client repeats its request.
     pub(super) async fn until_given_up(&self, ino: Ino, generation: LockGeneration) -> Result<(), Status> {
         let until =
             Instant::now() + self.ctx.config.recall_grace + Duration::from_millis(u64::from(LOCK_WAIT_MS));
@@ -128,60 +131,63 @@ impl Coherence {
         }
     }
 
-    /// Who waits for locks.
+    /// Lists the requests that wait for locks.
     pub(crate) async fn lock_waiters(&self) -> Result<ClusterReply, Status> {
         self.ctx.log.read_barrier().await?;
-        let (now, present) = (Instant::now(), Timestamp::now());
+        let (now, wall_now) = (Instant::now(), Timestamp::now());
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let mut waiters = Vec::new();
         let waits = lock(&self.leader.lock_waits).all();
-        for (number, (session, _), wish, since) in waits {
-            let by = lock(&self.leader.lock_waits).in_the_way(number, &self.held(&wish)?);
-            let held_ms = by.map_or(0, |by| age_ms(by.since, present));
-            let waits_ms = ms(now.saturating_duration_since(since));
-            waiters.push(LockWaiter { session, wish, waits_ms, by, held_ms });
+        for (number, (session, _), request, since) in waits {
+            let blocker = lock(&self.leader.lock_waits).in_the_way(number, &self.held(&request)?);
+            let held_ms = blocker.map_or(0, |blocker| age_ms(blocker.since, wall_now));
+            let waited_ms = ms(now.saturating_duration_since(since));
+            waiters.push(LockWaiter { session, wish: request, waits_ms: waited_ms, by: blocker, held_ms });
         }
         Ok(ClusterReply::LockWaiters(waiters))
     }
 
-    /// Waits until a lock could be taken; with no time for that, ends the wait for it.
+    /// Waits until a lock can be taken. A `wait_ms` of 0 cancels the wait.
     pub(super) async fn await_lock(
         &self,
         session: SessionId,
-        wish: LockWish,
+        request: LockWish,
         wait_ms: u32,
     ) -> Result<FsReply, Status> {
-        locks::check(&wish)?;
+        locks::check(&request)?;
         self.ctx.log.read_barrier().await?;
-        let who = (session, wish.owner);
+        let holder = (session, request.owner);
         if wait_ms == 0 {
-            lock(&self.leader.lock_waits).withdraw(who, &wish);
+            lock(&self.leader.lock_waits).withdraw(holder, &request);
             return Ok(FsReply::LockedBy(None));
         }
         let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(LOCK_WAIT_MS)));
-        // First in line, then a look: whatever is given up after the look is heard of.
-        let mut waiting = Waiting::begin(self, who, wish);
+        // Joins the queue before reading the locks, so that no release after the read is missed.
+        let mut waiting = Waiting::begin(self, holder, request);
         loop {
-            let held = self.held(&wish)?;
+            let held = self.held(&request)?;
             let other = {
                 let waits = lock(&self.leader.lock_waits);
                 let Some(other) = waits.in_the_way(waiting.number, &held) else {
                     return Ok(FsReply::LockedBy(None));
                 };
-                let read = |wish: &LockWish| locks::held(&*self.ctx.db, wish.ino, wish.kind);
-                if waits.would_wait_for_ever(who, &wish, read).map_err(|error| self.ctx.failed(&error))? {
+                let read = |request: &LockWish| locks::held(&*self.ctx.db, request.ino, request.kind);
+                if waits
+                    .would_wait_for_ever(holder, &request, read)
+                    .map_err(|error| self.ctx.failed(&error))?
+                {
                     return Err(FsError::Deadlock.into());
                 }
                 other
             };
-            // Who asks again is back by then.
-            lock(&self.leader.sessions).need(other.session, until + NEEDED_LONGER);
+            // The mark lasts until the client has repeated its request.
+            lock(&self.leader.sessions).need(other.session, until + RETRY_GRACE);
             let changed = tokio::select! {
                 changed = timeout_at(until, waiting.changed.notified()) => changed.is_ok(),
                 () = self.ctx.stopped() => return Err(Status::Busy),
             };
             if !changed {
-                waiting.told = Some(Instant::now());
+                waiting.timed_out = Some(Instant::now());
                 return Ok(FsReply::LockedBy(Some(other)));
             }
         }

@@ -13,7 +13,7 @@ use crate::config::MAP_WAIT_MS;
 use crate::sync::lock;
 
 impl Coherence {
-    /// The map, once it is newer than `after`, the session is asked for something, or time is over.
+    /// Replies when the map is newer than `after`, the session has a recall or a glimpse, or `wait_ms` has passed.
     pub(crate) async fn get_map(
         &self,
         session: Option<SessionId>,
@@ -22,27 +22,27 @@ impl Coherence {
     ) -> Result<ClusterReply, Status> {
         let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(MAP_WAIT_MS)));
         let mut map = self.ctx.maps.subscribe();
-        // Without a session nobody is asked for anything.
+        // A request without a session gets no recalls, and never polls this receiver.
         let mut recalled = self.leader.recall_notifiers.hear(session.unwrap_or(SessionId(0)));
         loop {
             recalled.borrow_and_update();
             let recalls = session.map(|session| recalls(&*self.ctx.db, session)).transpose();
             let recalls = recalls.map_err(|error| self.ctx.failed(&error))?.unwrap_or_default();
-            // `Wanted` carries no map and no locks, and other clients can ask questions without a pause.
+            // `LeaseRecalls` carries no map and no locks, and other clients can cause glimpses without a pause.
             if let Some(session) = session
                 && self.ctx.map().epoch <= after
                 && (recalls.is_empty() || !lock(&self.leader.write_leases).is_turn_of_locks(session))
             {
                 let files = lock(&self.leader.write_leases).take(session);
-                let estates = lock(&self.leader.delegations).wanted(session);
-                if !files.is_empty() || !estates.is_empty() {
-                    return Ok(ClusterReply::Wanted { files, estates });
+                let delegations = lock(&self.leader.delegations).wanted(session);
+                if !files.is_empty() || !delegations.is_empty() {
+                    return Ok(ClusterReply::Wanted { files, estates: delegations });
                 }
             }
             if !recalls.is_empty() {
                 return Ok(ClusterReply::Recalls { map: self.ctx.map().as_ref().clone(), recalls });
             }
-            // Late or stopping: whatever it is then.
+            // After a timeout or at shutdown, the reply has the current map.
             tokio::select! {
                 biased;
                 _ = timeout_at(until, map.wait_for(|m| m.epoch > after)) => break,

@@ -97,7 +97,8 @@ impl Coherence {
         Ok(FsReply::Done)
     }
 
-    /// Rule 3 of [`super::write_leases`]. A client reports the exit of a program a moment later, so the refusal waits for that.
+    /// Invariant 3 of [`super::write_leases`]. A client reports the exit of a program a moment later, so the rejection
+    /// waits for that.
     pub(super) async fn refuse_if_executed(&self, session: SessionId, ino: Ino) -> Result<(), Status> {
         if self.ctx.told(files::regular(&*self.ctx.db, ino))?.mode & 0o111 != 0 {
             self.until_opens_are_known().await?;
@@ -125,7 +126,7 @@ impl Coherence {
         Ok(())
     }
 
-    /// Has an inode freed soon if it has no link.
+    /// Wakes the loop that frees orphans, if the inode is one.
     fn reclaim_if_orphan(&self, ino: Ino) -> Result<(), Status> {
         if self.ctx.db.get(&keys::orphan(ino)).map_err(|error| self.ctx.failed(&error))?.is_some() {
             self.tree.notify_orphans();

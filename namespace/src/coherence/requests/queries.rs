@@ -1,4 +1,4 @@
-//! Verbs that only look, answered at once from what is durable.
+//! Queries: requests that change nothing. The server answers them at once from the durable state.
 
 use wire::id::Ino;
 use wire::meta::{FsReply, FsRequest};
@@ -9,7 +9,7 @@ use crate::coherence::replicated::queries::look;
 use crate::txn::Fail;
 
 impl Coherence {
-    /// A verb that only looks.
+    /// Answers a query as the leader.
     pub(super) async fn look(&self, request: &FsRequest) -> Result<FsReply, Status> {
         self.ctx.log.read_lease().await?;
         self.ctx.metrics.read();
@@ -19,7 +19,7 @@ impl Coherence {
         self.by_state(request)
     }
 
-    /// What the state of this member says, whoever leads.
+    /// Answers a query from this server's state, whether or not it is the leader.
     pub(crate) fn by_state(&self, request: &FsRequest) -> Result<FsReply, Status> {
         match request {
             FsRequest::StatFs => self.ctx.told(self.tree.statfs(Ino::ROOT).map_err(Fail::Store)),

@@ -1,4 +1,4 @@
-//! Sessions: opened, renewed, closed.
+//! Opens, renews and ends sessions.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use crate::store::records::Session;
 use crate::sync::lock;
 use crate::txn::load;
 
-/// Longest text of a session, in bytes.
+/// The longest host name or mount point of a session.
 const MAX_TEXT_BYTES: usize = 4096;
-/// How long somebody waits for the end of a session that nobody hears and that is in the way.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a request waits for the eviction of an unresponsive session that blocks it.
+const EVICTION_WAIT: Duration = Duration::from_secs(2);
 
 /// Rejects a new session whose host name or mount point is too long.
 pub(crate) fn validate(new: &NewSession) -> Result<(), Status> {
@@ -70,50 +70,51 @@ impl Coherence {
         map: MapEpoch,
         open: Option<Vec<(Ino, Access)>>,
     ) -> Result<ClusterReply, Status> {
-        let told = open.is_some().then_some(map);
-        // First what is open: once all have told, orphans are freed.
+        let reported_at = open.is_some().then_some(map);
+        // The open files are recorded first, because orphans are freed as soon as all sessions have reported.
         for (ino, access) in open.into_iter().flatten() {
             if !lock(&self.leader.opens).open(session, seq, ino, access) {
-                tracing::warn!(%session, %ino, "a session told too late that it has a removed file open");
+                tracing::warn!(%session, %ino, "a session reported an open file that is already being freed");
             }
         }
-        let renewed = lock(&self.leader.sessions).renew(session, Instant::now(), told);
-        let Some(tell_open) = renewed else {
+        let renewed = lock(&self.leader.sessions).renew(session, Instant::now(), reported_at);
+        let Some(send_open_files) = renewed else {
             lock(&self.leader.opens).end(session);
             return Err(Status::SessionGone);
         };
-        if told.is_some() {
+        if reported_at.is_some() {
             // Writers of executable files wait for this after an election.
             self.leader.releases.send_modify(|n| *n += 1);
         }
         let (map, reports) = (self.ctx.map(), self.bricks.heartbeats().reports());
         Ok(ClusterReply::Renewed {
             map: map.epoch,
-            tell_open,
+            tell_open: send_open_files,
             has_room: free_space::is_ample(&map, &reports),
         })
     }
 
-    /// Ends those sessions that were not heard for their time to live, since somebody needs what they have; whether there were any. The
-    /// loop that knows whether this process stood still does it.
-    pub(super) async fn end_silent(&self, which: impl Fn(SessionId) -> bool) -> bool {
-        let (now, mut ended) = (Instant::now(), self.leader.releases.subscribe());
-        let silent: Vec<SessionId> = {
+    /// Has the unresponsive sessions that match evicted, and waits for that. Returns whether there were any. The
+    /// liveness loop does the eviction, because only it knows whether this process has stalled.
+    pub(super) async fn end_silent(&self, matches: impl Fn(SessionId) -> bool) -> bool {
+        let (now, mut releases) = (Instant::now(), self.leader.releases.subscribe());
+        let unresponsive: Vec<SessionId> = {
             let mut sessions = lock(&self.leader.sessions);
-            let silent = sessions.silent(now).into_iter().filter(|session| which(*session)).collect();
-            for session in &silent {
+            let unresponsive = sessions.silent(now).into_iter().filter(|session| matches(*session)).collect();
+            for session in &unresponsive {
                 let session: &SessionId = session;
-                sessions.need(*session, now + PATIENCE);
+                sessions.need(*session, now + EVICTION_WAIT);
             }
-            silent
+            unresponsive
         };
-        if silent.is_empty() {
+        if unresponsive.is_empty() {
             return false;
         }
         self.ctx.liveness_check.notify_one();
-        let over = |session: &SessionId| !lock(&self.leader.sessions).is_silent(*session, Instant::now());
-        while !silent.iter().all(over) {
-            match timeout_at(now + PATIENCE, ended.changed()).await {
+        let is_resolved =
+            |session: &SessionId| !lock(&self.leader.sessions).is_silent(*session, Instant::now());
+        while !unresponsive.iter().all(is_resolved) {
+            match timeout_at(now + EVICTION_WAIT, releases.changed()).await {
                 Ok(Ok(())) => {}
                 _ => break,
             }
@@ -121,23 +122,23 @@ impl Coherence {
         true
     }
 
-    /// Ends a session that says goodbye.
+    /// Ends a session cleanly, at its client's request.
     pub(crate) async fn close_session(&self, session: SessionId) -> Result<ClusterReply, Status> {
         self.ctx.propose(Op::EndSession { session, clean: true }).await?;
         Ok(ClusterReply::Done)
     }
 
-    /// Ends the session of a mount because somebody says so.
+    /// Evicts a session at the administrator's request.
     pub(crate) async fn end_session(&self, session: SessionId) -> Result<ClusterReply, Status> {
         self.ctx.propose(Op::EndSession { session, clean: false }).await?;
         tracing::warn!(%session, "a session was ended by the administrator");
         Ok(ClusterReply::Done)
     }
 
-    /// The session of a call, which must live.
+    /// The session of a request, which must not have ended.
     ///
     /// # Errors
-    /// If there is none or it is over.
+    /// The request has no session, or the session has ended.
     pub(crate) fn session(&self, session: Option<SessionId>) -> Result<SessionId, Status> {
         let session = session.ok_or(Status::Malformed)?;
         if lock(&self.leader.sessions).lives(session) { Ok(session) } else { Err(Status::SessionGone) }
@@ -145,9 +146,9 @@ impl Coherence {
 
     /// The status of each session, in the order of their numbers.
     pub(crate) fn session_statuses(&self) -> Result<Vec<SessionStatus>, Error> {
-        let heard = lock(&self.leader.sessions).heard(Instant::now());
-        let mut sessions = Vec::with_capacity(heard.len());
-        for Heard { session, ago, lives } in heard {
+        let renewals = lock(&self.leader.sessions).heard(Instant::now());
+        let mut sessions = Vec::with_capacity(renewals.len());
+        for Heard { session, ago: age, lives: is_alive } in renewals {
             let Some(record) = load::<Session>(&*self.ctx.db, &keys::session(session))? else { continue };
             sessions.push(SessionStatus {
                 session,
@@ -155,8 +156,8 @@ impl Coherence {
                 mount: record.mount,
                 since: record.since,
                 class: class(&*self.ctx.db, session)?,
-                heard_ms: u64::try_from(ago.as_millis()).unwrap_or(u64::MAX),
-                lives,
+                heard_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+                lives: is_alive,
             });
         }
         sessions.sort_by_key(|s| s.session);

@@ -24,26 +24,30 @@ use crate::tree::replicated::files;
 
 /// How long a request waits for other sessions before its client has to repeat it. It is less than a client's timeout.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// A session that has not answered for so long is asked again, because the question may be lost.
+/// A recall or glimpse that is unanswered for this long is sent again, because it may have been lost.
 pub(super) const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 type Grants = Vec<(SessionId, DataVersion)>;
 
 impl Coherence {
     /// Answers a request about a file's data.
-    pub(super) async fn lease_request(&self, who: Caller, request: LeaseRequest) -> Result<FsReply, Status> {
-        let session = who.session;
+    pub(super) async fn lease_request(
+        &self,
+        caller: Caller,
+        request: LeaseRequest,
+    ) -> Result<FsReply, Status> {
+        let session = caller.session;
         match request {
-            LeaseRequest::Open { ino, access } => self.open(session, who.seq, ino, access).await,
-            LeaseRequest::Opens { opened, closed } => self.note_opens(session, who.seq, &opened, &closed),
+            LeaseRequest::Open { ino, access } => self.open(session, caller.seq, ino, access).await,
+            LeaseRequest::Opens { opened, closed } => self.note_opens(session, caller.seq, &opened, &closed),
             LeaseRequest::Read { ino } => {
                 self.recall_writers(Some(session), ino).await?;
                 self.ctx.metrics.read();
                 Ok(FsReply::File(Box::new(self.describe(session, ino)?)))
             }
-            LeaseRequest::Acquire { ino, mode, resume } => self.acquire(who, ino, mode, resume).await,
-            LeaseRequest::Flush(flush) => self.flush(who, flush).await,
-            LeaseRequest::Release(_) => self.change_lease(who, request).await,
+            LeaseRequest::Acquire { ino, mode, resume } => self.acquire(caller, ino, mode, resume).await,
+            LeaseRequest::Flush(flush) => self.flush(caller, flush).await,
+            LeaseRequest::Release(_) => self.change_lease(caller, request).await,
             LeaseRequest::Glimpsed(answers) => {
                 let mut leases = lock(&self.leader.write_leases);
                 answers.into_iter().for_each(|(number, written)| leases.glimpsed(session, number, written));
@@ -74,7 +78,7 @@ impl Coherence {
         timeout_at(until, queue.lock_owned()).await.map_err(|_| Status::Busy)
     }
 
-    /// Rule 1.
+    /// Recalls the write leases of other sessions for a reader (invariant 1).
     pub(super) async fn recall_writers(&self, session: Option<SessionId>, ino: Ino) -> Result<(), Status> {
         self.ctx.log.read_lease().await?;
         let before = self.file_lease(ino)?.others(session);
@@ -83,13 +87,13 @@ impl Coherence {
         }
         // A holder that resumes its lease in the same session has a newer grant for the same writes.
         let first = before.iter().map(|(_, grant)| *grant).max();
-        let left = |lease: &FileLease| {
+        let remaining = |lease: &FileLease| {
             let is_earlier = |grant| Some(grant) <= first || Some(lease.first) <= first;
             let mut grants = lease.others(session);
             grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_unresponsive(*holder));
             grants
         };
-        self.recall(ino, RecalledFor::Reader, Instant::now() + PATIENCE, left).await
+        self.recall(ino, RecalledFor::Reader, Instant::now() + PATIENCE, remaining).await
     }
 
     /// Returns when no other session holds the write lease. Later writers wait until the guard is dropped.
@@ -104,33 +108,33 @@ impl Coherence {
         Ok(turn)
     }
 
-    /// Recalls the grants that `in_the_way` finds, until it finds none.
+    /// Recalls the grants that `conflicting` returns, until it returns none.
     async fn recall(
         &self,
         ino: Ino,
         reason: RecalledFor,
         until: Instant,
-        in_the_way: impl Fn(&FileLease) -> Grants,
+        conflicting: impl Fn(&FileLease) -> Grants,
     ) -> Result<(), Status> {
         let mut changes = self.leader.releases.subscribe();
-        let (mut asked, mut asked_at) = (Grants::new(), Instant::now());
+        let (mut recalled, mut recalled_at) = (Grants::new(), Instant::now());
         loop {
             changes.borrow_and_update();
-            let (grants, now) = (in_the_way(&self.file_lease(ino)?), Instant::now());
+            let (grants, now) = (conflicting(&self.file_lease(ino)?), Instant::now());
             if grants.is_empty() {
                 return Ok(());
             }
-            if now >= asked_at + ASK_AGAIN || grants.iter().any(|grant| !asked.contains(grant)) {
+            if now >= recalled_at + ASK_AGAIN || grants.iter().any(|grant| !recalled.contains(grant)) {
                 for (holder, grant) in &grants {
                     self.ask_to_release(ino, (*holder, *grant), reason);
                 }
-                (asked, asked_at) = (grants, now);
+                (recalled, recalled_at) = (grants, now);
             }
             self.until_something_is_released(&mut changes, until).await?;
         }
     }
 
-    /// Sends one recall. Rule 2: the leader evicts an unresponsive session that is marked as needed.
+    /// Sends one recall. A recall for a writer also marks the holder for eviction if it is unresponsive (invariant 2).
     pub(crate) fn ask_to_release(
         &self,
         ino: Ino,
@@ -144,7 +148,7 @@ impl Coherence {
         self.leader.recall_notifiers.ring(holder);
     }
 
-    /// Returns when a session may have released something, or it is time to ask again.
+    /// Returns when a session may have released something, or it is time to repeat the recalls.
     ///
     /// # Errors
     /// [`Status::Busy`] after `until`. The client repeats its request.
@@ -162,12 +166,12 @@ impl Coherence {
 
     async fn acquire(
         &self,
-        who: Caller,
+        caller: Caller,
         ino: Ino,
         mode: WriteMode,
         resume: Option<DataVersion>,
     ) -> Result<FsReply, Status> {
-        let (session, until) = (who.session, Instant::now() + PATIENCE);
+        let (session, until) = (caller.session, Instant::now() + PATIENCE);
         // The requests in the queue wait for a holder, so a holder must not wait for them.
         let is_holder = self.file_lease(ino)?.grants.contains_key(&session);
         let _turn = if is_holder { None } else { Some(self.enter_queue(ino, until).await?) };
@@ -181,30 +185,30 @@ impl Coherence {
             Ok(_) | Err(Denial::Superseded) => Grants::new(),
         };
         self.recall(ino, RecalledFor::Writer, until, conflicts).await?;
-        let reply = self.change_lease(who, LeaseRequest::Acquire { ino, mode, resume }).await?;
-        // A truncation that is still under way would take the new holder's writes with it.
+        let reply = self.change_lease(caller, LeaseRequest::Acquire { ino, mode, resume }).await?;
+        // A pending truncation would remove the new holder's writes.
         self.bricks.wait_for_trims(ino).await?;
         Ok(reply)
     }
 
-    async fn flush(&self, who: Caller, flush: Box<Flush>) -> Result<FsReply, Status> {
+    async fn flush(&self, caller: Caller, flush: Box<Flush>) -> Result<FsReply, Status> {
         let ino = flush.ino;
         let has_copies = self.ctx.members().len() >= usize::from(self.ctx.map().replicas);
         if matches!(flush.storage, Some(Storage::Inline(_))) && !has_copies {
-            return Ok(FsReply::NotKept(self.describe(who.session, ino)?.attr));
+            return Ok(FsReply::NotKept(self.describe(caller.session, ino)?.attr));
         }
         let truncates = flush.then.is_some_and(|then| then.changes.size.is_some());
         if !truncates && !matches!(flush.storage, Some(Storage::Layout(_))) {
-            return self.change_lease(who, LeaseRequest::Flush(flush)).await;
+            return self.change_lease(caller, LeaseRequest::Flush(flush)).await;
         }
         if truncates {
             self.bricks.after_lull().await;
         }
         // A larger size must not bring back bytes that an earlier truncation has yet to remove.
         self.bricks.wait_for_trims(ino).await?;
-        let mut reply = self.change_lease(who, LeaseRequest::Flush(flush)).await?;
+        let mut reply = self.change_lease(caller, LeaseRequest::Flush(flush)).await?;
         self.bricks.wait_for_trims(ino).await?;
-        // The bricks have now said how much of a sparse file is left.
+        // The bricks have now reported how much of a sparse file is left.
         if let FsReply::File(file) = &mut reply
             && let Ok(FsReply::Attr(now)) = self.tree.get_attr(ino)
             && now.ctime == file.attr.ctime
@@ -214,7 +218,7 @@ impl Coherence {
         Ok(reply)
     }
 
-    async fn change_lease(&self, who: Caller, request: LeaseRequest) -> Result<FsReply, Status> {
-        self.done(who, FsRequest::Lease(request)).await
+    async fn change_lease(&self, caller: Caller, request: LeaseRequest) -> Result<FsReply, Status> {
+        self.done(caller, FsRequest::Lease(request)).await
     }
 }

@@ -1,7 +1,8 @@
-//! Who waits for changes of which directory.
+//! The requests that wait for a change of a directory.
 //!
-//! 1. Whoever begins to wait and looks then hears of every change after its look (`a_change_wakes_who_waits_for_it`).
-//! 2. There are no more than so many; those beyond look by themselves (`there_is_room_for_so_many`).
+//! 1. A request that registers before it reads the journal is woken by every later change
+//!    (`a_change_wakes_who_waits_for_it`).
+//! 2. The number of waiters is limited. Further requests poll (`there_is_room_for_so_many`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,24 +10,24 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use wire::id::Ino;
 
-/// See the module's head.
+/// The waiters of each directory.
 #[derive(Debug)]
 pub struct Watches {
-    most: usize,
+    max: usize,
     count: usize,
     next: u64,
     waiting: HashMap<Ino, Vec<(u64, Arc<Notify>)>>,
 }
 
 impl Watches {
-    /// Room for so many.
-    pub fn new(most: usize) -> Self {
-        Self { most, count: 0, next: 0, waiting: HashMap::new() }
+    /// An empty table for at most `max` waiters.
+    pub fn new(max: usize) -> Self {
+        Self { max, count: 0, next: 0, waiting: HashMap::new() }
     }
 
-    /// Somebody begins to wait: its number, and what tells it that something has changed. `None`: there is no room.
+    /// Adds a waiter. Returns its number and the signal that wakes it, or `None` if the table is full.
     pub fn begin(&mut self, dir: Ino) -> Option<(u64, Arc<Notify>)> {
-        if self.count == self.most {
+        if self.count == self.max {
             return None;
         }
         self.count += 1;
@@ -36,29 +37,29 @@ impl Watches {
         Some((self.next, changed))
     }
 
-    /// It waits no more.
+    /// Removes a waiter.
     pub fn end(&mut self, dir: Ino, number: u64) {
-        let Some(of_dir) = self.waiting.get_mut(&dir) else { return };
-        let before = of_dir.len();
-        of_dir.retain(|(other, _)| *other != number);
-        self.count -= before - of_dir.len();
-        if of_dir.is_empty() {
+        let Some(waiters) = self.waiting.get_mut(&dir) else { return };
+        let before = waiters.len();
+        waiters.retain(|(other, _)| *other != number);
+        self.count -= before - waiters.len();
+        if waiters.is_empty() {
             self.waiting.remove(&dir);
         }
     }
 
-    /// Something changed in directories.
+    /// Wakes the waiters of these directories.
     pub fn changed(&self, dirs: &[Ino]) {
         if self.waiting.is_empty() {
             return;
         }
         for (_, changed) in dirs.iter().filter_map(|dir| self.waiting.get(dir)).flatten() {
-            // One permit is kept for who is about to wait.
+            // `notify_one` stores a permit for a request that is about to wait.
             changed.notify_one();
         }
     }
 
-    /// How many wait.
+    /// The number of waiters.
     #[cfg(test)]
     fn count(&self) -> usize {
         self.count
@@ -79,7 +80,7 @@ mod tests {
         pin!(changed.notified()).as_mut().poll(&mut context).is_ready()
     }
 
-    /// Those of the directory are woken, once for whatever happened, also if it came before they waited.
+    /// Several changes wake a waiter once, even if they happen before it polls.
     #[test]
     fn a_change_wakes_who_waits_for_it() {
         let mut watches = Watches::new(9);
@@ -94,7 +95,7 @@ mod tests {
         assert_eq!([&a, &b, &c].map(|one| is_woken(one)), [false, true, true]);
     }
 
-    /// One too many is told so; room that was given back is there again, once.
+    /// Removing a waiter twice frees only one slot.
     #[test]
     fn there_is_room_for_so_many() {
         let mut watches = Watches::new(2);

@@ -1,4 +1,4 @@
-//! Has the change journal begin where the state is of before there was one. Once, and then it ends.
+//! Starts the change journal in a state that was created without one. The loop ends when the journal exists.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,20 +12,19 @@ use crate::context::stop::{Stop, stopped};
 use crate::tree::Tree;
 use crate::tree::replicated::journal;
 
-/// Pause before it is tried again.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Runs until that is done, or until told to stop.
+/// Runs until the journal has begun, or `stop` is signalled.
 pub async fn run(tree: Arc<Tree>, mut stop: Stop) {
     loop {
         match journal::read(&*tree.ctx.db) {
             Ok(known) if journal::has_begun(&known) => return,
             Ok(_) => match tree.ctx.propose(Op::Journal(JournalChange::default())).await {
                 Ok(_) => {
-                    info!("the change journal begins; what happened before is not in it");
+                    info!("started the change journal; it does not contain earlier changes");
                     return;
                 }
-                Err(status) => warn!(%status, "the change journal could not begin; trying again"),
+                Err(status) => warn!(%status, "could not start the change journal; trying again"),
             },
             Err(error) => {
                 tree.ctx.failed(&error);
@@ -33,7 +32,7 @@ pub async fn run(tree: Arc<Tree>, mut stop: Stop) {
         }
         tokio::select! {
             () = stopped(&mut stop) => return,
-            () = sleep(PAUSE) => {}
+            () = sleep(RETRY_PAUSE) => {}
         }
     }
 }

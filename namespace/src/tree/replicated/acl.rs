@@ -1,9 +1,9 @@
-//! POSIX access control lists (POSIX 1003.1e, draft 17), as Linux keeps them: in two extended attributes, of
-//! which the access list and the permission bits are one and the same thing seen twice.
+//! POSIX access control lists (POSIX 1003.1e, draft 17). As on Linux, two extended attributes store the access ACL and
+//! the default ACL.
 //!
-//! 1. What the permission bits say of owner, group class and others is what the access list says
-//!    (`bits_and_list_agree`). A list that says no more than the bits is not kept.
-//! 2. A new inode has no more rights than its creator asked for (`heirs_get_no_more_than_was_asked_for`).
+//! 1. The permission bits for the owner, the group class and others always match the access ACL
+//!    (`bits_and_list_agree`). An access ACL that the bits express fully is not stored.
+//! 2. A new inode has no more rights than its creator requested (`heirs_get_no_more_than_was_asked_for`).
 
 use bytes::Bytes;
 use wire::id::Ino;
@@ -16,11 +16,11 @@ use crate::tree::replicated::files::changed;
 use crate::tree::replicated::{journal, xattrs};
 use crate::txn::{Do, Txn};
 
-/// Version of the attributes' format, the kernel's only one.
+/// The version of the attributes' format. The kernel has no other.
 const VERSION: u32 = 2;
 const HEAD_BYTES: usize = 4;
 const ENTRY_BYTES: usize = 8;
-/// Of entries that name nobody.
+/// The id of an entry that names no user or group.
 const NO_ID: u32 = u32::MAX;
 
 const OWNER: u16 = 0x01;
@@ -30,25 +30,25 @@ const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
 
-/// A list. Rights are the three lowest bits: 4 read, 2 write, 1 execute.
+/// An ACL. Rights are the three lowest bits: 4 read, 2 write, 1 execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acl {
     owner: u16,
-    /// By number, ascending.
+    /// The rights of named users, in the order of their ids.
     users: Vec<(u32, u16)>,
     group: u16,
-    /// By number, ascending.
+    /// The rights of named groups, in the order of their ids.
     groups: Vec<(u32, u16)>,
-    /// Most that named users, the group and named groups get; there if any is named.
+    /// The most rights that named users, the owning group and named groups get. Named entries require it.
     mask: Option<u16>,
     other: u16,
 }
 
 impl Acl {
-    /// Reads an attribute's value; `None`: an empty list.
+    /// Decodes the value of an attribute. An empty ACL gives `None`.
     ///
     /// # Errors
-    /// [`FsError::Invalid`] if it is none, or breaks the rules of lists.
+    /// [`FsError::Invalid`] for a malformed ACL, and [`FsError::NotSupported`] for an unknown version.
     pub fn decode(value: &[u8]) -> Result<Option<Acl>, FsError> {
         if value.is_empty() {
             return Ok(None);
@@ -66,7 +66,7 @@ impl Acl {
         }
         let (mut owner, mut group, mut mask, mut other) = (None, None, None, None);
         let (mut users, mut groups) = (Vec::new(), Vec::new());
-        // Each kind after the one before it; of the named ones there may be many.
+        // The tags must ascend. Only those of named users and groups may repeat.
         let mut last = 0;
         for [t0, t1, r0, r1, i0, i1, i2, i3] in entries {
             let tag = u16::from_le_bytes([*t0, *t1]);
@@ -101,7 +101,7 @@ impl Acl {
         Ok(Some(Acl { owner, users, group, groups, mask, other }))
     }
 
-    /// The attribute's value.
+    /// Encodes the ACL as the value of an attribute.
     pub fn encode(&self) -> Bytes {
         let mut out = VERSION.to_le_bytes().to_vec();
         let mut push = |tag: u16, rights: u16, id: u32| {
@@ -120,36 +120,35 @@ impl Acl {
         out.into()
     }
 
-    /// The permission bits that say the same: the group's are the mask, if there is one.
+    /// The matching permission bits. The group's bits are the mask, if there is one.
     pub fn mode(&self) -> u16 {
         self.owner << 6 | self.mask.unwrap_or(self.group) << 3 | self.other
     }
 
-    /// The rights that the entries for others than root give on an inode of this group, which root owns.
+    /// The combined rights of all users and groups except root, on an inode that root owns and whose group is `gid`.
     pub fn rights_without_root(&self, gid: u32) -> u16 {
         let entries = self.users.iter().chain(&self.groups).copied().chain([(gid, self.group)]);
         let named = entries.filter(|(id, _)| *id != 0).fold(0, |all, (_, rights)| all | rights);
         named & self.mask.unwrap_or(7) | self.other
     }
 
-    /// Whether the permission bits say all of it.
+    /// Whether the permission bits express the whole ACL.
     pub fn is_bits(&self) -> bool {
         self.mask.is_none()
     }
 
-    /// Follows a `chmod`.
+    /// Applies a `chmod`.
     pub fn set_mode(&mut self, mode: u16) {
         self.owner = mode >> 6 & 7;
         *self.mask.as_mut().unwrap_or(&mut self.group) = mode >> 3 & 7;
         self.other = mode & 7;
     }
 
-    /// The access list of something made, with these permission bits asked for, in a directory that has this
-    /// default list.
+    /// The access ACL of an inode that is created with `mode` in a directory with this default ACL.
     pub fn inherited(&self, mode: u16) -> Acl {
-        let mut heir = self.clone();
-        heir.set_mode(self.mode() & mode);
-        heir
+        let mut child = self.clone();
+        child.set_mode(self.mode() & mode);
+        child
     }
 }
 
@@ -161,16 +160,16 @@ fn load(txn: &Txn<'_>, ino: Ino, inode: &Inode, name: &[u8]) -> Do<Option<Acl>> 
     Ok(value.map(|value| Acl::decode(&value)).transpose()?.flatten())
 }
 
-fn keep(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], acl: &Acl) -> Do<()> {
+fn store(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], acl: &Acl) -> Do<()> {
     xattrs::put(txn, ino, inode, name, &acl.encode())
 }
 
-/// Whether an attribute is a list.
+/// Whether an extended attribute holds an ACL.
 pub fn is_acl(name: &[u8]) -> bool {
     name == ACL_ACCESS || name == ACL_DEFAULT
 }
 
-/// Sets a list; an empty one removes it.
+/// Sets an ACL. An empty value removes it.
 pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8]) -> Do<FsReply> {
     let mut inode = txn.inode(ino)?;
     if inode.kind == FileKind::Symlink {
@@ -184,7 +183,7 @@ pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8]) -> Do<FsReply
     }
     changed(&mut inode, txn.at);
     match acl.filter(|acl| name == ACL_DEFAULT || !acl.is_bits()) {
-        Some(acl) => keep(txn, ino, &mut inode, name, &acl)?,
+        Some(acl) => store(txn, ino, &mut inode, name, &acl)?,
         None => drop(xattrs::take(txn, ino, &mut inode, name)?),
     }
     txn.put_inode(ino, &inode)?;
@@ -192,16 +191,16 @@ pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8]) -> Do<FsReply
     Ok(FsReply::Done)
 }
 
-/// Has the access list follow the permission bits of an inode that the caller writes.
+/// Updates the access ACL to match the inode's permission bits. The caller writes the inode.
 pub fn follow_mode(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> Do<()> {
     if let Some(mut acl) = load(txn, ino, inode, ACL_ACCESS)? {
         acl.set_mode(inode.mode);
-        keep(txn, ino, inode, ACL_ACCESS, &acl)?;
+        store(txn, ino, inode, ACL_ACCESS, &acl)?;
     }
     Ok(())
 }
 
-/// Permission bits of something new in a directory, and the lists that it gets: access, default.
+/// The permission bits, the access ACL and the default ACL of a new inode in a directory.
 pub fn heritage(
     txn: &Txn<'_>,
     (parent, dir): (Ino, &Inode),
@@ -217,15 +216,15 @@ pub fn heritage(
     };
     let access = default.inherited(mode);
     let mode = mode & 0o7000 | access.mode();
-    let for_heirs = (kind == FileKind::Directory).then_some(default);
-    Ok((mode, [Some(access).filter(|acl| !acl.is_bits()), for_heirs]))
+    let child_default = (kind == FileKind::Directory).then_some(default);
+    Ok((mode, [Some(access).filter(|acl| !acl.is_bits()), child_default]))
 }
 
-/// Gives a new inode, which the caller writes, its lists.
-pub fn bequeath(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, lists: [Option<Acl>; 2]) -> Do<()> {
-    for (name, acl) in [ACL_ACCESS, ACL_DEFAULT].into_iter().zip(lists) {
+/// Stores the access ACL and the default ACL of a new inode. The caller writes the inode.
+pub fn bequeath(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, acls: [Option<Acl>; 2]) -> Do<()> {
+    for (name, acl) in [ACL_ACCESS, ACL_DEFAULT].into_iter().zip(acls) {
         if let Some(acl) = acl {
-            keep(txn, ino, inode, name, &acl)?;
+            store(txn, ino, inode, name, &acl)?;
         }
     }
     Ok(())
@@ -267,10 +266,10 @@ mod tests {
 
         #[test]
         fn heirs_get_no_more_than_was_asked_for(acl in any_acl(), mode in 0..0o1000u16) {
-            let heir = acl.inherited(mode);
-            prop_assert_eq!(heir.mode() & !mode, 0);
-            prop_assert_eq!(heir.mode() & !acl.mode(), 0);
-            prop_assert_eq!((&heir.users, &heir.groups), (&acl.users, &acl.groups));
+            let child = acl.inherited(mode);
+            prop_assert_eq!(child.mode() & !mode, 0);
+            prop_assert_eq!(child.mode() & !acl.mode(), 0);
+            prop_assert_eq!((&child.users, &child.groups), (&acl.users, &acl.groups));
             prop_assert_eq!(acl.inherited(0o777), acl);
         }
 
@@ -280,13 +279,12 @@ mod tests {
                 bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
             }
             if let Ok(Some(acl)) = Acl::decode(&bytes) {
-                // Ids of entries that name nobody are not looked at, as in the kernel.
+                // The ids of unnamed entries are ignored, as in the kernel.
                 prop_assert_eq!(Acl::decode(&acl.encode()).unwrap(), Some(acl));
             }
         }
     }
 
-    /// What breaks the rules of lists is refused.
     #[test]
     fn broken_lists_are_refused() {
         let good =
@@ -310,9 +308,9 @@ mod tests {
             more[at][2] = 8;
             assert_eq!(Acl::decode(&with(&more)), Err(FsError::Invalid), "rights of entry {at}");
         }
-        let mut turned = entries.clone();
-        turned.swap(0, 1);
-        assert_eq!(Acl::decode(&with(&turned)), Err(FsError::Invalid));
+        let mut swapped = entries.clone();
+        swapped.swap(0, 1);
+        assert_eq!(Acl::decode(&with(&swapped)), Err(FsError::Invalid));
         assert_eq!(Acl::decode(&value[..value.len() - 1]), Err(FsError::Invalid));
         let mut newer = value.to_vec();
         newer[0] = 3;

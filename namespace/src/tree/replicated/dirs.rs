@@ -1,4 +1,4 @@
-//! Names: made, linked, removed.
+//! Creates, links and removes directory entries, and maintains the back links from inodes to their entries.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use crate::tree::replicated::files::{changed, modified};
 use crate::tree::replicated::{acl, inode_numbers, journal, trash};
 use crate::txn::{Do, Txn};
 
-/// First cookie of a directory; those below are the readers' (for `.` and `..`).
+/// The first cookie of a directory. Clients use the lower ones, for `.` and `..`.
 pub const FIRST_COOKIE: DirCookie = DirCookie(16);
 
-/// Most links of a directory, of which each directory in it is one: what the number can hold. Only names of files have a limit ([`MAX_LINKS`]).
+/// The most links of a directory, to which each subdirectory adds one. [`MAX_LINKS`] limits only the links of files.
 pub const MAX_DIR_LINKS: u32 = u32::MAX;
 
-/// Makes a name for an inode in `dir`, which the caller writes. Its place is behind all others.
+/// Adds an entry at the end of a directory's listing. The caller writes `dir`.
 pub fn add_name(
     txn: &mut Txn<'_>,
     parent: Ino,
@@ -36,24 +36,24 @@ pub fn add_name(
     put_name(txn, parent, name, Entry { ino, kind, cookie })
 }
 
-/// Writes what a name stands for, at its place in the listing, which its inode is known to be in from now on.
+/// Writes an entry, its position in the listing, and the back link of its inode.
 pub fn put_name(txn: &mut Txn<'_>, parent: Ino, name: &Name, entry: Entry) -> Do<()> {
     txn.put(keys::entry(parent, name), &entry)?;
     let listed = Listed { name: name.clone(), ino: entry.ino, kind: entry.kind };
     txn.put(keys::listed(parent, entry.cookie), &listed)?;
-    take_place(txn, entry.ino, Place { parent, cookie: entry.cookie })
+    add_back_link(txn, entry.ino, Place { parent, cookie: entry.cookie })
 }
 
-/// An inode got a name, which is its newest.
-fn take_place(txn: &mut Txn<'_>, ino: Ino, place: Place) -> Do<()> {
+/// Records a back link as the inode's newest.
+fn add_back_link(txn: &mut Txn<'_>, ino: Ino, link: Place) -> Do<()> {
     let key = keys::place(ino);
-    if let Some(older) = txn.load::<Place>(&key)?.filter(|older| *older != place) {
+    if let Some(older) = txn.load::<Place>(&key)?.filter(|older| *older != link) {
         txn.put(keys::other_place(ino, older), &())?;
     }
-    txn.put(key, &place)
+    txn.put(key, &link)
 }
 
-/// Removes a name from `dir`, which the caller writes.
+/// Removes an entry. The caller writes `dir`.
 pub fn remove_name(txn: &mut Txn<'_>, parent: Ino, dir: &mut Inode, name: &Name, entry: &Entry) -> Do<()> {
     txn.delete(keys::entry(parent, name));
     txn.delete(keys::listed(parent, entry.cookie));
@@ -61,24 +61,24 @@ pub fn remove_name(txn: &mut Txn<'_>, parent: Ino, dir: &mut Inode, name: &Name,
     leave_place(txn, parent, entry)
 }
 
-/// An inode lost the name that was `entry`: it is where another one is, if it has one.
+/// Removes the back link of an entry. If it was the inode's newest, another back link becomes the newest.
 pub fn leave_place(txn: &mut Txn<'_>, parent: Ino, entry: &Entry) -> Do<()> {
-    let (ino, place) = (entry.ino, Place { parent, cookie: entry.cookie });
+    let (ino, link) = (entry.ino, Place { parent, cookie: entry.cookie });
     let key = keys::place(ino);
-    let is_newest = txn.load::<Place>(&key)? == Some(place);
+    let is_newest = txn.load::<Place>(&key)? == Some(link);
     if entry.kind == FileKind::Directory || txn.load::<Inode>(&keys::inode(ino))?.is_none_or(|i| i.nlink < 2)
     {
-        // It had no other one.
+        // The inode had no other entry.
         if is_newest {
             txn.delete(key);
         }
         return Ok(());
     }
     if !is_newest {
-        txn.delete(keys::other_place(ino, place));
+        txn.delete(keys::other_place(ino, link));
         return Ok(());
     }
-    match other_place(txn, ino)? {
+    match older_back_link(txn, ino)? {
         Some(other) => {
             txn.delete(keys::other_place(ino, other));
             txn.put(key, &other)
@@ -90,8 +90,8 @@ pub fn leave_place(txn: &mut Txn<'_>, parent: Ino, entry: &Entry) -> Do<()> {
     }
 }
 
-/// Where an inode has a name that is not its newest.
-fn other_place(txn: &Txn<'_>, ino: Ino) -> Do<Option<Place>> {
+/// One of an inode's back links other than the newest.
+fn older_back_link(txn: &Txn<'_>, ino: Ino) -> Do<Option<Place>> {
     let prefix = keys::other_places(ino);
     let mut found = None;
     txn.scan(&prefix, &keys::after(&prefix), &mut |key, _| {
@@ -103,13 +103,13 @@ fn other_place(txn: &Txn<'_>, ino: Ino) -> Do<Option<Place>> {
     Ok(found)
 }
 
-/// Where the bytes of a new file go, by what its directory says.
-pub fn layout_of(txn: &Txn<'_>, ino: Ino, said: FileLayout) -> FileLayout {
+/// The layout of a new file, from the template in its directory.
+pub fn layout_of(txn: &Txn<'_>, ino: Ino, template: FileLayout) -> FileLayout {
     // Consecutive files begin on consecutive chains. Only the low bits matter.
-    FileLayout { table: txn.map.current.unwrap_or_default(), seed: ino.0 as u32, ..said }
+    FileLayout { table: txn.map.current.unwrap_or_default(), seed: ino.0 as u32, ..template }
 }
 
-/// Makes an inode as if in a directory, which gives it a group, a layout and access lists. The caller writes it.
+/// Builds an inode that inherits its group, layout and ACLs from a directory. The caller writes it, and adds its entry.
 pub fn fresh(
     txn: &mut Txn<'_>,
     (parent, dir): (Ino, &Inode),
@@ -121,7 +121,7 @@ pub fn fresh(
     let ino = inode_numbers::give(txn);
     txn.counters.inodes += 1;
     let group_inherits = dir.mode & 0o2000 != 0;
-    let (mode, lists) = acl::heritage(txn, (parent, dir), new, kind)?;
+    let (mode, acls) = acl::heritage(txn, (parent, dir), new, kind)?;
     let layout = if kind == FileKind::File { layout_of(txn, ino, dir.layout) } else { dir.layout };
     let mut inode = Inode {
         kind,
@@ -147,11 +147,11 @@ pub fn fresh(
         target: Bytes::new(),
     };
     finish(&mut inode);
-    acl::bequeath(txn, ino, &mut inode, lists)?;
+    acl::bequeath(txn, ino, &mut inode, acls)?;
     Ok((ino, inode))
 }
 
-/// Makes an inode with a name, and writes both and the directory.
+/// Creates an inode and its entry, and writes both and the directory.
 pub fn make(
     txn: &mut Txn<'_>,
     parent: Ino,
@@ -187,10 +187,11 @@ pub fn make(
     Ok((ino, inode))
 }
 
-/// What the record of an inode without a name says if it never had one.
+/// The value of the orphan record of an inode that has never had an entry.
 const NEVER_NAMED: bool = true;
 
-/// An inode has no name: it is freed when nobody has it open. `never_named`: it may get one until then.
+/// Marks an inode as an orphan, which is freed when no session has it open. If it is `never_named`, it can be linked
+/// until then.
 pub fn orphaned(txn: &mut Txn<'_>, ino: Ino, never_named: bool) -> Do<()> {
     if never_named {
         txn.put(keys::orphan(ino), &NEVER_NAMED)?;
@@ -245,7 +246,7 @@ pub fn symlink(txn: &mut Txn<'_>, parent: Ino, name: &Name, target: &Bytes, new:
     Ok(FsReply::Attr(inode.attr(ino)))
 }
 
-/// `link`. A file that never had a name gets one by the session that has it open; one that lost its last name gets none.
+/// `link`. A session can link an `O_TMPFILE` file that it writes. A file that has lost its last link cannot be linked.
 pub fn link(txn: &mut Txn<'_>, session: SessionId, ino: Ino, parent: Ino, name: &Name) -> Do<FsReply> {
     let mut dir = txn.live_dir(parent)?;
     if txn.entry(parent, name)?.is_some() {
@@ -278,12 +279,12 @@ pub fn link(txn: &mut Txn<'_>, session: SessionId, ino: Ino, parent: Ino, name: 
     Ok(FsReply::Attr(inode.attr(ino)))
 }
 
-/// An inode loses a name; without any it waits to be freed.
+/// Removes one link of an inode. After the last link, the inode is an orphan.
 pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     let mut inode = txn.inode(ino)?;
     inode.nlink = match inode.kind {
         FileKind::Directory => {
-            // Whoever waits for changes in it is told that there won't be any.
+            // Wakes the watches, so that they report the removal of the directory.
             txn.effects.changed.push(ino);
             trash::forget(txn, ino, inode.parent);
             forget_delegation(txn, ino);
@@ -298,7 +299,7 @@ pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     txn.put_inode(ino, &inode)
 }
 
-/// `unlink`. What would have no name then may get one in a trash.
+/// `unlink`. A file that loses its last link may move to a trash.
 pub fn unlink(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> Do<FsReply> {
     let mut dir = txn.dir(parent)?;
     let entry = txn.entry(parent, name)?.ok_or(FsError::NotFound)?;
@@ -334,7 +335,7 @@ pub fn rmdir(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> Do<FsReply> {
     Ok(FsReply::Done)
 }
 
-/// A directory belongs to nobody.
+/// Removes the delegation of a directory, if it has one.
 pub fn forget_delegation(txn: &mut Txn<'_>, dir: Ino) {
     if txn.estates.contains_key(&dir) {
         Arc::make_mut(&mut txn.estates).remove(&dir);

@@ -1,4 +1,4 @@
-//! Attributes, and files being written.
+//! Changes attributes, creates and truncates files, and applies the attribute flushes of writers.
 
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
@@ -14,13 +14,12 @@ use crate::store::{Read, keys};
 use crate::tree::replicated::{acl, dirs, inline_data, journal, retired};
 use crate::txn::{Do, Txn, load};
 
-/// Something of the inode changed: `ctime` becomes now, or the next point after it was.
+/// Advances the ctime to `at`, and by at least one tick.
 pub fn changed(inode: &mut Inode, at: Timestamp) {
     inode.ctime = at.max(inode.ctime.next());
 }
 
-/// The content changed: `mtime` too. It is never beyond `ctime` but when set by hand, so it
-/// grows as strictly.
+/// Advances the ctime and sets the mtime to it. The mtime thus grows strictly too, unless a program has set it.
 pub fn modified(inode: &mut Inode, at: Timestamp) {
     changed(inode, at);
     inode.mtime = inode.ctime;
@@ -35,7 +34,7 @@ pub fn set_attr(txn: &mut Txn<'_>, session: SessionId, ino: Ino, changes: &AttrC
     set_attr_at(txn, session, ino, inode, changes, at)
 }
 
-/// `setattr` of a moment that may be past, of an inode whose `ctime` says so already.
+/// Applies a `setattr` of time `at`, which may be in the past. The caller has advanced the ctime.
 fn set_attr_at(
     txn: &mut Txn<'_>,
     session: SessionId,
@@ -76,12 +75,12 @@ fn set_attr_at(
     Ok(FsReply::Attr(inode.attr(ino)))
 }
 
-/// Refuses a time whose nanoseconds are a second or more.
+/// Rejects a time whose nanoseconds are a second or more.
 pub fn valid(time: Timestamp) -> Result<Timestamp, FsError> {
     if time.nanos < 1_000_000_000 { Ok(time) } else { Err(FsError::Invalid) }
 }
 
-/// Another size; what is beyond a smaller one is cut on the bricks.
+/// Changes the size. A smaller size records a pending truncation for the bricks.
 fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, size: u64) -> Do<()> {
     match inode.kind {
         FileKind::File => {}
@@ -103,7 +102,7 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
         let block = u64::from(BLOCK_BYTES);
         let taken = inode.allocated_bytes.saturating_sub(size.next_multiple_of(block));
         inode.allocated_bytes -= taken;
-        // Who else writes to it, or died of that, may not have told all that bricks are about to free.
+        // Another writer, live or evicted, may not have flushed all the bytes that the bricks are about to free.
         if inode.allocated_bytes == 0 || inode.dirty_tail || inline_data::others_write(txn, session, ino)? {
             truncations::expect_nothing(txn, ino)?;
         } else {
@@ -117,7 +116,7 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     Ok(())
 }
 
-/// `open` with O_CREAT: makes a file, or takes the one that is there.
+/// `open` with `O_CREAT`: creates a file, or opens the existing one.
 pub fn create(
     txn: &mut Txn<'_>,
     session: SessionId,
@@ -147,7 +146,7 @@ pub fn create(
     Ok(FsReply::Created { attr: inode.attr(ino), new: true })
 }
 
-/// `open` with O_TMPFILE: a file that has no name until it is linked, and is freed if it is closed before.
+/// `open` with `O_TMPFILE`. The file has no entry, and is freed at its close unless it has been linked.
 pub fn create_unnamed(txn: &mut Txn<'_>, session: SessionId, parent: Ino, new: &NewInode) -> Do<FsReply> {
     let dir = txn.live_dir(parent)?;
     let (ino, mut inode) = dirs::fresh(txn, (parent, &dir), new, FileKind::File, |inode| inode.nlink = 0)?;
@@ -191,7 +190,7 @@ pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> Do<Fs
     Ok(FsReply::Done)
 }
 
-/// Cuts what writers that died may have left beyond the size.
+/// Truncates the bytes that evicted writers may have left past the size.
 pub fn cut_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Targets) -> Do<()> {
     truncations::expect_nothing(txn, ino)?;
     truncations::record(txn, ino, inode, inode.size, targets)?;
@@ -202,8 +201,9 @@ pub fn cut_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Targets
     Ok(())
 }
 
-/// What a session has written. The size only grows by it. What others have in memory is outdated by it, so `mtime` moves, unless it was
-/// set by hand after those writes; `ctime` does in any case. `then` is a `setattr` that came after the writes.
+/// Applies an attribute flush, which can only increase the size. The writes invalidate other clients' caches, so the
+/// ctime advances. The mtime does too, unless a program has set it after the writes. `then` is a `setattr` that
+/// followed the writes.
 pub fn report(
     txn: &mut Txn<'_>,
     session: SessionId,
@@ -224,12 +224,13 @@ pub fn report(
     inode.size = inode.size.max(report.end);
     inode.allocated_bytes = inode.allocated_bytes.saturating_add_signed(report.allocated_delta_bytes);
     inode.written |= !inode.is_kept();
-    // The caller's clock is not ours; ahead of it nothing has been written yet.
+    // The writer's clock may be ahead of the leader's, but no write is in the future.
     let written_at = report.mtime.min(txn.at);
-    // Who knew of the time that was set has written after that, also by a clock that is behind ours. The greatest value says nothing.
-    let knew_of = |set: Timestamp| is_written && (set..WriteReport::NOTHING.knew).contains(&report.knew);
+    // A writer that knew the explicit mtime wrote after it was set, even if its clock is slow. The maximum of
+    // `known_ctime` means unknown.
+    let writer_knew = |set: Timestamp| is_written && (set..WriteReport::NOTHING.knew).contains(&report.knew);
     match inode.mtime_set {
-        Some(set) if written_at > set || knew_of(set) => {
+        Some(set) if written_at > set || writer_knew(set) => {
             inode.mtime = written_at.max(set.next());
             inode.mtime_set = None;
         }
@@ -238,21 +239,20 @@ pub fn report(
         None if is_written => inode.mtime = inode.mtime.next(),
         None => {}
     }
-    // Also where nothing else tells of it: whoever finds the `ctime` that it knows takes the content for what it knows.
+    // The ctime advances even if no other attribute changes, because clients validate cached data by it.
     if is_written || inode != before {
-        // The change was made when it was written, and was seen as such by then; a report of it is
-        // no change of its own.
+        // The ctime is the time of the write, which programs have already seen. The flush is not a change itself.
         inode.ctime = after_late_steps(txn, written_at)?.max(inode.ctime.next());
         txn.put_inode(ino, &inode)?;
         journal::note_inode(txn, ino, inode.kind, What::Write)?;
     }
     if let Some(late) = then {
-        // As with the writes: ahead of our clock nothing has happened yet.
+        // As for the writes, the time cannot be in the future.
         let at = late.at.min(txn.at);
         if inode == before {
             changed(&mut inode, at);
         } else {
-            // One change with the writes; the later of the two moments is when it was.
+            // The writes and the `setattr` count as one change, at the later of their times.
             inode.ctime = inode.ctime.max(at);
         }
         set_attr_at(txn, session, ino, inode.clone(), &late.changes, at)?;
@@ -266,8 +266,8 @@ pub fn report(
     Ok(FsReply::Attr(inode.attr(ino)))
 }
 
-/// The `ctime` for what was written `at` a time by its writer's clock: later than all steps that may come late, however far that clock is behind
-/// (`what_others_write_is_not_removed_late`).
+/// The ctime for a write at time `at` by the writer's clock. However slow that clock is, the result is no earlier than
+/// any late delegated step (`what_others_write_is_not_removed_late`).
 pub fn after_late_steps(txn: &Txn<'_>, at: Timestamp) -> Do<Timestamp> {
     let lost: Option<Timestamp> = txn.load(keys::ESTATES_LOST)?;
     Ok(lost.filter(|lost| (at..=txn.at).contains(lost)).unwrap_or(at))

@@ -52,7 +52,7 @@ fn are_in_use(txn: &Txn<'_>) -> Do<bool> {
     Ok(txn.get(keys::FLAGS_USED)?.is_some())
 }
 
-/// Checks new flags, and recalls the delegations under which a client could change the inode without asking.
+/// Checks new flags, and recalls the delegations under which a client could change the inode without a request.
 pub fn before_set(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, value: &[u8]) -> Do<()> {
     if FileFlags::decode(value).is_none() || !matches!(inode.kind, FileKind::File | FileKind::Directory) {
         return Err(FsError::NotSupported.into());
@@ -62,13 +62,14 @@ pub fn before_set(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode
         return Err(Status::Busy.into());
     }
     txn.put(keys::FLAGS_USED.to_vec(), &())?;
-    let newest = txn.load::<Place>(&keys::place(ino))?.map(|place| place.parent);
+    let newest = txn.load::<Place>(&keys::place(ino))?.map(|link| link.parent);
     let others = txn.all(&keys::other_places(ino))?;
     let parents = others.iter().filter_map(|(key, _)| keys::second(key).map(Ino)).chain(newest);
     for dir in parents.chain([ino]) {
         match txn.estates.get(&dir).copied() {
             Some(holder) if holder == session => txn.wanted.push(dir),
-            // A command that writes another session's delegated directory is refused until that session has released it.
+            // A command that writes another session's delegated directory is rejected until that session has released
+            // it.
             Some(_) => txn.put_inode(dir, &txn.inode(dir)?)?,
             None => {}
         }
@@ -94,14 +95,14 @@ pub fn any_in(txn: &Txn<'_>, dir: Ino) -> Do<bool> {
     Ok(false)
 }
 
-/// Refuses a request that the flags forbid.
+/// Rejects a request that the flags forbid.
 pub fn check(txn: &Txn<'_>, request: &FsRequest) -> Do<()> {
     if are_in_use(txn)? && forbid_request(txn, request)? { Err(FsError::NotPermitted.into()) } else { Ok(()) }
 }
 
-/// Refuses a delegated operation that the flags forbid. They may have been set after the client made it.
-pub fn check_delegated(txn: &Txn<'_>, deed: &Deed) -> Do<()> {
-    if are_in_use(txn)? && forbid_delegated(txn, deed)? { Err(FsError::NotPermitted.into()) } else { Ok(()) }
+/// Rejects a delegated operation that the flags forbid. They may have been set after the client applied it.
+pub fn check_delegated(txn: &Txn<'_>, op: &Deed) -> Do<()> {
+    if are_in_use(txn)? && forbid_delegated(txn, op)? { Err(FsError::NotPermitted.into()) } else { Ok(()) }
 }
 
 fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> Do<bool> {
@@ -135,12 +136,12 @@ fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> Do<bool> {
     })
 }
 
-fn forbid_delegated(txn: &Txn<'_>, deed: &Deed) -> Do<bool> {
+fn forbid_delegated(txn: &Txn<'_>, op: &Deed) -> Do<bool> {
     // An operation on an entry that now names another inode changes nothing.
     let names = |dir: &Ino, name: &Name, ino: &Ino| -> Do<bool> {
         Ok(txn.entry(*dir, name)?.is_some_and(|entry| entry.ino == *ino))
     };
-    Ok(match deed {
+    Ok(match op {
         Deed::Create { parent, name, .. }
         | Deed::Mkdir { parent, name, .. }
         | Deed::Mknod { parent, name, .. }

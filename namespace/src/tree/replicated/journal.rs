@@ -1,18 +1,17 @@
-//! The change journal: what happened to the names of every directory, written with the change itself.
+//! The change journal: the change events of every directory, written atomically with the changes themselves.
 //!
-//! 1. An entry is written in the batch of its change or not at all; its index is the next one, on every member
-//!    (`the_journal_gives_every_listing`, and `Machine`'s own laws).
-//! 2. Whoever has a directory's listing of an index gets the later ones by the entries after it
+//! 1. An entry is written in the batch of its change or not at all. It gets the next index, which is the same on every
+//!    server (`the_journal_gives_every_listing`, and the invariants of `Machine`).
+//! 2. A directory's listing at one index, and the entries after that index, give every later listing
 //!    (`the_journal_gives_every_listing`).
-//! 3. The journal keeps no more entries than its limits say and a few hundred, and what it dropped it does not
-//!    pretend to have (`a_journal_is_cut_to_its_limits`, `what_is_not_kept_is_lost`).
-//! 4. It says nothing of a change that was refused (`the_journal_gives_every_listing`).
+//! 3. The journal exceeds its limits by at most a few hundred entries. A reader of dropped entries learns that they are
+//!    lost (`a_journal_is_cut_to_its_limits`, `what_is_not_kept_is_lost`).
+//! 4. A rejected change has no entry (`the_journal_gives_every_listing`).
+//! 5. A state without a journal gets one by a command. Otherwise, servers that were upgraded at different positions of
+//!    the log would have different journals (`a_state_without_a_journal_gets_one`).
 //!
-//! 5. A state of before there was a journal gets one by a command: members that came to this program at different
-//!    entries of the log would not have the same one (`a_state_without_a_journal_gets_one`).
-//!
-//! An index is the journal's own and not the place of a command in the log: the log of a cluster begins anew when
-//! `recover` makes it of one member that is left, and indexes must not go back.
+//! The journal has its own indexes, and does not use those of the Raft log. The log restarts when `recover` rebuilds a
+//! cluster from one server, and journal indexes must never go back.
 
 use std::ops::ControlFlow;
 
@@ -26,12 +25,12 @@ use crate::store::records::{Inode, Listed, Place, decode};
 use crate::store::{Read, keys};
 use crate::txn::{Do, Txn, load};
 
-/// Entries between two looks at what is to be dropped.
+/// The journal is truncated to its limits once in this many entries.
 pub const TRIM_EVERY: u64 = 256;
-/// Most entries dropped at a look: more than come between two, so that smaller limits are reached.
+/// The most entries that one truncation drops. It exceeds [`TRUNCATE_EVERY`], so that a lowered limit is reached.
 pub const TRIM_MOST: usize = 1024;
 
-/// A journal in which nothing has happened.
+/// The journal of a new filesystem.
 pub fn empty() -> Journal {
     Journal {
         first: JournalIndex(1),
@@ -41,30 +40,30 @@ pub fn empty() -> Journal {
     }
 }
 
-/// What the first entry gets in a state in which things have happened that the journal does not have: entry 1 is one that is
-/// not kept.
+/// The first index of a journal that begins in an existing filesystem. Index 1 stands for all earlier changes, and
+/// counts as dropped.
 const AFTER_UNKNOWN: JournalIndex = JournalIndex(2);
 
-/// What the journal holds. In a state of before there was one it has not begun.
+/// The range and the limits of the journal. In a state that was created without a journal, it has not begun.
 ///
 /// # Errors
-/// If the state cannot be read.
+/// The state cannot be read.
 pub fn read(state: &dyn Read) -> Result<Journal, Error> {
-    let none = || Journal { first: JournalIndex(0), next: JournalIndex(0), ..empty() };
-    Ok(load(state, keys::JOURNAL)?.unwrap_or_else(none))
+    let not_begun = || Journal { first: JournalIndex(0), next: JournalIndex(0), ..empty() };
+    Ok(load(state, keys::JOURNAL)?.unwrap_or_else(not_begun))
 }
 
-/// Whether changes are noted: not before the journal has begun.
+/// Whether the journal records changes.
 pub fn has_begun(journal: &Journal) -> bool {
     journal.next != JournalIndex(0)
 }
 
-/// Refuses the one name that is not to be made.
+/// Rejects the reserved name [`WATCH_NAME`].
 pub fn check_name(name: &Name) -> Result<(), FsError> {
     if name.as_bytes() == WATCH_NAME { Err(FsError::NotPermitted) } else { Ok(()) }
 }
 
-/// Notes what happened to a name of a directory.
+/// Records a change of a directory entry.
 pub fn note(txn: &mut Txn<'_>, dir: Ino, name: &Name, (ino, kind): (Ino, FileKind), what: What) -> Do<()> {
     if !has_begun(&txn.journal) {
         return Ok(());
@@ -75,31 +74,31 @@ pub fn note(txn: &mut Txn<'_>, dir: Ino, name: &Name, (ino, kind): (Ino, FileKin
     txn.put(keys::change(dir, index), &change)?;
     txn.put(keys::journal(index), &dir)?;
     txn.effects.changed.push(dir);
-    if index.0.is_multiple_of(TRIM_EVERY) { trim(txn) } else { Ok(()) }
+    if index.0.is_multiple_of(TRIM_EVERY) { truncate(txn) } else { Ok(()) }
 }
 
-/// Notes what happened to an inode, where its newest name is; nothing if it has none.
+/// Records a change of an inode under its newest entry. An inode without entries gets no event.
 pub fn note_inode(txn: &mut Txn<'_>, ino: Ino, kind: FileKind, what: What) -> Do<()> {
-    let Some(place) = txn.load::<Place>(&keys::place(ino))? else { return Ok(()) };
-    let listed: Option<Listed> = txn.load(&keys::listed(place.parent, place.cookie))?;
+    let Some(link) = txn.load::<Place>(&keys::place(ino))? else { return Ok(()) };
+    let listed: Option<Listed> = txn.load(&keys::listed(link.parent, link.cookie))?;
     match listed {
-        Some(listed) => note(txn, place.parent, &listed.name, (ino, kind), what),
+        Some(listed) => note(txn, link.parent, &listed.name, (ino, kind), what),
         None => Ok(()),
     }
 }
 
-/// Drops what is beyond the limits, the oldest first.
-fn trim(txn: &mut Txn<'_>) -> Do<()> {
-    let Journal { first, next, most_entries, most_age_s } = txn.journal;
-    let kept_from = next.0.saturating_sub(most_entries);
-    let age_s = i64::try_from(most_age_s).unwrap_or(i64::MAX);
+/// Drops the entries beyond the limits, oldest first.
+fn truncate(txn: &mut Txn<'_>) -> Do<()> {
+    let Journal { first, next, most_entries: max_entries, most_age_s: max_age_s } = txn.journal;
+    let oldest_index = next.0.saturating_sub(max_entries);
+    let age_s = i64::try_from(max_age_s).unwrap_or(i64::MAX);
     let oldest_s = txn.at.secs.saturating_sub(age_s);
     let mut dropped = Vec::new();
     let state: &Txn<'_> = txn;
     state.scan(&keys::journal(first), &keys::journal(next), &mut |key, value| {
         let index = JournalIndex(keys::first(key).unwrap_or_default());
         let dir: Ino = decode(key, value)?;
-        if index.0 >= kept_from {
+        if index.0 >= oldest_index {
             let change: Option<Change> = load(state, &keys::change(dir, index))?;
             if change.is_some_and(|change| change.at.secs >= oldest_s) {
                 return Ok(ControlFlow::Break(()));
@@ -128,15 +127,15 @@ pub fn configure(txn: &mut Txn<'_>, change: &JournalChange) -> Do<Journal> {
     if !(TRIM_EVERY..=JOURNAL_ENTRIES_MOST).contains(&journal.most_entries) || journal.most_age_s == 0 {
         return Err(Status::Malformed.into());
     }
-    trim(txn)?;
+    truncate(txn)?;
     Ok(txn.journal)
 }
 
-/// What changed in a directory after an index, at most so many entries. `state` must be one moment's.
+/// At most `max` changes of a directory after an index. `state` must not change meanwhile.
 ///
 /// # Errors
-/// If it is no directory, or the state cannot be read; "busy" while the journal has not begun.
-pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, most: usize) -> Do<Changes> {
+/// The inode is not a directory, or the state cannot be read. [`Status::Busy`] until the journal has begun.
+pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, max: usize) -> Do<Changes> {
     let journal = read(state)?;
     if !has_begun(&journal) {
         return Err(Status::Busy.into());
@@ -146,43 +145,43 @@ pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, most: us
         Some(inode) if inode.kind != FileKind::Directory => return Err(FsError::NotDirectory.into()),
         Some(inode) => inode.nlink == 0,
         None if after.is_none() => return Err(FsError::Stale.into()),
-        // It was freed; what happened in it is still there.
+        // The directory has been freed, but the journal still has its events.
         None => true,
     };
-    let mut told = Changes { changes: Vec::new(), until: newest, lost: false, gone };
-    let Some(after) = after else { return Ok(told) };
+    let mut reply = Changes { changes: Vec::new(), until: newest, lost: false, gone };
+    let Some(after) = after else { return Ok(reply) };
     if !journal.reaches(after) {
-        told.lost = true;
-        return Ok(told);
+        reply.lost = true;
+        return Ok(reply);
     }
     let from = keys::change(dir, JournalIndex(after.0 + 1));
     state.scan(&from, &keys::after(&keys::changes(dir)), &mut |key, value| {
-        if told.changes.len() == most {
-            told.gone = false;
+        if reply.changes.len() == max {
+            reply.gone = false;
             return Ok(ControlFlow::Break(()));
         }
         let index = JournalIndex(keys::second(key).unwrap_or_default());
-        told.changes.push((index, decode(key, value)?));
+        reply.changes.push((index, decode(key, value)?));
         Ok(ControlFlow::Continue(()))
     })?;
-    if told.changes.len() == most
-        && let Some((last, _)) = told.changes.last()
+    if reply.changes.len() == max
+        && let Some((last, _)) = reply.changes.last()
     {
-        told.until = *last;
+        reply.until = *last;
     }
-    Ok(told)
+    Ok(reply)
 }
 
-/// The entries of all directories after an index, at most `most`. `state` must not change meanwhile.
+/// The entries of all directories after an index, at most `max`. `state` must not change meanwhile.
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn page(state: &dyn Read, after: JournalIndex, most: usize) -> Result<JournalPage, Error> {
+pub fn page(state: &dyn Read, after: JournalIndex, max: usize) -> Result<JournalPage, Error> {
     let mut page = JournalPage { journal: read(state)?, entries: Vec::new() };
     if !page.journal.reaches(after) {
         return Ok(page);
     }
-    for index in (after.0 + 1..page.journal.next.0).take(most).map(JournalIndex) {
+    for index in (after.0 + 1..page.journal.next.0).take(max).map(JournalIndex) {
         let missing =
             || Error::Corrupt { key: format!("journal entry {index}"), detail: "missing".to_owned() };
         let dir: Ino = load(state, &keys::journal(index))?.ok_or_else(missing)?;

@@ -10,25 +10,25 @@ use crate::store::{Read, keys};
 use crate::tree::replicated::dirs;
 use crate::txn::{Do, Txn};
 
-/// What takes what has lost its place, in the root.
+/// The name of the directory, in the root.
 pub const LOST_FOUND: &[u8] = b"lost+found";
 
-/// The name of [`LOST_FOUND`].
+/// [`LOST_FOUND`] as a [`Name`].
 fn lost_found_name() -> Do<Name> {
     Ok(Name::new(LOST_FOUND).map_err(|_| Status::Malformed)?)
 }
 
-/// Where what has lost its place goes, if it is there.
+/// The inode of the directory, if it exists.
 ///
 /// # Errors
-/// If the disk fails or a record is not one.
+/// The state cannot be read.
 pub fn lost_found(state: &dyn Read) -> Result<Option<Ino>, Error> {
     let Ok(name) = Name::new(LOST_FOUND) else { return Ok(None) };
     let entry: Option<Entry> = crate::txn::load(state, &keys::entry(Ino::ROOT, &name))?;
     Ok(entry.filter(|entry| entry.kind == FileKind::Directory).map(|entry| entry.ino))
 }
 
-/// Makes it, for root only; its inode, unless something has that name already.
+/// Creates the directory, accessible only to root. Returns `None` if its name is taken.
 pub fn make_lost_found(txn: &mut Txn<'_>) -> Do<Option<Ino>> {
     let name = lost_found_name()?;
     if txn.entry(Ino::ROOT, &name)?.is_some() {

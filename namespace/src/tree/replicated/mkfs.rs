@@ -16,27 +16,27 @@ use crate::store::{Write, keys};
 use crate::tree::replicated::dirs::FIRST_COOKIE;
 use crate::tree::replicated::{inode_numbers, journal};
 
-/// What a new filesystem begins with.
+/// The settings of a new filesystem.
 #[derive(Debug, Clone, Copy)]
 pub struct Birth {
-    /// Copies of everything.
+    /// The number of replicas of each chunk.
     pub replicas: u8,
-    /// See [`Wishes::birth_bricks`].
+    /// See [`DesiredState::initial_bricks`].
     pub bricks: u32,
 }
 
 impl From<u8> for Birth {
-    /// As soon as there are enough bricks for so many copies.
+    /// The settings for a filesystem that forms its chains as soon as it has enough bricks for `replicas`.
     fn from(replicas: u8) -> Self {
         Self { replicas, bricks: 0 }
     }
 }
 
-/// A new filesystem: a root directory and a map without bricks.
+/// Writes a root directory and a map without bricks.
 pub(crate) fn create(
     store: &impl Write,
     cluster: ClusterId,
-    birth: Birth,
+    options: Birth,
     at: Timestamp,
 ) -> Result<(), Error> {
     let root = Inode {
@@ -72,14 +72,14 @@ pub(crate) fn create(
     };
     let map = ClusterMap {
         inodes_below: counters.next_ino + inode_numbers::BLOCK,
-        ..ClusterMap::new(cluster, birth.replicas)
+        ..ClusterMap::new(cluster, options.replicas)
     };
     store.write(&BTreeMap::from([
         (keys::inode(Ino::ROOT), Some(encode(&root)?)),
         (keys::COUNTERS.to_vec(), Some(encode(&counters)?)),
         (keys::MAP.to_vec(), Some(encode_map(&map)?)),
         (keys::JOURNAL.to_vec(), Some(encode(&journal::empty())?)),
-        (keys::WISHES.to_vec(), Some(encode(&Wishes::new(birth.bricks))?)),
+        (keys::WISHES.to_vec(), Some(encode(&Wishes::new(options.bricks))?)),
         (keys::COMPACT_TABLES.to_vec(), Some(encode(&())?)),
         (keys::APPLIED.to_vec(), Some(encode(&LogIndex(0))?)),
     ]))

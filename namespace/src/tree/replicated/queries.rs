@@ -1,8 +1,8 @@
-//! Verbs that only look.
+//! Queries of the tree: requests that change nothing.
 //!
-//! 1. A listing shows every entry that was there all the while exactly once, whatever comes
-//!    and goes meanwhile (`listings_skip_and_double_nothing`).
-//! 2. A path leads to its inode, by the newest of its names (`paths_lead_to_their_inodes`).
+//! 1. A listing shows each entry that exists throughout it exactly once, whatever else is added or removed
+//!    (`listings_skip_and_double_nothing`).
+//! 2. The path of an inode leads to that inode, through its newest entry (`paths_lead_to_their_inodes`).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -22,7 +22,7 @@ use crate::tree::replicated::xattrs::check_name;
 use crate::tree::replicated::{inline_data, trash, usage};
 use crate::txn::{Do, load};
 
-/// Directories a path is followed through.
+/// The most directories in a path.
 const MAX_DEPTH: usize = 8192;
 
 /// Answers a query of the tree, except `statfs`, which also needs the bricks' reports. For listings and paths, `state` must
@@ -61,7 +61,7 @@ fn lookup(state: &dyn Read, parent: Ino, name: &Name) -> Do<FsReply> {
         dir(state, parent)?;
         return Err(FsError::NotFound.into());
     };
-    // Between the two reads the name may have gone, and its inode with it.
+    // The entry may have been removed, and its inode freed, between the two reads.
     let inode: Inode = load(state, &keys::inode(entry.ino))?.ok_or(FsError::NotFound)?;
     Ok(FsReply::Attr(inode.attr(entry.ino)))
 }
@@ -79,7 +79,7 @@ fn readlink(state: &dyn Read, ino: Ino) -> Do<FsReply> {
     }
 }
 
-/// A part of a listing, of one moment: `state` must be one.
+/// A part of a listing. `state` must not change meanwhile.
 fn readdir(state: &dyn Read, ino: Ino, after: DirCookie, max: u32, attrs: bool) -> Do<FsReply> {
     dir(state, ino)?;
     let (mut entries, end) = entries_after(state, ino, after, max)?;
@@ -126,17 +126,17 @@ fn entries_after(state: &dyn Read, ino: Ino, after: DirCookie, max: u32) -> Do<(
     Ok((entries, end))
 }
 
-/// The path of an inode below the root, by the newest of its names; `None` if it has none or none is known.
-/// `dirs` keeps what was found of directories, for the next one: `state` must be one moment's.
+/// The path of an inode from the root, through its newest entry. `None` if it has no entry or the path is unknown.
+/// `dirs` caches the paths of directories between calls, so `state` must not change meanwhile.
 ///
 /// # Errors
-/// If the disk fails or a record is not one.
+/// The state cannot be read.
 pub fn path(
     state: &dyn Read,
     ino: Ino,
     dirs: &mut BTreeMap<Ino, Option<Vec<u8>>>,
 ) -> Result<Option<Vec<u8>>, Error> {
-    // Downwards from here: names to be put in front, until a directory whose path is known.
+    // Walks up to a directory whose path is known, and collects the names below it.
     let mut below: Vec<(Ino, Vec<u8>)> = Vec::new();
     let mut at = ino;
     let mut found = loop {
@@ -146,14 +146,14 @@ pub fn path(
         if let Some(known) = dirs.get(&at) {
             break known.clone();
         }
-        let Some(place) = load::<Place>(state, &keys::place(at))? else { break None };
-        let listed = load::<Listed>(state, &keys::listed(place.parent, place.cookie))?;
+        let Some(link) = load::<Place>(state, &keys::place(at))? else { break None };
+        let listed = load::<Listed>(state, &keys::listed(link.parent, link.cookie))?;
         let Some(listed) = listed.filter(|listed| listed.ino == at) else { break None };
         below.push((at, listed.name.as_bytes().to_vec()));
         if below.len() > MAX_DEPTH {
             break None;
         }
-        at = place.parent;
+        at = link.parent;
     };
     while let Some((here, name)) = below.pop() {
         if let Some(path) = &mut found {
@@ -178,7 +178,7 @@ fn get_xattr(state: &dyn Read, ino: Ino, name: &[u8]) -> Do<FsReply> {
     }
 }
 
-/// With paths; `state` must be one moment's.
+/// All quotas, with the paths of their directories. `state` must not change meanwhile.
 fn list_quotas(state: &dyn Read) -> Do<FsReply> {
     let mut quotas = usage::list(state, MAX_QUOTAS)?;
     let mut dirs = BTreeMap::new();

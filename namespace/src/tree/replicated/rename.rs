@@ -1,9 +1,8 @@
-//! `rename`, with its loop check, exchange and no-replace, as one command.
+//! `rename` as one command, including the check for directory cycles, exchange and no-replace.
 //!
-//! A place in a listing belongs to a name: a name that is replaced or exchanged keeps it, and a
-//! file renamed within its directory to a new name takes its place along. So a listing
-//! in progress shows every name that existed all the while exactly once, and a loop that
-//! renames what it lists ends.
+//! A replaced or exchanged name keeps its position in the listing. A file that gets a new name in the same directory
+//! keeps its position too. A listing in progress thus shows each name that exists throughout it exactly once, and a
+//! program that renames every entry that it lists terminates.
 
 use wire::id::Ino;
 use wire::meta::{FileKind, FsReply, Name, NewInode, RenameMode, What};
@@ -42,7 +41,7 @@ pub fn rename(txn: &mut Txn<'_>, from: (Ino, &Name), to: (Ino, &Name), mode: Ren
         Some(target) if target.ino == source.ino => {}
         Some(target) if mode == RenameMode::Exchange => exchange(txn, from, source, to, target)?,
         Some(target) => replace(txn, from, source, to, target)?,
-        None => simply(txn, from, source, to)?,
+        None => move_to_new_name(txn, from, source, to)?,
     }
     let leaves_whiteout = matches!(mode, RenameMode::Whiteout | RenameMode::NoReplaceWhiteout);
     if leaves_whiteout && txn.entry(from.0, from.1)?.is_none() {
@@ -52,13 +51,13 @@ pub fn rename(txn: &mut Txn<'_>, from: (Ino, &Name), to: (Ino, &Name), mode: Ren
     Ok(FsReply::Done)
 }
 
-/// Notes that a name is gone, and what has it now.
+/// Records the change event for the old name of a renamed inode.
 pub fn note_from(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> Do<()> {
     let what = What::RenameFrom { dir: to.0, name: to.1.clone() };
     journal::note(txn, from.0, from.1, (source.ino, source.kind), what)
 }
 
-/// Notes that a name stands for what had another one.
+/// Records the change event for the new name of a renamed inode.
 pub fn note_to(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> Do<()> {
     let what = What::RenameTo { dir: from.0, name: from.1.clone() };
     journal::note(txn, to.0, to.1, (source.ino, source.kind), what)
@@ -75,9 +74,8 @@ fn is_within(txn: &Txn<'_>, mut dir: Ino, top: Ino) -> Do<bool> {
     Ok(true)
 }
 
-/// Writes the one or two directories that names went from and to, `links` being the change of
-/// subdirectories in each.
-fn close(txn: &mut Txn<'_>, from: Ino, mut from_dir: Inode, to: Ino, to_dir: Option<Inode>) -> Do<()> {
+/// Updates the times of the source and target directories, and writes them. `to_dir` is `None` if they are the same.
+fn write_dirs(txn: &mut Txn<'_>, from: Ino, mut from_dir: Inode, to: Ino, to_dir: Option<Inode>) -> Do<()> {
     modified(&mut from_dir, txn.at);
     txn.put_inode(from, &from_dir)?;
     if let Some(mut to_dir) = to_dir {
@@ -87,8 +85,8 @@ fn close(txn: &mut Txn<'_>, from: Ino, mut from_dir: Inode, to: Ino, to_dir: Opt
     Ok(())
 }
 
-/// The moved inode changed, and a directory has another parent.
-fn settle(txn: &mut Txn<'_>, ino: Ino, parent: Ino) -> Do<()> {
+/// Advances the ctime of the moved inode, and sets the parent of a directory.
+fn update_moved_inode(txn: &mut Txn<'_>, ino: Ino, parent: Ino) -> Do<()> {
     let mut inode = txn.inode(ino)?;
     if inode.kind == FileKind::Directory {
         inode.parent = parent;
@@ -97,7 +95,7 @@ fn settle(txn: &mut Txn<'_>, ino: Ino, parent: Ino) -> Do<()> {
     txn.put_inode(ino, &inode)
 }
 
-/// A directory becomes a subdirectory of `to_dir` instead of `from_dir`.
+/// Moves the link of a subdirectory from `from_dir` to `to_dir`.
 fn move_link(from_dir: &mut Inode, to_dir: &mut Inode) -> Result<(), FsError> {
     if to_dir.nlink == MAX_DIR_LINKS {
         return Err(FsError::TooManyLinks);
@@ -107,28 +105,28 @@ fn move_link(from_dir: &mut Inode, to_dir: &mut Inode) -> Result<(), FsError> {
     Ok(())
 }
 
-/// To a name that was free.
-fn simply(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> Do<()> {
+/// Renames to a name that does not exist.
+fn move_to_new_name(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> Do<()> {
     let mut from_dir = txn.dir(from.0)?;
     remove_name(txn, from.0, &mut from_dir, from.1, &source)?;
     if from.0 == to.0 {
         put_name(txn, to.0, to.1, source)?;
         from_dir.size += 1;
-        close(txn, from.0, from_dir, to.0, None)?;
+        write_dirs(txn, from.0, from_dir, to.0, None)?;
     } else {
         let mut to_dir = txn.dir(to.0)?;
         if source.kind == FileKind::Directory {
             move_link(&mut from_dir, &mut to_dir)?;
         }
         add_name(txn, to.0, &mut to_dir, to.1, source.ino, source.kind)?;
-        close(txn, from.0, from_dir, to.0, Some(to_dir))?;
+        write_dirs(txn, from.0, from_dir, to.0, Some(to_dir))?;
     }
     note_from(txn, from, source, to)?;
     note_to(txn, from, source, to)?;
-    settle(txn, source.ino, to.0)
+    update_moved_inode(txn, source.ino, to.0)
 }
 
-/// Over a name that stood for something else.
+/// Renames over the entry of another inode.
 fn replace(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name), target: Entry) -> Do<()> {
     let source_is_dir = source.kind == FileKind::Directory;
     match (source_is_dir, target.kind == FileKind::Directory) {
@@ -140,23 +138,22 @@ fn replace(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name
     let mut from_dir = txn.dir(from.0)?;
     remove_name(txn, from.0, &mut from_dir, from.1, &source)?;
     if source_is_dir {
-        // Two directories become one: the one that was replaced counted in `to`, and
-        // the one that moves counts there instead.
+        // The moved directory takes over the replaced directory's link in `to`, so only `from` loses a link.
         from_dir.nlink = from_dir.nlink.saturating_sub(1);
     }
     leave_place(txn, to.0, &target)?;
     put_name(txn, to.0, to.1, Entry { cookie: target.cookie, ..source })?;
     let to_dir = if from.0 == to.0 { None } else { Some(txn.dir(to.0)?) };
-    close(txn, from.0, from_dir, to.0, to_dir)?;
+    write_dirs(txn, from.0, from_dir, to.0, to_dir)?;
     if !trash::keep(txn, to, target)? {
         drop_link(txn, target.ino)?;
     }
     note_from(txn, from, source, to)?;
     note_to(txn, from, source, to)?;
-    settle(txn, source.ino, to.0)
+    update_moved_inode(txn, source.ino, to.0)
 }
 
-/// The two names swap what they stand for.
+/// Swaps the inodes of two entries.
 fn exchange(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name), target: Entry) -> Do<()> {
     if target.kind == FileKind::Directory && is_within(txn, from.0, target.ino)? {
         return Err(FsError::Invalid.into());
@@ -177,9 +174,9 @@ fn exchange(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Nam
         }
         Some(to_dir)
     };
-    close(txn, from.0, from_dir, to.0, to_dir)?;
+    write_dirs(txn, from.0, from_dir, to.0, to_dir)?;
     note_to(txn, from, source, to)?;
     note_to(txn, to, target, from)?;
-    settle(txn, source.ino, to.0)?;
-    settle(txn, target.ino, from.0)
+    update_moved_inode(txn, source.ino, to.0)?;
+    update_moved_inode(txn, target.ino, from.0)
 }

@@ -33,8 +33,8 @@ pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<F
             }
             Ok(FsReply::Done)
         }
-        F::ReportWrite { ino, report, then, closes } => match refuse_report(txn, session, *ino, report)? {
-            Some(refusal) => Ok(refusal),
+        F::ReportWrite { ino, report, then, closes } => match reject_flush(txn, session, *ino, report)? {
+            Some(rejection) => Ok(rejection),
             None => files::report(txn, session, *ino, report, then.as_ref(), *closes),
         },
         F::KeepContent { ino, content, of, mtime, then, closes } => {
@@ -54,7 +54,7 @@ pub fn reports_quota(request: &FsRequest) -> bool {
     matches!(request, F::ReportWrite { .. } | F::KeepContent { .. } | F::Open { access: Access::Write, .. })
 }
 
-/// Only the answer is stored.
+/// The command stores only its reply.
 fn answer_hole(txn: &Txn<'_>, ino: Ino, bytes: &Range<u64>, knew: Timestamp) -> Do<FsReply> {
     if txn.inode(ino)?.kind != FileKind::File || bytes.is_empty() || bytes.end > MAX_FILE_BYTES {
         return Err(FsError::Invalid.into());
@@ -63,7 +63,7 @@ fn answer_hole(txn: &Txn<'_>, ino: Ino, bytes: &Range<u64>, knew: Timestamp) -> 
     Ok(FsReply::Noted(txn.map.epoch))
 }
 
-/// Records a truncation that was made without a lease, for [`refuse_report`].
+/// Records a truncation that was made without a lease, for [`reject_flush`].
 pub fn note_truncation(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, size: u64) -> Do<()> {
     if size >= inode.size || inode.is_kept() || !files::is_unleased(txn, ino)? {
         return Ok(());
@@ -76,8 +76,8 @@ pub fn note_truncation(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &
     Ok(())
 }
 
-/// Refuses the attribute flush of writes that may have raced with such a truncation.
-fn refuse_report(
+/// Rejects the attribute flush of writes that may have raced with such a truncation.
+fn reject_flush(
     txn: &mut Txn<'_>,
     session: SessionId,
     ino: Ino,

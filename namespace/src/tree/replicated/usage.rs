@@ -1,13 +1,13 @@
-//! What directories hold in all and users have, at any moment, and the limits of both.
+//! The usage totals of directory trees and of users, and their quotas.
 //!
-//! 1. After every command the sums are what counting anew gives: they follow from the inodes and places that it changed, so that no verb
-//!    can forget them (`random_verbs_match_the_model`, whose checks count anew).
-//! 2. What has several names counts once, where its newest one is, and where the newest that is left is when that goes
+//! 1. After every command, the totals equal a recount. They are derived from the inodes and back links that the command
+//!    has changed, so no operation can forget to update them (`random_verbs_match_the_model`, whose checks recount).
+//! 2. A file with several links counts once, in the directory of its newest remaining link
 //!    (`what_has_several_names_counts_once`).
-//! 3. A limit stops what would make more of something. It never stops what makes less, what stays below the same limit, nor reports of data
-//!    that bricks have already (`a_limit_stops_what_makes_more`).
+//! 3. A quota rejects operations that increase usage. It never rejects a decrease, a move within the same quota, or the
+//!    flush of data that the bricks already have (`a_limit_stops_what_makes_more`).
 //!
-//! Not here: how a mount keeps a file from growing ([`wire::meta::FileState::is_full`] tells it).
+//! The client keeps a file from growing past a quota. [`wire::meta::FileState::is_full`] tells it when.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -24,12 +24,12 @@ use crate::store::{Read, keys};
 use crate::tree::replicated::retired;
 use crate::txn::{Do, Fail, Former, Txn, load};
 
-/// Directories that are followed upwards at most: more are a ring, which `check` finds.
+/// The most directories that a walk to the root visits. A longer path is a directory cycle, which `check` finds.
 pub(super) const MAX_DEPTH: usize = 1 << 16;
-/// What a directory says that it is in while it is moved.
-const NOWHERE: Ino = Ino(0);
+/// The parent of a directory's totals during a move.
+const DETACHED: Ino = Ino(0);
 
-/// Change of a sum.
+/// A change of a total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Delta {
     bytes: i64,
@@ -38,7 +38,7 @@ pub(super) struct Delta {
 }
 
 impl Delta {
-    /// All of this, or less by all of it.
+    /// The change that adds `usage` if `sign` is 1, or subtracts it if `sign` is -1.
     pub(super) fn of(usage: &Usage, sign: i64) -> Delta {
         let signed = |n: u64| sign * i64::try_from(n).unwrap_or(i64::MAX);
         Delta { bytes: signed(usage.bytes), files: signed(usage.files), dirs: signed(usage.dirs) }
@@ -59,23 +59,23 @@ impl Delta {
     }
 }
 
-/// What of an inode counts, and where.
+/// An inode's contribution to the totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counted {
     pub(super) is_dir: bool,
     pub(super) uid: u32,
     bytes: u64,
-    /// The directory of its newest name.
+    /// The directory of its newest entry.
     pub(super) parent: Option<Ino>,
 }
 
 impl Counted {
-    pub(super) fn of(inode: &Inode, place: Option<Place>) -> Self {
+    pub(super) fn of(inode: &Inode, link: Option<Place>) -> Self {
         Self {
             is_dir: inode.kind == FileKind::Directory,
             uid: inode.uid,
             bytes: inode.allocated_bytes,
-            parent: place.map(|place| place.parent),
+            parent: link.map(|link| link.parent),
         }
     }
 
@@ -84,29 +84,31 @@ impl Counted {
     }
 }
 
-/// What sums with limits were before the command at work.
+/// The totals before the current command: of the directories with quotas, and of the users, that it has changed.
 #[derive(Default)]
-struct Watched {
+struct TotalsBefore {
     trees: BTreeMap<Ino, Usage>,
     users: BTreeMap<u32, Usage>,
 }
 
-/// Has the sums follow what the command at work has changed, and refuses it where that is more than may be.
+/// Updates the totals for the current command, and rejects the command if it exceeds a quota.
 pub fn follow(txn: &mut Txn<'_>, op: &Op) -> Do<()> {
     if matches!(op, Op::Repair(Flaw::Usage)) {
-        // It has counted them itself.
+        // That repair recounts the totals itself.
         return Ok(());
     }
-    match (count(txn), op) {
-        (Ok(watched), Op::Fs(request)) if may_be_refused(request) => refuse_too_much(txn, &watched),
-        // What can't be read stops this command only, as the rest of a repair.
+    match (apply_deltas(txn), op) {
+        (Ok(totals_before), Op::Fs(request)) if is_subject_to_quota(request) => {
+            enforce_limits(txn, &totals_before)
+        }
+        // A corrupt record fails only this command, as in the other steps of a repair.
         (Err(Fail::Store(Error::Corrupt { .. })), Op::Repair(_)) => Err(Status::Malformed.into()),
         (counted, _) => counted.map(drop),
     }
 }
 
-/// What removes something, or gives it another name in its directory, may make directories of a trash, and is done all the same.
-fn may_be_refused(request: &FsRequest) -> bool {
+/// A removal, or a rename within a directory, may create directories in a trash. It is allowed all the same.
+fn is_subject_to_quota(request: &FsRequest) -> bool {
     match request {
         FsRequest::Lease(_)
         | FsRequest::ReportWrite { .. }
@@ -114,7 +116,7 @@ fn may_be_refused(request: &FsRequest) -> bool {
         | FsRequest::DropContent { .. }
         | FsRequest::Unlink { .. }
         | FsRequest::Rmdir { .. }
-        // Somebody was told already that it is there.
+        // The client has already reported these operations to programs as successful.
         | FsRequest::Follow { .. }
         | FsRequest::FollowOnce { .. } => false,
         FsRequest::Rename { parent, new_parent, .. } => parent != new_parent,
@@ -122,8 +124,8 @@ fn may_be_refused(request: &FsRequest) -> bool {
     }
 }
 
-fn count(txn: &mut Txn<'_>) -> Do<Watched> {
-    let mut watched = Watched::default();
+fn apply_deltas(txn: &mut Txn<'_>) -> Do<TotalsBefore> {
+    let mut totals_before = TotalsBefore::default();
     let mut users: BTreeMap<u32, Delta> = BTreeMap::new();
     let mut trees: BTreeMap<Ino, Delta> = BTreeMap::new();
     let mut moved: Vec<(Ino, Ino)> = Vec::new();
@@ -162,30 +164,30 @@ fn count(txn: &mut Txn<'_>) -> Do<Watched> {
             }
         }
     }
-    // Directories that are moved are taken out with all that was in them, then the rest changes, then they are put where they are now:
-    // whatever the order, each sum changes by what it is to.
+    // Moved directories are detached with their old totals before the other changes, and attached afterwards. Every
+    // total is then right, whatever the order of the changes.
     for (ino, _) in &moved {
-        take_out(txn, *ino, &mut watched)?;
+        detach(txn, *ino, &mut totals_before)?;
     }
     for (dir, delta) in trees {
-        add(txn, dir, delta, &mut watched)?;
+        add(txn, dir, delta, &mut totals_before)?;
     }
     for ino in removed {
         forget(txn, ino)?;
     }
     for (ino, to) in moved {
-        put_in(txn, ino, to, &mut watched)?;
+        attach(txn, ino, to, &mut totals_before)?;
     }
     for (uid, delta) in users {
         if delta != Delta::default() {
             let key = keys::owned(uid);
-            let mut owned: Owned = txn.load(&key)?.unwrap_or_default();
-            watched.users.insert(uid, owned.usage);
-            delta.change(&mut owned.usage);
-            store_owned(txn, key, &owned)?;
+            let mut user: Owned = txn.load(&key)?.unwrap_or_default();
+            totals_before.users.insert(uid, user.usage);
+            delta.change(&mut user.usage);
+            store_user(txn, key, &user)?;
         }
     }
-    Ok(watched)
+    Ok(totals_before)
 }
 
 fn now(state: &dyn Read, ino: Ino) -> Result<Option<Counted>, Error> {
@@ -195,36 +197,36 @@ fn now(state: &dyn Read, ino: Ino) -> Result<Option<Counted>, Error> {
 
 fn before(ino: Ino, former: &Former) -> Result<Option<Counted>, Error> {
     let Some(inode) = &former.inode else { return Ok(None) };
-    let place = former.place.as_ref().map(|value| decode(&keys::place(ino), value)).transpose()?;
-    Ok(Some(Counted::of(&decode(&keys::inode(ino), inode)?, place)))
+    let link = former.place.as_ref().map(|value| decode(&keys::place(ino), value)).transpose()?;
+    Ok(Some(Counted::of(&decode(&keys::inode(ino), inode)?, link)))
 }
 
-/// A user who has nothing and no limits is not remembered.
-fn store_owned(txn: &mut Txn<'_>, key: Vec<u8>, owned: &Owned) -> Do<()> {
-    if *owned == Owned::default() {
+/// A user without usage and without a quota has no record.
+fn store_user(txn: &mut Txn<'_>, key: Vec<u8>, user: &Owned) -> Do<()> {
+    if *user == Owned::default() {
         txn.delete(key);
         Ok(())
     } else {
-        txn.put(key, owned)
+        txn.put(key, user)
     }
 }
 
-/// Adds to a directory and to all that it is in.
-fn add(txn: &mut Txn<'_>, from: Ino, delta: Delta, watched: &mut Watched) -> Do<()> {
+/// Adds to the totals of a directory and of all its ancestors.
+fn add(txn: &mut Txn<'_>, from: Ino, delta: Delta, totals_before: &mut TotalsBefore) -> Do<()> {
     if delta == Delta::default() {
         return Ok(());
     }
     let mut at = from;
     for _ in 0..MAX_DEPTH {
         let key = keys::tree(at);
-        // What is missing is counted by the next `check`.
+        // The next `check` recounts a missing record.
         let Some(mut tree) = txn.load::<Tree>(&key)? else { return Ok(()) };
         if tree.limits != Limits::NONE {
-            watched.trees.entry(at).or_insert(tree.usage);
+            totals_before.trees.entry(at).or_insert(tree.usage);
         }
         delta.change(&mut tree.usage);
         txn.put(key, &tree)?;
-        if at == Ino::ROOT || tree.parent == NOWHERE {
+        if at == Ino::ROOT || tree.parent == DETACHED {
             break;
         }
         at = tree.parent;
@@ -232,87 +234,87 @@ fn add(txn: &mut Txn<'_>, from: Ino, delta: Delta, watched: &mut Watched) -> Do<
     Ok(())
 }
 
-/// All that is in a directory, and itself.
-fn whole(tree: &Tree) -> Usage {
+/// The usage of a directory's contents, plus the directory itself.
+fn usage_with_self(tree: &Tree) -> Usage {
     Usage { dirs: tree.usage.dirs.saturating_add(1), ..tree.usage }
 }
 
-fn take_out(txn: &mut Txn<'_>, ino: Ino, watched: &mut Watched) -> Do<()> {
+fn detach(txn: &mut Txn<'_>, ino: Ino, totals_before: &mut TotalsBefore) -> Do<()> {
     let key = keys::tree(ino);
     let Some(mut tree) = txn.load::<Tree>(&key)? else { return Ok(()) };
-    let parent = std::mem::replace(&mut tree.parent, NOWHERE);
+    let parent = std::mem::replace(&mut tree.parent, DETACHED);
     txn.put(key, &tree)?;
-    add(txn, parent, Delta::of(&whole(&tree), -1), watched)
+    add(txn, parent, Delta::of(&usage_with_self(&tree), -1), totals_before)
 }
 
-fn put_in(txn: &mut Txn<'_>, ino: Ino, parent: Ino, watched: &mut Watched) -> Do<()> {
+fn attach(txn: &mut Txn<'_>, ino: Ino, parent: Ino, totals_before: &mut TotalsBefore) -> Do<()> {
     let key = keys::tree(ino);
     let Some(mut tree) = txn.load::<Tree>(&key)? else { return Ok(()) };
     tree.parent = parent;
     txn.put(key, &tree)?;
-    add(txn, parent, Delta::of(&whole(&tree), 1), watched)
+    add(txn, parent, Delta::of(&usage_with_self(&tree), 1), totals_before)
 }
 
-/// A directory is no more: it was empty.
+/// Deletes the totals of a removed directory, which was empty.
 fn forget(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     let key = keys::tree(ino);
     if txn.load::<Tree>(&key)?.is_some_and(|tree| tree.limits != Limits::NONE) {
-        limit(txn, ino, false)?;
+        set_limited(txn, ino, false)?;
     }
     txn.delete(key);
     Ok(())
 }
 
-/// Remembers which directories have limits, for who asks for all.
-fn limit(txn: &mut Txn<'_>, ino: Ino, has_limits: bool) -> Do<()> {
+/// Updates the index of the directories that have quotas.
+fn set_limited(txn: &mut Txn<'_>, ino: Ino, has_limits: bool) -> Do<()> {
     let mut limited: BTreeSet<Ino> = txn.load(keys::LIMITED)?.unwrap_or_default();
     let changed = if has_limits { limited.insert(ino) } else { limited.remove(&ino) };
     if changed { txn.put(keys::LIMITED.to_vec(), &limited) } else { Ok(()) }
 }
 
-/// Whether there is more than there was, and that more than there may be.
-fn is_too_much(before: &Usage, now: &Usage, limits: &Limits) -> bool {
+/// Whether usage has grown and is over a limit. A byte limit that is reached also forbids new inodes.
+fn exceeds_limit(before: &Usage, now: &Usage, limits: &Limits) -> bool {
     let more_files = now.inodes() > before.inodes();
-    let too_many = limits.files.is_some_and(|most| now.inodes() > most);
-    let too_large = limits.bytes.is_some_and(|most| now.bytes > most);
+    let too_many = limits.files.is_some_and(|max| now.inodes() > max);
+    let too_large = limits.bytes.is_some_and(|max| now.bytes > max);
     (more_files && (too_many || limits.is_reached(now))) || (now.bytes > before.bytes && too_large)
 }
 
-fn refuse_too_much(txn: &Txn<'_>, watched: &Watched) -> Do<()> {
-    for (ino, before) in &watched.trees {
+fn enforce_limits(txn: &Txn<'_>, totals_before: &TotalsBefore) -> Do<()> {
+    for (ino, before) in &totals_before.trees {
         let tree: Option<Tree> = txn.load(&keys::tree(*ino))?;
-        if tree.is_some_and(|tree| is_too_much(before, &tree.usage, &tree.limits)) {
+        if tree.is_some_and(|tree| exceeds_limit(before, &tree.usage, &tree.limits)) {
             return Err(FsError::QuotaExceeded.into());
         }
     }
-    for (uid, before) in &watched.users {
-        let owned: Owned = txn.load(&keys::owned(*uid))?.unwrap_or_default();
-        let grows = owned.usage.inodes() > before.inodes() || owned.usage.bytes > before.bytes;
-        if grows && is_too_much(before, &owned.usage, &limits_of(txn, *uid, &owned)?) {
+    for (uid, before) in &totals_before.users {
+        let user: Owned = txn.load(&keys::owned(*uid))?.unwrap_or_default();
+        let grows = user.usage.inodes() > before.inodes() || user.usage.bytes > before.bytes;
+        if grows && exceeds_limit(before, &user.usage, &limits_of(txn, *uid, &user)?) {
             return Err(FsError::QuotaExceeded.into());
         }
     }
     Ok(())
 }
 
-/// The limits that a user has: his own, or those of everybody. Root has none.
-fn limits_of(state: &dyn Read, uid: u32, owned: &Owned) -> Result<Limits, Error> {
+/// A user's own limits, or else the default limits for each user. Root has none.
+fn limits_of(state: &dyn Read, uid: u32, user: &Owned) -> Result<Limits, Error> {
     if uid == 0 {
         return Ok(Limits::NONE);
     }
-    if owned.limits != Limits::NONE {
-        return Ok(owned.limits);
+    if user.limits != Limits::NONE {
+        return Ok(user.limits);
     }
     Ok(load::<Owned>(state, &keys::each_user())?.unwrap_or_default().limits)
 }
 
-/// Whether a quota that a file counts for is used up.
+/// Whether one of the quotas that apply to a file is used up.
 ///
 /// # Errors
 /// The state cannot be read.
 pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
-    let owned: Owned = load(state, &keys::owned(uid))?.unwrap_or_default();
-    if limits_of(state, uid, &owned)?.is_reached(&owned.usage) {
+    let user: Owned = load(state, &keys::owned(uid))?.unwrap_or_default();
+    if limits_of(state, uid, &user)?.is_reached(&user.usage) {
         return Ok(true);
     }
     let mut is_full = false;
@@ -320,30 +322,30 @@ pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
     Ok(is_full)
 }
 
-/// Whether one of these users, or what is made in one of these directories, is so near a limit that it has to be looked at each time: `unseen` more
-/// inodes may be made before anybody looks.
+/// Whether a quota of these users or directories is so nearly used up that every create has to be checked. Clients can
+/// create `unflushed` more inodes before the namespace sees them.
 pub fn is_scarce(
     state: &dyn Read,
     dirs: &BTreeSet<Ino>,
     users: &BTreeSet<u32>,
-    unseen: u64,
+    unflushed: u64,
 ) -> Result<bool, Error> {
     let is_near = |limits: &Limits, usage: &Usage| {
-        let is_near = |most: u64| most.saturating_sub(usage.inodes()) < unseen;
+        let is_near = |max: u64| max.saturating_sub(usage.inodes()) < unflushed;
         limits.is_reached(usage) || limits.files.is_some_and(is_near)
     };
-    let mut is_scarce = false;
+    let mut is_near_quota = false;
     for uid in users {
-        let owned: Owned = load(state, &keys::owned(*uid))?.unwrap_or_default();
-        is_scarce |= is_near(&limits_of(state, *uid, &owned)?, &owned.usage);
+        let user: Owned = load(state, &keys::owned(*uid))?.unwrap_or_default();
+        is_near_quota |= is_near(&limits_of(state, *uid, &user)?, &user.usage);
     }
     for dir in dirs {
-        limits_above(state, *dir, &mut |tree| is_scarce |= is_near(&tree.limits, &tree.usage))?;
+        limits_above(state, *dir, &mut |tree| is_near_quota |= is_near(&tree.limits, &tree.usage))?;
     }
-    Ok(is_scarce)
+    Ok(is_near_quota)
 }
 
-/// Whether there are limits for users.
+/// Whether any quota for users is set.
 pub fn limits_users(state: &dyn Read) -> Result<bool, Error> {
     let mut any = false;
     state.scan(b"Z", &keys::after(b"Z"), &mut |key, value| {
@@ -353,22 +355,22 @@ pub fn limits_users(state: &dyn Read) -> Result<bool, Error> {
     Ok(any)
 }
 
-/// Shows the directories with limits that an inode is in, or is.
-fn limits_above(state: &dyn Read, ino: Ino, see: &mut dyn FnMut(&Tree)) -> Result<(), Error> {
+/// Visits the totals of each directory with a quota, from the inode itself up to the root.
+fn limits_above(state: &dyn Read, ino: Ino, visit: &mut dyn FnMut(&Tree)) -> Result<(), Error> {
     if load::<BTreeSet<Ino>>(state, keys::LIMITED)?.is_none_or(|limited| limited.is_empty()) {
         return Ok(());
     }
     let mut at = match state.get(&keys::tree(ino))? {
         Some(_) => ino,
         None => match load::<Place>(state, &keys::place(ino))? {
-            Some(place) => place.parent,
+            Some(link) => link.parent,
             None => return Ok(()),
         },
     };
     for _ in 0..MAX_DEPTH {
         let Some(tree) = load::<Tree>(state, &keys::tree(at))? else { break };
         if tree.limits != Limits::NONE {
-            see(&tree);
+            visit(&tree);
         }
         if at == Ino::ROOT {
             break;
@@ -378,7 +380,7 @@ fn limits_above(state: &dyn Read, ino: Ino, see: &mut dyn FnMut(&Tree)) -> Resul
     Ok(())
 }
 
-/// Tells who writes to a file that nothing more is to be stored in it, where that is so.
+/// Marks the reply to a writer if a quota of its file is used up.
 pub fn tell(txn: &Txn<'_>, op: &Op, outcome: Outcome) -> Do<Outcome> {
     Ok(match (op, outcome) {
         (_, Outcome::Fs(FsReply::File(mut file))) => {
@@ -394,7 +396,7 @@ pub fn tell(txn: &Txn<'_>, op: &Op, outcome: Outcome) -> Do<Outcome> {
     })
 }
 
-/// Sets what may be used.
+/// Sets a quota.
 pub fn set(txn: &mut Txn<'_>, of: QuotaOf, limits: Limits) -> Do<FsReply> {
     match of {
         QuotaOf::Dir(ino) => {
@@ -402,14 +404,14 @@ pub fn set(txn: &mut Txn<'_>, of: QuotaOf, limits: Limits) -> Do<FsReply> {
             let key = keys::tree(ino);
             let tree: Tree = txn.load(&key)?.ok_or(FsError::Stale)?;
             txn.put(key, &Tree { limits, ..tree })?;
-            limit(txn, ino, limits != Limits::NONE)?;
+            set_limited(txn, ino, limits != Limits::NONE)?;
         }
-        // Nothing limits root, which is to be able to make room.
+        // Root has no quota, so that it can always free space.
         QuotaOf::User(0) => return Err(FsError::Invalid.into()),
         QuotaOf::User(_) | QuotaOf::EachUser => {
             let key = key_of(of);
-            let owned: Owned = txn.load(&key)?.unwrap_or_default();
-            store_owned(txn, key, &Owned { limits, ..owned })?;
+            let user: Owned = txn.load(&key)?.unwrap_or_default();
+            store_user(txn, key, &Owned { limits, ..user })?;
         }
     }
     Ok(FsReply::Done)
@@ -423,64 +425,64 @@ fn key_of(of: QuotaOf) -> Vec<u8> {
     }
 }
 
-/// What is used and may be. Of a user without limits of his own those of everybody are told.
+/// The usage and limits of a directory or user. A user without limits of their own has the default limits.
 pub fn get(state: &dyn Read, of: QuotaOf) -> Do<Quota> {
     let (usage, limits) = match of {
         QuotaOf::Dir(ino) => {
             let tree: Option<Tree> = load(state, &keys::tree(ino))?;
             let Some(tree) = tree else {
                 let inode: Inode = load(state, &keys::inode(ino))?.ok_or(FsError::Stale)?;
-                // One that was removed and is open somewhere has nothing.
+                // A directory that is removed but still open has no totals.
                 let is_dir = inode.kind == FileKind::Directory;
                 return Err(if is_dir { FsError::NotFound } else { FsError::NotDirectory }.into());
             };
             (tree.usage, tree.limits)
         }
         QuotaOf::User(uid) => {
-            let owned: Owned = load(state, &keys::owned(uid))?.unwrap_or_default();
-            (owned.usage, limits_of(state, uid, &owned)?)
+            let user: Owned = load(state, &keys::owned(uid))?.unwrap_or_default();
+            (user.usage, limits_of(state, uid, &user)?)
         }
         QuotaOf::EachUser => {
-            let owned: Owned = load(state, &keys::each_user())?.unwrap_or_default();
-            (owned.usage, owned.limits)
+            let user: Owned = load(state, &keys::each_user())?.unwrap_or_default();
+            (user.usage, user.limits)
         }
     };
     Ok(Quota { of, path: None, usage, limits })
 }
 
-/// Directories with limits, then users who have something or have limits; `most` at most.
-pub fn list(state: &dyn Read, most: usize) -> Do<Vec<Quota>> {
+/// At most `max` quotas: first the directories with limits, then the users with usage or limits.
+pub fn list(state: &dyn Read, max: usize) -> Do<Vec<Quota>> {
     let mut quotas = Vec::new();
     let limited: BTreeSet<Ino> = load(state, keys::LIMITED)?.unwrap_or_default();
-    for ino in limited.into_iter().take(most) {
+    for ino in limited.into_iter().take(max) {
         quotas.push(get(state, QuotaOf::Dir(ino))?);
     }
     state.scan(b"Z", &keys::after(b"Z"), &mut |key, value| {
-        if quotas.len() >= most {
+        if quotas.len() >= max {
             return Ok(ControlFlow::Break(()));
         }
-        let owned: Owned = decode(key, value)?;
+        let user: Owned = decode(key, value)?;
         let of = match keys::first(key).map(u32::try_from) {
             Some(Ok(uid)) => QuotaOf::User(uid),
             _ => QuotaOf::EachUser,
         };
-        quotas.push(Quota { of, path: None, usage: owned.usage, limits: owned.limits });
+        quotas.push(Quota { of, path: None, usage: user.usage, limits: user.limits });
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(quotas)
 }
 
-/// Of the directories that an inode is in the limit of bytes with the least room left: what may be used, and what is left.
+/// The limit and the remaining bytes of the directory quota that leaves an inode the least free space.
 ///
 /// # Errors
-/// If the state can't be read.
+/// The state cannot be read.
 pub fn room(state: &dyn Read, ino: Ino) -> Result<Option<(u64, u64)>, Error> {
     let mut least: Option<(u64, u64)> = None;
     limits_above(state, ino, &mut |tree| {
-        if let Some(most) = tree.limits.bytes {
-            let left = most.saturating_sub(tree.usage.bytes);
+        if let Some(max) = tree.limits.bytes {
+            let left = max.saturating_sub(tree.usage.bytes);
             if least.is_none_or(|(_, known)| left < known) {
-                least = Some((most, left));
+                least = Some((max, left));
             }
         }
     })?;

@@ -12,10 +12,10 @@ use crate::store::{Changes, Read, Write, keys};
 use crate::tree::replicated::usage::{Counted, Delta, MAX_DEPTH};
 use crate::txn::load;
 
-/// A state of before these were counted gets its sums.
+/// Computes the totals of a state that was created without them.
 ///
 /// # Errors
-/// If the state can't be read or written.
+/// The state cannot be read or written.
 pub fn begin(store: &impl Write) -> Result<(), Error> {
     if store.get(keys::COUNTS_USAGE)?.is_some() {
         return Ok(());
@@ -25,79 +25,79 @@ pub fn begin(store: &impl Write) -> Result<(), Error> {
     store.write(&changes)
 }
 
-/// An inode while everything is counted.
+/// An inode during the recount.
 struct Node {
     counted: Counted,
-    /// Where its newest name is said to be.
-    said: Option<Place>,
-    /// Where one is.
-    home: Option<Place>,
+    /// Its stored newest back link.
+    stored: Option<Place>,
+    /// The back link that should be stored, which leads to an existing entry.
+    actual: Option<Place>,
 }
 
-/// What places and sums have to become to be right. Names and inodes are taken as they are.
+/// The changes that make the back links and the totals match the inodes and entries.
 ///
 /// # Errors
-/// If the state can't be read.
+/// The state cannot be read.
 pub fn differences(state: &dyn Read) -> Result<Changes, Error> {
     let mut changes = Changes::new();
     let mut nodes = read_nodes(state)?;
-    let others = read_homes(state, &mut nodes)?;
+    let others = resolve_back_links(state, &mut nodes)?;
     for (ino, node) in &nodes {
-        if node.said != node.home {
-            let place = node.home.as_ref().map(encode).transpose()?;
-            changes.insert(keys::place(*ino), place);
+        if node.stored != node.actual {
+            let link = node.actual.as_ref().map(encode).transpose()?;
+            changes.insert(keys::place(*ino), link);
         }
     }
     compare(state, b"Y", others, &mut changes, |_, value| Ok(value == encode(&())?))?;
-    let trees = sums_of_trees(&nodes);
+    let trees = tree_totals(&nodes);
     let mut users: BTreeMap<u32, Usage> = BTreeMap::new();
     for node in nodes.values() {
         Delta::of(&node.counted.usage(), 1).change(users.entry(node.counted.uid).or_default());
     }
-    // Limits are not counted: they stay as they are.
-    let mut wanted = BTreeMap::new();
+    // Limits cannot be recounted, so they stay as they are.
+    let mut expected = BTreeMap::new();
     for (ino, (parent, usage)) in &trees {
         let key = keys::tree(*ino);
         let limits = load::<Tree>(state, &key)?.unwrap_or_default().limits;
-        wanted.insert(key, encode(&Tree { parent: *parent, usage: *usage, limits })?);
+        expected.insert(key, encode(&Tree { parent: *parent, usage: *usage, limits })?);
     }
-    compare(state, b"G", wanted, &mut changes, |_, _| Ok(true))?;
-    let mut wanted = BTreeMap::new();
+    compare(state, b"G", expected, &mut changes, |_, _| Ok(true))?;
+    let mut expected = BTreeMap::new();
     for (uid, usage) in &users {
         let key = keys::owned(*uid);
         let limits = load::<Owned>(state, &key)?.unwrap_or_default().limits;
-        wanted.insert(key, encode(&Owned { usage: *usage, limits })?);
+        expected.insert(key, encode(&Owned { usage: *usage, limits })?);
     }
-    compare(state, b"Z", wanted, &mut changes, |key, value| {
-        // Who has nothing may have limits.
+    compare(state, b"Z", expected, &mut changes, |key, value| {
+        // A user without usage keeps a record that has limits.
         let owned: Owned = decode(key, value)?;
         Ok(owned.usage != Usage::default() || owned.limits == Limits::NONE)
     })?;
     Ok(changes)
 }
 
-/// Notes what is missing of what is wanted under a tag, what is another one, and, unless it is to stay, what nobody wants.
+/// Adds the changes that make the records under `tag` equal `expected`. Other records are deleted if `is_obsolete`.
 fn compare(
     state: &dyn Read,
     tag: &[u8],
-    mut wanted: BTreeMap<Vec<u8>, Vec<u8>>,
+    mut expected: BTreeMap<Vec<u8>, Vec<u8>>,
     changes: &mut Changes,
-    goes: impl Fn(&[u8], &[u8]) -> Result<bool, Error>,
+    is_obsolete: impl Fn(&[u8], &[u8]) -> Result<bool, Error>,
 ) -> Result<(), Error> {
     state.scan(tag, &keys::after(tag), &mut |key, value| {
-        match wanted.remove(key) {
-            Some(wanted) if wanted == value => {}
-            Some(wanted) => {
-                changes.insert(key.to_vec(), Some(wanted));
+        match expected.remove(key) {
+            Some(expected) if expected == value => {}
+            Some(expected) => {
+                changes.insert(key.to_vec(), Some(expected));
             }
-            None if goes(key, value)? => {
+            None if is_obsolete(key, value)? => {
                 changes.insert(key.to_vec(), None);
             }
             None => {}
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    changes.extend(wanted.into_iter().map(|(key, value)| (key, Some(value))));
+    changes.extend(expected.into_iter().map(|(key, value)| (key, Some(value))));
     Ok(())
 }
 
@@ -105,52 +105,55 @@ fn read_nodes(state: &dyn Read) -> Result<HashMap<Ino, Node>, Error> {
     let mut nodes = HashMap::new();
     state.scan(b"I", &keys::after(b"I"), &mut |key, value| {
         let counted = Counted::of(&decode(key, value)?, None);
-        nodes.insert(Ino(keys::first(key).unwrap_or_default()), Node { counted, said: None, home: None });
+        nodes.insert(Ino(keys::first(key).unwrap_or_default()), Node { counted, stored: None, actual: None });
         Ok(ControlFlow::Continue(()))
     })?;
     state.scan(b"P", &keys::after(b"P"), &mut |key, value| {
         if let Some(node) = nodes.get_mut(&Ino(keys::first(key).unwrap_or_default())) {
-            node.said = Some(decode(key, value)?);
+            node.stored = Some(decode(key, value)?);
         }
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(nodes)
 }
 
-/// Finds where each inode is: where it is said to be if it has a name there, else the first of its names. Gives the records of all other
-/// names.
-fn read_homes(state: &dyn Read, nodes: &mut HashMap<Ino, Node>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
+/// Chooses each inode's newest back link: the stored one if its entry exists, or else the inode's first entry. Returns
+/// the records of all other back links.
+fn resolve_back_links(
+    state: &dyn Read,
+    nodes: &mut HashMap<Ino, Node>,
+) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
     let mut others = BTreeSet::new();
     state.scan(b"D", &keys::after(b"D"), &mut |key, value| {
         let entry: Entry = decode(key, value)?;
-        let place = Place { parent: Ino(keys::first(key).unwrap_or_default()), cookie: entry.cookie };
+        let link = Place { parent: Ino(keys::first(key).unwrap_or_default()), cookie: entry.cookie };
         if let Some(node) = nodes.get_mut(&entry.ino) {
-            if node.said == Some(place) {
-                node.home = Some(place);
+            if node.stored == Some(link) {
+                node.actual = Some(link);
             } else {
-                others.insert((entry.ino, place.parent, place.cookie));
+                others.insert((entry.ino, link.parent, link.cookie));
             }
         }
         Ok(ControlFlow::Continue(()))
     })?;
     let mut records = BTreeMap::new();
     for (ino, parent, cookie) in others {
-        let place = Place { parent, cookie };
+        let link = Place { parent, cookie };
         match nodes.get_mut(&ino) {
-            Some(node) if node.home.is_none() => node.home = Some(place),
+            Some(node) if node.actual.is_none() => node.actual = Some(link),
             _ => {
-                records.insert(keys::other_place(ino, place), encode(&())?);
+                records.insert(keys::other_place(ino, link), encode(&())?);
             }
         }
     }
     for node in nodes.values_mut() {
-        node.counted.parent = node.home.map(|home| home.parent);
+        node.counted.parent = node.actual.map(|actual| actual.parent);
     }
     Ok(records)
 }
 
-/// Of each directory with a name, and of the root, where it is and what is in it.
-fn sums_of_trees(nodes: &HashMap<Ino, Node>) -> BTreeMap<Ino, (Ino, Usage)> {
+/// The parent and the totals of the root and of each directory that has an entry.
+fn tree_totals(nodes: &HashMap<Ino, Node>) -> BTreeMap<Ino, (Ino, Usage)> {
     let mut trees: BTreeMap<Ino, (Ino, Usage)> = BTreeMap::new();
     let mut direct: BTreeMap<Ino, Delta> = BTreeMap::new();
     for (ino, node) in nodes {

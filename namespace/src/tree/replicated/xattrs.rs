@@ -12,12 +12,12 @@ use crate::tree::replicated::files::changed;
 use crate::tree::replicated::{acl, flags, journal};
 use crate::txn::{Do, Txn};
 
-/// Longest name, in bytes (Linux's own limit).
+/// The longest name, as on Linux.
 const MAX_XATTR_NAME_BYTES: usize = 255;
-/// What names may begin with. Who may use which is checked by the kernel that asks.
+/// The allowed prefixes of names. The client's kernel checks which users may use each.
 const PREFIXES: [&[u8]; 4] = [b"user.", b"trusted.", b"security.", b"system."];
 
-/// Whether a name can be an attribute's.
+/// Checks the name of an attribute.
 pub fn check_name(name: &[u8]) -> Result<(), FsError> {
     if name.is_empty() || name.len() > MAX_XATTR_NAME_BYTES || name.contains(&0) {
         return Err(FsError::Invalid);
@@ -77,7 +77,7 @@ pub fn remove(txn: &mut Txn<'_>, ino: Ino, name: &[u8]) -> Do<FsReply> {
     Ok(FsReply::Done)
 }
 
-/// Writes an attribute of an inode that the caller writes.
+/// Writes an attribute. The caller writes the inode.
 pub fn put(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], value: &[u8]) -> Do<()> {
     if value.len() > MAX_XATTR_VALUE_BYTES {
         return Err(FsError::AttributeTooLarge.into());
@@ -94,7 +94,7 @@ pub fn put(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], value: &
     txn.put(key, &bytes::Bytes::copy_from_slice(value))
 }
 
-/// Takes an attribute from an inode that the caller writes; whether there was one.
+/// Deletes an attribute, and returns whether it existed. The caller writes the inode.
 pub fn take(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8]) -> Do<bool> {
     let key = keys::xattr(ino, name);
     if txn.get(&key)?.is_none() {

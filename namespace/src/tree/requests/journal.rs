@@ -1,5 +1,5 @@
-//! Waiting for changes of a directory. What happened is in the state, so whoever waits asks the next leader with the
-//! same index when this one is gone, and is told nothing twice and misses nothing.
+//! Watches, and reads of the change journal. The events are in the replicated state. After an election, a client
+//! repeats its request with the same index, and so gets each event exactly once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,23 +17,23 @@ use crate::sync::lock;
 use crate::tree::Tree;
 use crate::tree::replicated::journal;
 
-/// Somebody who waits, until this is dropped.
+/// A request that waits for changes. Dropping it ends the wait.
 struct Waiting<'a> {
     tree: &'a Tree,
     dir: Ino,
-    /// `None`: there are too many who wait.
-    place: Option<(u64, Arc<Notify>)>,
+    /// The waiter's number and signal. `None` if the table is full, so that the request polls.
+    registration: Option<(u64, Arc<Notify>)>,
 }
 
 impl<'a> Waiting<'a> {
     fn begin(tree: &'a Tree, dir: Ino) -> Self {
-        Self { tree, dir, place: lock(&tree.leader.watches).begin(dir) }
+        Self { tree, dir, registration: lock(&tree.leader.watches).begin(dir) }
     }
 
-    /// Returns when it is time to look again, or at that moment.
-    async fn look_again(&self, until: Instant) {
-        match &self.place {
-            // Late: whatever it is then.
+    /// Returns when the journal should be read again, and at `until` at the latest.
+    async fn until_next_poll(&self, until: Instant) {
+        match &self.registration {
+            // After a timeout, the caller replies with what it finds.
             Some((_, changed)) => drop(timeout_at(until, changed.notified()).await),
             None => sleep_until(until.min(Instant::now() + Duration::from_millis(WATCH_LOOK_MS))).await,
         }
@@ -42,46 +42,46 @@ impl<'a> Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        if let Some((number, _)) = self.place {
+        if let Some((number, _)) = self.registration {
             lock(&self.tree.leader.watches).end(self.dir, number);
         }
     }
 }
 
 impl Tree {
-    fn changes(&self, dir: Ino, after: Option<JournalIndex>, most: usize) -> Result<Changes, Status> {
-        self.ctx.told(self.ctx.db.at_moment(|moment| journal::changes(moment, dir, after, most)))
+    fn changes(&self, dir: Ino, after: Option<JournalIndex>, max: usize) -> Result<Changes, Status> {
+        self.ctx.told(self.ctx.db.at_moment(|moment| journal::changes(moment, dir, after, max)))
     }
 
-    /// What changed in a directory, once something did or time is over.
+    /// Replies with the changes of a directory when there are some, or `wait_ms` has passed.
     pub(crate) async fn watch(
         &self,
         dir: Ino,
         after: Option<JournalIndex>,
-        most: u32,
+        max: u32,
         wait_ms: u32,
     ) -> Result<FsReply, Status> {
         self.ctx.log.read_barrier().await?;
         self.ctx.metrics.read();
-        let most = most.clamp(1, WATCH_ENTRIES) as usize;
+        let max = max.clamp(1, WATCH_ENTRIES) as usize;
         let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(WATCH_WAIT_MS)));
-        // First in line, then a look: whatever changes after the look is heard of.
+        // Registers before reading the journal, so that no change after the read is missed.
         let waiting = Waiting::begin(self, dir);
         loop {
-            let found = self.changes(dir, after, most)?;
+            let found = self.changes(dir, after, max)?;
             let is_news = !found.changes.is_empty() || found.lost || found.gone || after.is_none();
             if is_news || Instant::now() >= until {
                 self.ctx.metrics.told_changes(found.changes.len() as u64);
                 return Ok(FsReply::Changes(found));
             }
             tokio::select! {
-                () = waiting.look_again(until) => {}
+                () = waiting.until_next_poll(until) => {}
                 () = self.ctx.stopped() => return Err(Status::Busy),
             }
         }
     }
 
-    /// What the change journal holds, after its limits were changed.
+    /// Changes the limits of the change journal, if any are given. Replies with its range and limits.
     pub(crate) async fn journal(&self, change: JournalChange) -> Result<ClusterReply, Status> {
         if change == JournalChange::default() {
             self.ctx.log.read_barrier().await?;
@@ -90,7 +90,7 @@ impl Tree {
         }
         match self.ctx.propose(Op::Journal(change)).await? {
             Outcome::Journal(journal) => {
-                tracing::info!(?change, "the limits of the change journal are others");
+                tracing::info!(?change, "changed the limits of the change journal");
                 Ok(ClusterReply::Journal(journal))
             }
             _ => Err(Status::Malformed),

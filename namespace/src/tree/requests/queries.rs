@@ -16,18 +16,18 @@ use crate::tree::replicated::queries::{self, look};
 use crate::tree::replicated::usage;
 
 impl Tree {
-    /// Paths of inodes.
+    /// The paths of inodes.
     pub(crate) async fn paths(&self, mut inodes: Vec<Ino>) -> Result<ClusterReply, Status> {
         inodes.truncate(MAX_PATHS);
         self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| paths(moment, &inodes))).await
     }
 
-    /// Attributes of an inode.
+    /// The attributes of an inode.
     pub(crate) fn get_attr(&self, ino: Ino) -> Result<FsReply, Status> {
         self.ctx.told(look(&*self.ctx.db, &FsRequest::GetAttr { ino }))
     }
 
-    /// Space of an inode: of the whole filesystem, or what a limit above it leaves of that.
+    /// The total and free space of the filesystem, reduced by the tightest directory quota above the inode.
     pub(crate) fn statfs(&self, ino: Ino) -> Result<FsReply, Error> {
         let map = self.ctx.map();
         let replicas = u64::from(map.replicas.max(1));
@@ -38,14 +38,14 @@ impl Tree {
         };
         let (total, free) = (sum(|r| r.total_bytes), free_space::free_bytes(&map, &reports));
         let (total_bytes, free_bytes) = match usage::room(&*self.ctx.db, ino)? {
-            Some((most, left)) => (total.min(most), free.min(left)),
+            Some((limit, left)) => (total.min(limit), free.min(left)),
             None => (total, free),
         };
         Ok(FsReply::StatFs(StatFs { total_bytes, free_bytes, inodes: self.ctx.counters()?.inodes }))
     }
 }
 
-/// Paths of the first of these, as many as fit into an answer.
+/// The paths of as many of the first `inodes` as fit into a reply.
 fn paths(state: &dyn Read, inodes: &[Ino]) -> Result<ClusterReply, Error> {
     let (mut paths, mut bytes) = (Vec::with_capacity(inodes.len()), 0);
     let mut dirs = BTreeMap::new();
