@@ -1,10 +1,10 @@
-//! How much can still be stored.
+//! Computes the free space of the cluster from the reports of the bricks.
 //!
-//! 1. Room counts only where data can go: everything in a chain lies on each of its members, so a chain has what its fullest
-//!    member has for it, whatever the others have left (`a_chain_has_what_its_fullest_member_has`).
-//!    It is that of the chains that take new files, or of all if that is more: in the end all take them.
-//! 2. Room of bricks that are away, or in no chain, is none (`who_is_away_or_alone_has_no_room`).
-//! 3. Where it is not known how much there is, or none only since bricks are away, nothing is short of it
+//! 1. Every replica stores all data of its chain, so the fullest replica limits the chain's free space
+//!    (`a_chain_has_what_its_fullest_member_has`). The total covers the chains that take new files. It covers all
+//!    chains if that gives more, because all of them take new files in the end.
+//! 2. A brick that is down, or in no chain, adds no free space (`who_is_away_or_alone_has_no_room`).
+//! 3. Space does not count as low while a report is missing, or while all replicas of a chain are down
 //!    (`what_is_not_known_is_not_short`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,11 +13,11 @@ use wire::id::{BrickId, ChainId};
 use wire::map::{Chain, ClusterMap};
 use wire::meta::BrickReport;
 
-/// Parts of a byte, so that many small rounding errors are not seen.
-const PARTS: u128 = 1 << 16;
+/// Shares are computed in fractions of a byte, so that rounding errors do not add up.
+const SCALE: u128 = 1 << 16;
 
-/// Bytes of new files that the cluster could still take. A brick's room is shared evenly by those of its chains that take them, as their
-/// data is.
+/// The bytes of new files that the cluster can still store. A brick's chains share its free space evenly, as they share
+/// new data.
 pub fn free_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
     let Some(table) = map.current_table() else { return 0 };
     let (open, all) = (table.iter().copied().collect(), map.chains.keys().copied().collect());
@@ -27,8 +27,8 @@ pub fn free_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
 fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
     let chains = || chains.iter().filter_map(|id| map.chains.get(id));
     let mut chains_of: BTreeMap<BrickId, u128> = BTreeMap::new();
-    for member in chains().flat_map(|chain| &chain.members) {
-        *chains_of.entry(member.brick).or_default() += 1;
+    for replica in chains().flat_map(|chain| &chain.members) {
+        *chains_of.entry(replica.brick).or_default() += 1;
     }
     let alive = |brick| map.is_alive(brick);
     let shares: BTreeMap<BrickId, u128> = reports
@@ -36,53 +36,53 @@ fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(Brick
         .filter(|(brick, _)| alive(*brick))
         .filter_map(|(brick, report)| {
             let chains = chains_of.get(brick)?;
-            Some((*brick, u128::from(report.free_bytes) * PARTS / chains))
+            Some((*brick, u128::from(report.free_bytes) * SCALE / chains))
         })
         .collect();
     let of_chains = chains().map(|chain| {
-        chain.members.iter().filter_map(|member| shares.get(&member.brick)).min().copied().unwrap_or(0)
+        chain.members.iter().filter_map(|replica| shares.get(&replica.brick)).min().copied().unwrap_or(0)
     });
     let parts: u128 = of_chains.sum();
-    u64::try_from((parts + PARTS / 2) / PARTS).unwrap_or(u64::MAX)
+    u64::try_from((parts + SCALE / 2) / SCALE).unwrap_or(u64::MAX)
 }
 
-/// A brick with so many free bytes does not fill up between two renewals of a session.
+/// A brick with this many free bytes does not fill up between two renewals of a session.
 const AMPLE_BYTES: u64 = 1 << 30;
 
 /// Whether every chain that takes new files has a head, and ample space on each live replica.
 pub fn is_ample(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> bool {
-    let roomy = reports.iter().filter(|(_, report)| report.free_bytes >= AMPLE_BYTES);
-    let roomy: BTreeSet<BrickId> = roomy.map(|(brick, _)| *brick).collect();
-    let has_room = |chain: &Chain| {
-        let mut bricks = chain.members.iter().map(|member| member.brick);
-        chain.head().is_some() && bricks.all(|brick| roomy.contains(&brick) || !map.is_alive(brick))
+    let ample = reports.iter().filter(|(_, report)| report.free_bytes >= AMPLE_BYTES);
+    let ample: BTreeSet<BrickId> = ample.map(|(brick, _)| *brick).collect();
+    let has_space = |chain: &Chain| {
+        let mut bricks = chain.members.iter().map(|replica| replica.brick);
+        chain.head().is_some() && bricks.all(|brick| ample.contains(&brick) || !map.is_alive(brick))
     };
-    map.current_table().is_some_and(|table| table.iter().all(|id| map.chains.get(id).is_some_and(has_room)))
+    map.current_table().is_some_and(|table| table.iter().all(|id| map.chains.get(id).is_some_and(has_space)))
 }
 
-/// Room is short when less than this part of all is left,
-const SHORT_PART: u64 = 20;
-/// or, of small clusters, less than this and than a quarter.
-const SHORT_BYTES: u64 = 1 << 30;
+/// Space is low when the free bytes are below the capacity divided by this.
+const LOW_DIVISOR: u64 = 20;
+/// Space is also low below this many free bytes, or below a quarter of the capacity if that is less.
+const LOW_BYTES: u64 = 1 << 30;
 
-/// Bytes of files that have to go, so that there is room again; 0 while there is.
+/// The bytes of files to delete so that space is no longer low, or 0 if it is not low.
 pub fn short_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
     let alive = |brick: &BrickId| map.is_alive(*brick);
-    let told: BTreeMap<BrickId, u64> =
+    let capacities: BTreeMap<BrickId, u64> =
         reports.iter().filter(|(brick, _)| alive(brick)).map(|(brick, r)| (*brick, r.total_bytes)).collect();
-    let is_known = map.bricks.values().all(|info| !info.alive || told.contains_key(&info.id));
+    let is_known = map.bricks.values().all(|info| !info.alive || capacities.contains_key(&info.id));
     let table = map.current_table().unwrap_or_default();
     let is_served = |id: &ChainId| {
-        map.chains.get(id).is_some_and(|chain| chain.members.iter().any(|member| alive(&member.brick)))
+        map.chains.get(id).is_some_and(|chain| chain.members.iter().any(|replica| alive(&replica.brick)))
     };
     if !is_known || table.is_empty() || !table.iter().all(is_served) {
         return 0;
     }
-    let total =
-        told.values().fold(0u64, |sum, bytes| sum.saturating_add(*bytes)) / u64::from(map.replicas.max(1));
-    let (free, least) = (free_bytes(map, reports), (total / SHORT_PART).max(SHORT_BYTES.min(total / 4)));
-    // Somewhat more, so that it is not short again at once.
-    if free < least { (least + least / 4).saturating_sub(free) } else { 0 }
+    let total = capacities.values().fold(0u64, |sum, bytes| sum.saturating_add(*bytes))
+        / u64::from(map.replicas.max(1));
+    let (free, threshold) = (free_bytes(map, reports), (total / LOW_DIVISOR).max(LOW_BYTES.min(total / 4)));
+    // The extra quarter keeps space from becoming low again at once.
+    if free < threshold { (threshold + threshold / 4).saturating_sub(free) } else { 0 }
 }
 
 #[cfg(test)]
@@ -93,7 +93,7 @@ mod tests {
     use wire::map::{BrickInfo, Member, MemberState};
     use wire::net::Endpoint;
 
-    /// Bricks that all live, and chains of two of them.
+    /// A map of live bricks, with chains of two replicas.
     fn map(bricks: u32, chains: &[(u32, u32)]) -> ClusterMap {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
         for id in (0..bricks).map(BrickId) {
@@ -110,8 +110,8 @@ mod tests {
         }
         for (n, (a, b)) in chains.iter().enumerate() {
             let id = ChainId(n as u32);
-            let member = |brick: u32| Member { brick: BrickId(brick), state: MemberState::Serving };
-            let chain = Chain { id, epoch: ChainEpoch(1), members: vec![member(*a), member(*b)] };
+            let replica = |brick: u32| Member { brick: BrickId(brick), state: MemberState::Serving };
+            let chain = Chain { id, epoch: ChainEpoch(1), members: vec![replica(*a), replica(*b)] };
             map.chains.insert(id, chain);
         }
         map.add_table(map.chains.keys().copied().collect());
@@ -126,15 +126,23 @@ mod tests {
     #[test]
     fn a_chain_has_what_its_fullest_member_has() {
         let map = map(3, &[(0, 1), (1, 2), (2, 0)]);
-        assert_eq!(free_bytes(&map, &reports(&[1000, 1000, 1000])), 1500, "as much as two copies leave");
+        assert_eq!(
+            free_bytes(&map, &reports(&[1000, 1000, 1000])),
+            1500,
+            "half of the raw space, with two copies"
+        );
         assert_eq!(free_bytes(&map, &reports(&[1001, 1001, 1001])), 1502);
-        // Brick 2 is full: only the chain of the other two takes anything.
+        // Brick 2 is full, so only the chain of the other two has space.
         assert_eq!(free_bytes(&map, &reports(&[1000, 1000, 0])), 500);
         let mut other = map.clone();
         other.add_table(vec![ChainId(0)]);
-        assert_eq!(free_bytes(&other, &reports(&[1000, 1000, 10])), 1000, "where new files go to");
-        assert_eq!(free_bytes(&other, &reports(&[1000, 1000, 900])), 1400, "and where they will");
-        assert_eq!(free_bytes(&map, &reports(&[1000, 0, 0])), 0, "room that nothing can go to");
+        assert_eq!(free_bytes(&other, &reports(&[1000, 1000, 10])), 1000, "the chains that take new files");
+        assert_eq!(
+            free_bytes(&other, &reports(&[1000, 1000, 900])),
+            1400,
+            "all chains, which will take new files"
+        );
+        assert_eq!(free_bytes(&map, &reports(&[1000, 0, 0])), 0, "no chain can use this space");
         assert_eq!(free_bytes(&map, &reports(&[u64::MAX, u64::MAX, u64::MAX])), u64::MAX);
     }
 
@@ -161,12 +169,12 @@ mod tests {
         assert_eq!(short_bytes(&map, &reports(160)), 0, "5 % are left");
         assert_eq!(short_bytes(&map, &reports(140)), (300 - 210) << 30);
         assert_eq!(short_bytes(&map, &reports(0)), 300 << 30);
-        assert_eq!(short_bytes(&map, &of(2 << 30, 0)), (768 + 192) << 20, "a quarter of a small one");
-        assert_eq!(short_bytes(&map, &reports(0)[..2]), 0, "one has not said how much it has");
+        assert_eq!(short_bytes(&map, &of(2 << 30, 0)), (768 + 192) << 20, "a quarter of a small cluster");
+        assert_eq!(short_bytes(&map, &reports(0)[..2]), 0, "one brick has not reported");
         map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
-        assert_eq!(short_bytes(&map, &reports(0)[..2]), 200 << 30, "two are left, and full");
+        assert_eq!(short_bytes(&map, &reports(0)[..2]), 200 << 30, "the two live bricks are full");
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
-        assert_eq!(short_bytes(&map, &reports(0)), 0, "a chain has no room since all its members are away");
+        assert_eq!(short_bytes(&map, &reports(0)), 0, "all replicas of a chain are down");
     }
 
     #[test]
@@ -174,9 +182,13 @@ mod tests {
         let mut map = map(4, &[(0, 1), (1, 2), (2, 0)]);
         assert_eq!(free_bytes(&map, &reports(&[1000, 1000, 1000, 5000])), 1500);
         map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
-        assert_eq!(free_bytes(&map, &reports(&[1000, 1000, 0, 5000])), 1500, "others go on without it");
+        assert_eq!(
+            free_bytes(&map, &reports(&[1000, 1000, 0, 5000])),
+            1500,
+            "the others continue without it"
+        );
         map.bricks.get_mut(&BrickId(0)).unwrap().alive = false;
-        assert_eq!(free_bytes(&map, &reports(&[1000, 1000, 0, 5000])), 1000, "nobody takes anything for one");
+        assert_eq!(free_bytes(&map, &reports(&[1000, 1000, 0, 5000])), 1000, "one chain has no live replica");
         assert_eq!(free_bytes(&map, &[]), 0);
     }
 }

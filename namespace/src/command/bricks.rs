@@ -5,34 +5,34 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, Ino, MapEpoch, StoreId};
 
-/// One change of a chain.
+/// One change to the replicas of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// A brick becomes a member and is brought up to date.
+    /// A brick becomes a replica and is resynced.
     Join {
         /// The chain.
         chain: ChainId,
-        /// As it was when this was planned.
+        /// The chain's epoch when the step was planned.
         epoch: ChainEpoch,
-        /// Who.
+        /// The brick that joins.
         brick: BrickId,
     },
-    /// A member that serves begins to leave; any other one goes.
+    /// A serving replica begins to leave. A replica in any other state is removed.
     Leave {
         /// The chain.
         chain: ChainId,
-        /// As it was when this was planned.
+        /// The chain's epoch when the step was planned.
         epoch: ChainEpoch,
-        /// Who.
+        /// The brick that leaves.
         brick: BrickId,
     },
-    /// A member that is leaving is to stay, and is brought up to date.
+    /// A leaving replica stays in the chain and is resynced.
     Stay {
         /// The chain.
         chain: ChainId,
-        /// As it was when this was planned.
+        /// The chain's epoch when the step was planned.
         epoch: ChainEpoch,
-        /// Who.
+        /// The brick that stays.
         brick: BrickId,
     },
 }
@@ -46,41 +46,41 @@ impl Step {
     }
 }
 
-/// All living bricks that owed cuts of a file have nothing to cut any more.
+/// Acknowledges that all live bricks have completed their pending truncation of a file that still exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutAck {
     /// The file.
     pub ino: Ino,
-    /// The map by which they were asked: by another one others may have to be.
+    /// The map under which the bricks were asked. Under another map, other bricks may have to truncate too.
     pub map: MapEpoch,
-    /// Who, and how many bytes stay there.
+    /// The bricks, each with the size to which it has truncated the file.
     pub bricks: Vec<(BrickId, u64)>,
 }
 
-/// A brick has nothing of a file beyond a size any more.
+/// Acknowledges that one brick has completed its pending truncation of a deleted file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrimAck {
     /// The file.
     pub ino: Ino,
     /// The brick.
     pub brick: BrickId,
-    /// The size.
+    /// The size beyond which the brick has no data of the file.
     pub size: u64,
 }
 
-/// The disk of each brick, and the number of the last record that it is known to have had.
+/// For each brick, its disk and the number of the last journal record that is known to be durable there.
 pub type Records = BTreeMap<BrickId, (StoreId, u64)>;
 
-/// A life of a brick.
+/// One run of a brick, from its start to its stop.
 pub type Life = (BrickId, BootId);
 
-/// A pair that counts, and which of it is to stop serving in the chains of that head.
+/// The decision on a partial partition: which of two bricks stops serving in the chains of the head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// Who can't reach the other one.
+    /// The head that cannot reach the replica.
     pub head: BrickId,
-    /// The other one.
+    /// The unreachable replica.
     pub member: BrickId,
-    /// One of them.
+    /// The brick that stops serving: the head or the replica.
     pub out: BrickId,
 }

@@ -8,37 +8,37 @@ use wire::meta::SessionClass;
 
 use crate::store::records::Estates;
 
-/// What others should look at after a batch. Only a hint: all of it is in the state too.
+/// The changes of a batch that concern the leader state. They are only hints: the replicated state has all of them too.
 #[derive(Debug, Default, Clone)]
 pub struct Effects {
-    /// Files with chunks to be cut.
+    /// The files with new pending truncations.
     pub trims: Vec<Ino>,
-    /// Trims were acknowledged.
+    /// Whether a wait for a pending truncation may have ended.
     pub trimmed: bool,
-    /// Inodes lost their last name.
+    /// Whether an inode lost its last link.
     pub orphans: bool,
-    /// The map changed to this.
+    /// The new map, if it changed.
     pub map: Option<Arc<ClusterMap>>,
-    /// Sessions that began.
+    /// The sessions that began.
     pub begun: Vec<(SessionId, SessionClass)>,
-    /// Sessions that ended.
+    /// The sessions that ended.
     pub ended: Vec<SessionId>,
-    /// A write lease was released or granted.
+    /// Whether a write lease was released or granted.
     pub released: bool,
-    /// Inodes of which locks were given up.
+    /// The inodes on which locks were released.
     pub unlocked: Vec<Ino>,
-    /// Sessions of which locks were broken.
+    /// The sessions whose locks were broken.
     pub recalled: Vec<SessionId>,
-    /// Directories in which something changed, or that were removed.
+    /// The directories that changed or were removed.
     pub changed: Vec<Ino>,
-    /// Inodes of which something changed, or a name in them, and the session whose call it was.
+    /// The inodes whose attributes or entries changed, each with the session that made the request.
     pub touched: Vec<(Ino, Option<SessionId>)>,
-    /// Who has which directory for itself, if that changed.
+    /// The new table of delegations, if it changed.
     pub estates: Option<Arc<Estates>>,
-    /// Directories of one session that others need.
+    /// The delegated directories that other sessions need.
     pub wanted: Vec<Ino>,
-    /// Chains that lost the only disk that held everything, and the brick it was in.
+    /// The chains that lost their only complete copy, each with the brick that had it.
     pub lost: Vec<(ChainId, BrickId)>,
-    /// The store failed: nothing was done, and nothing will be.
+    /// The message of a store failure. The store has not applied this batch and applies no later one.
     pub failed: Option<String>,
 }

@@ -1,6 +1,7 @@
-//! What can be wrong and mended, as a survey ([`crate::fsck::scan`]) saw it.
+//! The repairable inconsistencies that a scan ([`crate::fsck::scan`]) reports.
 //!
-//! 1. The bytes of a flaw never change: they are in the log (`flaws_are_golden`). New ones go to the end.
+//! 1. The encoding of an inconsistency never changes, because the log stores it (`flaws_are_golden`). New variants go
+//!    at the end.
 
 use std::collections::BTreeMap;
 
@@ -8,122 +9,122 @@ use serde::{Deserialize, Serialize};
 use wire::id::{BrickId, DirCookie, Ino, JournalIndex, SessionId};
 use wire::meta::{Name, Timestamp};
 
-/// A directory, and a name in it.
+/// A directory and the name of an entry in it.
 pub type Named = (Ino, Name);
 
-/// Something wrong, as it was seen at one moment. It is looked at again before anything is done about it.
+/// An inconsistency as a scan saw it. The state machine verifies it again before the repair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Flaw {
-    /// Nothing: the directory that takes what has no place is to be there, on all members alike.
+    /// Not an inconsistency: creates the lost+found directory, identically on all servers.
     LostFound,
-    /// The number of this inode was given before its turn.
+    /// The number of this inode is not below the next number to allocate.
     NextIno(Ino),
-    /// A directory is missing that has something in it, or that a name says is there.
+    /// A directory is missing, although it has entries or an entry refers to it.
     Dir(LostDir),
-    /// A name: whether its inode exists, what kind it is, and its place in the listing.
+    /// An entry refers to a missing inode, has the wrong kind, or disagrees with the listing.
     Entry {
         /// The directory.
         parent: Ino,
-        /// The name.
+        /// The entry's name.
         name: Name,
     },
-    /// A place in a listing that no name says it has.
+    /// A listing record whose cookie no entry has.
     Listed {
         /// The directory.
         parent: Ino,
-        /// The place.
+        /// The record's cookie.
         cookie: DirCookie,
-        /// The inode counted more names than it has when its `ctime` was this.
+        /// The inode's `ctime` at the scan, if its link count then exceeded the number of its entries.
         short: Option<Timestamp>,
     },
-    /// An inode without a name that does not exist.
+    /// An orphan record of an inode that does not exist.
     Orphan(Ino),
     /// Extended attributes of an inode that does not exist.
     Xattrs(Ino),
-    /// What an inode counts of its extended attributes, and its times.
+    /// An inode has wrong totals of its extended attributes, or inconsistent times.
     Inode(Ino),
-    /// One of several names of a directory.
+    /// A directory has more than one link.
     Extra {
-        /// The directory that has them.
+        /// The directory.
         ino: Ino,
-        /// The one that is too many.
+        /// The surplus link.
         name: Named,
-        /// The one it keeps; of the root none.
+        /// The link that the directory keeps. `None` for the root.
         keep: Option<Named>,
     },
-    /// Names and entries, and what the inode says of them.
+    /// An inode's link count, size or parent disagrees with the entries.
     Names(Count),
-    /// A directory that is in itself, by way of others.
+    /// A directory is its own ancestor.
     Loop {
         /// The directory.
         ino: Ino,
-        /// Its name.
+        /// The directory's link.
         name: Named,
     },
-    /// Where the newest name of an inode is said to be.
+    /// The back link of an inode is wrong. It should refer to the inode's newest entry.
     Place {
         /// The inode.
         ino: Ino,
-        /// A name that it has.
+        /// An entry that refers to the inode.
         named: Option<Named>,
     },
-    /// Whether a session knows that it holds locks on an inode.
+    /// A session's index of locked inodes disagrees with the locks on an inode.
     Holds {
         /// The session.
         session: SessionId,
         /// The inode.
         ino: Ino,
     },
-    /// Locks of an inode that does not exist, or none.
+    /// An empty lock record, or locks on an inode that does not exist.
     Locks(Ino),
-    /// A lock on this inode has a generation that was not given.
+    /// A lock on this inode has a generation that was never allocated.
     LockGeneration(Ino),
-    /// Open files that are to give up locks which they do not hold.
+    /// A lock recall names open files that hold no lock.
     Recalled {
         /// The session.
         session: SessionId,
         /// The inode.
         ino: Ino,
     },
-    /// A session is over and has something.
+    /// A session has ended but still has records.
     Session(SessionId),
-    /// Open for writing, and no file.
+    /// A writer record of an inode that is missing or not a regular file.
     Writer {
         /// The inode.
         ino: Ino,
         /// The session.
         session: SessionId,
     },
-    /// A cut is kept of a file that nobody writes to, or past ones of none.
+    /// A truncation record of a file without writers, or a lease record of an inode that does not exist.
     Cut(Ino),
-    /// Chunks are to be cut, and nobody owes it.
+    /// A pending truncation that names no brick.
     Trim(Ino),
-    /// The change journal has gaps, or entries that it does not know of.
+    /// The change journal has gaps, or entries beyond its end.
     Journal {
-        /// From here on it has everything.
+        /// The index from which the journal has no gaps.
         first: JournalIndex,
-        /// And it ends before this one.
+        /// The index after the last entry.
         next: JournalIndex,
     },
-    /// Entries of the change journal before its first one, some of them; the number tells one such order from another.
+    /// A batch of entries before the start of the change journal. The number distinguishes the batches.
     OldChanges(u32),
-    /// An entry of a directory that the change journal does not have.
+    /// A directory's change event that the change journal does not list.
     Change {
         /// The directory.
         dir: Ino,
-        /// Its index.
+        /// The event's index.
         index: JournalIndex,
     },
-    /// Numbers of things.
+    /// The global counters are wrong.
     Tally(Tally),
-    /// Where names of inodes are, and what directories and users have in all.
+    /// Back links, or the usage totals of directories and users, are wrong.
     Usage,
-    /// Whether content is kept of an inode.
+    /// An inode disagrees with its record of inline data.
     Content(Ino),
 }
 
 impl Flaw {
-    /// Those of a lower phase are mended before: what the others are judged by follows from them.
+    /// The phase of the repair. Lower phases come first, because the checks of later ones depend on their results.
     pub fn phase(&self) -> u8 {
         match self {
             Flaw::LostFound | Flaw::NextIno(_) => 0,
@@ -140,7 +141,7 @@ impl Flaw {
         }
     }
 
-    /// Whether it may take [`crate::tree::replicated::lost_found::LOST_FOUND`] to mend it.
+    /// Whether the repair may need [`crate::tree::replicated::lost_found::LOST_FOUND`].
     pub fn needs_lost_found(&self) -> bool {
         match self {
             Flaw::Dir(lost) => lost.named.is_none() && lost.ino != Ino::ROOT,
@@ -151,60 +152,61 @@ impl Flaw {
     }
 }
 
-/// A directory that does not exist. Without it nothing in it comes or goes, so what was counted stays right.
+/// A missing directory. No command can change its entries, so the counts of the scan stay valid.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct LostDir {
-    /// Which.
+    /// The directory's inode number.
     pub ino: Ino,
-    /// A name that says it is there.
+    /// An entry that refers to the directory.
     pub named: Option<Named>,
-    /// Entries it has.
+    /// The number of its entries.
     pub entries: u64,
-    /// How many of them are directories.
+    /// The number of its subdirectories.
     pub subdirs: u32,
-    /// Beyond the places of all of them.
+    /// A cookie above those of all its entries.
     pub next_cookie: DirCookie,
 }
 
-/// What was counted of an inode. Names and entries come and go with its `ctime`: while that is the same, so are they.
+/// The counts of a scan for one inode. They stay valid while its `ctime` is the same, because every change of a link or
+/// an entry advances it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Count {
-    /// Which.
+    /// The inode.
     pub ino: Ino,
-    /// Its `ctime` then.
+    /// The inode's `ctime` at the scan.
     pub ctime: Timestamp,
-    /// Names it has.
+    /// The number of entries that refer to the inode.
     pub names: u32,
-    /// Entries it has.
+    /// The number of entries in the directory.
     pub entries: u64,
-    /// How many of them are directories.
+    /// The number of its subdirectories.
     pub subdirs: u32,
-    /// Where its name is, of directories.
+    /// For a directory, the parent that has its entry.
     pub parent: Ino,
 }
 
-/// What is counted too little, or too much where negative. Commands change both, what is there and what is counted, alike, so
-/// it stays right until it is mended.
+/// The amounts to add to the global counters. Commands change the records and the counters alike, so the amounts stay
+/// valid until the repair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Tally {
-    /// How often that was mended before.
+    /// The number of earlier corrections. The state machine ignores this one if it has applied another since.
     pub seen: u64,
-    /// Inodes.
+    /// The correction to the number of inodes.
     pub inodes: i64,
-    /// Inodes without a name.
+    /// The correction to the number of orphans.
     pub orphans: i64,
-    /// Files with chunks to be cut.
+    /// The correction to the number of files with pending truncations.
     pub trims: i64,
-    /// Trims that bricks owe.
+    /// The correction to the number of pending truncations of each brick.
     pub owed: BTreeMap<BrickId, i64>,
 }
 
-/// Something that was done.
+/// One action of a repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mended {
-    /// What, in words.
+    /// The action in words.
     pub what: String,
-    /// What has the path that tells where.
+    /// The inode whose path the report shows.
     pub at: Option<Ino>,
 }
 
@@ -213,7 +215,7 @@ pub struct Mended {
 mod tests {
     use super::*;
 
-    /// The bytes of every flaw, for good.
+    /// Invariant 1.
     #[test]
     fn flaws_are_golden() {
         let name = Name::new(&b"ab"[..]).unwrap();
@@ -252,11 +254,11 @@ mod tests {
             (Flaw::Usage, "18"),
             (Flaw::Content(ino), "19ac02"),
         ];
-        for (flaw, hex) in golden {
-            let bytes = postcard::to_allocvec(&flaw).unwrap();
+        for (inconsistency, hex) in golden {
+            let bytes = postcard::to_allocvec(&inconsistency).unwrap();
             let found: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
-            assert_eq!(found, hex.replace(' ', ""), "{flaw:?}");
-            assert_eq!(postcard::from_bytes::<Flaw>(&bytes).unwrap(), flaw);
+            assert_eq!(found, hex.replace(' ', ""), "{inconsistency:?}");
+            assert_eq!(postcard::from_bytes::<Flaw>(&bytes).unwrap(), inconsistency);
         }
     }
 }

@@ -27,189 +27,191 @@ use crate::command::effects::Effects;
 use crate::command::inconsistency::{Flaw, Mended};
 use crate::store::maps::MapV4;
 
-/// Place of a command in the log; the first is 1.
+/// The position of a command in the log, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct LogIndex(pub u64);
 
-/// Names a call of a session for good.
+/// Identifies a request of a session uniquely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caller {
     /// The session.
     pub session: SessionId,
-    /// The call's number in it.
+    /// The request's sequence number in the session.
     pub seq: CallSeq,
-    /// The session has the answers of all calls below.
+    /// The session has received the replies to all requests with lower numbers.
     pub answered_below: CallSeq,
 }
 
-/// One change of the state. All it depends on beside the state is in it.
+/// One change of the state. Its result depends only on its fields and on the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// The proposer's present.
+    /// The proposer's time.
     pub at: Timestamp,
-    /// The call it is for, where a retry is to return the first result.
+    /// The request that caused the command, if a retry must return the first result.
     pub who: Option<Caller>,
-    /// What to do.
+    /// The operation.
     pub op: Op,
 }
 
-/// What a command does.
+/// The operation of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// A verb that changes something, in the session of [`Command::who`].
+    /// A mutation of the filesystem in the session of [`Command::caller`].
     Fs(FsRequest),
-    /// Starts a session, and ends the earlier one of the same client.
+    /// Starts a session of the standard class, and ends the previous session of the same client.
     OpenSession {
-        /// Who.
+        /// The client.
         client: NodeId,
-        /// The machine.
+        /// The client's host name.
         host: String,
-        /// Where it is mounted there.
+        /// The mount point.
         mount: String,
-        /// Whether others may be beside it.
+        /// Whether other sessions may exist at the same time.
         sharing: Sharing,
     },
-    /// Ends a session. One that is unknown has ended already.
+    /// Ends a session. An unknown session counts as ended.
     EndSession {
-        /// Which.
+        /// The session.
         session: SessionId,
-        /// It said goodbye: nothing is unreported.
+        /// Whether the client closed the session itself, after it had flushed everything.
         clean: bool,
     },
-    /// Frees inodes that have no name and that nobody has open.
+    /// Frees orphans that no session has open.
     Reclaim(Vec<Ino>),
-    /// Bricks have cut chunks.
+    /// Acknowledges the truncations of deleted files.
     TrimsDone(Vec<TrimAck>),
-    /// New bricks.
+    /// Adds bricks, and creates chains of them.
     AddBricks(Vec<BrickRegistration>),
-    /// A brick has come up.
+    /// Registers a brick that has started.
     RegisterBrick {
-        /// What it says.
+        /// The brick's registration.
         brick: BrickRegistration,
-        /// Bricks that are known to live on since before this one's earlier life ended.
+        /// The bricks that are known to have run without a restart since before its previous incarnation ended.
         stayed: BTreeSet<BrickId>,
     },
-    /// A brick was not heard of any more.
+    /// Declares a brick dead.
     BrickDead {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Which life of it.
+        /// The incarnation that has ended.
         boot: BootId,
     },
-    /// A member of a chain has been brought up to date.
+    /// Records that a replica has finished its resync.
     SyncDone {
         /// The chain.
         chain: ChainId,
-        /// As its head knows it.
+        /// The chain's epoch as the head knows it.
         epoch: ChainEpoch,
-        /// The member.
+        /// The replica.
         brick: BrickId,
     },
-    /// Chunks were seen that seem to be of no use. Those that are none get their files cut.
+    /// Verifies that these chunks are garbage, and records truncations for those that are.
     Collect(Vec<ChunkKey>),
-    /// Makes a join token.
+    /// Creates a join token.
     MakeToken {
-        /// Which.
+        /// The token.
         token: NewToken,
-        /// The present that tokens expire by.
+        /// The time on the clock by which tokens expire.
         now: Timestamp,
     },
-    /// Uses a join token.
+    /// Redeems a join token.
     RedeemToken {
-        /// Which.
+        /// The token's hash.
         hash: TokenHash,
-        /// What its holder wants to be.
+        /// The role that the joining node requests.
         role: Role,
-        /// Who.
+        /// The joining node.
         node: NodeId,
-        /// The present that tokens expire by.
+        /// The time on the clock by which tokens expire.
         now: Timestamp,
     },
-    /// Time has passed: tokens that ended long ago are forgotten.
+    /// Deletes the tokens that expired long ago.
     ForgetTokens {
-        /// The present that tokens expire by.
+        /// The time on the clock by which tokens expire.
         now: Timestamp,
     },
-    /// A brick that is to come up gets its number.
+    /// Allocates the number of a brick that will register later.
     AddBrick(NewBrick),
-    /// A brick is to be emptied, or not any more.
+    /// Starts or cancels the drain of a brick.
     DrainBrick {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Whether to.
+        /// True to start, false to cancel.
         drain: bool,
     },
-    /// A brick is to be forgotten.
+    /// Removes a brick from the map.
     RemoveBrick {
-        /// Which.
+        /// The brick.
         brick: BrickId,
-        /// Though it is a member of chains.
+        /// Whether to remove it even if it is a replica of chains.
         force: bool,
     },
-    /// Members are to be moved until all bricks have their share, or not any more.
+    /// Starts or stops rebalancing, which moves replicas until every brick has its share.
     Rebalance {
-        /// Whether to.
+        /// True to start, false to stop.
         on: bool,
     },
-    /// Settings change.
+    /// Changes settings.
     Configure(SettingsChange),
-    /// Members join and leave chains. Steps that do not fit the chains any more are left out.
+    /// Applies the steps of a plan. Steps that no longer fit their chains are skipped.
     Move(Vec<Step>),
-    /// A head can't reach a living member: one of them stops serving in its chains.
+    /// Resolves a partial partition between a head and a live replica: one of them stops serving in the head's chains.
     CutOff(Verdict),
-    /// A new disk is to take the place of a brick's.
+    /// Announces a new disk for a brick.
     ReplaceBrick {
-        /// Whose.
+        /// The brick.
         brick: BrickId,
-        /// What the new one holds.
+        /// The id of the store on the new disk.
         store: StoreId,
-        /// Also where nobody else has all of that brick's data.
+        /// Whether to proceed even if the brick has the only complete copy of a chain.
         lose_data: bool,
     },
-    /// New files are laid out by these chains, as far as they exist.
+    /// Chooses the chains for new files. Chains that do not exist are ignored.
     LayOut(BTreeSet<ChainId>),
-    /// Limits of the change journal change.
+    /// Changes the limits of the change journal.
     Journal(JournalChange),
     /// [`Op::Adopt`] as 0.1.0 logged it.
     AdoptV4(Box<MapV4>),
-    /// What bricks have of inodes that only lost states knew may go.
+    /// Allows garbage collection to free the chunks of inodes that were lost in a rollback.
     FreeLost,
-    /// How far the journals of bricks' disks have come.
+    /// Records the high-water marks of the bricks' journals.
     NoteRecords(Records),
-    /// Files that stay were cut: a round of the living bricks that owed it found nothing any more.
+    /// [`Op::TruncationsDone`] as earlier versions logged it, without the freed bytes.
     CutsDone(Vec<CutAck>),
-    /// As [`Op::OpenSession`], which is what earlier versions said and stands for the standard class.
+    /// Starts a session like [`Op::OpenSession`], which earlier versions logged, but with a class.
     BeginSession(NewSession),
-    /// A brick whose disk was set back is to be let in with what that has.
+    /// Allows a brick whose disk was rolled back to register with the data that it has.
     TakeBack(BrickId),
-    /// A living brick can't be reached: others go on with the chains that they serve.
+    /// Makes a live but unreachable brick leave the chains that other replicas serve.
     StepBack(BrickId),
-    /// Somebody begins to lead, and has drawn this number: the map is another one from now on, and numbers of inodes go on behind all that
-    /// lost states of the one before may have given.
+    /// Begins a leader term with this nonce. The nonce changes the map. Inode numbers continue above all that the
+    /// previous leader may have allocated in a state that was lost.
     BeginReign(u64),
-    /// Something seems to be wrong in the state. If it is, it is mended.
+    /// Verifies an inconsistency, and repairs it if it still exists.
     Repair(Flaw),
-    /// Names in the trash of a directory go for good, those in a directory before its own. Those that are not there any more are left out.
+    /// Deletes entries from the trash of a directory, children before their parent. Entries that no longer exist are
+    /// skipped.
     Discard {
-        /// The directory that has the trash.
+        /// The directory that owns the trash.
         of: Ino,
-        /// Names, each with the directory it is in.
+        /// The entries, each as its parent and its name.
         names: Vec<(Ino, Name)>,
     },
-    /// Bricks were not heard of any more, in these lives. Those that are declared dead by one command count as gone together.
+    /// Declares these incarnations dead. The bricks of one command count as having failed at the same moment.
     BricksDead(Vec<Life>),
-    /// As [`Op::CutsDone`], which is what earlier versions said, and what became free by cuts.
+    /// Acknowledges the truncations of files that still exist, after the rounds on their live bricks have ended.
     CutsCounted {
-        /// Files of which all is cut.
+        /// The files whose truncation is complete.
         acks: Vec<CutAck>,
-        /// Bytes that became free of a file, of one copy; also where some bricks are still to cut it.
+        /// The bytes freed in one copy of each file, even if some bricks have yet to truncate it.
         freed: Vec<(Ino, u64)>,
     },
-    /// A session is not heard, and others need directories that belong to it: they are everybody's. It keeps all else.
+    /// Revokes the delegations of an unresponsive session, because other sessions need them. The session keeps
+    /// everything else.
     LoseEstates(SessionId),
-    /// Goes on with a map that bricks have seen and this state does not know.
+    /// Adopts a map that bricks have seen and this state does not know.
     Adopt(Box<ClusterMap>),
-    /// From here on in the log, a new chain table may be compact.
+    /// Allows compact chain tables from this position of the log on.
     AllowCompactTables,
     /// [`Op::BeginSession`] for the holder of a credential.
     BeginOwnedSession {
@@ -220,96 +222,96 @@ pub enum Op {
     },
     /// [`Op::MakeToken`] for clients with restrictions.
     MakeRestrictedToken {
-        /// Which.
+        /// The token.
         token: NewToken,
         /// The restrictions of its credentials.
         restrictions: Restrictions,
-        /// The present that tokens expire by.
+        /// The time on the clock by which tokens expire.
         now: Timestamp,
     },
-    /// A credential was issued, renewed or seen.
+    /// Records a credential that was issued, renewed or seen.
     NoteCredential(CredentialInfo),
     /// Revokes the credential of a node, and ends its sessions.
     Revoke(NodeId),
 }
 
-/// A session that is to begin.
+/// The parameters of a new session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSession {
-    /// Who.
+    /// The client.
     pub client: NodeId,
-    /// The machine.
+    /// The client's host name.
     pub host: String,
-    /// Where it is mounted there.
+    /// The mount point.
     pub mount: String,
-    /// Whether others may be beside it.
+    /// Whether other sessions may exist at the same time.
     pub sharing: Sharing,
-    /// How soon it may lose what it has.
+    /// The class, which determines how soon the leader evicts the session.
     pub class: SessionClass,
 }
 
-/// What a command that was carried out gives back.
+/// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Nothing to tell.
+    /// No result.
     Done,
-    /// Answer of a verb.
+    /// The reply to a mutation.
     Fs(FsReply),
-    /// A session was started.
+    /// The id of the new session.
     Session(SessionId),
-    /// Files whose chunks are to be cut.
+    /// The number of files for which truncations were recorded.
     Collected(u64),
-    /// Whether somebody with a join token is taken in: `None`, or why not.
+    /// The reason why a joining node was rejected, or `None` if it was admitted.
     Joined(Option<JoinRefusal>),
     /// The number of a new brick.
     Added(BrickId),
-    /// An order about bricks that can't be carried out.
+    /// The reason why a command about bricks was rejected.
     Refused(BrickRefusal),
-    /// How many members have joined or left chains.
+    /// The number of replicas that joined or left chains.
     Moved(u64),
-    /// What the change journal holds.
+    /// The bounds and limits of the change journal.
     Journal(Journal),
-    /// What was mended, in order.
+    /// The actions of a repair, in order.
     Mended(Vec<Mended>),
-    /// Names that are gone from a trash.
+    /// The totals of the entries that were deleted from a trash.
     Discarded {
-        /// How many.
+        /// The number of entries.
         names: u64,
-        /// Bytes that are freed with them, of one copy.
+        /// The bytes that this frees in one copy.
         bytes: u64,
     },
 }
 
-/// Result of one command.
+/// The result of one command.
 pub type Answer = Result<Outcome, Status>;
 
-/// What applying a batch gives.
+/// The result of applying a batch.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// One for each command, in order.
+    /// The result of each command, in order.
     pub answers: Vec<Answer>,
-    /// What others should look at.
+    /// The changes that concern the leader state.
     pub effects: Effects,
 }
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.who {
-            Some(who) => write!(f, "call {} of session {}", who.seq.0, who.session),
-            None => f.write_str("a command of the service"),
+            Some(caller) => write!(f, "request {} of session {}", caller.seq.0, caller.session),
+            None => f.write_str("an internal command"),
         }
     }
 }
 
-/// What a new token is to be.
+/// The parameters of a new join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct NewToken {
-    /// What it is known by.
+    /// The hash that identifies the token.
     pub hash: TokenHash,
-    /// What its users become.
+    /// The role of the nodes that join with it.
     pub role: Role,
-    /// When it ends, seen from the present of the command, in seconds.
+    /// Its lifetime in seconds, counted from the command's `now`.
     pub ttl_s: u32,
-    /// How often it may be used.
+    /// How often it may be redeemed.
     pub uses: u32,
 }

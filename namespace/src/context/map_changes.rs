@@ -1,4 +1,4 @@
-//! The latest changes of the cluster map, for callers that have a recent one.
+//! The latest changes of the cluster map, for callers that have a recent map.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ pub struct MapChanges {
 }
 
 impl MapChanges {
-    /// `new` has replaced `old`.
+    /// Records that `new` has replaced `old`.
     pub fn note(&mut self, old: &ClusterMap, new: &ClusterMap) {
         let Some(change) = MapChange::between(old, new).filter(|_| new.epoch > old.epoch) else {
             *self = MapChanges::default();

@@ -28,7 +28,7 @@ use crate::store::keys;
 use crate::store::records::Counters;
 use crate::txn::{Do, Fail, load};
 
-/// What every request and loop of one server uses.
+/// The handles that every request and loop of one server uses.
 pub struct Context {
     /// The settings.
     pub config: Config,
@@ -96,25 +96,25 @@ impl Context {
         self.maps.current()
     }
 
-    /// What a caller hears while this member does not lead.
+    /// Checks that this server is the leader.
     ///
     /// # Errors
-    /// "Not the leader".
+    /// [`Status::NotLeader`], with the leader if it is known.
     pub fn leads(&self) -> Result<(), Status> {
         if *self.leading.borrow() {
             return Ok(());
         }
         match *self.log.leadership().borrow() {
-            // It is about to be ready.
+            // This server was elected, but has not reset its leader state yet.
             Leadership::Leading { .. } => Err(Status::NotLeader(None)),
             Leadership::Following { leader } => Err(Status::NotLeader(leader)),
         }
     }
 
-    /// Proposes a command of the service itself.
+    /// Proposes a command that belongs to no session.
     ///
     /// # Errors
-    /// What the command answers.
+    /// If a rollback was detected, the log rejects the command, or the command fails.
     pub async fn propose(&self, op: Op) -> Answer {
         if self.is_behind() {
             return Err(Status::NamespaceBehind);
@@ -122,46 +122,46 @@ impl Context {
         self.propose_anyway(op).await
     }
 
-    /// The same, though bricks have seen what the state does not know.
+    /// Like [`Self::propose`], but also while a rollback is detected.
     ///
     /// # Errors
-    /// What the command answers.
+    /// If the log rejects the command, or the command fails.
     pub async fn propose_anyway(&self, op: Op) -> Answer {
         let _wait = wire::trace::wait("Raft log");
         self.log.propose(Command { at: Timestamp::now(), who: None, op }).await?.answer
     }
 
-    /// Proposes a command for a call.
+    /// Proposes a command for a request of a session.
     ///
     /// # Errors
-    /// What the command answers.
-    pub async fn propose_for(&self, who: Caller, op: Op) -> Answer {
+    /// If a rollback was detected, the log rejects the command, or the command fails.
+    pub async fn propose_for(&self, caller: Caller, op: Op) -> Answer {
         if self.is_behind() {
             return Err(Status::NamespaceBehind);
         }
         let _wait = wire::trace::wait("Raft log");
-        self.log.propose(Command { at: Timestamp::now(), who: Some(who), op }).await?.answer
+        self.log.propose(Command { at: Timestamp::now(), who: Some(caller), op }).await?.answer
     }
 
-    /// Makes of a failure of the store what the caller hears, logs it, and keeps it for `status`. Where others have the same state on disks of
-    /// their own and go on without this member, it leaves everything to them.
+    /// Logs a failure of the store, keeps it for the status, and returns the error for the caller. After a database
+    /// error, this server withdraws if the other servers can continue without it.
     pub fn failed(&self, error: &Error) -> Status {
         if matches!(error, Error::Abandoned) {
             return Status::Busy;
         }
-        tracing::error!(%error, "reading the namespace's store failed");
+        tracing::error!(%error, "could not read the namespace's store");
         self.store_failure.get_or_init(|| error.to_string());
         match error {
-            // A record that makes no sense is the same everywhere; a block that can't be read is not.
+            // An invalid record is the same on all servers, but an unreadable block is local.
             Error::Db(_) if self.log.leave_to_others() => Status::NotLeader(None),
             _ => Status::from(error),
         }
     }
 
-    /// Numbers of things.
+    /// Reads the global counters.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// If the state cannot be read.
     pub fn counters(&self) -> Result<Counters, Error> {
         load(&*self.db, keys::COUNTERS)?.ok_or_else(|| Error::Corrupt {
             key: keys::COUNTERS.escape_ascii().to_string(),
@@ -169,12 +169,12 @@ impl Context {
         })
     }
 
-    /// Whether bricks have seen what the state does not know.
+    /// Whether a brick has seen a map that the state does not know.
     pub fn is_behind(&self) -> bool {
         self.rolled_back.load(Ordering::SeqCst)
     }
 
-    /// Reads much, on a thread that nobody waits for.
+    /// Runs a long read on a blocking thread.
     pub async fn read_aside<T: Send + 'static>(
         self: &Arc<Self>,
         read: impl FnOnce(&Context) -> Result<T, Error> + Send + 'static,
@@ -183,7 +183,7 @@ impl Context {
         match tokio::task::spawn_blocking(move || read(&this)).await {
             Ok(reply) => reply.map_err(|error| self.failed(&error)),
             Err(error) => {
-                tracing::error!(%error, "reading the namespace did not end");
+                tracing::error!(%error, "a read of the namespace panicked or was cancelled");
                 Err(Status::Busy)
             }
         }
@@ -203,36 +203,37 @@ impl Context {
         changes.map_or_else(|| self.map_reply(), ClusterReply::MapChanges)
     }
 
-    /// An order about bricks.
+    /// Proposes an administrator's command about bricks, and converts its outcome to a reply.
     pub async fn order(&self, op: Op) -> Result<ClusterReply, Status> {
         match self.propose(op.clone()).await? {
             Outcome::Added(brick) => {
-                tracing::info!(%brick, "a brick has got its number");
+                tracing::info!(%brick, "allocated the number of a new brick");
                 Ok(ClusterReply::Added(brick))
             }
-            Outcome::Refused(why) => Ok(ClusterReply::Refused(why)),
+            Outcome::Refused(rejection) => Ok(ClusterReply::Refused(rejection)),
             _ => {
-                tracing::info!(order = ?op, "an order of the administrator");
+                tracing::info!(command = ?op, "applied an administrator's command");
                 Ok(ClusterReply::Done)
             }
         }
     }
 
-    /// The present by the machine's clock.
+    /// The time on the system clock, plus the configured offset.
     pub fn wall_now(&self) -> Timestamp {
         let mut wall = Timestamp::now();
         wall.secs = wall.secs.saturating_add(self.config.clock_offset_s);
         wall
     }
 
-    /// The members, as this one knows.
+    /// The namespace servers as this one knows them.
     pub fn members(&self) -> Vec<MemberInfo> {
         let endpoint = self.config.listen;
-        let alone = || vec![MemberInfo { id: 0, endpoint, votes: true, leads: true, has: None, away: None }];
-        self.log.servers().unwrap_or_else(alone)
+        let standalone =
+            || vec![MemberInfo { id: 0, endpoint, votes: true, leads: true, has: None, away: None }];
+        self.log.servers().unwrap_or_else(standalone)
     }
 
-    /// An answer of the state, or why there is none.
+    /// Converts the failure of a query to the error for the caller. A failure of the store is also logged.
     pub fn told<T>(&self, reply: Do<T>) -> Result<T, Status> {
         reply.map_err(|fail| match fail {
             Fail::Status(status) => status,

@@ -2,11 +2,11 @@
 
 use tokio::sync::watch;
 
-/// Says when to stop.
+/// Becomes true when the loops must stop.
 pub type Stop = watch::Receiver<bool>;
 
-/// Returns when it is time to stop.
+/// Returns when the loops must stop.
 pub async fn stopped(stop: &mut Stop) {
-    // Without a sender the service is gone.
+    // An error means that the server has dropped the sender, which also stops the loops.
     let _ = stop.wait_for(|stop| *stop).await;
 }

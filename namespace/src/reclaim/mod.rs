@@ -1,6 +1,7 @@
 //! Frees space: orphans, expired trash, the chunks of truncated and deleted files, and garbage chunks.
 //!
-//! Other concepts record what has to go. The loops here propose its removal, and send the pending truncations to the bricks.
+//! Other concepts record the data to free. The loops here propose its removal, and send the pending truncations to the
+//! bricks.
 
 mod leader;
 pub(crate) mod loops;

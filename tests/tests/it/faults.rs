@@ -157,7 +157,7 @@ fn a_bad_block_on_the_last_copy_stops_nothing_else() -> Result<()> {
         "corrupt",
         "brick's directory is missing",
         "chain",
-        "not heard in time",
+        "missed its heartbeat deadline",
         "reading from another replica",
     ] {
         cluster.allow_log(words);

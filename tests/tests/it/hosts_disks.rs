@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 #[test]
 fn a_brick_that_is_over_leaves_the_others_of_its_server() -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
-    for words in ["other bricks continue", "not let in", "registration rejected"] {
+    for words in ["other bricks continue", "registration rejected"] {
         cluster.allow_log(words);
     }
     let host = cluster.new_host()?;

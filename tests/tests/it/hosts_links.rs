@@ -222,7 +222,7 @@ fn a_namespace_that_can_only_answer_cuts_files() -> Result<()> {
         || Ok(cluster.status()?["bricks"].as_array().context("no bricks")?.iter().all(|b| b["chunks"] == 0));
     wait::until_true("what was removed is freed", LIMIT, freed)?;
     wait::until_true("it is told", LIMIT, || {
-        Ok(cluster.namespace.log().warned("it is asked by its heartbeats"))
+        Ok(cluster.namespace.log().warned("requests travel in heartbeat replies"))
     })?;
     host.unmute()?;
     fs::write(&path, seed::bytes(2, 0, 1 << 20))?;

@@ -205,7 +205,6 @@ fn a_replaced_empty_disk_is_not_taken_for_the_old_one() -> Result<()> {
     ensure!(uncached::read(&file)? == bytes, "reads wrong after the disk was replaced");
 
     // The old disk is no brick any more, wherever it is put, also while the new one is away.
-    cluster.allow_log("not let in");
     cluster.allow_log("registration rejected");
     let old = cluster.workshop().path().join("old");
     replaced_disk_ends(&mut cluster, &old)?;
@@ -351,7 +350,6 @@ fn a_brick_that_nobody_reaches_is_not_let_in() -> Result<()> {
 #[test]
 fn a_copy_of_a_brick_is_not_let_in() -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    cluster.allow_log("not let in");
     cluster.allow_log("registration rejected");
     let file = cluster.mountpoint().join("file");
     let write = |n: u64| -> Result<Vec<u8>> {

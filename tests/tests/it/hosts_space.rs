@@ -94,7 +94,7 @@ fn a_substitute_that_fills_up_is_waited_for() -> Result<()> {
     verify(&dir)?;
     cluster.check(true)?;
     cluster.allow_log("disk is full");
-    cluster.allow_log("says that it can serve no more");
+    cluster.allow_log("reports that it can no longer serve");
     cluster.allow_log("no space");
     cluster.allow_log("was removed from the cluster");
     cluster.finish()

@@ -1,17 +1,16 @@
-//! When new chains are made, and of which bricks: at the birth of a cluster, and when a brick joins it.
+//! Decides when to create chains and on which bricks: when a cluster first starts, and when a brick joins it.
 //!
-//! A chain is moved as a whole, so there are several of each group of bricks where there are few bricks: what is in them can be
-//! spread over many more later. Chains are never taken away, since files are laid out by them; new ones are empty, so they
-//! cost nothing, and which of all chains new files go to is for [`super::tables`] to say.
+//! A replica moves as a whole, so a small cluster has several chains on each group of bricks. Their data can later
+//! spread over many more bricks. Chains are never deleted, because the layouts of files refer to them. New chains are
+//! empty and cost nothing. [`super::tables`] chooses the chains for new files.
 //!
-//! 1. No chains are made before there are bricks enough for all copies
-//!    (`a_cluster_is_born_when_there_are_enough`).
-//! 2. Members of a new chain are in different machines where there are enough; every brick is head about as often as any other,
-//!    and shares its chains with as many others as can be, so that the load and the repair of a lost one fall on many
+//! 1. No chain is created before there are enough bricks for all copies (`a_cluster_is_born_when_there_are_enough`).
+//! 2. The replicas of a new chain are on different hosts if there are enough. Each brick is a head about equally often,
+//!    and shares its chains with as many others as possible. This spreads the load, and the repair of a lost brick
 //!    (`new_chains_are_sound`).
-//! 3. Making chains leaves none due (`growth_ends`).
-//! 4. There are never more than [`MOST_CHAINS_A_BRICK`] for each brick by growth: bricks that join then get their share by moving
-//!    members instead ([`super::plan`], `growth_ends`).
+//! 3. After the due chains are created, none is due (`growth_ends`).
+//! 4. Growth stops at [`MAX_CHAINS_PER_BRICK`] chains for each brick. Bricks that join later get their share through
+//!    moved replicas ([`super::plan`], `growth_ends`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,51 +18,51 @@ use wire::id::BrickId;
 use wire::map::ClusterMap;
 use wire::meta::Wishes;
 
-/// Chains each brick is head of at the birth of a cluster.
+/// The number of chains of which each brick is the head in a new cluster.
 pub const HEADS_A_BRICK: usize = 4;
-/// From so many chains on for each brick no more are made.
+/// No more chains are created once there are this many for each brick.
 pub const MOST_CHAINS_A_BRICK: usize = 4 * HEADS_A_BRICK;
 
-/// The chains that are to be made, each with its members, the head first.
-pub fn due(map: &ClusterMap, wishes: &Wishes) -> Vec<Vec<BrickId>> {
+/// The chains to create, each as its replicas with the head first.
+pub fn due(map: &ClusterMap, desired: &Wishes) -> Vec<Vec<BrickId>> {
     let usable: Vec<_> = map
         .bricks
         .values()
-        .filter(|b| b.alive && !wishes.draining.contains(&b.id))
+        .filter(|b| b.alive && !desired.draining.contains(&b.id))
         .map(|b| (b.id, b.host.as_str()))
         .collect();
-    // Those that the administrator wants there, or else machines enough for the copies.
-    let is_born = !map.chains.is_empty()
-        || if wishes.birth_bricks == 0 {
+    // A new cluster waits for the configured number of bricks, or else for as many hosts as it has copies.
+    let can_start = !map.chains.is_empty()
+        || if desired.birth_bricks == 0 {
             let hosts: BTreeSet<&str> = usable.iter().map(|(_, host)| *host).collect();
             hosts.len() >= usize::from(map.replicas)
         } else {
-            usable.len() >= wishes.birth_bricks as usize
+            usable.len() >= desired.birth_bricks as usize
         };
-    if is_born { of(map, &usable) } else { Vec::new() }
+    if can_start { of(map, &usable) } else { Vec::new() }
 }
 
-/// The chains that are to be made of these bricks, however few machines they are in: of all of them if there are no chains
-/// yet, else for those that are in none.
+/// The chains to create on these bricks, however few hosts they span. The first chains cover all bricks, and later ones
+/// are for the bricks that are in no chain.
 pub fn of(map: &ClusterMap, bricks: &[(BrickId, &str)]) -> Vec<Vec<BrickId>> {
     let replicas = usize::from(map.replicas.max(1));
     if bricks.len() < replicas {
         Vec::new()
     } else if map.chains.is_empty() {
-        at_birth(bricks, replicas)
+        initial(bricks, replicas)
     } else {
         for_newcomers(map, bricks, replicas)
     }
 }
 
-/// All chains of a new cluster, in the order of its table: the first of every head before the second of any.
-fn at_birth(bricks: &[(BrickId, &str)], replicas: usize) -> Vec<Vec<BrickId>> {
+/// The chains of a new cluster, in the order of its table: every head's first chain precedes any head's second.
+fn initial(bricks: &[(BrickId, &str)], replicas: usize) -> Vec<Vec<BrickId>> {
     let mut matcher = Matcher::new(bricks);
     let order = matcher.order.clone();
     (0..HEADS_A_BRICK).flat_map(|_| order.clone()).map(|head| matcher.group(head, replicas)).collect()
 }
 
-/// Chains for bricks that are in none, as many for each as one has at birth.
+/// The chains for the bricks that are in none. Each gets as many as a brick of a new cluster.
 fn for_newcomers(map: &ClusterMap, usable: &[(BrickId, &str)], replicas: usize) -> Vec<Vec<BrickId>> {
     let mut matcher = Matcher::new(usable);
     for chain in map.chains.values() {
@@ -87,12 +86,12 @@ fn for_newcomers(map: &ClusterMap, usable: &[(BrickId, &str)], replicas: usize) 
 
 /// Finds partners for bricks.
 struct Matcher<'a> {
-    /// So that neighbours are in different machines.
+    /// The bricks, ordered so that neighbours are on different hosts.
     order: Vec<BrickId>,
     hosts: BTreeMap<BrickId, &'a str>,
-    /// In how many chains each is.
+    /// The number of chains of each brick.
     chains: BTreeMap<BrickId, usize>,
-    /// In how many each two are together, the lower number first.
+    /// The number of chains that each pair shares. The lower brick number comes first.
     together: BTreeMap<[BrickId; 2], usize>,
 }
 
@@ -127,7 +126,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// A chain of `replicas` bricks, of which there are as many, with this head; it is counted.
+    /// Chooses and counts a chain of `replicas` bricks with this head. There must be enough bricks.
     fn group(&mut self, head: BrickId, replicas: usize) -> Vec<BrickId> {
         let at = self.order.iter().position(|brick| *brick == head).unwrap_or(0);
         let mut group = vec![head];
@@ -136,11 +135,11 @@ impl<'a> Matcher<'a> {
             let next = after.filter(|brick| !group.contains(brick)).min_by_key(|brick| {
                 let same_host =
                     group.iter().filter(|other| self.hosts.get(other) == self.hosts.get(brick)).count();
-                let met = |other: &BrickId| {
+                let shared = |other: &BrickId| {
                     self.together.get(&super::plan::pair(*brick, *other)).copied().unwrap_or(0)
                 };
-                let met: usize = group.iter().map(met).sum();
-                (same_host, met, self.chains.get(brick).copied().unwrap_or(0))
+                let shared: usize = group.iter().map(shared).sum();
+                (same_host, shared, self.chains.get(brick).copied().unwrap_or(0))
             });
             match next {
                 Some(next) => group.push(next),
@@ -158,14 +157,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn named(machines: usize, of_each: impl Fn(usize) -> usize) -> Vec<(BrickId, String)> {
-        let hosts = (0..machines).flat_map(|host| std::iter::repeat_n(host, of_each(host)));
+    fn named(host_count: usize, of_each: impl Fn(usize) -> usize) -> Vec<(BrickId, String)> {
+        let hosts = (0..host_count).flat_map(|host| std::iter::repeat_n(host, of_each(host)));
         (0..).zip(hosts).map(|(id, host)| (BrickId(id), format!("host{host}"))).collect()
     }
 
-    fn born(bricks: &[(BrickId, String)], replicas: usize) -> Vec<Vec<BrickId>> {
+    fn initial_chains(bricks: &[(BrickId, String)], replicas: usize) -> Vec<Vec<BrickId>> {
         let bricks: Vec<_> = bricks.iter().map(|(id, host)| (*id, host.as_str())).collect();
-        at_birth(&bricks, replicas)
+        initial(&bricks, replicas)
     }
 
     proptest! {
@@ -174,24 +173,24 @@ mod tests {
             let bricks = named(sizes.len(), |host| sizes[host]);
             prop_assume!(bricks.len() >= replicas);
             let hosts: BTreeMap<_, _> = bricks.iter().cloned().collect();
-            let chains = born(&bricks, replicas);
+            let chains = initial_chains(&bricks, replicas);
             for chain in &chains {
                 let members: BTreeSet<_> = chain.iter().collect();
                 prop_assert_eq!(members.len(), replicas);
-                let apart: BTreeSet<_> = chain.iter().map(|brick| &hosts[brick]).collect();
-                prop_assert_eq!(apart.len(), replicas.min(sizes.len()));
+                let distinct_hosts: BTreeSet<_> = chain.iter().map(|brick| &hosts[brick]).collect();
+                prop_assert_eq!(distinct_hosts.len(), replicas.min(sizes.len()));
             }
             for (brick, _) in &bricks {
                 prop_assert_eq!(chains.iter().filter(|chain| chain[0] == *brick).count(), HEADS_A_BRICK);
             }
         }
 
-        /// In machines of equal size all bricks are in about as many chains.
+        /// With hosts of equal size, all bricks are in about the same number of chains.
         #[test]
-        fn even_machines_share_evenly(machines in 1usize..12, a_machine in 1usize..5, replicas in 1usize..4) {
-            prop_assume!(machines >= replicas);
-            let bricks = named(machines, |_| a_machine);
-            let chains = born(&bricks, replicas);
+        fn even_machines_share_evenly(host_count in 1usize..12, per_host in 1usize..5, replicas in 1usize..4) {
+            prop_assume!(host_count >= replicas);
+            let bricks = named(host_count, |_| per_host);
+            let chains = initial_chains(&bricks, replicas);
             for (brick, _) in &bricks {
                 let count = chains.iter().filter(|chain| chain.contains(brick)).count();
                 let fair = HEADS_A_BRICK * replicas;
@@ -200,11 +199,11 @@ mod tests {
         }
     }
 
-    /// Six bricks in pairs: each is head as often, and a lost one is covered by all others.
+    /// With six bricks and two copies, each brick shares chains with all others.
     #[test]
     fn six_bricks_share_the_load() {
         let bricks = named(1, |_| 6);
-        let chains = born(&bricks, 2);
+        let chains = initial_chains(&bricks, 2);
         for (brick, _) in &bricks {
             let partners: BTreeSet<_> = chains.iter().filter(|c| c.contains(brick)).flatten().collect();
             assert_eq!(partners.len(), 6, "{brick} and its partners");

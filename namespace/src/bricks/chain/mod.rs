@@ -1,25 +1,24 @@
-//! The law of chains: what becomes of their members when bricks go and come.
+//! The rules of chains: how the states of replicas change when bricks fail and return.
 //!
-//! Pure: a chain and an event in, the chain after it. Held to by the tests named:
+//! The functions are pure. Each applies one event to a chain.
 //!
-//! 1. A chain never has a serving and a last-serving member at once (`any_history_is_lawful`).
-//! 2. A member that missed an acknowledged write never serves before it was synced: only
-//!    one that was last to serve comes back serving (`only_those_who_hold_everything_serve`). There are several of those where
-//!    they went together: nobody ever had a map by which one could have acknowledged a write without the others. The first to come back
-//!    serves, and the others are synced by it (`of_those_who_went_together_one_is_enough`).
-//! 3. The epoch grows with every change of the members (`any_history_is_lawful`).
-//! 4. A replaced disk never serves before it was synced, unless it took the place of the only one that held everything and
-//!    nobody else is left: who replaces that one has given up what it held, and the chain goes on with what is there
+//! 1. A chain never has both a serving and a last-serving replica (`any_history_is_lawful`).
+//! 2. A replica that missed an acknowledged write never serves before a resync. Only a last-serving replica returns as
+//!    serving (`only_those_who_hold_everything_serve`). Replicas that fail together are all last-serving, because no
+//!    map ever allowed one to acknowledge a write without the others. The first to return serves, and resyncs the
+//!    others (`of_those_who_went_together_one_is_enough`).
+//! 3. The epoch grows with every change of the replicas (`any_history_is_lawful`).
+//! 4. A new disk never serves before a resync, unless it replaced the only complete copy and no other replica is left.
+//!    The administrator has then accepted the loss, and the chain continues with the remaining data
 //!    (`only_those_who_hold_everything_serve`, `a_chain_that_was_given_up_goes_on`).
-//! 5. Nobody leaves a chain whose going would take a copy that is wanted, and never the last
-//!    one that holds everything (`any_history_is_lawful`, `histories_keep_every_copy`).
-//! 6. A living member that serves stops doing so in two steps: it is *leaving* first, when clients do not read from it but
-//!    changes still wait for it; what it is then, or whether it is a member, is decided when it is known to have that map.
-//!    Otherwise it would go on answering readers by the map it has while others acknowledge changes without it
-//!    (`who_serves_leaves_in_two_steps`).
+//! 5. A replica never leaves if the chain needs its copy, or if it has the last complete copy (`any_history_is_lawful`,
+//!    `histories_keep_every_copy`).
+//! 6. A live replica stops serving in two steps. First it is *leaving*: clients no longer read from it, but writes
+//!    still wait for it. It is removed or resynced only once it is known to have that map. It would otherwise answer
+//!    reads under its old map while the others acknowledge writes without it (`who_serves_leaves_in_two_steps`).
 //!
-//! [`growth`] says when chains are made, [`plan`] who is to join and to leave them, [`absence`] what hinders that where a brick is
-//! away, [`tables`] which chains new files go to.
+//! [`growth`] creates chains, [`plan`] moves replicas, [`absence`] predicts obstacles to a repair, and [`tables`]
+//! chooses the chains for new files.
 
 pub mod absence;
 pub mod growth;
@@ -31,23 +30,23 @@ use std::collections::BTreeSet;
 use wire::id::{BrickId, ChainEpoch};
 use wire::map::{Chain, Member, MemberState};
 
-/// Why a member cannot be declared synced.
+/// Why a replica cannot be declared resynced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotSynced {
     /// The chain is at another epoch.
     OtherEpoch,
-    /// The brick is no member or was not being synced.
+    /// The brick is not a syncing replica of the chain.
     NotSyncing,
 }
 
-/// These bricks are gone, all at once: there is no map by which some of them are and others are not. Returns whether the chain changed.
+/// These bricks have died at the same moment: no map has only some of them dead. Returns whether the chain changed.
 pub fn gone(chain: &mut Chain, bricks: &[BrickId]) -> bool {
     let others_serve = chain.serving().any(|b| !bricks.contains(&b));
-    change(chain, |member| {
-        if !bricks.contains(&member.brick) {
+    change(chain, |replica| {
+        if !bricks.contains(&replica.brick) {
             return;
         }
-        member.state = match member.state {
+        replica.state = match replica.state {
             MemberState::Serving if !others_serve => MemberState::LastServing,
             MemberState::LastServing => MemberState::LastServing,
             _ => MemberState::Offline,
@@ -55,13 +54,13 @@ pub fn gone(chain: &mut Chain, bricks: &[BrickId]) -> bool {
     })
 }
 
-/// The brick is back with the disk it had. Returns whether the chain changed.
+/// The brick has returned with the same disk. Returns whether the chain changed.
 pub fn back(chain: &mut Chain, brick: BrickId) -> bool {
-    change(chain, |member| {
-        if member.brick != brick {
+    change(chain, |replica| {
+        if replica.brick != brick {
             return;
         }
-        member.state = match member.state {
+        replica.state = match replica.state {
             MemberState::LastServing => MemberState::Serving,
             MemberState::Offline => MemberState::Waiting,
             other => other,
@@ -69,20 +68,19 @@ pub fn back(chain: &mut Chain, brick: BrickId) -> bool {
     })
 }
 
-/// The brick has begun a new life without having been missed. Writes that it had only in
-/// memory are lost; if one of `stayed` (bricks known to live on since before) serves, that one
-/// has them. The epoch always grows, so that a sync under way starts again and members
-/// compare.
-pub fn restarted(chain: &mut Chain, brick: BrickId, stayed: &BTreeSet<BrickId>) -> bool {
+/// The brick has restarted without being declared dead, and has lost the writes that were only in its memory. A serving
+/// replica among the `survivors`, which kept running, still has them. The epoch always grows, so that a resync in
+/// progress restarts and the replicas compare their copies.
+pub fn restarted(chain: &mut Chain, brick: BrickId, survivors: &BTreeSet<BrickId>) -> bool {
     if chain.state_of(brick).is_none() {
         return false;
     }
-    let another_has_all = chain.serving().any(|b| b != brick && stayed.contains(&b));
-    let changed = change(chain, |member| {
-        let serves = member.state == MemberState::Serving && another_has_all;
-        // Its new life has the map, and lacks what it had in memory.
-        if member.brick == brick && (serves || member.state == MemberState::Leaving) {
-            member.state = MemberState::Waiting;
+    let another_has_all = chain.serving().any(|b| b != brick && survivors.contains(&b));
+    let changed = change(chain, |replica| {
+        let serves = replica.state == MemberState::Serving && another_has_all;
+        // The new incarnation has the map, but lacks the writes that were only in memory.
+        if replica.brick == brick && (serves || replica.state == MemberState::Leaving) {
+            replica.state = MemberState::Waiting;
         }
     });
     if !changed {
@@ -91,36 +89,36 @@ pub fn restarted(chain: &mut Chain, brick: BrickId, stayed: &BTreeSet<BrickId>) 
     true
 }
 
-/// The brick came with another disk: what it had is gone.
+/// The effect on a chain of replacing a brick's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replaced {
-    /// It is no member.
+    /// The brick is not a replica of the chain.
     NotMember,
-    /// Another member holds everything.
+    /// Another replica has a complete copy.
     Harmless,
-    /// Nobody else is known to hold everything: the chain goes on with what another one has, or empty.
+    /// No other replica is known to have a complete copy. The chain continues with another replica's data, or empty.
     Lost,
 }
 
-/// Whether nobody but the brick is known to hold everything of the chain.
+/// Whether only this brick is known to have a complete copy of the chain.
 pub fn is_only_with_all(chain: &Chain, brick: BrickId) -> bool {
     let mut with_all = chain.with_all();
     with_all.next() == Some(brick) && with_all.next().is_none()
 }
 
-/// The brick is back with another disk.
+/// The brick has returned with another disk.
 pub fn replaced(chain: &mut Chain, brick: BrickId) -> Replaced {
     if chain.state_of(brick).is_none() {
         return Replaced::NotMember;
     }
     let is_lost = is_only_with_all(chain, brick);
-    let heir = is_lost.then(|| heir(chain, brick));
-    let changed = change(chain, |member| {
-        if member.brick == brick {
-            member.state = MemberState::Waiting;
+    let successor = is_lost.then(|| successor(chain, brick));
+    let changed = change(chain, |replica| {
+        if replica.brick == brick {
+            replica.state = MemberState::Waiting;
         }
-        if Some(member.brick) == heir {
-            member.state = match member.state {
+        if Some(replica.brick) == successor {
+            replica.state = match replica.state {
                 MemberState::Offline => MemberState::LastServing,
                 _ => MemberState::Serving,
             };
@@ -132,33 +130,32 @@ pub fn replaced(chain: &mut Chain, brick: BrickId) -> Replaced {
     if is_lost { Replaced::Lost } else { Replaced::Harmless }
 }
 
-/// Who goes on with a chain of which `brick` alone held everything, and holds nothing any more: one that is there, else one that
-/// may come back, else the empty one.
-fn heir(chain: &Chain, brick: BrickId) -> BrickId {
+/// The replica that continues a chain after `brick` has lost the only complete copy. The choice is a live replica, then
+/// one that may return, then the empty `brick` itself.
+fn successor(chain: &Chain, brick: BrickId) -> BrickId {
     let first = |state| chain.members.iter().find(|m| m.brick != brick && m.state == state).map(|m| m.brick);
     first(MemberState::Waiting).or_else(|| first(MemberState::Offline)).unwrap_or(brick)
 }
 
-/// The head says that the brick has everything now.
+/// The head reports that the brick has finished its resync.
 ///
 /// # Errors
-/// If the head spoke of another epoch or the brick was not being synced. A brick that serves
-/// already is no error: the head said it twice.
+/// If the report is for another epoch, or the brick was not syncing. A brick that already serves is no error, because
+/// the head may repeat its report.
 pub fn sync_done(chain: &mut Chain, epoch: ChainEpoch, brick: BrickId) -> Result<bool, NotSynced> {
     match chain.state_of(brick) {
         Some(MemberState::Serving) => Ok(false),
         _ if chain.epoch != epoch => Err(NotSynced::OtherEpoch),
-        Some(MemberState::Syncing) => Ok(change(chain, |member| {
-            if member.brick == brick {
-                member.state = MemberState::Serving;
+        Some(MemberState::Syncing) => Ok(change(chain, |replica| {
+            if replica.brick == brick {
+                replica.state = MemberState::Serving;
             }
         })),
         _ => Err(NotSynced::NotSyncing),
     }
 }
 
-/// The brick becomes a member, behind all others, to be brought up to date; not in a chain
-/// that nobody serves. Returns whether the chain changed.
+/// Appends the brick as a syncing replica, unless the chain has no head. Returns whether the chain changed.
 pub fn joined(chain: &mut Chain, brick: BrickId) -> bool {
     if chain.head().is_none() || chain.state_of(brick).is_some() {
         return false;
@@ -168,9 +165,9 @@ pub fn joined(chain: &mut Chain, brick: BrickId) -> bool {
     true
 }
 
-/// The brick begins to leave if it serves, and stops being a member otherwise, if as many others serve
-/// as copies are wanted; one that is only on its way to a copy may leave as soon as somebody
-/// serves. One that is leaving has to know that (law 6). Returns whether the chain changed.
+/// Makes a serving replica begin to leave, and removes any other, if `replicas` other replicas serve. A syncing or
+/// waiting replica needs only one that serves. The caller ensures that a leaving replica has the current map (invariant
+/// 6). Returns whether the chain changed.
 pub fn left(chain: &mut Chain, brick: BrickId, replicas: u8) -> bool {
     let others = chain.serving().filter(|b| *b != brick).count();
     let Some(state) = chain.state_of(brick) else { return false };
@@ -180,61 +177,63 @@ pub fn left(chain: &mut Chain, brick: BrickId, replicas: u8) -> bool {
         MemberState::Syncing | MemberState::Waiting => 1,
     };
     others >= needed
-        && if state == MemberState::Serving { begins_to_leave(chain, brick) } else { removed(chain, brick) }
+        && if state == MemberState::Serving { begin_leaving(chain, brick) } else { remove(chain, brick) }
 }
 
-/// The head can't reach a member that serves, so it can't give it what it is told: `out`, one of the two, begins to leave.
-/// Returns whether the chain changed.
-pub fn cut_off(chain: &mut Chain, head: BrickId, member: BrickId, out: BrickId) -> bool {
-    would_cut_off(chain, head, member, out) && begins_to_leave(chain, out)
+/// The head cannot forward writes to a serving replica, so `demoted`, which is one of the two, begins to leave. Returns
+/// whether the chain changed.
+pub fn cut_off(chain: &mut Chain, head: BrickId, replica: BrickId, demoted: BrickId) -> bool {
+    would_cut_off(chain, head, replica, demoted) && begin_leaving(chain, demoted)
 }
 
-/// Whether [`cut_off`] would change the chain.
-pub fn would_cut_off(chain: &Chain, head: BrickId, member: BrickId, out: BrickId) -> bool {
+/// Whether [`resolve_partition`] would change the chain.
+pub fn would_cut_off(chain: &Chain, head: BrickId, replica: BrickId, demoted: BrickId) -> bool {
     let serves = |brick| chain.state_of(brick) == Some(MemberState::Serving);
-    // Head and member both serve, so one of them stays.
-    head != member && serves(member) && chain.head() == Some(head) && (out == head || out == member)
+    // The head and the replica both serve, so one of them remains.
+    head != replica
+        && serves(replica)
+        && chain.head() == Some(head)
+        && (demoted == head || demoted == replica)
 }
 
-/// The brick can't be reached, so others go on with the chain, if any serve it. Returns whether the chain changed.
+/// Makes an unreachable brick begin to leave, if another replica serves. Returns whether the chain changed.
 pub fn steps_back(chain: &mut Chain, brick: BrickId) -> bool {
-    would_step_back(chain, brick) && begins_to_leave(chain, brick)
+    would_step_back(chain, brick) && begin_leaving(chain, brick)
 }
 
-/// Whether [`steps_back`] would change the chain.
+/// Whether [`demote`] would change the chain.
 pub fn would_step_back(chain: &Chain, brick: BrickId) -> bool {
     chain.state_of(brick) == Some(MemberState::Serving) && chain.serving().any(|b| b != brick)
 }
 
-/// A member that is leaving knows it, and is to stay: it is brought up to date. Returns whether the chain
-/// changed.
+/// Keeps a leaving replica that has the current map, and starts its resync. Returns whether the chain changed.
 pub fn fell_behind(chain: &mut Chain, brick: BrickId) -> bool {
-    change(chain, |member| {
-        if member.brick == brick && member.state == MemberState::Leaving {
-            member.state = MemberState::Syncing;
+    change(chain, |replica| {
+        if replica.brick == brick && replica.state == MemberState::Leaving {
+            replica.state = MemberState::Syncing;
         }
     })
 }
 
-fn begins_to_leave(chain: &mut Chain, brick: BrickId) -> bool {
+fn begin_leaving(chain: &mut Chain, brick: BrickId) -> bool {
     let others_serve = chain.serving().any(|b| b != brick);
-    change(chain, |member| {
-        if member.brick == brick && member.state == MemberState::Serving && others_serve {
-            member.state = MemberState::Leaving;
+    change(chain, |replica| {
+        if replica.brick == brick && replica.state == MemberState::Serving && others_serve {
+            replica.state = MemberState::Leaving;
         }
     })
 }
 
-/// The brick is given up: it stops being a member though nobody has taken its place, if it
-/// does not serve and somebody else does. Returns whether the chain changed.
+/// Removes a replica without a replacement, if it does not serve and another one does. Returns whether the chain
+/// changed.
 pub fn expelled(chain: &mut Chain, brick: BrickId) -> bool {
     let serves = matches!(chain.state_of(brick), Some(MemberState::Serving));
-    !serves && chain.head().is_some() && removed(chain, brick)
+    !serves && chain.head().is_some() && remove(chain, brick)
 }
 
-fn removed(chain: &mut Chain, brick: BrickId) -> bool {
+fn remove(chain: &mut Chain, brick: BrickId) -> bool {
     let before = chain.members.len();
-    chain.members.retain(|member| member.brick != brick);
+    chain.members.retain(|replica| replica.brick != brick);
     let changed = chain.members.len() != before;
     if changed {
         chain.epoch = ChainEpoch(chain.epoch.0 + 1);
@@ -242,24 +241,24 @@ fn removed(chain: &mut Chain, brick: BrickId) -> bool {
     changed
 }
 
-/// Applies `edit` to every member, then what follows from it for the others: with a serving
-/// member those alive are synced and nobody else is waited for, without one they wait. Order: serving first, else as before.
+/// Applies `edit` to every replica, and then derives the other states. With a serving replica, the live ones resync and
+/// none is last-serving. Without one, the live ones wait. Serving replicas move to the front, and the order otherwise
+/// stays.
 fn change(chain: &mut Chain, edit: impl FnMut(&mut Member)) -> bool {
     let before = chain.members.clone();
     chain.members.iter_mut().for_each(edit);
     let served = chain.head().is_some();
-    for member in &mut chain.members {
-        member.state = match member.state {
+    for replica in &mut chain.members {
+        replica.state = match replica.state {
             MemberState::Waiting if served => MemberState::Syncing,
             MemberState::Syncing | MemberState::Leaving if !served => MemberState::Waiting,
-            // Another one of those that went with it was back first.
+            // Another replica that failed at the same moment has returned first.
             MemberState::LastServing if served => MemberState::Offline,
             other => other,
         };
     }
-    // A member that was synced goes behind those that served before it: stable sort, and
-    // newcomers stood behind them already.
-    chain.members.sort_by_key(|member| member.state != MemberState::Serving);
+    // The sort is stable, so a resynced replica stays behind those that served before it.
+    chain.members.sort_by_key(|replica| replica.state != MemberState::Serving);
     let changed = chain.members != before;
     if changed {
         chain.epoch = ChainEpoch(chain.epoch.0 + 1);

@@ -1,29 +1,29 @@
-//! Who is to join and to leave chains, so that every chain has its copies on the bricks that
-//! are wanted, on different machines, and every brick its share.
+//! Plans which bricks join and leave chains. The goal is that every chain has its copies on the desired bricks and on
+//! different hosts, and that every brick has its share of the load.
 //!
-//! Pure, and without a memory: all follows from the map, the wishes and what is known of the
-//! bricks now, so a plan that was cut off by a restart is simply made again. A member is moved
-//! in three steps: the new one joins and is brought up to date, the old one begins to leave, and goes when it
-//! knows that. Which one that is follows from the loads as well: adding the new member has made it the one that
-//! can be spared most.
+//! The planner is pure and keeps no state. Its input is the map, the desired state and the current facts, so it simply
+//! repeats a plan that a restart interrupted. A replica moves in three steps: the new one joins and resyncs, the old
+//! one begins to leave, and the old one is removed once it has that map. The loads also identify the old replica,
+//! because the join has made it the least needed one.
 //!
-//! 1. A step never takes a copy that is wanted ([`super::left`]; `histories_keep_every_copy`).
-//! 2. When faults stop, steps end, and then every chain has its copies, on different machines
-//!    where there are enough with room (`histories_keep_every_copy`).
-//! 3. Loads that are even stay as they are, and no move makes them less even
-//!    (`rebalancing_evens_loads_with_few_moves`), and no brick that is away is waited for (`who_is_away_is_not_waited_for`). A chain loads its members by what it holds, and a little in any case, so that
-//!    also empty ones are spread (`rebalancing_evens_what_bricks_hold`).
-//! 4. A brick takes part in at most [`Wishes::syncs_a_brick`] moves at a time
+//! 1. A step never removes a copy that the chain needs ([`super::leave`]; `histories_keep_every_copy`).
+//! 2. When faults stop, the steps end. Every chain then has its copies, on different hosts if enough have space
+//!    (`histories_keep_every_copy`).
+//! 3. Even loads stay unchanged, and no move makes loads less even (`rebalancing_evens_loads_with_few_moves`).
+//!    Rebalancing does not wait for a brick that is down (`who_is_away_is_not_waited_for`). A chain's load is its size
+//!    plus a small constant, so that empty chains are spread too (`rebalancing_evens_what_bricks_hold`).
+//! 4. A brick takes part in at most [`DesiredState::syncs_per_brick`] moves at a time
 //!    (`moves_are_made_a_few_at_a_time`).
-//! 5. A brick that owes cuts joins nothing: it would cut what it is given
+//! 5. A brick with pending truncations joins no chain, because it would truncate the data that it receives
 //!    (`who_owes_cuts_does_not_join`).
-//! 6. A chain that lacks a member gets one, waits for its turn, or is said to be stuck
+//! 6. A chain that lacks a replica gets one, waits for its turn, or is reported as stuck
 //!    (`a_chain_that_finds_nobody_says_why`).
-//! 7. A member that is to be brought up to date on a full brick is replaced where another one has room
+//! 7. A syncing replica on a full brick is replaced if another brick has space
 //!    (`who_is_full_is_replaced_before_it_serves`).
-//! 8. Nobody joins a chain whose head can't reach it, and one that its head could not reach for long is replaced
-//!    (`who_is_cut_off_for_long_is_replaced`).
-//! 9. Room is not promised twice: two copies that fill a brick together would both stay unfinished (`room_is_not_promised_twice`).
+//! 8. A brick does not join a chain whose head cannot reach it. A replica that stays unreachable from its head is
+//!    replaced (`who_is_cut_off_for_long_is_replaced`).
+//! 9. Free space is not reserved twice, because two resyncs that together fill a brick would both stall
+//!    (`room_is_not_promised_twice`).
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,79 +35,79 @@ use wire::meta::{BrickReport, Stuck, Wishes, is_full};
 use crate::bricks::chain;
 use crate::command::bricks::Step;
 
-/// Weight of the largest brick; others have theirs by size. Coarse, so that bricks whose sizes
-/// change a little do not make members move.
-const WEIGHTS: u64 = 16;
-/// A chain counts one more for each such part of the largest brick that it holds.
+/// The weight of the largest brick. Other weights are proportional to size. The scale is coarse, so that small changes
+/// of size move no replica.
+const MAX_WEIGHT: u64 = 16;
+/// A chain's load grows by one for each such fraction of the largest brick that its data fills.
 const SHARES: u64 = 256;
-/// Part of a brick that stays free when members join: a twentieth.
-const KEPT_FREE: u64 = 20;
+/// Joining replicas leave a brick's capacity divided by this free.
+const RESERVE_DIVISOR: u64 = 20;
 
-/// Room on a brick.
+/// The capacity and free space of a brick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes it could hold.
+    /// The bytes that the brick can hold.
     pub total_bytes: u64,
-    /// Bytes it could still take.
+    /// The bytes that the brick can still store.
     pub free_bytes: u64,
-    /// Size of its disk, of which others may have taken some; 0 where nobody knows.
+    /// The size of the disk, which other programs may share, or 0 if it is unknown.
     pub disk_bytes: u64,
 }
 
 impl Space {
-    /// What a brick says of itself.
+    /// The space in a brick's report.
     pub fn of(report: &BrickReport) -> Space {
         let BrickReport { total_bytes, free_bytes, disk_bytes, .. } = *report;
         Space { total_bytes, free_bytes, disk_bytes }
     }
 
-    /// Whether it can hardly take anything any more.
+    /// Whether the brick has almost no free space.
     fn is_full(&self) -> bool {
         is_full(self.total_bytes.max(self.disk_bytes), self.free_bytes)
     }
 }
 
-/// What is known of the bricks beside the map.
+/// The planner's input besides the map and the desired state.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
-    /// Room, of those heard of.
+    /// The space of each brick that has reported.
     pub space: BTreeMap<BrickId, Space>,
-    /// Bytes that a copy of each chain takes, of those that are known.
+    /// The size of one copy of each chain in bytes, where it is known.
     pub sizes: BTreeMap<ChainId, u64>,
-    /// Bricks dead for so long that their chains get other members.
+    /// The bricks that have been dead for so long that their replicas are replaced.
     pub lost: BTreeSet<BrickId>,
-    /// Bricks that still have chunks to cut.
+    /// The bricks with pending truncations.
     pub owing: BTreeSet<BrickId>,
-    /// Living bricks that have this map, or a later one.
+    /// The live bricks that have this map or a later one.
     pub informed: BTreeSet<BrickId>,
-    /// Pairs of bricks that can't reach each other, the lower number first.
+    /// The partitioned pairs of bricks, with the lower number first.
     pub apart: BTreeSet<[BrickId; 2]>,
-    /// Those of them that have been so for as long as a brick may be away.
+    /// The pairs that have been partitioned for as long as a brick may be down.
     pub estranged: BTreeSet<[BrickId; 2]>,
 }
 
-/// Two bricks in order.
+/// Two bricks in ascending order.
 pub fn pair(a: BrickId, b: BrickId) -> [BrickId; 2] {
     if a < b { [a, b] } else { [b, a] }
 }
 
-/// What is to be done.
+/// The result of planning.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// At most one step a chain.
+    /// At most one step for each chain.
     pub steps: Vec<Step>,
-    /// Chains that lack a member and find none, and why.
+    /// The chains that lack a replica and cannot get one, each with the reason.
     pub stuck: Vec<(ChainId, Stuck)>,
-    /// Nothing is under way, and no move would make loads more even.
+    /// Whether no move is in progress and none would make the loads more even.
     pub even: bool,
 }
 
-/// Takes a step on a copy of the chain, if it still fits. Returns whether it did.
+/// Applies a step to a copy of its chain, if the step still fits. Returns whether it did.
 pub fn take(
     map: &ClusterMap,
     chain: &mut Chain,
-    wishes: &Wishes,
-    owing: &BTreeSet<BrickId>,
+    desired: &Wishes,
+    truncating: &BTreeSet<BrickId>,
     step: &Step,
 ) -> bool {
     match *step {
@@ -115,8 +115,8 @@ pub fn take(
             let alive = chain.members.iter().filter(|m| is_up(m.state)).count();
             epoch == chain.epoch
                 && map.is_alive(brick)
-                && !wishes.draining.contains(&brick)
-                && !owing.contains(&brick)
+                && !desired.draining.contains(&brick)
+                && !truncating.contains(&brick)
                 && alive <= usize::from(map.replicas.max(1))
                 && chain::joined(chain, brick)
         }
@@ -129,46 +129,46 @@ fn is_up(state: MemberState) -> bool {
     matches!(state, MemberState::Serving | MemberState::Syncing | MemberState::Waiting | MemberState::Leaving)
 }
 
-/// How much a brick carries for its weight: compared as fractions.
+/// A brick's load divided by its weight, as a fraction.
 #[derive(Debug, Clone, Copy)]
-struct Burden {
+struct RelativeLoad {
     shares: u64,
     weight: u64,
 }
 
-impl Burden {
-    fn cmp(&self, other: &Burden) -> Ordering {
+impl RelativeLoad {
+    fn cmp(&self, other: &RelativeLoad) -> Ordering {
         (self.shares * other.weight).cmp(&(other.shares * self.weight))
     }
 }
 
-/// A plan in the making.
+/// The working state of one plan.
 struct Planner<'a> {
     map: &'a ClusterMap,
-    wishes: &'a Wishes,
+    desired: &'a Wishes,
     facts: &'a Facts,
     replicas: usize,
     weight: BTreeMap<BrickId, u64>,
-    /// What each chain loads a member with.
+    /// The load that each chain puts on one replica.
     share: BTreeMap<ChainId, u64>,
-    /// What each brick will be loaded with when what is under way is done.
+    /// The load of each brick after the moves in progress.
     load: BTreeMap<BrickId, u64>,
-    /// Who will be the members of each chain then.
-    stay: BTreeMap<ChainId, Vec<BrickId>>,
-    /// Copies each brick takes part in making.
+    /// The replicas of each chain after those moves.
+    planned: BTreeMap<ChainId, Vec<BrickId>>,
+    /// The number of resyncs in which each brick takes part.
     syncs: BTreeMap<BrickId, u32>,
-    /// Bytes of those that are made on each brick, as if nothing of them had come yet.
-    promised: BTreeMap<BrickId, u64>,
+    /// The bytes reserved on each brick for its resyncs, as if they had copied nothing yet.
+    reserved: BTreeMap<BrickId, u64>,
     steps: BTreeMap<ChainId, Step>,
 }
 
-/// What is to be done now.
-pub fn plan(map: &ClusterMap, wishes: &Wishes, facts: &Facts) -> Plan {
-    let mut planner = Planner::new(map, wishes, facts);
+/// Plans the next steps.
+pub fn plan(map: &ClusterMap, desired: &Wishes, facts: &Facts) -> Plan {
+    let mut planner = Planner::new(map, desired, facts);
     let stuck = planner.replace();
     planner.spread();
     let mut even = false;
-    if wishes.rebalancing {
+    if desired.rebalancing {
         even = !planner.can_be_more_even();
         planner.balance();
     }
@@ -177,37 +177,37 @@ pub fn plan(map: &ClusterMap, wishes: &Wishes, facts: &Facts) -> Plan {
     Plan { steps: planner.steps.into_values().collect(), stuck, even }
 }
 
-/// Chains that lack a member and find none.
-pub fn stuck(map: &ClusterMap, wishes: &Wishes, facts: &Facts) -> Vec<(ChainId, Stuck)> {
-    Planner::new(map, wishes, facts).replace()
+/// The chains that lack a replica and cannot get one.
+pub fn stuck(map: &ClusterMap, desired: &Wishes, facts: &Facts) -> Vec<(ChainId, Stuck)> {
+    Planner::new(map, desired, facts).replace()
 }
 
 impl<'a> Planner<'a> {
-    /// Finds members for chains that lack some; those for which there is none.
+    /// Plans the replacement of replicas. Returns the chains that cannot get one.
     fn replace(&mut self) -> Vec<(ChainId, Stuck)> {
         self.leave();
         self.fill();
         self.stuck()
     }
 
-    fn new(map: &'a ClusterMap, wishes: &'a Wishes, facts: &'a Facts) -> Self {
+    fn new(map: &'a ClusterMap, desired: &'a Wishes, facts: &'a Facts) -> Self {
         let largest = facts.space.values().map(|s| s.total_bytes).max().unwrap_or(0).max(1);
         let weigh = |brick: &BrickId| {
-            let Some(space) = facts.space.get(brick) else { return WEIGHTS };
-            let parts = u128::from(space.total_bytes) * u128::from(WEIGHTS) + u128::from(largest / 2);
-            u64::try_from(parts / u128::from(largest)).unwrap_or(WEIGHTS).clamp(1, WEIGHTS)
+            let Some(space) = facts.space.get(brick) else { return MAX_WEIGHT };
+            let parts = u128::from(space.total_bytes) * u128::from(MAX_WEIGHT) + u128::from(largest / 2);
+            u64::try_from(parts / u128::from(largest)).unwrap_or(MAX_WEIGHT).clamp(1, MAX_WEIGHT)
         };
         let mut planner = Self {
             map,
-            wishes,
+            desired,
             facts,
             replicas: usize::from(map.replicas.max(1)),
             weight: map.bricks.keys().map(|b| (*b, weigh(b))).collect(),
             share: BTreeMap::new(),
             load: BTreeMap::new(),
-            stay: BTreeMap::new(),
+            planned: BTreeMap::new(),
             syncs: BTreeMap::new(),
-            promised: BTreeMap::new(),
+            reserved: BTreeMap::new(),
             steps: BTreeMap::new(),
         };
         let share_of = |chain: ChainId| {
@@ -218,61 +218,61 @@ impl<'a> Planner<'a> {
         planner.share = map.chains.keys().map(|chain| (*chain, share_of(*chain))).collect();
         for chain in map.chains.values() {
             let stays = |brick: &BrickId| planner.stays(chain, *brick);
-            let stay: Vec<_> = chain.members.iter().map(|m| m.brick).filter(stays).collect();
-            for brick in &stay {
+            let planned: Vec<_> = chain.members.iter().map(|m| m.brick).filter(stays).collect();
+            for brick in &planned {
                 *planner.load.entry(*brick).or_default() += planner.share_of(chain.id);
             }
-            planner.stay.insert(chain.id, stay);
-            for member in chain.syncing() {
-                planner.begin_sync(chain, member);
+            planner.planned.insert(chain.id, planned);
+            for replica in chain.syncing() {
+                planner.begin_sync(chain, replica);
             }
         }
-        // A chain that nobody serves stays as it is until somebody does.
+        // A chain without a head stays unchanged until it has one.
         for chain in map.chains.values().filter(|c| c.head().is_some()) {
-            while planner.members_of(chain.id).len() > planner.replicas {
-                let Some(spared) = planner.most_spared(chain.id) else { break };
-                planner.drop_from(chain.id, spared);
+            while planner.planned_replicas(chain.id).len() > planner.replicas {
+                let Some(surplus) = planner.least_needed(chain.id) else { break };
+                planner.drop_from(chain.id, surplus);
             }
         }
         planner
     }
 
-    /// Whether the brick is to stay in its chains.
+    /// Whether the brick is neither draining nor lost.
     fn keeps(&self, brick: BrickId) -> bool {
-        !self.wishes.draining.contains(&brick) && !self.facts.lost.contains(&brick)
+        !self.desired.draining.contains(&brick) && !self.facts.lost.contains(&brick)
     }
 
-    /// Whether the brick is to stay in the chain, as long as that has not too many members.
+    /// Whether the brick should stay in the chain, unless the chain has too many replicas.
     fn stays(&self, chain: &Chain, brick: BrickId) -> bool {
-        self.keeps(brick) && !self.is_estranged(chain, brick) && !self.is_crammed(chain, brick)
+        self.keeps(brick) && !self.is_long_partitioned(chain, brick) && !self.is_too_full(chain, brick)
     }
 
-    /// Whether the brick has fallen behind in the chain, and the head has long been unable to reach it.
-    fn is_estranged(&self, chain: &Chain, brick: BrickId) -> bool {
-        let behind = chain.state_of(brick) == Some(MemberState::Syncing);
-        behind && chain.head().is_some_and(|head| self.facts.estranged.contains(&pair(head, brick)))
+    /// Whether the brick is syncing in the chain and has long been partitioned from the head.
+    fn is_long_partitioned(&self, chain: &Chain, brick: BrickId) -> bool {
+        let is_syncing = chain.state_of(brick) == Some(MemberState::Syncing);
+        is_syncing && chain.head().is_some_and(|head| self.facts.estranged.contains(&pair(head, brick)))
     }
 
-    /// Whether the brick is being brought up to date in the chain, has no room for that, and another one has, or has come already.
-    fn is_crammed(&self, chain: &Chain, brick: BrickId) -> bool {
+    /// Whether the brick is syncing in the chain but is full, and a replacement is available or has joined already.
+    fn is_too_full(&self, chain: &Chain, brick: BrickId) -> bool {
         let others = chain.members.iter().filter(|m| m.brick != brick && is_up(m.state)).count();
-        let comes = |other: BrickId| self.is_up(other) && self.could_join(other, chain);
+        let is_candidate = |other: BrickId| self.is_up(other) && self.could_join(other, chain);
         chain.state_of(brick) == Some(MemberState::Syncing)
             && self.facts.space.get(&brick).is_some_and(Space::is_full)
-            && (others >= self.replicas || self.map.bricks.keys().any(|other| comes(*other)))
+            && (others >= self.replicas || self.map.bricks.keys().any(|other| is_candidate(*other)))
     }
 
     fn share_of(&self, chain: ChainId) -> u64 {
         self.share.get(&chain).copied().unwrap_or(1)
     }
 
-    fn members_of(&self, chain: ChainId) -> &[BrickId] {
-        self.stay.get(&chain).map_or(&[], Vec::as_slice)
+    fn planned_replicas(&self, chain: ChainId) -> &[BrickId] {
+        self.planned.get(&chain).map_or(&[], Vec::as_slice)
     }
 
     fn drop_from(&mut self, chain: ChainId, brick: BrickId) {
-        if let Some(stay) = self.stay.get_mut(&chain) {
-            stay.retain(|b| *b != brick);
+        if let Some(planned) = self.planned.get_mut(&chain) {
+            planned.retain(|b| *b != brick);
         }
         let share = self.share_of(chain);
         if let Some(load) = self.load.get_mut(&brick) {
@@ -281,7 +281,7 @@ impl<'a> Planner<'a> {
     }
 
     fn add_to(&mut self, chain: ChainId, brick: BrickId) {
-        self.stay.entry(chain).or_default().push(brick);
+        self.planned.entry(chain).or_default().push(brick);
         *self.load.entry(brick).or_default() += self.share_of(chain);
     }
 
@@ -289,81 +289,81 @@ impl<'a> Planner<'a> {
         for one in chain.head().into_iter().chain([brick]) {
             *self.syncs.entry(one).or_default() += 1;
         }
-        let bytes = self.size_of(chain).saturating_add(self.promised_of(brick));
-        self.promised.insert(brick, bytes);
+        let bytes = self.size_of(chain).saturating_add(self.reserved_of(brick));
+        self.reserved.insert(brick, bytes);
     }
 
-    fn promised_of(&self, brick: BrickId) -> u64 {
-        self.promised.get(&brick).copied().unwrap_or(0)
+    fn reserved_of(&self, brick: BrickId) -> u64 {
+        self.reserved.get(&brick).copied().unwrap_or(0)
     }
 
     fn host(&self, brick: BrickId) -> &str {
         self.map.bricks.get(&brick).map_or("", |b| b.host.as_str())
     }
 
-    /// Whether another of `members` is in the same machine.
+    /// Whether another of `members` is on the same host.
     fn shares_host(&self, brick: BrickId, members: &[BrickId]) -> bool {
         members.iter().any(|other| *other != brick && self.host(*other) == self.host(brick))
     }
 
     fn weight_of(&self, brick: BrickId) -> u64 {
-        self.weight.get(&brick).copied().unwrap_or(WEIGHTS)
+        self.weight.get(&brick).copied().unwrap_or(MAX_WEIGHT)
     }
 
-    /// What a brick carries, twice.
-    fn burden(&self, brick: BrickId) -> Burden {
+    /// Twice the brick's load, relative to its weight.
+    fn relative_load(&self, brick: BrickId) -> RelativeLoad {
         let load = self.load.get(&brick).copied().unwrap_or(0);
-        Burden { shares: 2 * load, weight: self.weight_of(brick) }
+        RelativeLoad { shares: 2 * load, weight: self.weight_of(brick) }
     }
 
-    /// What a brick would be relieved of without the chain, for each of its shares. The sum of the squares of
-    /// loads, each by its weight, changes by this; it falls with every move that is made.
-    fn relief(&self, brick: BrickId, chain: ChainId) -> Burden {
-        let Burden { shares, weight } = self.burden(brick);
-        Burden { shares: shares.saturating_sub(self.share_of(chain)), weight }
+    /// The gain from taking the chain off the brick, for each unit of the chain's load. It is the change in the sum of
+    /// the squared loads, each divided by its weight. Every move lowers that sum.
+    fn relief(&self, brick: BrickId, chain: ChainId) -> RelativeLoad {
+        let RelativeLoad { shares, weight } = self.relative_load(brick);
+        RelativeLoad { shares: shares.saturating_sub(self.share_of(chain)), weight }
     }
 
-    /// What the chain would burden it with, for each of its shares.
-    fn cost(&self, brick: BrickId, chain: ChainId) -> Burden {
-        let Burden { shares, weight } = self.burden(brick);
-        Burden { shares: shares + self.share_of(chain), weight }
+    /// The cost of putting the chain on the brick, in the same measure as [`Self::relief`].
+    fn cost(&self, brick: BrickId, chain: ChainId) -> RelativeLoad {
+        let RelativeLoad { shares, weight } = self.relative_load(brick);
+        RelativeLoad { shares: shares + self.share_of(chain), weight }
     }
 
-    /// The member that the chain needs least, of those that are to stay: one that is leaving already. Of equals the one that
-    /// has been there longest: the others may have joined to take its place.
-    fn most_spared(&self, chain: ChainId) -> Option<BrickId> {
-        let stay = self.members_of(chain);
+    /// The planned replica that the chain needs least: one that is leaving, then one that shares a host, then the one
+    /// with the highest relief. In a tie it is the oldest, because the others may have joined to replace it.
+    fn least_needed(&self, chain: ChainId) -> Option<BrickId> {
+        let planned = self.planned_replicas(chain);
         let leaves = |brick: BrickId| {
             let found = self.map.chains.get(&chain);
             found.and_then(|c| c.state_of(brick)) == Some(MemberState::Leaving)
         };
-        // The last of equals is taken.
-        stay.iter().rev().copied().max_by(|a, b| {
-            let hosts = self.shares_host(*a, stay).cmp(&self.shares_host(*b, stay));
+        // `max_by` returns the last of equal elements.
+        planned.iter().rev().copied().max_by(|a, b| {
+            let hosts = self.shares_host(*a, planned).cmp(&self.shares_host(*b, planned));
             leaves(*a).cmp(&leaves(*b)).then(hosts).then(self.relief(*a, chain).cmp(&self.relief(*b, chain)))
         })
     }
 
-    /// Members that are not to stay leave when they may, one a chain.
+    /// Plans the departure of replicas that should not stay, at most one for each chain.
     fn leave(&mut self) {
         for chain in self.map.chains.values() {
             let serving = chain.serving().count();
-            for member in &chain.members {
-                let brick = member.brick;
-                if member.state == MemberState::Leaving {
+            for replica in &chain.members {
+                let brick = replica.brick;
+                if replica.state == MemberState::Leaving {
                     if self.facts.informed.contains(&brick) {
-                        self.go_or_stay(chain, brick);
+                        self.finish_leaving(chain, brick);
                         break;
                     }
                     continue;
                 }
-                // One that is being brought up to date is a copy soon: it goes only when there
-                // are enough, or when it is not wanted and others are coming.
-                let hopeful = is_up(member.state) && member.state != MemberState::Serving;
-                let others_come =
-                    !self.stays(chain, brick) && self.members_of(chain.id).len() >= self.replicas;
-                let wait = hopeful && serving < self.replicas && !others_come;
-                if self.members_of(chain.id).contains(&brick) || wait {
+                // A syncing replica will soon be a copy. It leaves only if enough replicas serve, or if it is unwanted
+                // and replacements are planned.
+                let is_catching_up = is_up(replica.state) && replica.state != MemberState::Serving;
+                let has_replacements =
+                    !self.stays(chain, brick) && self.planned_replicas(chain.id).len() >= self.replicas;
+                let wait = is_catching_up && serving < self.replicas && !has_replacements;
+                if self.planned_replicas(chain.id).contains(&brick) || wait {
                     continue;
                 }
                 if chain::left(&mut chain.clone(), brick, self.map.replicas) {
@@ -374,10 +374,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// What becomes of a member that is leaving, and knows it.
-    fn go_or_stay(&mut self, chain: &Chain, brick: BrickId) {
+    /// Removes or resyncs a leaving replica that has the current map.
+    fn finish_leaving(&mut self, chain: &Chain, brick: BrickId) {
         let (id, epoch) = (chain.id, chain.epoch);
-        let wanted = self.members_of(id).contains(&brick);
+        let wanted = self.planned_replicas(id).contains(&brick);
         let step = if !wanted && chain::left(&mut chain.clone(), brick, self.map.replicas) {
             Step::Leave { chain: id, epoch, brick }
         } else {
@@ -386,13 +386,14 @@ impl<'a> Planner<'a> {
         self.steps.insert(id, step);
     }
 
-    /// Whether the chain can take a new member now.
+    /// Whether the chain can take a new replica now.
     fn is_open(&self, chain: &Chain) -> bool {
         let up = chain.members.iter().filter(|m| is_up(m.state)).count();
         chain.head().is_some() && up <= self.replicas && !self.steps.contains_key(&chain.id)
     }
 
-    /// What a copy of the chain takes, in bytes: unless its head has said so, what that one holds, by its chains.
+    /// The size of one copy of the chain in bytes. Until the head reports it, the estimate is the head's used space
+    /// divided by the number of its chains.
     fn size_of(&self, chain: &Chain) -> u64 {
         if let Some(size) = self.facts.sizes.get(&chain.id) {
             return *size;
@@ -405,17 +406,17 @@ impl<'a> Planner<'a> {
         of_head.unwrap_or(0)
     }
 
-    /// What members that join a brick may take of it, in bytes.
-    fn room_of(space: &Space) -> u64 {
-        space.free_bytes.saturating_sub(space.total_bytes / KEPT_FREE)
+    /// The bytes of a brick that joining replicas may use.
+    fn usable_bytes(space: &Space) -> u64 {
+        space.free_bytes.saturating_sub(space.total_bytes / RESERVE_DIVISOR)
     }
 
-    /// Whether the brick could become a member, sooner or later.
-    fn has_room(&self, brick: BrickId, chain: &Chain) -> bool {
+    /// Whether the brick has space for a copy of the chain, ignoring reservations.
+    fn has_space(&self, brick: BrickId, chain: &Chain) -> bool {
         self.facts.space.get(&brick).is_none_or(|space| {
-            let kept = space.total_bytes / KEPT_FREE;
-            // Else a member that joins a small disk would be one to be replaced at once.
-            !space.is_full() && space.free_bytes >= self.size_of(chain).saturating_add(kept)
+            let reserve = space.total_bytes / RESERVE_DIVISOR;
+            // Without the first test, a replica that joins a small disk would have to be replaced at once.
+            !space.is_full() && space.free_bytes >= self.size_of(chain).saturating_add(reserve)
         })
     }
 
@@ -423,7 +424,7 @@ impl<'a> Planner<'a> {
         self.keeps(brick)
             && chain.state_of(brick).is_none()
             && chain.head().is_none_or(|head| !self.facts.apart.contains(&pair(head, brick)))
-            && self.has_room(brick, chain)
+            && self.has_space(brick, chain)
     }
 
     fn is_up(&self, brick: BrickId) -> bool {
@@ -431,13 +432,13 @@ impl<'a> Planner<'a> {
             && self.facts.space.contains_key(&brick)
     }
 
-    /// Whether it could become one now.
+    /// Whether the brick can join the chain now.
     fn can_join(&self, brick: BrickId, chain: &Chain) -> bool {
-        let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.wishes.syncs_a_brick;
-        let needed = self.size_of(chain).saturating_add(self.promised_of(brick));
+        let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.desired.syncs_a_brick;
+        let needed = self.size_of(chain).saturating_add(self.reserved_of(brick));
         self.is_up(brick)
             && self.could_join(brick, chain)
-            && self.facts.space.get(&brick).is_some_and(|space| Self::room_of(space) >= needed)
+            && self.facts.space.get(&brick).is_some_and(|space| Self::usable_bytes(space) >= needed)
             && !self.facts.owing.contains(&brick)
             && !busy(brick)
             && !chain.head().is_none_or(busy)
@@ -449,36 +450,35 @@ impl<'a> Planner<'a> {
         self.steps.insert(chain.id, Step::Join { chain: chain.id, epoch: chain.epoch, brick });
     }
 
-    /// The brick to join the chain next, beside `members`: on another machine if that can be
-    /// had now or later.
+    /// The best brick to join `members` in the chain. It is on another host if such a brick can join now or later.
     fn best(&self, chain: &Chain, members: &[BrickId]) -> Option<BrickId> {
-        let apart = |brick: &BrickId| !self.shares_host(*brick, members);
+        let on_other_host = |brick: &BrickId| !self.shares_host(*brick, members);
         let all = || self.map.bricks.keys().copied();
         let lightest =
             |a: &BrickId, b: &BrickId| self.cost(*a, chain.id).cmp(&self.cost(*b, chain.id)).then(a.cmp(b));
         let now = || all().filter(|b| self.can_join(*b, chain));
-        if let Some(best) = now().filter(apart).min_by(lightest) {
+        if let Some(best) = now().filter(on_other_host).min_by(lightest) {
             return Some(best);
         }
-        let later = all().any(|b| apart(&b) && self.could_join(b, chain));
+        let later = all().any(|b| on_other_host(&b) && self.could_join(b, chain));
         if later { None } else { now().min_by(lightest) }
     }
 
-    /// Chains that lack members get them, the neediest first.
+    /// Adds a replica to the chains that lack one, starting with those that have the fewest copies.
     fn fill(&mut self) {
         let mut short: Vec<&Chain> =
-            self.map.chains.values().filter(|c| self.members_of(c.id).len() < self.replicas).collect();
+            self.map.chains.values().filter(|c| self.planned_replicas(c.id).len() < self.replicas).collect();
         short.sort_by_key(|c| (c.serving().filter(|b| self.keeps(*b)).count(), c.id));
         for chain in short {
             if self.is_open(chain)
-                && let Some(brick) = self.best(chain, self.members_of(chain.id))
+                && let Some(brick) = self.best(chain, self.planned_replicas(chain.id))
             {
                 self.join(chain, brick);
             }
         }
     }
 
-    /// Why a chain that lacks a member finds none; `None`: it does, in its turn.
+    /// Why a chain that lacks a replica cannot get one, or `None` if it only waits for its turn.
     fn why_stuck(&self, chain: &Chain) -> Option<Stuck> {
         if chain.head().is_none() {
             return Some(Stuck::Unserved);
@@ -488,63 +488,63 @@ impl<'a> Planner<'a> {
         if others().next().is_none() {
             return Some(Stuck::NoBrick);
         }
-        if !others().any(|b| self.has_room(b, chain)) {
-            let most_bytes = others().filter_map(|b| self.facts.space.get(&b)).map(Self::room_of).max();
+        if !others().any(|b| self.has_space(b, chain)) {
+            let most_bytes = others().filter_map(|b| self.facts.space.get(&b)).map(Self::usable_bytes).max();
             let needed_bytes = self.size_of(chain);
             return Some(Stuck::NoRoom { most_bytes: most_bytes.unwrap_or(0), needed_bytes });
         }
-        (!others().any(|b| self.is_up(b) && self.has_room(b, chain))).then_some(Stuck::Away)
+        (!others().any(|b| self.is_up(b) && self.has_space(b, chain))).then_some(Stuck::Away)
     }
 
-    /// Chains that lack a member and find none.
+    /// The chains that lack a replica and cannot get one.
     fn stuck(&self) -> Vec<(ChainId, Stuck)> {
         let lacks =
-            |c: &&Chain| self.members_of(c.id).len() < self.replicas && !self.steps.contains_key(&c.id);
+            |c: &&Chain| self.planned_replicas(c.id).len() < self.replicas && !self.steps.contains_key(&c.id);
         let lacking = self.map.chains.values().filter(lacks);
         lacking.filter_map(|chain| Some((chain.id, self.why_stuck(chain)?))).collect()
     }
 
-    /// Whether the chain is as it should be and nothing is under way in it.
+    /// Whether the chain has exactly its serving replicas, and no move is in progress or planned.
     fn is_at_rest(&self, chain: &Chain) -> bool {
         self.is_open(chain)
             && chain.members.len() == self.replicas
-            && self.members_of(chain.id).len() == self.replicas
+            && self.planned_replicas(chain.id).len() == self.replicas
             && chain.members.iter().all(|m| m.state == MemberState::Serving)
     }
 
-    /// Members in one machine are separated where there is another machine.
+    /// Separates replicas that share a host, if another host is available.
     fn spread(&mut self) {
         for chain in self.map.chains.values() {
-            let stay = self.members_of(chain.id).to_vec();
-            let crowded = stay.iter().any(|b| self.shares_host(*b, &stay));
+            let planned = self.planned_replicas(chain.id).to_vec();
+            let crowded = planned.iter().any(|b| self.shares_host(*b, &planned));
             if !crowded || !self.is_at_rest(chain) {
                 continue;
             }
             let now = self.map.bricks.keys().copied().filter(|b| self.can_join(*b, chain));
-            let apart = now.filter(|b| !self.shares_host(*b, &stay));
+            let on_other_host = now.filter(|b| !self.shares_host(*b, &planned));
             let lightest = |a: &BrickId, b: &BrickId| {
                 self.cost(*a, chain.id).cmp(&self.cost(*b, chain.id)).then(a.cmp(b))
             };
-            if let Some(brick) = apart.min_by(lightest) {
+            if let Some(brick) = on_other_host.min_by(lightest) {
                 self.join(chain, brick);
-                // Who leaves is decided as it will be when the new one is up to date.
-                if let Some(spared) = self.most_spared(chain.id) {
-                    self.drop_from(chain.id, spared);
+                // This picks the same replica that will leave after the new one has resynced.
+                if let Some(surplus) = self.least_needed(chain.id) {
+                    self.drop_from(chain.id, surplus);
                 }
             }
         }
     }
 
-    /// Whether moving the chain's member `from` to brick `to` is right by machines.
+    /// Whether moving the chain's replica from `from` to `to` respects the separation of hosts.
     fn fits(&self, chain: &Chain, from: BrickId, to: BrickId) -> bool {
-        let others: Vec<_> = self.members_of(chain.id).iter().copied().filter(|b| *b != from).collect();
-        // The new member crowds no machine more than the old one did, and when it is there the
-        // old one is spared before others.
+        let others: Vec<_> = self.planned_replicas(chain.id).iter().copied().filter(|b| *b != from).collect();
+        // The new replica must not share a host unless the old one did, and the old one must be the least needed
+        // afterwards.
         let crowded = self.shares_host(from, &others);
         crowded || (!self.shares_host(to, &others) && !others.iter().any(|b| self.shares_host(*b, &others)))
     }
 
-    /// The chain that holds most of those to move from the first brick to the second, if `may` lets it.
+    /// The largest chain that is worth moving from the first brick to the second, among those that `may` allows.
     fn movable(
         &self,
         (from, chains): (BrickId, &[&'a Chain]),
@@ -552,7 +552,7 @@ impl<'a> Planner<'a> {
         may: impl Fn(&Self, &Chain) -> bool,
     ) -> Option<&'a Chain> {
         let helps = |chain: &&Chain| {
-            self.members_of(chain.id).contains(&from)
+            self.planned_replicas(chain.id).contains(&from)
                 && self.cost(to, chain.id).cmp(&self.relief(from, chain.id)) == Ordering::Less
                 && self.fits(chain, from, to)
                 && may(self, chain)
@@ -561,25 +561,25 @@ impl<'a> Planner<'a> {
         chains.iter().copied().filter(helps).max_by_key(size)
     }
 
-    /// The move that makes loads most even, if `may` lets it.
+    /// The move that evens the loads most, among those that `may` allows.
     fn best_move(
         &self,
         may: impl Fn(&Self, &Chain, BrickId) -> bool,
     ) -> Option<(&'a Chain, BrickId, BrickId)> {
         let mut from: Vec<_> = self.map.bricks.keys().copied().filter(|b| self.keeps(*b)).collect();
         let mut to = from.clone();
-        from.sort_by(|a, b| self.burden(*b).cmp(&self.burden(*a)).then(a.cmp(b)));
-        to.sort_by(|a, b| self.burden(*a).cmp(&self.burden(*b)).then(a.cmp(b)));
+        from.sort_by(|a, b| self.relative_load(*b).cmp(&self.relative_load(*a)).then(a.cmp(b)));
+        to.sort_by(|a, b| self.relative_load(*a).cmp(&self.relative_load(*b)).then(a.cmp(b)));
         let mut chains_of: BTreeMap<BrickId, Vec<&'a Chain>> = BTreeMap::new();
         for chain in self.map.chains.values() {
-            chain.members.iter().for_each(|member| chains_of.entry(member.brick).or_default().push(chain));
+            chain.members.iter().for_each(|replica| chains_of.entry(replica.brick).or_default().push(chain));
         }
         from.iter().find_map(|from| {
             let chains = chains_of.get(from)?;
-            // The smallest chain has the highest relief, and a brick's cost is above its burden.
+            // The smallest chain has the highest relief, and a brick's cost is above its relative load.
             let smallest = chains.iter().map(|chain| chain.id).min_by_key(|chain| self.share_of(*chain))?;
             let relief = self.relief(*from, smallest);
-            let lighter = to.iter().take_while(|to| self.burden(**to).cmp(&relief) == Ordering::Less);
+            let lighter = to.iter().take_while(|to| self.relative_load(**to).cmp(&relief) == Ordering::Less);
             lighter.copied().find_map(|to| {
                 self.movable((*from, chains), to, |planner, chain| may(planner, chain, to))
                     .map(|chain| (chain, *from, to))
@@ -594,7 +594,7 @@ impl<'a> Planner<'a> {
         self.best_move(may).is_some()
     }
 
-    /// Moves members from bricks with more than their share to those with less.
+    /// Moves replicas from bricks with more than their share to bricks with less.
     fn balance(&mut self) {
         while let Some((chain, from, to)) =
             self.best_move(|planner, chain, to| planner.is_at_rest(chain) && planner.can_join(to, chain))

@@ -1,4 +1,4 @@
-//! Plans for small clusters, each rule by itself; histories are in [`super::simulation`].
+//! Tests each rule of the planner on a small cluster. [`super::simulation`] tests random histories.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ pub fn brick(id: u32, host: u32) -> BrickInfo {
     }
 }
 
-/// Bricks in the hosts given, without chains.
+/// A map with one brick for each element of `hosts`, and no chains.
 pub fn bricks(hosts: &[u32], replicas: u8) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId([1; 16]), replicas);
     for (id, host) in (0..).zip(hosts) {
@@ -44,7 +44,7 @@ pub fn add_chain(map: &mut ClusterMap, members: &[u32]) -> ChainId {
     id
 }
 
-/// A cluster as it is born.
+/// A new cluster with its initial chains.
 pub fn cluster(hosts: &[u32], replicas: u8) -> ClusterMap {
     let mut map = bricks(hosts, replicas);
     for group in growth::due(&map, &Wishes::new(1)) {
@@ -59,16 +59,16 @@ pub fn facts(map: &ClusterMap) -> Facts {
     Facts { space: map.bricks.keys().map(|b| (*b, space)).collect(), informed, ..Facts::default() }
 }
 
-fn wishes() -> Wishes {
+fn desired() -> Wishes {
     Wishes::new(0)
 }
 
-/// Takes the steps; every member that syncs is up to date afterwards.
-fn settle_once(map: &mut ClusterMap, wishes: &Wishes, facts: &Facts) -> Plan {
-    let planned = plan(map, wishes, facts);
+/// Applies the steps of one plan, and finishes one resync in each chain.
+fn settle_once(map: &mut ClusterMap, desired: &Wishes, facts: &Facts) -> Plan {
+    let planned = plan(map, desired, facts);
     for step in &planned.steps {
         let mut chain = map.chains[&step.chain()].clone();
-        assert!(take(map, &mut chain, wishes, &facts.owing, step), "{step:?} of {chain:?}");
+        assert!(take(map, &mut chain, desired, &facts.owing, step), "{step:?} of {chain:?}");
         map.chains.insert(chain.id, chain);
     }
     map.verify().unwrap();
@@ -76,24 +76,24 @@ fn settle_once(map: &mut ClusterMap, wishes: &Wishes, facts: &Facts) -> Plan {
     for id in chains {
         let chain = map.chains.get_mut(&id).unwrap();
         let (epoch, syncing) = (chain.epoch, chain.syncing().next());
-        if let Some(member) = syncing {
-            super::sync_done(chain, epoch, member).unwrap();
+        if let Some(replica) = syncing {
+            super::sync_done(chain, epoch, replica).unwrap();
         }
     }
     planned
 }
 
-/// Settles until there is nothing to do; gives the number of joins.
-fn settle(map: &mut ClusterMap, wishes: &Wishes, facts: &Facts) -> usize {
+/// Applies plans until one is empty. Returns the number of joins.
+fn settle(map: &mut ClusterMap, desired: &Wishes, facts: &Facts) -> usize {
     let mut joins = 0;
     for _ in 0..1000 {
-        let planned = settle_once(map, wishes, facts);
+        let planned = settle_once(map, desired, facts);
         if planned.steps.is_empty() {
             return joins;
         }
         joins += planned.steps.iter().filter(|s| matches!(s, Step::Join { .. })).count();
     }
-    panic!("it does not end: {map:?}");
+    panic!("the plans do not converge: {map:?}");
 }
 
 fn members(map: &ClusterMap, chain: ChainId) -> BTreeSet<u32> {
@@ -104,78 +104,75 @@ fn loads(map: &ClusterMap) -> Vec<usize> {
     map.bricks.keys().map(|b| map.chains_of(*b).count()).collect()
 }
 
-/// A cluster that is well is left alone, whatever its shape.
 #[test]
 fn what_is_well_stays() {
     for (hosts, replicas) in [(&[0, 0, 0, 0, 0, 0][..], 2), (&[0, 1, 2, 3, 4, 5], 3), (&[0, 0, 1, 1], 2)] {
         let map = cluster(hosts, replicas);
-        assert_eq!(plan(&map, &wishes(), &facts(&map)).steps, []);
+        assert_eq!(plan(&map, &desired(), &facts(&map)).steps, []);
     }
 }
 
-/// The substitute joins first, on a machine of its own; the drained brick leaves when it is in
-/// sync; then nothing is left to do.
+/// The replacement joins first, on a separate host. The draining brick leaves after the resync, and the plans end.
 #[test]
 fn a_drained_brick_is_substituted_first() {
     let mut map = bricks(&[0, 1, 0, 2], 2);
     let chain = add_chain(&mut map, &[0, 1]);
-    let mut wishes = wishes();
-    wishes.draining.insert(BrickId(1));
+    let mut desired = desired();
+    desired.draining.insert(BrickId(1));
     let facts = facts(&map);
-    let first = settle_once(&mut map, &wishes, &facts);
-    // Brick 2 is in the machine of brick 0, which stays.
+    let first = settle_once(&mut map, &desired, &facts);
+    // Brick 2 is on the host of brick 0, which stays.
     assert_eq!(first.steps, [Step::Join { chain, epoch: ChainEpoch(1), brick: BrickId(3) }]);
     assert_eq!(members(&map, chain), [0, 1, 3].into());
     let epoch = map.chains[&chain].epoch;
-    assert_eq!(plan(&map, &wishes, &facts).steps, [Step::Leave { chain, epoch, brick: BrickId(1) }]);
-    assert_eq!(settle(&mut map, &wishes, &facts), 0);
+    assert_eq!(plan(&map, &desired, &facts).steps, [Step::Leave { chain, epoch, brick: BrickId(1) }]);
+    assert_eq!(settle(&mut map, &desired, &facts), 0);
     assert_eq!(members(&map, chain), [0, 3].into());
 }
 
-/// While the substitute is not up to date, the drained brick stays.
+/// The draining brick stays until its replacement has resynced.
 #[test]
 fn who_is_drained_serves_until_the_other_does() {
     let mut map = bricks(&[0, 1, 2], 2);
     let chain = add_chain(&mut map, &[0, 1]);
-    let mut wishes = wishes();
-    wishes.draining.insert(BrickId(0));
+    let mut desired = desired();
+    desired.draining.insert(BrickId(0));
     let facts = facts(&map);
-    let step = plan(&map, &wishes, &facts).steps[0];
+    let step = plan(&map, &desired, &facts).steps[0];
     let mut joined = map.chains[&chain].clone();
-    assert!(take(&map, &mut joined, &wishes, &facts.owing, &step));
+    assert!(take(&map, &mut joined, &desired, &facts.owing, &step));
     map.chains.insert(chain, joined);
-    assert_eq!(plan(&map, &wishes, &facts).steps, []);
-    // Drained bricks that are all there is stay, too.
-    wishes.draining.extend([BrickId(1), BrickId(2)]);
-    let planned = plan(&map, &wishes, &facts).steps;
+    assert_eq!(plan(&map, &desired, &facts).steps, []);
+    // Draining bricks also stay if there are no others.
+    desired.draining.extend([BrickId(1), BrickId(2)]);
+    let planned = plan(&map, &desired, &facts).steps;
     assert!(planned.iter().all(|s| matches!(s, Step::Leave { brick: BrickId(2), .. })), "{planned:?}");
 }
 
-/// A member that the head can't reach is waited for as a dead one is; then another takes its place, which the head can reach.
+/// The planner waits for a partitioned replica as for a dead one. It then picks a replacement that the head can reach.
 #[test]
 fn who_is_cut_off_for_long_is_replaced() {
     let mut map = bricks(&[0, 1, 2, 3], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let mut facts = facts(&map);
-    let [head, member, cut] = [0, 1, 2].map(BrickId);
-    assert!(super::cut_off(map.chains.get_mut(&chain).unwrap(), head, member, member));
-    facts.apart = [pair(head, member), pair(cut, head)].into();
-    facts.informed.remove(&member);
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [], "it may not know yet");
-    facts.informed.insert(member);
+    let [head, replica, unreachable] = [0, 1, 2].map(BrickId);
+    assert!(super::cut_off(map.chains.get_mut(&chain).unwrap(), head, replica, replica));
+    facts.apart = [pair(head, replica), pair(unreachable, head)].into();
+    facts.informed.remove(&replica);
+    assert_eq!(plan(&map, &desired(), &facts).steps, [], "the replica may not have the map yet");
+    facts.informed.insert(replica);
     let epoch = map.chains[&chain].epoch;
-    let stay = Step::Stay { chain, epoch, brick: member };
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [stay]);
-    assert!(take(&map, &mut map.chains[&chain].clone(), &wishes(), &facts.owing, &stay));
-    assert!(super::fell_behind(map.chains.get_mut(&chain).unwrap(), member));
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [], "they may meet again");
+    let stay = Step::Stay { chain, epoch, brick: replica };
+    assert_eq!(plan(&map, &desired(), &facts).steps, [stay]);
+    assert!(take(&map, &mut map.chains[&chain].clone(), &desired(), &facts.owing, &stay));
+    assert!(super::fell_behind(map.chains.get_mut(&chain).unwrap(), replica));
+    assert_eq!(plan(&map, &desired(), &facts).steps, [], "the partition may heal");
     facts.estranged = facts.apart.clone();
     let epoch = map.chains[&chain].epoch;
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [Step::Join { chain, epoch, brick: BrickId(3) }]);
+    assert_eq!(plan(&map, &desired(), &facts).steps, [Step::Join { chain, epoch, brick: BrickId(3) }]);
 }
 
-/// A dead brick is waited for until it counts as lost; then another takes its place, and when
-/// that one serves, the dead one leaves.
+/// The planner waits for a dead brick until it counts as lost. The dead brick leaves once its replacement serves.
 #[test]
 fn a_lost_brick_is_replaced_and_then_leaves() {
     let mut map = cluster(&[0, 1, 2, 3, 4, 5], 2);
@@ -184,15 +181,15 @@ fn a_lost_brick_is_replaced_and_then_leaves() {
     for chain in map.chains.values_mut() {
         super::gone(chain, &[BrickId(0)]);
     }
-    assert_eq!(plan(&map, &wishes(), &facts).steps, []);
+    assert_eq!(plan(&map, &desired(), &facts).steps, []);
     facts.lost.insert(BrickId(0));
     let had = map.chains_of(BrickId(0)).count();
-    assert_eq!(settle(&mut map, &wishes(), &facts), had);
+    assert_eq!(settle(&mut map, &desired(), &facts), had);
     assert_eq!(map.chains_of(BrickId(0)).count(), 0);
     assert!(map.chains.values().all(|c| c.serving().count() == 2 && c.members.len() == 2));
 }
 
-/// A chain whose last holder is away is left as it is: nobody else has its data.
+/// No other brick has the data of a chain whose last-serving replica is down.
 #[test]
 fn a_chain_without_a_head_is_left_alone() {
     let mut map = bricks(&[0, 1, 2], 2);
@@ -205,71 +202,70 @@ fn a_chain_without_a_head_is_left_alone() {
             super::gone(chain, &[BrickId(id)]);
         }
     }
-    let mut wishes = wishes();
-    wishes.rebalancing = true;
-    wishes.draining.insert(BrickId(0));
-    assert_eq!(plan(&map, &wishes, &facts).steps, []);
+    let mut desired = desired();
+    desired.rebalancing = true;
+    desired.draining.insert(BrickId(0));
+    assert_eq!(plan(&map, &desired, &facts).steps, []);
 }
 
-/// Invariant 4: with many chains to move, only so many copies are made at a time.
+/// Invariant 4.
 #[test]
 fn moves_are_made_a_few_at_a_time() {
     let mut map = cluster(&[0, 1, 2, 3, 4, 5, 6, 7], 2);
-    let mut wishes = wishes();
-    wishes.draining.insert(BrickId(0));
+    let mut desired = desired();
+    desired.draining.insert(BrickId(0));
     let facts = facts(&map);
     for limit in [1, 2, 3] {
-        wishes.syncs_a_brick = limit;
+        desired.syncs_a_brick = limit;
         let mut syncs = vec![0; 8];
-        for step in plan(&map, &wishes, &facts).steps {
+        for step in plan(&map, &desired, &facts).steps {
             let Step::Join { chain, brick, .. } = step else { panic!("{step:?}") };
             syncs[brick.0 as usize] += 1;
             syncs[map.chains[&chain].head().unwrap().0 as usize] += 1;
         }
         assert!(syncs.iter().all(|n| *n <= limit) && syncs.contains(&limit), "{syncs:?}");
     }
-    settle(&mut map, &wishes, &facts);
+    settle(&mut map, &desired, &facts);
     assert_eq!(map.chains_of(BrickId(0)).count(), 0);
 }
 
-/// Invariant 5, at planning and when the step is taken.
+/// Invariant 5, both in the plan and when the step is applied.
 #[test]
 fn who_owes_cuts_does_not_join() {
     let mut map = bricks(&[0, 1, 2, 3], 2);
     let chain = add_chain(&mut map, &[0, 1]);
-    let mut wishes = wishes();
-    wishes.draining.insert(BrickId(0));
+    let mut desired = desired();
+    desired.draining.insert(BrickId(0));
     let mut facts = facts(&map);
     let owing = BTreeSet::from([BrickId(2)]);
     let step = Step::Join { chain, epoch: ChainEpoch(1), brick: BrickId(2) };
-    assert!(!take(&map, &mut map.chains[&chain].clone(), &wishes, &owing, &step));
-    assert!(take(&map, &mut map.chains[&chain].clone(), &wishes, &BTreeSet::new(), &step));
+    assert!(!take(&map, &mut map.chains[&chain].clone(), &desired, &owing, &step));
+    assert!(take(&map, &mut map.chains[&chain].clone(), &desired, &BTreeSet::new(), &step));
     facts.owing = owing;
     assert_eq!(
-        plan(&map, &wishes, &facts).steps,
+        plan(&map, &desired, &facts).steps,
         [Step::Join { chain, epoch: ChainEpoch(1), brick: BrickId(3) }]
     );
 }
 
-/// Two copies in one machine are separated as soon as there is another machine; a full brick
-/// is none.
+/// Two copies on one host are separated as soon as another host has a brick that is not full.
 #[test]
 fn copies_in_one_machine_are_separated() {
     let mut map = bricks(&[0, 0], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let alone = facts(&map);
-    assert_eq!(settle(&mut map, &wishes(), &alone), 0);
+    assert_eq!(settle(&mut map, &desired(), &alone), 0);
     map.bricks.insert(BrickId(2), brick(2, 1));
     let mut full = facts(&map);
     full.space.insert(BrickId(2), Space { total_bytes: 100 * GIB, free_bytes: GIB, disk_bytes: 0 });
-    assert_eq!(settle(&mut map, &wishes(), &full), 0);
+    assert_eq!(settle(&mut map, &desired(), &full), 0);
     let facts = facts(&map);
-    assert_eq!(settle(&mut map, &wishes(), &facts), 1);
+    assert_eq!(settle(&mut map, &desired(), &facts), 1);
     assert!(members(&map, chain).contains(&2) && members(&map, chain).len() == 2);
 }
 
-/// A copy in the same machine is better than none, where there is no other machine; but another
-/// machine that is only busy is waited for.
+/// A copy on the same host is better than none. The planner still waits for another host that is only temporarily
+/// unavailable.
 #[test]
 fn a_crowded_machine_is_the_last_resort() {
     let mut map = bricks(&[0, 0, 1], 2);
@@ -279,42 +275,42 @@ fn a_crowded_machine_is_the_last_resort() {
     super::gone(map.chains.get_mut(&chain).unwrap(), &[BrickId(2)]);
     facts.lost.insert(BrickId(2));
     map.bricks.insert(BrickId(3), BrickInfo { alive: false, ..brick(3, 2) });
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [], "brick 3 may come back");
+    assert_eq!(plan(&map, &desired(), &facts).steps, [], "brick 3 may return");
     facts.lost.insert(BrickId(3));
-    assert_eq!(settle(&mut map, &wishes(), &facts), 1);
+    assert_eq!(settle(&mut map, &desired(), &facts), 1);
     assert_eq!(members(&map, chain), [0, 1].into());
 }
 
-/// Invariant 6: nobody else, nobody with room, nobody up; and when one is, it joins.
+/// Invariant 6, with no other brick, none with space, and none alive. A suitable brick then joins.
 #[test]
 fn a_chain_that_finds_nobody_says_why() {
     let mut map = bricks(&[0, 1], 2);
     let chain = add_chain(&mut map, &[0, 1]);
-    let mut wishes = wishes();
-    assert_eq!(plan(&map, &wishes, &facts(&map)).stuck, [], "nothing is to be done");
-    wishes.draining.insert(BrickId(1));
-    assert_eq!(plan(&map, &wishes, &facts(&map)).stuck, [(chain, Stuck::NoBrick)]);
+    let mut desired = desired();
+    assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [], "the chain is complete");
+    desired.draining.insert(BrickId(1));
+    assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [(chain, Stuck::NoBrick)]);
     map.bricks.insert(BrickId(2), brick(2, 2));
     let mut full = facts(&map);
     full.space.insert(BrickId(2), Space { total_bytes: 100 * GIB, free_bytes: 14 * GIB, disk_bytes: 0 });
-    let planned = plan(&map, &wishes, &full);
+    let planned = plan(&map, &desired, &full);
     let (most_bytes, needed_bytes) = (9 * GIB, 10 * GIB);
     assert_eq!(planned.stuck, [(chain, Stuck::NoRoom { most_bytes, needed_bytes })]);
     assert_eq!(planned.steps, []);
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
-    assert_eq!(plan(&map, &wishes, &facts(&map)).stuck, [(chain, Stuck::Away)]);
+    assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [(chain, Stuck::Away)]);
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = true;
     let facts = facts(&map);
-    let planned = settle_once(&mut map, &wishes, &facts);
+    let planned = settle_once(&mut map, &desired, &facts);
     assert_eq!((planned.steps.len(), planned.stuck), (1, vec![]));
-    assert_eq!(plan(&map, &wishes, &facts).stuck, [], "it is about to leave");
+    assert_eq!(plan(&map, &desired, &facts).stuck, [], "the draining brick is about to leave");
     for id in [0, 1, 2] {
         super::gone(map.chains.get_mut(&chain).unwrap(), &[BrickId(id)]);
     }
-    assert_eq!(plan(&map, &wishes, &facts).stuck, [], "those who stay may come back");
+    assert_eq!(plan(&map, &desired, &facts).stuck, [], "the remaining replicas may return");
 }
 
-/// Invariant 9: not in one plan, nor in the next; the other chain waits, and joins if there is room after all.
+/// Invariant 9, within one plan and across plans. The other chain waits, and joins once there is space.
 #[test]
 fn room_is_not_promised_twice() {
     let mut map = bricks(&[0, 1, 2, 3], 2);
@@ -322,19 +318,19 @@ fn room_is_not_promised_twice() {
     for id in [0, 1] {
         map.bricks.get_mut(&BrickId(id)).unwrap().host = "one".to_owned();
     }
-    let mut wishes = wishes();
-    wishes.draining.insert(BrickId(2));
-    wishes.syncs_a_brick = 2;
+    let mut desired = desired();
+    desired.draining.insert(BrickId(2));
+    desired.syncs_a_brick = 2;
     let mut facts = facts(&map);
     facts.sizes = chains.map(|chain| (chain, 50 * GIB)).into();
     let free = |gib| Space { total_bytes: 200 * GIB, free_bytes: gib * GIB, disk_bytes: 0 };
     facts.space.insert(BrickId(3), free(80));
-    let planned = plan(&map, &wishes, &facts);
+    let planned = plan(&map, &desired, &facts);
     let [Step::Join { chain, brick: BrickId(3), .. }] = planned.steps[..] else { panic!("{planned:?}") };
     assert!(super::joined(map.chains.get_mut(&chain).unwrap(), BrickId(3)));
-    assert_eq!(plan(&map, &wishes, &facts).steps, []);
+    assert_eq!(plan(&map, &desired, &facts).steps, []);
     facts.space.insert(BrickId(3), free(110));
-    assert_eq!(plan(&map, &wishes, &facts).steps.len(), 1);
+    assert_eq!(plan(&map, &desired, &facts).steps.len(), 1);
 }
 
 /// A brick twice as large gets twice as many chains.
@@ -344,18 +340,18 @@ fn shares_follow_sizes() {
     map.bricks.insert(BrickId(6), brick(6, 6));
     let mut facts = facts(&map);
     facts.space.insert(BrickId(6), Space { total_bytes: 200 * GIB, free_bytes: 200 * GIB, disk_bytes: 0 });
-    let mut wishes = wishes();
-    wishes.rebalancing = true;
-    settle(&mut map, &wishes, &facts);
+    let mut desired = desired();
+    desired.rebalancing = true;
+    settle(&mut map, &desired, &facts);
     let loads = loads(&map);
     let total: usize = loads.iter().sum();
     assert!(loads[6] * 8 >= total * 2 - 8 && loads[6] * 8 <= total * 2 + 8, "{loads:?}");
-    assert!(plan(&map, &wishes, &facts).even);
+    assert!(plan(&map, &desired, &facts).even);
 }
 
 proptest! {
-    /// Invariant 3: bricks that were added get their share by as few moves as that takes, and
-    /// then it is even; nothing moves where nobody asked.
+    /// Invariant 3: new bricks get their share with few moves, and the loads are then even. Nothing moves before
+    /// rebalancing is requested.
     #[test]
     fn rebalancing_evens_loads_with_few_moves(before in 4u32..9, added in 1u32..5, replicas in 1u8..4) {
         let hosts: Vec<_> = (0..before).collect();
@@ -364,31 +360,31 @@ proptest! {
             map.bricks.insert(BrickId(id), brick(id, id));
         }
         let facts = facts(&map);
-        prop_assert_eq!(settle(&mut map, &wishes(), &facts), 0);
-        let mut wishes = wishes();
-        wishes.rebalancing = true;
+        prop_assert_eq!(settle(&mut map, &desired(), &facts), 0);
+        let mut desired = desired();
+        desired.rebalancing = true;
         let total: usize = loads(&map).iter().sum();
         let share = total / (before + added) as usize;
-        let moves = settle(&mut map, &wishes, &facts);
+        let moves = settle(&mut map, &desired, &facts);
         let loads = loads(&map);
         prop_assert_eq!(loads.iter().sum::<usize>(), total);
         prop_assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, "{:?}", loads);
         prop_assert!(moves <= (share + 1) * added as usize + 2, "{} moves for {:?}", moves, loads);
-        prop_assert!(plan(&map, &wishes, &facts).even);
+        prop_assert!(plan(&map, &desired, &facts).even);
         for chain in map.chains.values() {
             prop_assert_eq!(chain.members.len(), usize::from(replicas));
         }
     }
 }
 
-/// A brick that is added beside full ones gets a part of what they hold, and not only of the chains that were made for it; what
-/// is even by bytes is left alone, also where chains are not.
+/// A new brick gets part of the existing data, and not only the empty chains that were created for it. Loads that are
+/// even in bytes stay, even if the numbers of chains differ.
 #[test]
 fn rebalancing_evens_what_bricks_hold() {
     let mut map = cluster(&[0, 1, 2], 2);
     let old: Vec<_> = map.chains.keys().copied().collect();
     map.bricks.insert(BrickId(3), brick(3, 3));
-    // Empty ones, as many as a brick has at birth.
+    // The new brick gets as many empty chains as a brick of a new cluster.
     for group in growth::due(&map, &Wishes::new(1)) {
         add_chain(&mut map, &group.iter().map(|b| b.0).collect::<Vec<_>>());
     }
@@ -397,33 +393,33 @@ fn rebalancing_evens_what_bricks_hold() {
     for chain in map.chains.keys() {
         facts.sizes.insert(*chain, if old.contains(chain) { 10 * GIB } else { 0 });
     }
-    let mut wishes = wishes();
-    wishes.rebalancing = true;
-    let moves = settle(&mut map, &wishes, &facts);
+    let mut desired = desired();
+    desired.rebalancing = true;
+    let moves = settle(&mut map, &desired, &facts);
     assert!(moves <= 16, "{moves} moves");
     let held =
         |map: &ClusterMap, id: u32| map.chains_of(BrickId(id)).map(|c| facts.sizes[&c.id]).sum::<u64>() / GIB;
     let mut all: Vec<_> = (0..4).map(|id| held(&map, id)).collect();
     all.sort_unstable();
     assert_eq!(all, [60; 4], "{:?}", map.chains);
-    assert!(plan(&map, &wishes, &facts).even);
+    assert!(plan(&map, &desired, &facts).even);
 }
 
-/// Rebalancing ends though a brick that would get a share is not there: it was only added, or is away.
+/// Rebalancing ends although a brick that would get a share has never registered, or is down.
 #[test]
 fn who_is_away_is_not_waited_for() {
     let mut map = cluster(&[0, 1, 2], 2);
     map.bricks.insert(BrickId(3), BrickInfo { alive: false, boot: BootId(0), ..brick(3, 3) });
-    let mut wishes = wishes();
-    wishes.rebalancing = true;
+    let mut desired = desired();
+    desired.rebalancing = true;
     for boot in [0, 5] {
         map.bricks.get_mut(&BrickId(3)).unwrap().boot = BootId(boot);
         let facts = facts(&map);
-        settle(&mut map, &wishes, &facts);
-        assert!(plan(&map, &wishes, &facts).even, "with boot {boot}");
+        settle(&mut map, &desired, &facts);
+        assert!(plan(&map, &desired, &facts).even, "with boot {boot}");
     }
     map.bricks.get_mut(&BrickId(3)).unwrap().alive = true;
-    assert!(!plan(&map, &wishes, &facts(&map)).even);
+    assert!(!plan(&map, &desired, &facts(&map)).even);
 }
 
 /// Invariant 7.
@@ -436,29 +432,29 @@ fn who_is_full_is_replaced_before_it_serves() {
     let full = Space { total_bytes: 100 * GIB, free_bytes: GIB / 2, disk_bytes: 0 };
     facts.space.insert(BrickId(1), full);
     let epoch = map.chains[&chain].epoch;
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [Step::Join { chain, epoch, brick: BrickId(2) }]);
+    assert_eq!(plan(&map, &desired(), &facts).steps, [Step::Join { chain, epoch, brick: BrickId(2) }]);
     facts.space.insert(BrickId(2), full);
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [], "nobody has more room");
-    // A small disk is full by bytes, and would be left again at once.
+    assert_eq!(plan(&map, &desired(), &facts).steps, [], "no other brick has space");
+    // A small disk counts as full by its free bytes, so the replica would have to move again at once.
     facts.sizes.insert(chain, 1 << 20);
     facts.space.insert(BrickId(2), Space { total_bytes: 100 << 20, free_bytes: 15 << 20, disk_bytes: 0 });
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [], "a small full disk takes nobody");
+    assert_eq!(plan(&map, &desired(), &facts).steps, [], "no replica joins a small full disk");
     facts.space.insert(BrickId(2), Space { free_bytes: 50 * GIB, ..full });
-    let join = plan(&map, &wishes(), &facts).steps[0];
-    assert!(take(&map, map.chains.clone().get_mut(&chain).unwrap(), &wishes(), &facts.owing, &join));
+    let join = plan(&map, &desired(), &facts).steps[0];
+    assert!(take(&map, map.chains.clone().get_mut(&chain).unwrap(), &desired(), &facts.owing, &join));
     assert!(super::joined(map.chains.get_mut(&chain).unwrap(), BrickId(2)));
     let epoch = map.chains[&chain].epoch;
-    // Another one comes: no reason to wait for this one.
-    assert_eq!(plan(&map, &wishes(), &facts).steps, [Step::Leave { chain, epoch, brick: BrickId(1) }]);
+    // A replacement is syncing, so the chain need not wait for the full brick.
+    assert_eq!(plan(&map, &desired(), &facts).steps, [Step::Leave { chain, epoch, brick: BrickId(1) }]);
 }
 
-/// Invariant 1 of growth: with a number of bricks given, that many make chains; without one, as
-/// many machines as there are copies.
+/// Invariant 1 of [`growth`]: the first chains need the configured number of bricks, or else as many hosts as there are
+/// copies.
 #[test]
 fn a_cluster_is_born_when_there_are_enough() {
     let mut map = bricks(&[0, 0, 0], 2);
-    let chains = |map: &ClusterMap, birth_bricks| growth::due(map, &Wishes::new(birth_bricks)).len();
-    assert_eq!(chains(&map, 0), 0, "all in one machine");
+    let chains = |map: &ClusterMap, initial_bricks| growth::due(map, &Wishes::new(initial_bricks)).len();
+    assert_eq!(chains(&map, 0), 0, "all bricks are on one host");
     assert_eq!(chains(&map, 3), 3 * growth::HEADS_A_BRICK);
     assert_eq!(chains(&map, 4), 0);
     map.bricks.get_mut(&BrickId(2)).unwrap().host = "another".into();
@@ -466,5 +462,5 @@ fn a_cluster_is_born_when_there_are_enough() {
     map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
     assert_eq!(chains(&map, 0), 2 * growth::HEADS_A_BRICK);
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
-    assert_eq!(chains(&map, 1), 0, "one brick holds no two copies");
+    assert_eq!(chains(&map, 1), 0, "one brick cannot hold two copies");
 }

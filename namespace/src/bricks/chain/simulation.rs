@@ -1,7 +1,6 @@
-//! Histories of a cluster under the law: bricks die, come back, restart, lose their disks, are
-//! drained and asked for balance, while members join, are brought up to date and leave. Two
-//! phases: faults first, then they stop and everything has to come right. An oracle knows
-//! what each disk holds. Seeded: a failure names its seed, and `BRICKYARD_SEED` repeats it.
+//! A simulation of a cluster under the rules of chains. Bricks die, return, restart, lose their disks, drain and
+//! rebalance, while replicas join, resync and leave. Faults come first, and after they stop the cluster must heal. An
+//! oracle knows the data on each disk. A failure prints its seed, and `BRICKYARD_SEED` repeats it.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +13,10 @@ use super::plan::{Facts, plan, take};
 use super::plan_tests::{cluster, facts};
 use super::*;
 
-/// A small generator of numbers that look random (SplitMix64, as published by Steele, Lea and
-/// Flood in 2014).
-struct Dice(u64);
+/// A small pseudorandom generator (SplitMix64, as published by Steele, Lea and Flood in 2014).
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -33,39 +31,39 @@ impl Dice {
 }
 
 struct World {
-    dice: Dice,
-    /// Faults have stopped.
-    is_fair: bool,
+    rng: Rng,
+    /// True after the faults have stopped.
+    is_healing: bool,
     map: ClusterMap,
-    wishes: Wishes,
+    desired: Wishes,
     facts: Facts,
-    /// Last write of each chain that was acknowledged.
+    /// The last acknowledged write of each chain.
     written: BTreeMap<ChainId, u64>,
-    /// Last write that each disk holds, without a gap before it.
+    /// The last write that each disk holds without a gap before it.
     held: BTreeMap<(BrickId, ChainId), u64>,
-    /// A report that a member is up to date which is still on its way.
+    /// A report of a finished resync that is still in flight.
     late: Option<(ChainId, ChainEpoch, BrickId)>,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
-        let mut dice = Dice(seed);
-        let bricks = 4 + dice.below(4) as u32;
-        let a_host = 1 + dice.below(2) as u32;
-        let replicas = 1 + dice.below(3) as u8;
-        let hosts: Vec<u32> = (0..bricks).map(|b| b / a_host).collect();
+        let mut rng = Rng(seed);
+        let bricks = 4 + rng.below(4) as u32;
+        let per_host = 1 + rng.below(2) as u32;
+        let replicas = 1 + rng.below(3) as u8;
+        let hosts: Vec<u32> = (0..bricks).map(|b| b / per_host).collect();
         let map = cluster(&hosts, replicas);
         let mut facts = facts(&map);
-        // Some are as good as empty.
+        // Some chains are empty.
         facts.sizes =
-            map.chains.keys().map(|chain| (*chain, (dice.below(8) as u64).saturating_sub(4) << 30)).collect();
+            map.chains.keys().map(|chain| (*chain, (rng.below(8) as u64).saturating_sub(4) << 30)).collect();
         let written = map.chains.keys().map(|c| (*c, 0)).collect();
         let held = map.chains.values().flat_map(|c| c.members.iter().map(|m| ((m.brick, c.id), 0))).collect();
-        Self { dice, is_fair: false, map, wishes: Wishes::new(0), facts, written, held, late: None }
+        Self { rng, is_healing: false, map, desired: Wishes::new(0), facts, written, held, late: None }
     }
 
     fn any_brick(&mut self) -> BrickId {
-        BrickId(self.dice.below(self.map.bricks.len()) as u32)
+        BrickId(self.rng.below(self.map.bricks.len()) as u32)
     }
 
     fn is_up(&self, brick: BrickId) -> bool {
@@ -76,7 +74,10 @@ impl World {
         for chain in self.map.chains.values_mut() {
             let before = (chain.members.clone(), chain.epoch);
             event(chain);
-            assert!(chain.members == before.0 || chain.epoch > before.1, "epoch of a changed chain");
+            assert!(
+                chain.members == before.0 || chain.epoch > before.1,
+                "the epoch of a changed chain must grow"
+            );
         }
     }
 
@@ -89,9 +90,9 @@ impl World {
 
     /// Some bricks lose power, or all do.
     fn lose_power(&mut self) {
-        let among = 1 + self.dice.below(3);
+        let among = 1 + self.rng.below(3);
         let up: Vec<_> = self.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
-        let dead: Vec<_> = up.into_iter().filter(|_| self.dice.below(among) == 0).collect();
+        let dead: Vec<_> = up.into_iter().filter(|_| self.rng.below(among) == 0).collect();
         self.die(&dead);
     }
 
@@ -103,7 +104,7 @@ impl World {
         self.each_chain(|chain| back(chain, brick));
     }
 
-    /// The disk is replaced by an empty one.
+    /// Replaces the brick's disk with an empty one.
     fn replace(&mut self, brick: BrickId) {
         self.map.bricks.get_mut(&brick).unwrap().alive = true;
         self.facts.lost.remove(&brick);
@@ -112,23 +113,23 @@ impl World {
                 *held = 0;
             }
         }
-        let mut heirs = Vec::new();
+        let mut successors = Vec::new();
         self.each_chain(|chain| {
             if replaced(chain, brick) == Replaced::Lost {
-                heirs.push((chain.id, chain.with_all().next().unwrap()));
+                successors.push((chain.id, chain.with_all().next().unwrap()));
             }
             true
         });
-        // What the heir has is everything from now on.
-        for (chain, heir) in heirs {
-            let held = self.held.get(&(heir, chain)).copied().unwrap_or_default();
-            self.held.insert((heir, chain), held);
+        // The successor's data counts as complete from now on.
+        for (chain, successor) in successors {
+            let held = self.held.get(&(successor, chain)).copied().unwrap_or_default();
+            self.held.insert((successor, chain), held);
             self.written.insert(chain, held);
         }
     }
 
     fn write(&mut self) {
-        let chain = &self.map.chains[&ChainId(1 + self.dice.below(self.map.chains.len()) as u32)];
+        let chain = &self.map.chains[&ChainId(1 + self.rng.below(self.map.chains.len()) as u32)];
         if chain.head().is_some() {
             let written = self.written.get_mut(&chain.id).unwrap();
             *written += 1;
@@ -138,7 +139,7 @@ impl World {
         }
     }
 
-    /// A member is brought up to date; sometimes the head's word of it arrives later.
+    /// Finishes a resync. The head's report is sometimes delayed.
     fn sync(&mut self, at_once: bool) {
         let syncing: Vec<_> = self
             .map
@@ -149,54 +150,60 @@ impl World {
         if syncing.is_empty() {
             return;
         }
-        let word = syncing[self.dice.below(syncing.len())];
-        if !at_once && self.dice.below(4) == 0 {
-            self.late = Some(word);
+        let report = syncing[self.rng.below(syncing.len())];
+        if !at_once && self.rng.below(4) == 0 {
+            self.late = Some(report);
             return;
         }
-        let (id, epoch, brick) = word;
-        // Writes reach a syncing member from its joining on, so it has everything now.
+        let (id, epoch, brick) = report;
+        // Writes reach a syncing replica from the moment it joins, so its copy is complete now.
         self.held.insert((brick, id), self.written[&id]);
         assert_eq!(sync_done(self.map.chains.get_mut(&id).unwrap(), epoch, brick), Ok(true));
     }
 
-    /// A word of an earlier epoch declares nobody up to date.
+    /// Delivers the delayed report. One from an earlier epoch must have no effect.
     fn deliver_late(&mut self) {
         let Some((id, epoch, brick)) = self.late.take() else { return };
         let chain = self.map.chains.get_mut(&id).unwrap();
         let was = chain.state_of(brick);
         if chain.epoch != epoch {
             let done = sync_done(chain, epoch, brick);
-            assert!(done != Ok(true), "an old word made {brick} serve");
+            assert!(done != Ok(true), "a stale report made {brick} serve");
             assert_eq!(chain.state_of(brick), was);
         } else if sync_done(chain, epoch, brick) == Ok(true) {
             self.held.insert((brick, id), self.written[&id]);
         }
     }
 
-    /// Plans and takes the steps, unless they are "lost on the way".
+    /// Plans and applies the steps. During faults, some bricks do not have the current map yet.
     fn plan(&mut self) -> usize {
         let alive: Vec<_> = self.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
-        let slow = if self.is_fair { 0 } else { 3 };
-        self.facts.informed = alive.into_iter().filter(|_| self.dice.below(10) >= slow).collect();
-        let planned = plan(&self.map, &self.wishes, &self.facts);
+        let slow = if self.is_healing { 0 } else { 3 };
+        self.facts.informed = alive.into_iter().filter(|_| self.rng.below(10) >= slow).collect();
+        let planned = plan(&self.map, &self.desired, &self.facts);
         for step in &planned.steps {
             let mut chain = self.map.chains[&step.chain()].clone();
             let up_to_date = chain.serving().count();
-            assert!(take(&self.map, &mut chain, &self.wishes, &self.facts.owing, step), "{step:?} {chain:?}");
+            assert!(
+                take(&self.map, &mut chain, &self.desired, &self.facts.owing, step),
+                "{step:?} {chain:?}"
+            );
             let wanted = usize::from(self.map.replicas);
-            assert!(chain.serving().count() >= up_to_date.min(wanted), "{step:?} took a copy of {chain:?}");
+            assert!(
+                chain.serving().count() >= up_to_date.min(wanted),
+                "{step:?} removed a copy of {chain:?}"
+            );
             self.map.chains.insert(chain.id, chain);
         }
         if planned.even {
-            self.wishes.rebalancing = false;
+            self.desired.rebalancing = false;
         }
         planned.steps.len()
     }
 
     fn fault(&mut self) {
         let brick = self.any_brick();
-        match self.dice.below(40) {
+        match self.rng.below(40) {
             0..6 if self.is_up(brick) => self.die(&[brick]),
             6..12 if !self.is_up(brick) => self.come_back(brick),
             12 if self.is_up(brick) => {
@@ -204,19 +211,19 @@ impl World {
                 let stayed: BTreeSet<_> = stayed.collect();
                 self.each_chain(|chain| restarted(chain, brick, &stayed));
             }
-            13 if self.dice.below(8) == 0 => self.replace(brick),
+            13 if self.rng.below(8) == 0 => self.replace(brick),
             14 if !self.is_up(brick) => {
                 self.facts.lost.insert(brick);
             }
             15 => {
-                if !self.wishes.draining.remove(&brick) && self.wishes.draining.len() < 2 {
-                    self.wishes.draining.insert(brick);
+                if !self.desired.draining.remove(&brick) && self.desired.draining.len() < 2 {
+                    self.desired.draining.insert(brick);
                 }
             }
-            16 => self.wishes.rebalancing = !self.wishes.rebalancing,
+            16 => self.desired.rebalancing = !self.desired.rebalancing,
             17 => self.deliver_late(),
-            18 if self.dice.below(4) == 0 => self.step_back(),
-            25 if self.dice.below(2) == 0 => self.lose_power(),
+            18 if self.rng.below(4) == 0 => self.step_back(),
+            25 if self.rng.below(2) == 0 => self.lose_power(),
             18 => self.cut_off(),
             19..24 => self.sync(false),
             24..28 => {
@@ -226,16 +233,16 @@ impl World {
         }
     }
 
-    /// Some head can't reach a member.
+    /// Partitions a replica from the heads of its chains.
     fn cut_off(&mut self) {
-        let (brick, of_head) = (self.any_brick(), self.dice.below(3) == 0);
+        let (brick, of_head) = (self.any_brick(), self.rng.below(3) == 0);
         self.each_chain(|chain| {
             let Some(head) = chain.head() else { return false };
             cut_off(chain, head, brick, if of_head { head } else { brick })
         });
     }
 
-    /// Some brick can't be reached by anybody.
+    /// Makes a brick unreachable from everywhere.
     fn step_back(&mut self) {
         let brick = self.any_brick();
         self.each_chain(|chain| steps_back(chain, brick));
@@ -248,19 +255,19 @@ impl World {
                 let held = self.held.get(&(brick, chain.id)).copied();
                 assert_eq!(held, Some(self.written[&chain.id]), "{brick} serves chain {}", chain.id);
             }
-            // Whatever happened, somebody that is a member still has everything.
+            // Some replica always has a complete copy.
             let kept = chain
                 .members
                 .iter()
                 .any(|m| self.held.get(&(m.brick, chain.id)) == Some(&self.written[&chain.id]));
-            assert!(kept, "nobody has all of chain {}", chain.id);
+            assert!(kept, "no replica has a complete copy of chain {}", chain.id);
             assert!(chain.members.len() <= 2 * usize::from(self.map.replicas) + 1, "{chain:?}");
         }
     }
 
-    /// Faults stop: everything comes right, and then nothing moves any more.
+    /// Stops the faults, and checks that the cluster heals and then stays unchanged.
     fn heal(&mut self) {
-        self.is_fair = true;
+        self.is_healing = true;
         for brick in self.map.bricks.keys().copied().collect::<Vec<_>>() {
             if !self.is_up(brick) {
                 self.come_back(brick);
@@ -277,26 +284,27 @@ impl World {
                 break;
             }
         }
-        assert_eq!(quiet, 2, "it does not end");
-        self.is_fair = false;
-        let keeps = |b: &&wire::map::BrickInfo| !self.wishes.draining.contains(&b.id);
+        assert_eq!(quiet, 2, "the plans do not converge");
+        self.is_healing = false;
+        let keeps = |b: &&wire::map::BrickInfo| !self.desired.draining.contains(&b.id);
         let wanted = usize::from(self.map.replicas);
-        let keepers = self.map.bricks.values().filter(keeps).count();
+        let usable = self.map.bricks.values().filter(keeps).count();
         let hosts: BTreeSet<_> = self.map.bricks.values().filter(keeps).map(|b| b.host.clone()).collect();
         for chain in self.map.chains.values() {
             assert!(chain.members.iter().all(|m| m.state == MemberState::Serving), "{chain:?}");
             assert_eq!(chain.members.len(), wanted, "{chain:?}");
-            if keepers < wanted {
+            if usable < wanted {
                 continue;
             }
-            assert!(chain.serving().all(|b| !self.wishes.draining.contains(&b)), "{chain:?}");
-            let apart: BTreeSet<_> = chain.serving().map(|b| self.map.bricks[&b].host.clone()).collect();
-            assert!(apart.len() == wanted.min(hosts.len()), "{chain:?} of {hosts:?}");
+            assert!(chain.serving().all(|b| !self.desired.draining.contains(&b)), "{chain:?}");
+            let distinct_hosts: BTreeSet<_> =
+                chain.serving().map(|b| self.map.bricks[&b].host.clone()).collect();
+            assert!(distinct_hosts.len() == wanted.min(hosts.len()), "{chain:?} of {hosts:?}");
         }
     }
 }
 
-/// See the module's head, and the invariants of [`super::plan`].
+/// Checks the invariants of [`super::plan`].
 #[test]
 fn histories_keep_every_copy() {
     let given = std::env::var("BRICKYARD_SEED").ok().and_then(|s| s.parse::<u64>().ok());
@@ -311,8 +319,8 @@ fn histories_keep_every_copy() {
                 }
                 world.heal();
                 if round == 1 {
-                    world.wishes.draining.clear();
-                    world.wishes.rebalancing = true;
+                    world.desired.draining.clear();
+                    world.desired.rebalancing = true;
                     world.heal();
                 }
             }

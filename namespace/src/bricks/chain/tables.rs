@@ -1,26 +1,27 @@
-//! Which chains new files are laid out by: those that have room.
+//! Chooses the chains for new files: those with free space.
 //!
-//! A file is spread over all chains of its table, and stays with it. So a full brick would stop every new file, however much room
-//! the others have, if its chains stayed in the table for new ones.
+//! A file is spread over all chains of its table, and keeps that table. If the chains of a full brick stayed in the
+//! table for new files, every new file would fail, however much space the other bricks have.
 //!
 //! ```text
-//!                 a member has less than 1/32 free
-//!   takes new files ──────────────────────────────> takes none
-//!                   <──────────────────────────────
-//!                 all members have 1/32 more than that
+//!          a replica has less than 1/32 free
+//! open ─────────────────────────────────────────> closed
+//!      <─────────────────────────────────────────
+//!        all replicas have 1/32 more than that
 //! ```
 //!
-//! Of the disk's size, whoever it is that has taken the rest. It takes a second until that is heard and heeded, and a small disk would be
-//! full by then: it closes below 2 GiB, or a quarter if that is less (`small_disks_close_in_time`), as long as any chain has more
+//! The fractions refer to the size of the disk, even if other programs use part of it. The leader needs a second to
+//! learn of a full disk and react, in which a small disk would fill up. A small disk therefore closes below 2 GiB, or
+//! below a quarter if that is less (`small_disks_close_in_time`), as long as any chain has more
 //! (`small_disks_are_used_before_full_ones`).
 //!
-//! 1. A chain with a full member gets no new files while another chain has room (`full_bricks_get_no_new_files`).
-//! 2. Where none has room all take new files: what is left is used to the last (`what_is_left_is_used`).
-//! 3. Little changes make no new table, and a table that was made before is used again (`tables_are_used_again`).
+//! 1. A chain with a full replica gets no new files while another chain has space (`full_bricks_get_no_new_files`).
+//! 2. If no chain has space, all take new files, so that the remaining space is used (`what_is_left_is_used`).
+//! 3. Small changes create no table, and an earlier table is reused (`tables_are_used_again`).
 //! 4. A table lists its chains while all listed tables together are small. Every later table is compact, so the map
 //!    stays linear in the bricks (`a_cluster_grows_to_a_thousand_bricks`).
 //! 5. Once the tables have used up their share of the map, the largest one without a full chain is used
-//!    (`tables_are_few`). A table for new chains is made in any case.
+//!    (`tables_are_few`). New chains always get a table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,71 +35,73 @@ use crate::bricks::chain::plan::Space;
 const LISTED_TABLES: usize = 128;
 /// The most entries of all listed tables.
 const LISTED_ENTRIES: usize = 1 << 12;
-/// The same under [`Forms::Listed`].
+/// The most entries of all listed tables under [`Forms::Listed`].
 const LISTED_ENTRIES_ALONE: usize = 1 << 16;
-/// From this many compact tables on, none is made because of room.
+/// With this many compact tables, a change of free space creates no further one.
 const COMPACT_TABLES: usize = 1 << 14;
-/// The same for the entries of their differences, which take two or three bytes each.
+/// The same limit for the entries of their differences, which take two or three bytes each.
 const COMPACT_ENTRIES: usize = 1 << 17;
-/// A brick with less free than this part of it takes no new files, until it has such a part more.
-const CLOSES_BELOW: u64 = 32;
-/// Nor one with less than so many bytes, which is what a fast link brings in a second or two,
-const LEAST_BYTES: u64 = 2 << 30;
-/// and less than this part of it.
-const LEAST_PART: u64 = 4;
+/// A brick closes when less than its size divided by this is free. It reopens with that much more.
+const CLOSE_DIVISOR: u64 = 32;
+/// A brick also closes below this many free bytes, which a fast link fills in a second or two.
+const MIN_FREE_BYTES: u64 = 2 << 30;
+/// Caps [`MIN_FREE_BYTES`] at the brick's size divided by this.
+const MIN_FREE_DIVISOR: u64 = 4;
 
 /// The forms that a new table may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forms {
-    /// Only listed tables. The commands that 0.1.0 has logged must make the tables that they made then, because files
-    /// were written by those.
+    /// Only listed tables. Commands that 0.1.0 logged must create the same tables as they did then, because files were
+    /// written with those.
     Listed,
     /// Compact tables too.
     Both,
 }
 
-/// What becomes of the table for new files.
+/// The choice of the table for new files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
-    /// It stays.
+    /// Keep the current table.
     Stay,
-    /// It is this one of those there are.
+    /// Switch to this existing table.
     Use(TableVersion),
-    /// It is a new one.
+    /// Create a table.
     Make,
 }
 
-/// Whether a brick has so little room that its chains, once they take no new files, go on taking none while others have more.
+/// Whether a brick has too little space for its closed chains to reopen while other chains have more.
 pub fn is_short(space: &Space) -> bool {
-    !has_room(space, LEAST_BYTES, false)
+    !has_space(space, MIN_FREE_BYTES, false)
 }
 
-/// Whether a brick has room for new files, where it is to keep `least_bytes` from them; `is_open`: it takes them now.
-fn has_room(space: &Space, least_bytes: u64, is_open: bool) -> bool {
+/// Whether a brick has space for new files, if `min_free_bytes` are to stay free. `is_open` means that it takes new
+/// files now.
+fn has_space(space: &Space, min_free_bytes: u64, is_open: bool) -> bool {
     let size = space.total_bytes.max(space.disk_bytes);
-    let closes_below = (size / CLOSES_BELOW).max(least_bytes.min(size / LEAST_PART));
-    space.free_bytes >= closes_below + if is_open { 0 } else { size / CLOSES_BELOW }
+    let closes_below = (size / CLOSE_DIVISOR).max(min_free_bytes.min(size / MIN_FREE_DIVISOR));
+    space.free_bytes >= closes_below + if is_open { 0 } else { size / CLOSE_DIVISOR }
 }
 
-/// The chains that are to take new files, by the room there is. A brick that nothing is known of is taken to have some.
+/// The chains that should take new files. A brick without a report is assumed to have space.
 pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<ChainId> {
     let now: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
-    let roomy = |least_bytes, open: &BTreeSet<ChainId>| -> BTreeSet<ChainId> {
-        let is_roomy = |chain: &&Chain| {
+    let with_space = |min_free_bytes, open: &BTreeSet<ChainId>| -> BTreeSet<ChainId> {
+        let all_have_space = |chain: &&Chain| {
             let holds = chain.members.iter().filter(|m| m.state != MemberState::Offline);
-            let mut known = holds.filter_map(|member| space.get(&member.brick));
-            known.all(|space| has_room(space, least_bytes, open.contains(&chain.id)))
+            let mut known = holds.filter_map(|replica| space.get(&replica.brick));
+            known.all(|space| has_space(space, min_free_bytes, open.contains(&chain.id)))
         };
-        map.chains.values().filter(is_roomy).map(|chain| chain.id).collect()
+        map.chains.values().filter(all_have_space).map(|chain| chain.id).collect()
     };
-    // Chains that are not full are not closed in favour of those that have hardly more: that would turn with every file.
-    let ample = roomy(LEAST_BYTES, &now);
-    let is_clear = ample == now || !roomy(LEAST_BYTES, &BTreeSet::new()).is_empty();
-    let chains = if is_clear && !ample.is_empty() { ample } else { roomy(0, &now) };
+    // A chain that is not full does not close in favour of one with barely more space, or the table would change with
+    // every file.
+    let ample = with_space(MIN_FREE_BYTES, &now);
+    let is_clear = ample == now || !with_space(MIN_FREE_BYTES, &BTreeSet::new()).is_empty();
+    let chains = if is_clear && !ample.is_empty() { ample } else { with_space(0, &now) };
     if chains.is_empty() { map.chains.keys().copied().collect() } else { chains }
 }
 
-/// The table for new files that is to take these chains, of those in the map.
+/// Chooses the table for new files, given the `open` chains.
 pub fn choose(map: &ClusterMap, open: &BTreeSet<ChainId>, forms: Forms) -> Choice {
     let is_same =
         |table: &[ChainId]| table.len() == open.len() && table.iter().all(|chain| open.contains(chain));
@@ -141,13 +144,13 @@ fn tables_within<'a>(
     listed.map(|(version, table)| (*version, table.len())).chain(compact)
 }
 
-fn may_list(map: &ClusterMap, chains: &BTreeSet<ChainId>, most_entries: usize) -> bool {
+fn may_list(map: &ClusterMap, chains: &BTreeSet<ChainId>, max_entries: usize) -> bool {
     let entries: usize = map.tables.values().map(Vec::len).sum();
-    map.tables.len() < LISTED_TABLES && entries + chains.len() <= most_entries
+    map.tables.len() < LISTED_TABLES && entries + chains.len() <= max_entries
 }
 
-/// Makes a table of these chains for new files. A listed table spreads a file evenly over a few bricks, which the
-/// computed order of a compact one does only over many.
+/// Creates a table of these chains for new files. A listed table spreads a file evenly even over a few bricks. The
+/// computed order of a compact table does so only over many.
 pub fn make(map: &mut ClusterMap, chains: &BTreeSet<ChainId>, forms: Forms) {
     if forms == Forms::Listed || may_list(map, chains, LISTED_ENTRIES) {
         map.add_table(deal(map, chains));
@@ -156,10 +159,10 @@ pub fn make(map: &mut ClusterMap, chains: &BTreeSet<ChainId>, forms: Forms) {
     }
 }
 
-/// A table of these chains: the first of every head before the second of any.
+/// Orders these chains for a table: every head's first chain precedes any head's second.
 pub fn deal(map: &ClusterMap, chains: &BTreeSet<ChainId>) -> Vec<ChainId> {
     let mut count: BTreeMap<Option<BrickId>, usize> = BTreeMap::new();
-    let mut dealt: Vec<(usize, ChainId)> = chains
+    let mut order: Vec<(usize, ChainId)> = chains
         .iter()
         .filter_map(|id| map.chains.get(id))
         .map(|chain| {
@@ -168,8 +171,8 @@ pub fn deal(map: &ClusterMap, chains: &BTreeSet<ChainId>) -> Vec<ChainId> {
             (*nth, chain.id)
         })
         .collect();
-    dealt.sort_unstable();
-    dealt.into_iter().map(|(_, chain)| chain).collect()
+    order.sort_unstable();
+    order.into_iter().map(|(_, chain)| chain).collect()
 }
 
 #[cfg(test)]
@@ -178,18 +181,18 @@ mod tests {
     use super::*;
     use crate::bricks::chain::plan_tests::cluster;
 
-    /// Disks of 3,200 GiB, with so many free.
+    /// Disks of 3,200 GiB with this many GiB free.
     fn space(map: &ClusterMap, free: &[u64]) -> BTreeMap<BrickId, Space> {
         let space = |free: u64| Space { total_bytes: 3200 << 30, free_bytes: free << 30, disk_bytes: 0 };
         map.bricks.keys().copied().zip(free.iter().copied().map(space)).collect()
     }
 
-    /// Takes what is chosen; whether that is another table.
-    fn turn(map: &mut ClusterMap, free: &[u64]) -> bool {
-        turn_with(Forms::Both, map, free)
+    /// Applies the choice, and returns whether the table changed.
+    fn update(map: &mut ClusterMap, free: &[u64]) -> bool {
+        update_with(Forms::Both, map, free)
     }
 
-    fn turn_with(forms: Forms, map: &mut ClusterMap, free: &[u64]) -> bool {
+    fn update_with(forms: Forms, map: &mut ClusterMap, free: &[u64]) -> bool {
         let open = open(map, &space(map, free));
         match choose(map, &open, forms) {
             Choice::Stay => return false,
@@ -197,16 +200,16 @@ mod tests {
             Choice::Make => make(map, &open, forms),
         }
         map.verify().unwrap();
-        assert_eq!(choose(map, &open, forms), Choice::Stay, "it is right then");
+        assert_eq!(choose(map, &open, forms), Choice::Stay, "the choice is stable");
         true
     }
 
-    /// The room of nine bricks, of which those with a set bit are full.
+    /// The free space of nine bricks, of which those with a set bit are full.
     fn full_by_bits(full: u32) -> Vec<u64> {
         (0..9).map(|brick| if full >> brick & 1 == 1 { 0 } else { 3000 }).collect()
     }
 
-    fn born(hosts: &[u32]) -> ClusterMap {
+    fn new_cluster(hosts: &[u32]) -> ClusterMap {
         let mut map = cluster(hosts, 2);
         let all = map.chains.keys().copied().collect();
         let table = deal(&map, &all);
@@ -222,17 +225,17 @@ mod tests {
 
     #[test]
     fn full_bricks_get_no_new_files() {
-        let mut map = born(&[0, 1, 2, 3]);
-        assert!(!turn(&mut map, &[3000; 4]));
-        assert!(turn(&mut map, &[3000, 99, 3000, 3000]));
+        let mut map = new_cluster(&[0, 1, 2, 3]);
+        assert!(!update(&mut map, &[3000; 4]));
+        assert!(update(&mut map, &[3000, 99, 3000, 3000]));
         assert_eq!(bricks_of_table(&map), [0, 2, 3].into());
-        // Who is away decides nothing.
+        // An offline replica does not close its chain.
         for chain in map.chains.values_mut() {
             crate::bricks::chain::gone(chain, &[BrickId(1)]);
         }
-        assert!(turn(&mut map, &[3000, 99, 3000, 3000]));
+        assert!(update(&mut map, &[3000, 99, 3000, 3000]));
         assert_eq!(bricks_of_table(&map), [0, 1, 2, 3].into());
-        assert!(!turn(&mut map, &[3000]), "nothing is known of the others");
+        assert!(!update(&mut map, &[3000]), "the others have not reported");
     }
 
     #[test]
@@ -240,15 +243,15 @@ mod tests {
         let disk =
             |mib: u64, free: u64| Space { total_bytes: mib << 20, free_bytes: free << 20, disk_bytes: 0 };
         for (mib, closes, opens) in [(320, 80, 90), (16_384, 2048, 2560), (131_072, 4096, 8192)] {
-            let goes_on = |free| has_room(&disk(mib, free), LEAST_BYTES, true);
-            assert!(goes_on(closes) && !goes_on(closes - 1), "{mib} MiB");
+            let stays_open = |free| has_space(&disk(mib, free), MIN_FREE_BYTES, true);
+            assert!(stays_open(closes) && !stays_open(closes - 1), "{mib} MiB");
             assert!(is_short(&disk(mib, opens - 1)) && !is_short(&disk(mib, opens)), "{mib} MiB");
         }
     }
 
     #[test]
     fn small_disks_are_used_before_full_ones() {
-        let mut map = born(&[0, 1, 2, 3]);
+        let mut map = new_cluster(&[0, 1, 2, 3]);
         let disk = |gib: u64| Space { total_bytes: 8 << 30, free_bytes: gib << 30, disk_bytes: 0 };
         let space = map.bricks.keys().copied().zip([0, 1, 1, 1].map(disk)).collect();
         let table = deal(&map, &open(&map, &space));
@@ -258,40 +261,40 @@ mod tests {
         assert_eq!(
             choose(&map, &open(&map, &space), Forms::Both),
             Choice::Stay,
-            "two have just enough to go on"
+            "two have just enough to stay open"
         );
     }
 
     #[test]
     fn what_is_left_is_used() {
-        let mut map = born(&[0, 1, 2]);
-        assert!(turn(&mut map, &[80, 3000, 3000]));
-        assert!(turn(&mut map, &[80, 80, 3000]), "only one has room, and none makes a chain alone");
+        let mut map = new_cluster(&[0, 1, 2]);
+        assert!(update(&mut map, &[80, 3000, 3000]));
+        assert!(update(&mut map, &[80, 80, 3000]), "one brick with space makes no chain");
         assert_eq!(map.current_table().unwrap().len(), map.chains.len());
-        assert!(!turn(&mut map, &[0, 0, 0]));
+        assert!(!update(&mut map, &[0, 0, 0]));
     }
 
     #[test]
     fn tables_are_used_again() {
-        let mut map = born(&[0, 1, 2, 3]);
+        let mut map = new_cluster(&[0, 1, 2, 3]);
         let first = map.current;
-        assert!(turn(&mut map, &[99, 3000, 3000, 3000]));
+        assert!(update(&mut map, &[99, 3000, 3000, 3000]));
         for free in [99, 100, 199, 150, 3] {
-            assert!(!turn(&mut map, &[free, 3000, 3000, 3000]), "{free} is too little to begin again");
+            assert!(!update(&mut map, &[free, 3000, 3000, 3000]), "{free} is too little to reopen");
         }
-        assert!(turn(&mut map, &[200, 3000, 3000, 3000]));
+        assert!(update(&mut map, &[200, 3000, 3000, 3000]));
         assert_eq!(map.current, first);
-        assert!(!turn(&mut map, &[100, 3000, 3000, 3000]), "enough to go on");
-        assert!(turn(&mut map, &[99, 3000, 3000, 3000]));
+        assert!(!update(&mut map, &[100, 3000, 3000, 3000]), "enough to stay open");
+        assert!(update(&mut map, &[99, 3000, 3000, 3000]));
         assert_eq!(map.tables.len(), 2);
     }
 
     #[test]
     fn compact_tables_follow_the_room_and_are_used_again() {
-        let mut map = born(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
+        let mut map = new_cluster(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
         let made = [0, 1].map(|_| {
             for free in (0..512).map(full_by_bits) {
-                turn(&mut map, &free);
+                update(&mut map, &free);
                 let table: BTreeSet<_> = map.current_table().unwrap().iter().copied().collect();
                 assert_eq!(table, open(&map, &space(&map, &free)));
             }
@@ -302,12 +305,12 @@ mod tests {
 
     #[test]
     fn tables_are_few() {
-        let mut map = born(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
+        let mut map = new_cluster(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
         for free in (0..512).map(full_by_bits) {
-            turn_with(Forms::Listed, &mut map, &free);
+            update_with(Forms::Listed, &mut map, &free);
         }
         assert_eq!((map.tables.len(), map.compact_tables.newest()), (LISTED_TABLES, None));
-        turn_with(Forms::Listed, &mut map, &full_by_bits(1));
-        assert_eq!(bricks_of_table(&map).len(), 8, "one that was made before");
+        update_with(Forms::Listed, &mut map, &full_by_bits(1));
+        assert_eq!(bricks_of_table(&map).len(), 8, "an earlier table is reused");
     }
 }

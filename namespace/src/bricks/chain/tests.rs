@@ -1,4 +1,4 @@
-//! Histories of a chain: any events in any order, with an oracle that knows what each disk holds.
+//! Random histories of one chain, with an oracle that knows the data on each disk.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -23,39 +23,39 @@ fn states(chain: &Chain) -> Vec<(u32, MemberState)> {
 
 #[derive(Debug, Clone)]
 enum Event {
-    Gone(u32),
-    /// Those below, all at once.
-    GoneTogether(u32),
-    Back(u32),
+    Died(u32),
+    /// The bricks below this number die at the same moment.
+    DiedTogether(u32),
+    Returned(u32),
     Restarted(u32),
-    /// All that are up lose their memory at once.
+    /// All live bricks lose their memory at the same moment.
     AllRestarted,
     Replaced(u32),
     Synced(u32),
-    /// It is spared, or can't be reached by the head.
+    /// The replica is surplus, or unreachable from the head.
     Leaves(u32),
-    /// One that is leaving is known to know it.
-    Informed(u32),
+    /// A leaving replica reports the current map.
+    GotMap(u32),
     Write,
 }
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        4 => (0u32..3).prop_map(Event::Gone),
-        2 => (2u32..4).prop_map(Event::GoneTogether),
-        4 => (0u32..3).prop_map(Event::Back),
+        4 => (0u32..3).prop_map(Event::Died),
+        2 => (2u32..4).prop_map(Event::DiedTogether),
+        4 => (0u32..3).prop_map(Event::Returned),
         2 => (0u32..3).prop_map(Event::Restarted),
         1 => Just(Event::AllRestarted),
         1 => (0u32..3).prop_map(Event::Replaced),
         4 => (0u32..3).prop_map(Event::Synced),
         3 => (0u32..3).prop_map(Event::Leaves),
-        3 => (0u32..3).prop_map(Event::Informed),
+        3 => (0u32..3).prop_map(Event::GotMap),
         4 => Just(Event::Write),
     ]
 }
 
 proptest! {
-    /// Invariants 1 and 3: lawful states, and an epoch that grows with every change.
+    /// Invariants 1 and 3: the states are valid, and the epoch grows with every change.
     #[test]
     fn any_history_is_lawful(events in prop::collection::vec(event(), 1..60)) {
         let mut chain = chain(&[MemberState::Serving; 3]);
@@ -71,21 +71,21 @@ proptest! {
             prop_assert!(last == 0 || serving == 0, "{:?}", states(&chain));
             prop_assert!(chain.members.iter().take(serving).all(|m| m.state == MemberState::Serving));
             prop_assert!(chain.syncing().chain(chain.leaving()).next().is_none() || serving > 0);
-            for member in &chain.members {
+            for replica in &chain.members {
                 let says_up = matches!(
-                    member.state,
+                    replica.state,
                     MemberState::Serving
                         | MemberState::Leaving
                         | MemberState::Syncing
                         | MemberState::Waiting
                 );
-                prop_assert_eq!(says_up, up[member.brick.0 as usize], "{:?} after {:?}", states(&chain), event);
+                prop_assert_eq!(says_up, up[replica.brick.0 as usize], "{:?} after {:?}", states(&chain), event);
             }
         }
     }
 
-    /// Clients rely on it (`wire::durability`): who stopped serving, and was not the last one, serves again in the
-    /// same life only in the third epoch after.
+    /// A replica that stops serving, and was not the last one, serves again in the same incarnation no earlier than
+    /// three epochs later. Clients rely on this (`wire::durability`).
     #[test]
     fn to_leave_and_serve_again_takes_three_epochs(events in prop::collection::vec(event(), 1..80)) {
         let mut chain = chain(&[MemberState::Serving; 3]);
@@ -93,8 +93,8 @@ proptest! {
         let mut served = [(ChainEpoch(1), true); 3];
         for event in events {
             step(&mut chain, &mut up, &event);
-            for (brick, (last, same_life)) in (0u32..).zip(&mut served) {
-                *same_life &= match event {
+            for (brick, (last, same_incarnation)) in (0u32..).zip(&mut served) {
+                *same_incarnation &= match event {
                     Event::Restarted(other) | Event::Replaced(other) => other != brick,
                     Event::AllRestarted => false,
                     _ => true,
@@ -102,8 +102,8 @@ proptest! {
                 match chain.state_of(BrickId(brick)) {
                     Some(MemberState::Serving) => {
                         let gap = chain.epoch.0 - last.0;
-                        prop_assert!(gap <= 1 || gap >= 3 || !*same_life, "{brick}: {:?}", states(&chain));
-                        (*last, *same_life) = (chain.epoch, true);
+                        prop_assert!(gap <= 1 || gap >= 3 || !*same_incarnation, "{brick}: {:?}", states(&chain));
+                        (*last, *same_incarnation) = (chain.epoch, true);
                     }
                     Some(MemberState::LastServing) => *last = chain.epoch,
                     _ => {}
@@ -112,14 +112,13 @@ proptest! {
         }
     }
 
-    /// Invariants 2 and 4: whoever serves holds every write that was made, on its disk or in a
-    /// memory it did not lose, unless the disk that had it was taken away.
+    /// Invariants 2 and 4: a serving replica has every write, on its disk or in memory, unless the only disk with that
+    /// write was replaced.
     #[test]
     fn only_those_who_hold_everything_serve(events in prop::collection::vec(event(), 1..80)) {
         let mut chain = chain(&[MemberState::Serving; 3]);
         let mut up = [true; 3];
-        // Number of the last write each brick holds on disk (writes are committed at once here,
-        // as a client that calls fsync makes them).
+        // The number of the last write on each brick's disk. Writes are committed at once here, as after `fsync`.
         let mut held = [0u32; 3];
         let mut written = 0;
         for event in events {
@@ -137,7 +136,7 @@ proptest! {
                 _ => {}
             }
             if step(&mut chain, &mut up, &event) {
-                // What the heir has is everything from now on.
+                // The successor's data counts as complete from now on.
                 written = held[chain.with_all().next().unwrap().0 as usize];
             }
             for brick in chain.serving() {
@@ -147,25 +146,25 @@ proptest! {
     }
 }
 
-/// Carries out an event if it can happen; returns whether data were lost by it.
+/// Applies an event if it is possible. Returns whether it lost data.
 fn step(chain: &mut Chain, up: &mut [bool; 3], event: &Event) -> bool {
     match *event {
-        Event::Gone(brick) => {
+        Event::Died(brick) => {
             up[brick as usize] = false;
             gone(chain, &[BrickId(brick)]);
         }
-        Event::GoneTogether(below) => {
+        Event::DiedTogether(below) => {
             up[..below as usize].fill(false);
             gone(chain, &(0..below).map(BrickId).collect::<Vec<_>>());
         }
-        Event::Back(brick) if !up[brick as usize] => {
+        Event::Returned(brick) if !up[brick as usize] => {
             up[brick as usize] = true;
             back(chain, BrickId(brick));
         }
         Event::Restarted(brick) if up[brick as usize] => {
-            let stayed: BTreeSet<BrickId> =
+            let survivors: BTreeSet<BrickId> =
                 (0..3).filter(|b| *b != brick && up[*b as usize]).map(BrickId).collect();
-            restarted(chain, BrickId(brick), &stayed);
+            restarted(chain, BrickId(brick), &survivors);
         }
         Event::AllRestarted => {
             for brick in (0..3).filter(|b| up[*b as usize]) {
@@ -187,13 +186,13 @@ fn step(chain: &mut Chain, up: &mut [bool; 3], event: &Event) -> bool {
             );
         }
         Event::Leaves(brick) if chain.head().is_some() => {
-            let (head, out) = (chain.head().unwrap(), BrickId(brick));
-            let member = if out == head { chain.serving().nth(1).unwrap_or(head) } else { out };
+            let (head, demoted) = (chain.head().unwrap(), BrickId(brick));
+            let replica = if demoted == head { chain.serving().nth(1).unwrap_or(head) } else { demoted };
             let alone = chain.serving().count() == 1;
-            let serves = chain.state_of(member) == Some(MemberState::Serving);
-            assert_eq!(cut_off(chain, head, member, out), serves && !alone);
+            let serves = chain.state_of(replica) == Some(MemberState::Serving);
+            assert_eq!(cut_off(chain, head, replica, demoted), serves && !alone);
         }
-        Event::Informed(brick) => {
+        Event::GotMap(brick) => {
             let was = chain.state_of(BrickId(brick));
             assert_eq!(fell_behind(chain, BrickId(brick)), was == Some(MemberState::Leaving));
         }
@@ -202,41 +201,41 @@ fn step(chain: &mut Chain, up: &mut [bool; 3], event: &Event) -> bool {
     false
 }
 
-/// Law 6: one that serves is leaving first, and goes, or is brought up to date, in a step of its own.
+/// Invariant 6: a serving replica is first leaving, and a separate step removes or resyncs it.
 #[test]
 fn who_serves_leaves_in_two_steps() {
     use MemberState::*;
     let [zero, one, two] = [0, 1, 2].map(BrickId);
-    let mut spared = chain(&[Serving, Serving, Serving]);
-    assert!(left(&mut spared, zero, 2));
-    assert_eq!(states(&spared), [(1, Serving), (2, Serving), (0, Leaving)]);
-    assert_eq!(spared.epoch, ChainEpoch(2));
-    assert!(!left(&mut spared, one, 2), "two copies are wanted");
-    assert!(left(&mut spared, zero, 2));
-    assert_eq!(states(&spared), [(1, Serving), (2, Serving)]);
-    let mut parted = chain(&[Serving, Serving]);
-    assert!(!cut_off(&mut parted, one, zero, zero), "it is not the head");
-    assert!(!cut_off(&mut parted, zero, one, two), "it is none of them");
-    assert!(cut_off(&mut parted, zero, one, zero));
-    assert_eq!(states(&parted), [(1, Serving), (0, Leaving)]);
-    assert!(!cut_off(&mut parted, one, zero, one), "nobody else serves");
-    assert!(!left(&mut parted, zero, 2), "its copy is wanted");
-    let mut restarts = parted.clone();
+    let mut surplus = chain(&[Serving, Serving, Serving]);
+    assert!(left(&mut surplus, zero, 2));
+    assert_eq!(states(&surplus), [(1, Serving), (2, Serving), (0, Leaving)]);
+    assert_eq!(surplus.epoch, ChainEpoch(2));
+    assert!(!left(&mut surplus, one, 2), "the chain needs two copies");
+    assert!(left(&mut surplus, zero, 2));
+    assert_eq!(states(&surplus), [(1, Serving), (2, Serving)]);
+    let mut partitioned = chain(&[Serving, Serving]);
+    assert!(!cut_off(&mut partitioned, one, zero, zero), "that brick is not the head");
+    assert!(!cut_off(&mut partitioned, zero, one, two), "the demoted brick is not in the pair");
+    assert!(cut_off(&mut partitioned, zero, one, zero));
+    assert_eq!(states(&partitioned), [(1, Serving), (0, Leaving)]);
+    assert!(!cut_off(&mut partitioned, one, zero, one), "no other replica serves");
+    assert!(!left(&mut partitioned, zero, 2), "the chain needs this copy");
+    let mut restarts = partitioned.clone();
     restarted(&mut restarts, zero, &BTreeSet::new());
     assert_eq!(
         states(&restarts),
         [(1, Serving), (0, Syncing)],
-        "its new life has the map, and lost what it had in memory"
+        "the new incarnation has the map, and lost the writes in memory"
     );
-    let mut alone = parted.clone();
+    let mut alone = partitioned.clone();
     gone(&mut alone, &[one]);
     assert_eq!(states(&alone), [(1, LastServing), (0, Waiting)]);
-    assert!(fell_behind(&mut parted, zero));
-    assert_eq!(states(&parted), [(1, Serving), (0, Syncing)]);
-    assert!(!fell_behind(&mut parted, zero));
+    assert!(fell_behind(&mut partitioned, zero));
+    assert_eq!(states(&partitioned), [(1, Serving), (0, Syncing)]);
+    assert!(!fell_behind(&mut partitioned, zero));
 }
 
-/// The last one to serve is the one the chain waits for.
+/// The chain waits for its last-serving replica.
 #[test]
 fn the_last_to_serve_comes_back_serving() {
     use MemberState::*;
@@ -256,7 +255,7 @@ fn the_last_to_serve_comes_back_serving() {
     assert_eq!(sync_done(&mut chain, epoch, BrickId(0)), Ok(false));
 }
 
-/// Each of them has everything: whoever is back first serves, and is not asked to wait for the others.
+/// Each of them has a complete copy, so the first to return serves without waiting for the others.
 #[test]
 fn of_those_who_went_together_one_is_enough() {
     use MemberState::*;
@@ -276,7 +275,7 @@ fn of_those_who_went_together_one_is_enough() {
     assert_eq!(states(&chain), [(1, Serving), (0, Syncing), (2, Syncing)]);
 }
 
-/// One that restarts is synced from one that stayed; when all restart, all go on serving.
+/// A survivor resyncs a brick that restarts. If all bricks restart, all keep serving.
 #[test]
 fn a_restart_alone_and_a_restart_of_all() {
     use MemberState::*;
@@ -290,26 +289,26 @@ fn a_restart_alone_and_a_restart_of_all() {
     assert_eq!(all.epoch, ChainEpoch(3));
 }
 
-/// The only disk that had everything is replaced: whoever else has some of it goes on, now or when it is back; where nobody
-/// is left, the empty one.
+/// After the only complete copy is replaced, a replica with part of the data continues, at once or when it returns.
+/// Without such a replica, the empty disk continues.
 #[test]
 fn a_chain_that_was_given_up_goes_on() {
     use MemberState::*;
     let [zero, one] = [BrickId(0), BrickId(1)];
-    let mut there = chain(&[Serving, Serving]);
-    gone(&mut there, &[zero]);
-    gone(&mut there, &[one]);
-    back(&mut there, zero);
-    assert_eq!(states(&there), [(1, LastServing), (0, Waiting)]);
-    assert_eq!(replaced(&mut there, one), Replaced::Lost);
-    assert_eq!(states(&there), [(0, Serving), (1, Syncing)]);
-    let mut away = chain(&[Serving, Serving]);
-    gone(&mut away, &[zero]);
-    assert_eq!(replaced(&mut away, one), Replaced::Lost);
-    assert_eq!(states(&away), [(1, Waiting), (0, LastServing)]);
-    let mut both = away.clone();
-    back(&mut away, zero);
-    assert_eq!(states(&away), [(0, Serving), (1, Syncing)]);
+    let mut live = chain(&[Serving, Serving]);
+    gone(&mut live, &[zero]);
+    gone(&mut live, &[one]);
+    back(&mut live, zero);
+    assert_eq!(states(&live), [(1, LastServing), (0, Waiting)]);
+    assert_eq!(replaced(&mut live, one), Replaced::Lost);
+    assert_eq!(states(&live), [(0, Serving), (1, Syncing)]);
+    let mut down = chain(&[Serving, Serving]);
+    gone(&mut down, &[zero]);
+    assert_eq!(replaced(&mut down, one), Replaced::Lost);
+    assert_eq!(states(&down), [(1, Waiting), (0, LastServing)]);
+    let mut both = down.clone();
+    back(&mut down, zero);
+    assert_eq!(states(&down), [(0, Serving), (1, Syncing)]);
     assert_eq!(replaced(&mut both, zero), Replaced::Lost);
     assert_eq!(states(&both), [(1, Serving), (0, Syncing)]);
     let mut alone = chain(&[Serving]);

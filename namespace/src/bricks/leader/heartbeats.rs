@@ -1,18 +1,18 @@
-//! When each brick was heard last, in which life, and what that proves.
+//! The last heartbeat of each brick, and the conclusions that the leader draws from it.
 //!
-//! 1. A brick is declared dead only `dead_after` after it was last heard, or after the grace
-//!    that bricks have when the service starts (`bricks_are_dead_after_their_time`).
-//! 2. A brick that restarts alone is told apart from a restart of all: another member counts as
-//!    one that stayed only if it was heard after the registration arrived, in a life that began
-//!    before the earlier life of the restarted one ended (`a_restart_of_all_is_told_apart`).
-//! 3. A brick is looked for before its time only when the connection of its last heartbeat has
-//!    ended: a firewall that refuses connections to a living brick does not end that
-//!    (`who_hung_up_is_looked_for`).
-//! 4. A brick that keeps dying is kept out for longer each time, unless a chain waits for it
-//!    alone (`who_keeps_dying_is_kept_out`).
-//! 5. From the moment a life is found dead it gets no right to serve, though the map does not say so yet: it would answer readers
-//!    while its chains go on without it (`who_is_found_dead_stays_so_until_it_registers`).
-//! 6. Without a majority no heartbeat is taken, so nobody's time runs out (`who_could_not_be_heard_gets_time`).
+//! 1. A brick expires `dead_after` after its last heartbeat, or at the end of the grace period if it has sent none
+//!    (`bricks_are_dead_after_their_time`).
+//! 2. The restart of one brick is distinguished from a restart of all. Another replica is a survivor only if it sent a
+//!    heartbeat after the registration arrived, and its incarnation began before the restarted brick's previous one
+//!    ended (`a_restart_of_all_is_told_apart`).
+//! 3. The leader probes a brick before its deadline only if the connection of its last heartbeat has closed. A firewall
+//!    that refuses new connections to a live brick does not close that one (`who_hung_up_is_looked_for`).
+//! 4. A brick that keeps dying is quarantined for longer each time, unless it is a last-serving replica
+//!    (`who_keeps_dying_is_kept_out`).
+//! 5. An incarnation gets no right to serve from the moment it is found dead, even before the map shows that. It would
+//!    otherwise answer reads while its chains continue without it (`who_is_found_dead_stays_so_until_it_registers`).
+//! 6. A leader without a quorum accepts no heartbeat, so no deadline expires in that time
+//!    (`who_could_not_be_heard_gets_time`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -24,166 +24,173 @@ use wire::map::{Chain, ClusterMap, MemberState};
 use wire::meta::BrickReport;
 use wire::net::Peer;
 
-/// Deaths that are forgiven before a brick is kept out for a while.
-pub const FREE_DEATHS: u32 = 3;
-/// How long it is kept out after the next death; twice that after the one that follows, and so on.
-pub const FIRST_HOLD: Duration = Duration::from_secs(5);
-/// Longest time a brick is kept out: well below the minute that programs wait for what it alone has, such as
-/// a block that is rotten in the other copy.
-pub const LONGEST_HOLD: Duration = Duration::from_secs(20);
-/// Deaths that are told within so long are one.
-pub const ONE_DEATH: Duration = Duration::from_secs(3);
-/// A brick that did not die for so long has a clean slate.
-pub const FORGIVEN_AFTER: Duration = Duration::from_secs(600);
+/// The number of deaths that cause no quarantine.
+pub const TOLERATED_DEATHS: u32 = 3;
+/// The first quarantine. It doubles with each further death.
+pub const FIRST_QUARANTINE: Duration = Duration::from_secs(5);
+/// The longest quarantine. It is well below the minute that programs wait for data which only this brick has, such as a
+/// block whose other copy is corrupt.
+pub const MAX_QUARANTINE: Duration = Duration::from_secs(20);
+/// Deaths that are recorded within this time count as one.
+pub const SAME_DEATH_WINDOW: Duration = Duration::from_secs(3);
+/// The count of deaths restarts after this time without a death.
+pub const DEATHS_RESET_AFTER: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default, Clone)]
-struct Seen {
+struct BrickRecord {
     deadline: Option<Instant>,
-    /// Last sign of life, and of which life.
+    /// The time and the incarnation of the last heartbeat.
     heard: Option<(Instant, BootId)>,
-    /// The map it had then.
+    /// The epoch of the brick's map at that heartbeat.
     has: MapEpoch,
-    /// When the life in the map began, if since this process did.
+    /// When the incarnation in the map registered, if it did so in this leader term.
     registered: Option<Instant>,
     report: Option<BrickReport>,
-    /// Bytes it holds of each chain, once it has said so.
+    /// The bytes that the brick holds of each chain, once it has reported them.
     holdings: Option<BTreeMap<ChainId, u64>>,
-    /// What the last heartbeat came over.
+    /// The connection of the last heartbeat.
     connection: Option<Weak<Peer>>,
-    /// Since when it is missed.
+    /// When this leader first saw the brick dead in the map.
     missed: Option<Instant>,
-    /// How often it died, without a long good time in between, and when last.
+    /// The number of deaths since the count last restarted.
     deaths: u32,
+    /// The time of the last death.
     died: Option<Instant>,
-    /// The life that was found dead since it registered last.
+    /// The incarnation that was found dead since the last registration.
     condemned: Option<BootId>,
 }
 
-/// What was heard of bricks.
+/// The leader's record of each brick.
 #[derive(Debug)]
 pub struct Heartbeats {
     dead_after: Duration,
     grace: Duration,
-    seen: BTreeMap<BrickId, Seen>,
-    /// Registrations that wait for evidence: life and arrival.
+    record: BTreeMap<BrickId, BrickRecord>,
+    /// The registrations in progress, each with its incarnation and its time of arrival.
     pending: BTreeMap<BrickId, (BootId, Instant)>,
-    /// All are about to stop, and so is this process: nobody is missed any more.
+    /// True when all bricks and this process are about to stop. No brick expires then.
     stopping: bool,
 }
 
 impl Heartbeats {
-    /// Nothing was heard yet.
+    /// A table without any heartbeat.
     pub fn new(dead_after: Duration, grace: Duration) -> Self {
-        Self { dead_after, grace, seen: BTreeMap::new(), pending: BTreeMap::new(), stopping: false }
+        Self { dead_after, grace, record: BTreeMap::new(), pending: BTreeMap::new(), stopping: false }
     }
 
-    /// A sign of life of a brick in the life the map knows.
-    pub fn heard(&mut self, brick: BrickId, boot: BootId, has: MapEpoch, report: BrickReport, now: Instant) {
-        let seen = self.seen.entry(brick).or_default();
-        seen.heard = Some((now, boot));
-        seen.has = has;
-        seen.report = Some(report);
-        seen.deadline = Some(now + self.dead_after);
+    /// Records a heartbeat of the incarnation that the map names.
+    pub fn heard(
+        &mut self,
+        brick: BrickId,
+        boot: BootId,
+        map_epoch: MapEpoch,
+        report: BrickReport,
+        now: Instant,
+    ) {
+        let record = self.record.entry(brick).or_default();
+        record.heard = Some((now, boot));
+        record.has = map_epoch;
+        record.report = Some(report);
+        record.deadline = Some(now + self.dead_after);
     }
 
-    /// Whether a life of a brick was heard so lately that it lives.
+    /// Whether this incarnation has sent a heartbeat within `dead_after`.
     pub fn is_heard(&self, brick: BrickId, boot: BootId, now: Instant) -> bool {
-        let heard = self.seen.get(&brick).and_then(|seen| seen.heard);
-        heard.is_some_and(|(at, of)| of == boot && now.saturating_duration_since(at) < self.dead_after)
+        let last = self.record.get(&brick).and_then(|record| record.heard);
+        last.is_some_and(|(at, of)| of == boot && now.saturating_duration_since(at) < self.dead_after)
     }
 
-    /// Whether a life of a brick was heard after `then`.
+    /// Whether this incarnation has sent a heartbeat after `then`.
     pub fn is_heard_after(&self, brick: BrickId, boot: BootId, then: Instant) -> bool {
-        let heard = self.seen.get(&brick).and_then(|seen| seen.heard);
-        heard.is_some_and(|(at, of)| of == boot && at > then)
+        let last = self.record.get(&brick).and_then(|record| record.heard);
+        last.is_some_and(|(at, of)| of == boot && at > then)
     }
 
-    /// Living bricks that have this map, or a newer one, in the life it names.
+    /// The live bricks whose current incarnation has reported this map or a newer one.
     pub fn informed(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
-        let has = |brick: BrickId, boot: BootId| {
-            let seen = self.seen.get(&brick);
-            seen.is_some_and(|s| s.heard.is_some_and(|(_, of)| of == boot) && s.has >= map.epoch)
+        let has_map = |brick: BrickId, boot: BootId| {
+            let record = self.record.get(&brick);
+            record.is_some_and(|s| s.heard.is_some_and(|(_, of)| of == boot) && s.has >= map.epoch)
         };
-        map.bricks.values().filter(|b| b.alive && has(b.id, b.boot)).map(|b| b.id).collect()
+        map.bricks.values().filter(|b| b.alive && has_map(b.id, b.boot)).map(|b| b.id).collect()
     }
 
-    /// A brick says what it holds of its chains.
+    /// Records the bytes that a brick holds of each chain.
     pub fn holds(&mut self, brick: BrickId, bytes: Vec<(ChainId, u64)>) {
-        self.seen.entry(brick).or_default().holdings = Some(bytes.into_iter().collect());
+        self.record.entry(brick).or_default().holdings = Some(bytes.into_iter().collect());
     }
 
-    /// Bytes of a copy of each chain, by the word of its head.
+    /// The size of one copy of each chain in bytes, as its head has reported it.
     pub fn sizes(&self, map: &ClusterMap) -> BTreeMap<ChainId, u64> {
         let size = |chain: &Chain| {
-            let holdings = self.seen.get(&chain.head()?)?.holdings.as_ref()?;
+            let holdings = self.record.get(&chain.head()?)?.holdings.as_ref()?;
             Some((chain.id, holdings.get(&chain.id).copied().unwrap_or(0)))
         };
         map.chains.values().filter_map(size).collect()
     }
 
-    /// A brick says why it serves no more. That is no sign of life.
+    /// Records the report of a brick that has failed. It does not count as a heartbeat.
     pub fn failed(&mut self, brick: BrickId, report: BrickReport) {
-        self.seen.entry(brick).or_default().report = Some(report);
+        self.record.entry(brick).or_default().report = Some(report);
     }
 
-    /// From now on nobody counts as dead: all bricks are about to stop, and this process with them.
+    /// Stops failure detection, because all bricks and this process are about to stop.
     pub fn stop(&mut self) {
         self.stopping = true;
     }
 
-    /// What a brick's last heartbeat came over.
+    /// Records the connection of a brick's last heartbeat.
     pub fn came_over(&mut self, brick: BrickId, connection: Weak<Peer>) {
-        self.seen.entry(brick).or_default().connection = Some(connection);
+        self.record.entry(brick).or_default().connection = Some(connection);
     }
 
-    /// Living bricks whose last heartbeat came over a connection that has ended since. They may
-    /// have ended, too.
+    /// The live bricks whose heartbeat connection has closed. Their processes may have ended.
     pub fn hung_up(&self, map: &ClusterMap) -> Vec<(BrickId, BootId)> {
         if self.stopping {
             return Vec::new();
         }
-        let gone = |seen: &Seen| seen.connection.as_ref().is_some_and(|c| c.strong_count() == 0);
-        let hung_up = |brick: BrickId| self.seen.get(&brick).is_some_and(gone);
-        map.bricks.values().filter(|b| b.alive && hung_up(b.id)).map(|b| (b.id, b.boot)).collect()
+        let is_closed =
+            |record: &BrickRecord| record.connection.as_ref().is_some_and(|c| c.strong_count() == 0);
+        let is_disconnected = |brick: BrickId| self.record.get(&brick).is_some_and(is_closed);
+        map.bricks.values().filter(|b| b.alive && is_disconnected(b.id)).map(|b| (b.id, b.boot)).collect()
     }
 
-    /// A brick has died: was not heard any more, or began a new life unasked. Told twice within
-    /// [`ONE_DEATH`] it is the same death: a new life was noticed before the old one was missed,
-    /// or says so again.
+    /// Counts a death: the brick missed its deadline, or restarted unexpectedly. Two calls within [`SAME_DEATH_WINDOW`]
+    /// count once, because the leader may see both the restart and the expiry, or a repeated registration.
     pub fn died(&mut self, brick: BrickId, now: Instant) {
-        let seen = self.seen.entry(brick).or_default();
-        if seen.died.is_some_and(|last| now.saturating_duration_since(last) < ONE_DEATH) {
+        let record = self.record.entry(brick).or_default();
+        if record.died.is_some_and(|last| now.saturating_duration_since(last) < SAME_DEATH_WINDOW) {
             return;
         }
-        if seen.died.is_none_or(|last| now.saturating_duration_since(last) >= FORGIVEN_AFTER) {
-            seen.deaths = 0;
+        if record.died.is_none_or(|last| now.saturating_duration_since(last) >= DEATHS_RESET_AFTER) {
+            record.deaths = 0;
         }
-        seen.deaths = seen.deaths.saturating_add(1);
-        seen.died = Some(now);
+        record.deaths = record.deaths.saturating_add(1);
+        record.died = Some(now);
     }
 
-    /// For how long yet the brick is kept out, if it is.
+    /// The remaining time of the brick's quarantine, if it has one.
     pub fn held(&self, map: &ClusterMap, brick: BrickId, now: Instant) -> Option<Duration> {
-        let seen = self.seen.get(&brick)?;
-        let over = seen.deaths.checked_sub(FREE_DEATHS + 1)?;
-        let hold = FIRST_HOLD.saturating_mul(1 << over.min(16)).min(LONGEST_HOLD);
-        let left = (seen.died? + hold).checked_duration_since(now).filter(|left| !left.is_zero())?;
+        let record = self.record.get(&brick)?;
+        let excess = record.deaths.checked_sub(TOLERATED_DEATHS + 1)?;
+        let quarantine = FIRST_QUARANTINE.saturating_mul(1 << excess.min(16)).min(MAX_QUARANTINE);
+        let left = (record.died? + quarantine).checked_duration_since(now).filter(|left| !left.is_zero())?;
         let waited_for = map.chains_of(brick).any(|c| c.state_of(brick) == Some(MemberState::LastServing));
         (!waited_for).then_some(left)
     }
 
-    /// Bricks that are not alive by the map, and since when this service misses them.
+    /// The bricks that are dead in the map, each with the time when this leader first saw that.
     pub fn missed(&self, map: &ClusterMap) -> Vec<(BrickId, Instant)> {
-        let since = |brick: BrickId| self.seen.get(&brick).and_then(|s| s.missed).map(|at| (brick, at));
+        let since = |brick: BrickId| self.record.get(&brick).and_then(|s| s.missed).map(|at| (brick, at));
         map.bricks.values().filter(|b| !b.alive).filter_map(|b| since(b.id)).collect()
     }
 
-    /// Forgets bricks that are not in the map any more.
+    /// Forgets the bricks that are no longer in the map.
     pub fn forget_removed(&mut self, map: &ClusterMap) {
-        self.seen.retain(|brick, _| map.bricks.contains_key(brick));
+        self.record.retain(|brick, _| map.bricks.contains_key(brick));
     }
 
-    /// A brick's registration arrived.
+    /// Records the arrival of a registration. Returns when this incarnation's registration first arrived.
     pub fn arrived(&mut self, brick: BrickId, boot: BootId, now: Instant) -> Instant {
         let pending = self.pending.entry(brick).or_insert((boot, now));
         if pending.0 != boot {
@@ -192,145 +199,148 @@ impl Heartbeats {
         pending.1
     }
 
-    /// Whether the brick's last registration, not carried out yet, is of this life.
+    /// Whether the brick's registration in progress is from this incarnation.
     pub fn is_pending(&self, brick: BrickId, boot: BootId) -> bool {
         self.pending.get(&brick).is_some_and(|(b, _)| *b == boot)
     }
 
-    /// A brick whose registration waits for evidence lives, though its beats say a life that the
-    /// map does not know yet.
+    /// Renews the deadline of a brick whose registration is in progress. The brick is alive, although the map may not
+    /// name its incarnation yet.
     pub fn waits(&mut self, brick: BrickId, now: Instant) {
-        self.seen.entry(brick).or_default().deadline = Some(now + self.dead_after);
+        self.record.entry(brick).or_default().deadline = Some(now + self.dead_after);
     }
 
-    /// A brick's registration was carried out.
+    /// Records that a brick's registration was applied.
     pub fn registered(&mut self, brick: BrickId, boot: BootId, now: Instant) {
         if self.is_pending(brick, boot) {
             self.pending.remove(&brick);
-            let seen = self.seen.entry(brick).or_default();
-            seen.registered = Some(now);
-            seen.condemned = None;
-            seen.heard = Some((now, boot));
-            seen.deadline = Some(now + self.dead_after);
+            let record = self.record.entry(brick).or_default();
+            record.registered = Some(now);
+            record.condemned = None;
+            record.heard = Some((now, boot));
+            record.deadline = Some(now + self.dead_after);
         }
     }
 
-    /// Who of those that serve with `brick` is known to have stayed while it restarted; nothing
-    /// while that is open.
+    /// The serving peers of `brick` that are known to have kept running while it restarted (invariant 2). Returns
+    /// `None` while a peer's heartbeat is still awaited.
     pub fn stayed(&self, map: &ClusterMap, brick: BrickId, arrived: Instant) -> Option<BTreeSet<BrickId>> {
-        let mut stayed = BTreeSet::new();
+        let mut survivors = BTreeSet::new();
         let info = map.bricks.get(&brick)?;
-        let last_life = self.seen.get(&brick).and_then(|s| s.heard).filter(|(_, b)| *b == info.boot);
-        let mates: BTreeSet<BrickId> = map
+        let previous_heartbeat =
+            self.record.get(&brick).and_then(|s| s.heard).filter(|(_, b)| *b == info.boot);
+        let peers: BTreeSet<BrickId> = map
             .chains_of(brick)
             .filter(|c| c.state_of(brick) == Some(MemberState::Serving))
             .flat_map(|c| c.serving())
             .filter(|b| *b != brick)
             .collect();
-        for mate in mates {
-            let Some(known) = map.bricks.get(&mate).filter(|b| b.alive) else { continue };
-            if self.pending.get(&mate).is_some_and(|(boot, _)| *boot != known.boot) {
+        for peer in peers {
+            let Some(known) = map.bricks.get(&peer).filter(|b| b.alive) else { continue };
+            if self.pending.get(&peer).is_some_and(|(boot, _)| *boot != known.boot) {
                 continue;
             }
-            let seen = self.seen.get(&mate);
-            match seen.and_then(|s| s.heard) {
+            let record = self.record.get(&peer);
+            match record.and_then(|s| s.heard) {
                 Some((at, boot)) if at > arrived && boot == known.boot => {}
                 _ => return None,
             }
-            let began = seen.and_then(|s| s.registered);
-            let overlapped = match (began, last_life) {
+            let began = record.and_then(|s| s.registered);
+            let overlapped = match (began, previous_heartbeat) {
                 (None, _) => true,
                 (Some(began), Some((last, _))) => last > began,
                 (Some(_), None) => false,
             };
             if overlapped {
-                stayed.insert(mate);
+                survivors.insert(peer);
             }
         }
-        Some(stayed)
+        Some(survivors)
     }
 
-    /// Bricks whose time is over, with the life the map knows. Those new to this process get
-    /// their grace.
+    /// The incarnations in the map whose deadline has passed. A brick without a deadline gets the grace period.
     pub fn dead(&mut self, map: &ClusterMap, now: Instant) -> Vec<(BrickId, BootId)> {
-        let mut dead = Vec::new();
+        let mut expired = Vec::new();
         if self.stopping {
-            return dead;
+            return expired;
         }
         for info in map.bricks.values() {
-            let seen = self.seen.entry(info.id).or_default();
+            let record = self.record.entry(info.id).or_default();
             if !info.alive {
-                seen.missed.get_or_insert(now);
-                seen.deadline = None;
+                record.missed.get_or_insert(now);
+                record.deadline = None;
                 continue;
             }
-            seen.missed = None;
-            let deadline = *seen.deadline.get_or_insert(now + self.grace);
-            // The map shows a registration before `registered` replaces the deadline of the previous life.
+            record.missed = None;
+            let deadline = *record.deadline.get_or_insert(now + self.grace);
+            // The map shows a registration before `finish_registration` replaces the previous incarnation's deadline.
             let arrival = self.pending.get(&info.id).filter(|(boot, _)| *boot == info.boot);
             if now >= arrival.map_or(deadline, |(_, at)| deadline.max(*at + self.dead_after)) {
-                dead.push((info.id, info.boot));
+                expired.push((info.id, info.boot));
             }
         }
-        dead
+        expired
     }
 
-    /// Living bricks that were not heard for most of the time they have, and more than once did not say what they should have: with somebody who
-    /// is found dead now they may have gone.
+    /// The live bricks that have missed several heartbeats and are in the last quarter of their time. They may have
+    /// failed together with a brick that expires now.
     pub fn nearly_dead(&self, map: &ClusterMap, now: Instant) -> BTreeSet<BrickId> {
         let soon = now + self.dead_after / 4;
         let is_near =
-            |brick| self.seen.get(&brick).and_then(|seen| seen.deadline).is_some_and(|at| at <= soon);
+            |brick| self.record.get(&brick).and_then(|record| record.deadline).is_some_and(|at| at <= soon);
         map.bricks.values().filter(|b| b.alive && is_near(b.id)).map(|b| b.id).collect()
     }
 
-    /// A life is about to be declared dead. To be called under the lock under which that was found.
+    /// Marks an incarnation that is about to be declared dead. The caller must still hold the lock under which it found
+    /// that.
     pub fn condemn(&mut self, brick: BrickId, boot: BootId) {
-        self.seen.entry(brick).or_default().condemned = Some(boot);
+        self.record.entry(brick).or_default().condemned = Some(boot);
     }
 
-    /// Whether a life is to get no right to serve (rule 5).
+    /// Whether this incarnation must get no right to serve (invariant 5).
     pub fn is_condemned(&self, brick: BrickId, boot: BootId) -> bool {
-        self.seen.get(&brick).is_some_and(|seen| seen.condemned == Some(boot))
+        self.record.get(&brick).is_some_and(|record| record.condemned == Some(boot))
     }
 
-    /// Nobody can be heard now: all have at least half of their time left.
+    /// Gives every brick at least half of `dead_after` from now, because this server cannot accept heartbeats.
     pub fn reprieve(&mut self, now: Instant) {
-        for seen in self.seen.values_mut() {
-            seen.deadline = seen.deadline.map(|deadline| deadline.max(now + self.dead_after / 2));
+        for record in self.record.values_mut() {
+            record.deadline = record.deadline.map(|deadline| deadline.max(now + self.dead_after / 2));
         }
     }
 
-    /// This process stood still for that long: nobody could be heard.
+    /// Postpones all deadlines by the duration of a stall of this process.
     pub fn extend(&mut self, by: Duration) {
-        for seen in self.seen.values_mut() {
-            seen.deadline = seen.deadline.map(|d| d + by);
-            seen.missed = seen.missed.map(|since| since + by);
+        for record in self.record.values_mut() {
+            record.deadline = record.deadline.map(|d| d + by);
+            record.missed = record.missed.map(|since| since + by);
         }
     }
 
-    /// Bricks that live by the map and were not heard since this process began, in the life the map
-    /// knows.
+    /// The live bricks whose current incarnation has sent no heartbeat in this leader term.
     pub fn unheard(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
-        let heard = |id, boot| self.seen.get(&id).and_then(|s| s.heard).is_some_and(|(_, b)| b == boot);
-        map.bricks.values().filter(|b| b.alive && !heard(b.id, b.boot)).map(|b| b.id).collect()
+        let has_reported =
+            |id, boot| self.record.get(&id).and_then(|s| s.heard).is_some_and(|(_, b)| b == boot);
+        map.bricks.values().filter(|b| b.alive && !has_reported(b.id, b.boot)).map(|b| b.id).collect()
     }
 
-    /// Whether all that live by the map were heard since this process began, in the life the
-    /// map knows.
+    /// Whether the current incarnation of every live brick has sent a heartbeat in this leader term.
     pub fn all_heard(&self, map: &ClusterMap) -> bool {
         self.unheard(map).is_empty()
     }
 
-    /// How many chunks a brick has by its last report, if it was heard in this life.
+    /// The number of chunks in a brick's last report, if this incarnation has sent a heartbeat.
     pub fn chunks(&self, brick: BrickId, boot: BootId) -> Option<u64> {
-        let seen = self.seen.get(&brick).filter(|seen| seen.heard.is_some_and(|(_, life)| life == boot))?;
-        seen.report.as_ref().map(|report| report.chunks)
+        let record = self
+            .record
+            .get(&brick)
+            .filter(|record| record.heard.is_some_and(|(_, incarnation)| incarnation == boot))?;
+        record.report.as_ref().map(|report| report.chunks)
     }
 
-    /// Last report of each.
+    /// The last report of each brick.
     pub fn reports(&self) -> Vec<(BrickId, BrickReport)> {
-        self.seen.iter().filter_map(|(b, seen)| Some((*b, seen.report.clone()?))).collect()
+        self.record.iter().filter_map(|(b, record)| Some((*b, record.report.clone()?))).collect()
     }
 }
 
@@ -370,131 +380,134 @@ mod tests {
 
     #[test]
     fn who_has_not_told_is_not_taken_for_empty() {
-        let mut bricks = Heartbeats::new(DEAD, GRACE);
-        assert_eq!(bricks.chunks(BrickId(0), BootId(1)), None);
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), Instant::now());
-        assert_eq!([1, 2].map(|life| bricks.chunks(BrickId(0), BootId(life))), [Some(0), None]);
+        let mut heartbeats = Heartbeats::new(DEAD, GRACE);
+        assert_eq!(heartbeats.chunks(BrickId(0), BootId(1)), None);
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), Instant::now());
+        assert_eq!(
+            [1, 2].map(|incarnation| heartbeats.chunks(BrickId(0), BootId(incarnation))),
+            [Some(0), None]
+        );
     }
 
     #[test]
     fn nobody_is_missed_while_all_stop() {
-        let (mut bricks, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
-        bricks.came_over(BrickId(0), Weak::new());
-        assert_eq!(bricks.hung_up(&map), [(BrickId(0), BootId(1))]);
-        bricks.stop();
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1));
-        assert!(bricks.hung_up(&map).is_empty());
-        assert!(bricks.dead(&map, start + GRACE * 2).is_empty());
+        let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
+        heartbeats.came_over(BrickId(0), Weak::new());
+        assert_eq!(heartbeats.hung_up(&map), [(BrickId(0), BootId(1))]);
+        heartbeats.stop();
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1));
+        assert!(heartbeats.hung_up(&map).is_empty());
+        assert!(heartbeats.dead(&map, start + GRACE * 2).is_empty());
     }
 
     /// The brick registers again before any check has seen it dead in the map.
     #[test]
     fn a_registration_does_not_inherit_an_expired_deadline() {
         for boot in [BootId(1), BootId(2)] {
-            let (mut bricks, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+            let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
             let (brick, now) = (BrickId(0), start + DEAD);
-            bricks.heard(brick, BootId(1), MapEpoch(1), BrickReport::default(), start);
-            assert_eq!(bricks.dead(&map, now), [(brick, BootId(1))]);
-            bricks.arrived(brick, boot, now);
+            heartbeats.heard(brick, BootId(1), MapEpoch(1), BrickReport::default(), start);
+            assert_eq!(heartbeats.dead(&map, now), [(brick, BootId(1))]);
+            heartbeats.arrived(brick, boot, now);
             map.bricks.get_mut(&brick).unwrap().boot = boot;
-            assert_eq!(bricks.dead(&map, now + ms(1)), []);
-            assert!(bricks.dead(&map, now + DEAD).contains(&(brick, boot)));
+            assert_eq!(heartbeats.dead(&map, now + ms(1)), []);
+            assert!(heartbeats.dead(&map, now + DEAD).contains(&(brick, boot)));
         }
     }
 
     /// Invariant 1.
     #[test]
     fn bricks_are_dead_after_their_time() {
-        let (mut bricks, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        assert!(bricks.dead(&map, start).is_empty());
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(4000));
-        assert!(bricks.dead(&map, start + ms(4999)).is_empty());
-        assert_eq!(bricks.dead(&map, start + ms(5000)), [(BrickId(1), BootId(1))]);
-        assert_eq!(bricks.nearly_dead(&map, start + ms(5800)), BTreeSet::from([BrickId(1)]));
-        assert_eq!(bricks.nearly_dead(&map, start + ms(5900)), BTreeSet::from([BrickId(0), BrickId(1)]));
-        bricks.extend(ms(1000));
-        assert!(bricks.dead(&map, start + ms(5999)).is_empty());
-        assert_eq!(bricks.dead(&map, start + ms(7499)), [(BrickId(1), BootId(1))]);
-        assert_eq!(bricks.dead(&map, start + ms(7500)).len(), 2);
+        let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        assert!(heartbeats.dead(&map, start).is_empty());
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(4000));
+        assert!(heartbeats.dead(&map, start + ms(4999)).is_empty());
+        assert_eq!(heartbeats.dead(&map, start + ms(5000)), [(BrickId(1), BootId(1))]);
+        assert_eq!(heartbeats.nearly_dead(&map, start + ms(5800)), BTreeSet::from([BrickId(1)]));
+        assert_eq!(heartbeats.nearly_dead(&map, start + ms(5900)), BTreeSet::from([BrickId(0), BrickId(1)]));
+        heartbeats.extend(ms(1000));
+        assert!(heartbeats.dead(&map, start + ms(5999)).is_empty());
+        assert_eq!(heartbeats.dead(&map, start + ms(7499)), [(BrickId(1), BootId(1))]);
+        assert_eq!(heartbeats.dead(&map, start + ms(7500)).len(), 2);
     }
 
-    /// Invariant 5; and who is back is not found dead by the time of its last life.
+    /// Invariant 5. A brick that has returned also does not expire by its previous deadline.
     #[test]
     fn who_is_found_dead_stays_so_until_it_registers() {
-        let (mut bricks, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         let (brick, boot, now) = (BrickId(0), BootId(1), start + DEAD);
-        bricks.heard(brick, boot, MapEpoch(1), BrickReport::default(), start);
-        assert_eq!(bricks.dead(&map, now), [(brick, boot)]);
-        bricks.condemn(brick, boot);
-        bricks.arrived(brick, boot, now);
+        heartbeats.heard(brick, boot, MapEpoch(1), BrickReport::default(), start);
+        assert_eq!(heartbeats.dead(&map, now), [(brick, boot)]);
+        heartbeats.condemn(brick, boot);
+        heartbeats.arrived(brick, boot, now);
         for alive in [false, true] {
             map.bricks.get_mut(&brick).unwrap().alive = alive;
-            assert!(bricks.dead(&map, now).is_empty());
-            assert!(bricks.is_condemned(brick, boot) && !bricks.is_condemned(brick, BootId(2)));
+            assert!(heartbeats.dead(&map, now).is_empty());
+            assert!(heartbeats.is_condemned(brick, boot) && !heartbeats.is_condemned(brick, BootId(2)));
         }
-        bricks.registered(brick, boot, now);
-        assert!(!bricks.is_condemned(brick, boot));
+        heartbeats.registered(brick, boot, now);
+        assert!(!heartbeats.is_condemned(brick, boot));
     }
 
-    /// Invariant 6. Nobody's time gets shorter by it.
+    /// Invariant 6. The reprieve shortens no deadline.
     #[test]
     fn who_could_not_be_heard_gets_time() {
-        let (mut bricks, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
-        bricks.heard(BrickId(1), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1000));
-        bricks.reprieve(start + ms(2000));
-        assert!(bricks.dead(&map, start + ms(3249)).is_empty());
-        assert_eq!(bricks.dead(&map, start + ms(3250)), [(BrickId(0), BootId(1))]);
+        let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
+        heartbeats.heard(BrickId(1), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1000));
+        heartbeats.reprieve(start + ms(2000));
+        assert!(heartbeats.dead(&map, start + ms(3249)).is_empty());
+        assert_eq!(heartbeats.dead(&map, start + ms(3250)), [(BrickId(0), BootId(1))]);
     }
 
-    /// Who lives by the map and has said nothing in that life is awaited: after a start, all are.
+    /// The leader awaits a heartbeat from the current incarnation of each live brick.
     #[test]
     fn who_has_not_spoken_is_awaited() {
-        let (mut bricks, mut map, now) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        assert_eq!(bricks.unheard(&map), BTreeSet::from([BrickId(0), BrickId(1)]));
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), now);
-        bricks.heard(BrickId(1), BootId(7), MapEpoch(1), BrickReport::default(), now);
-        assert_eq!(bricks.unheard(&map), BTreeSet::from([BrickId(1)]));
+        let (mut heartbeats, mut map, now) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        assert_eq!(heartbeats.unheard(&map), BTreeSet::from([BrickId(0), BrickId(1)]));
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), now);
+        heartbeats.heard(BrickId(1), BootId(7), MapEpoch(1), BrickReport::default(), now);
+        assert_eq!(heartbeats.unheard(&map), BTreeSet::from([BrickId(1)]));
         map.bricks.values_mut().for_each(|brick| brick.alive = false);
-        assert!(bricks.unheard(&map).is_empty(), "the dead are not awaited");
+        assert!(heartbeats.unheard(&map).is_empty(), "dead bricks are not awaited");
     }
 
-    /// Who has the map, and is the brick that the map names.
+    /// Only a heartbeat of the incarnation in the map counts.
     #[test]
     fn the_informed_have_the_map() {
-        let (mut bricks, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         map.epoch = MapEpoch(7);
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(6), BrickReport::default(), start);
-        bricks.heard(BrickId(1), BootId(1), MapEpoch(7), BrickReport::default(), start);
-        assert_eq!(bricks.informed(&map), BTreeSet::from([BrickId(1)]));
-        assert!(!bricks.is_heard_after(BrickId(1), BootId(1), start));
-        assert!(bricks.is_heard_after(BrickId(1), BootId(1), start - ms(1)));
-        assert!(!bricks.is_heard_after(BrickId(1), BootId(2), start - ms(1)));
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(6), BrickReport::default(), start);
+        heartbeats.heard(BrickId(1), BootId(1), MapEpoch(7), BrickReport::default(), start);
+        assert_eq!(heartbeats.informed(&map), BTreeSet::from([BrickId(1)]));
+        assert!(!heartbeats.is_heard_after(BrickId(1), BootId(1), start));
+        assert!(heartbeats.is_heard_after(BrickId(1), BootId(1), start - ms(1)));
+        assert!(!heartbeats.is_heard_after(BrickId(1), BootId(2), start - ms(1)));
         map.bricks.get_mut(&BrickId(1)).unwrap().boot = BootId(2);
-        assert!(bricks.informed(&map).is_empty());
+        assert!(heartbeats.informed(&map).is_empty());
     }
 
-    /// The head's word counts, for chains of which it holds nothing, too.
+    /// The head's report counts, even for a chain of which it holds nothing.
     #[test]
     fn heads_say_how_large_chains_are() {
-        let (mut bricks, mut map) = (Heartbeats::new(DEAD, GRACE), map());
-        assert!(bricks.sizes(&map).is_empty());
-        bricks.holds(BrickId(1), vec![(ChainId(1), 7)]);
-        assert!(bricks.sizes(&map).is_empty(), "it is not the head");
-        bricks.holds(BrickId(0), vec![(ChainId(1), 8), (ChainId(9), 1)]);
-        assert_eq!(bricks.sizes(&map), BTreeMap::from([(ChainId(1), 8)]));
-        bricks.holds(BrickId(0), vec![]);
-        assert_eq!(bricks.sizes(&map), BTreeMap::from([(ChainId(1), 0)]));
+        let (mut heartbeats, mut map) = (Heartbeats::new(DEAD, GRACE), map());
+        assert!(heartbeats.sizes(&map).is_empty());
+        heartbeats.holds(BrickId(1), vec![(ChainId(1), 7)]);
+        assert!(heartbeats.sizes(&map).is_empty(), "this brick is not the head");
+        heartbeats.holds(BrickId(0), vec![(ChainId(1), 8), (ChainId(9), 1)]);
+        assert_eq!(heartbeats.sizes(&map), BTreeMap::from([(ChainId(1), 8)]));
+        heartbeats.holds(BrickId(0), vec![]);
+        assert_eq!(heartbeats.sizes(&map), BTreeMap::from([(ChainId(1), 0)]));
         map.chains.get_mut(&ChainId(1)).unwrap().members.swap(0, 1);
-        assert_eq!(bricks.sizes(&map), BTreeMap::from([(ChainId(1), 7)]));
+        assert_eq!(heartbeats.sizes(&map), BTreeMap::from([(ChainId(1), 7)]));
     }
 
     /// Invariant 3.
     #[test]
     fn who_hung_up_is_looked_for() {
-        let (mut bricks, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        assert!(bricks.hung_up(&map).is_empty(), "nothing is known yet");
+        let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        assert!(heartbeats.hung_up(&map).is_empty(), "no connection is recorded yet");
         let authority = wire::net::Authority::create(ClusterId([1; 16])).unwrap();
         let credential = authority.issue(wire::net::Role::Brick, NodeId([1; 16])).unwrap();
         let identity = credential.identity();
@@ -505,92 +518,91 @@ mod tests {
             address: "a".into(),
             connection: 1,
         });
-        bricks.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
-        bricks.came_over(BrickId(0), std::sync::Arc::downgrade(&peer));
-        assert!(bricks.hung_up(&map).is_empty());
+        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
+        heartbeats.came_over(BrickId(0), std::sync::Arc::downgrade(&peer));
+        assert!(heartbeats.hung_up(&map).is_empty());
         drop(peer);
-        assert_eq!(bricks.hung_up(&map), [(BrickId(0), BootId(1))]);
+        assert_eq!(heartbeats.hung_up(&map), [(BrickId(0), BootId(1))]);
         map.bricks.get_mut(&BrickId(0)).unwrap().alive = false;
-        assert!(bricks.hung_up(&map).is_empty());
+        assert!(heartbeats.hung_up(&map).is_empty());
     }
 
     /// Invariant 4.
     #[test]
     fn who_keeps_dying_is_kept_out() {
-        let (mut bricks, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         let (a, mut now) = (BrickId(0), start);
-        let mut dies = |bricks: &mut Heartbeats| {
+        let mut dies = |heartbeats: &mut Heartbeats| {
             now += Duration::from_secs(4);
-            bricks.died(a, now);
-            // The same death, told again.
-            bricks.died(a, now + Duration::from_secs(2));
+            heartbeats.died(a, now);
+            // The same death is recorded twice.
+            heartbeats.died(a, now + Duration::from_secs(2));
             now
         };
-        for _ in 0..FREE_DEATHS {
-            let now = dies(&mut bricks);
-            assert_eq!(bricks.held(&map, a, now), None);
+        for _ in 0..TOLERATED_DEATHS {
+            let now = dies(&mut heartbeats);
+            assert_eq!(heartbeats.held(&map, a, now), None);
         }
-        let now = dies(&mut bricks);
-        assert_eq!(bricks.held(&map, a, now), Some(FIRST_HOLD));
-        assert_eq!(bricks.held(&map, a, now + FIRST_HOLD), None);
-        let now = dies(&mut bricks);
-        assert_eq!(bricks.held(&map, a, now), Some(2 * FIRST_HOLD));
+        let now = dies(&mut heartbeats);
+        assert_eq!(heartbeats.held(&map, a, now), Some(FIRST_QUARANTINE));
+        assert_eq!(heartbeats.held(&map, a, now + FIRST_QUARANTINE), None);
+        let now = dies(&mut heartbeats);
+        assert_eq!(heartbeats.held(&map, a, now), Some(2 * FIRST_QUARANTINE));
         for _ in 0..100 {
-            dies(&mut bricks);
+            dies(&mut heartbeats);
         }
-        let now = dies(&mut bricks);
-        assert_eq!(bricks.held(&map, a, now), Some(LONGEST_HOLD));
-        assert_eq!(bricks.held(&map, BrickId(1), now), None, "another brick is another matter");
+        let now = dies(&mut heartbeats);
+        assert_eq!(heartbeats.held(&map, a, now), Some(MAX_QUARANTINE));
+        assert_eq!(heartbeats.held(&map, BrickId(1), now), None, "other bricks are not affected");
         let chain = map.chains.get_mut(&ChainId(1)).unwrap();
         chain.members[0].state = MemberState::LastServing;
-        assert_eq!(bricks.held(&map, a, now), None, "the chain has nobody else");
-        chain_back(&mut map);
-        bricks.died(a, now + FORGIVEN_AFTER);
-        assert_eq!(bricks.held(&map, a, now + FORGIVEN_AFTER), None);
+        assert_eq!(heartbeats.held(&map, a, now), None, "the chain depends on this brick");
+        restore_chain(&mut map);
+        heartbeats.died(a, now + DEATHS_RESET_AFTER);
+        assert_eq!(heartbeats.held(&map, a, now + DEATHS_RESET_AFTER), None);
     }
 
-    fn chain_back(map: &mut ClusterMap) {
+    fn restore_chain(map: &mut ClusterMap) {
         map.chains.get_mut(&ChainId(1)).unwrap().members[0].state = MemberState::Serving;
     }
 
-    /// Who is missed, and since when.
     #[test]
     fn the_missed_are_missed_since_they_were_seen_dead() {
-        let (mut bricks, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
-        bricks.dead(&map, start);
-        bricks.dead(&map, start + ms(500));
-        assert_eq!(bricks.missed(&map), [(BrickId(1), start)]);
+        heartbeats.dead(&map, start);
+        heartbeats.dead(&map, start + ms(500));
+        assert_eq!(heartbeats.missed(&map), [(BrickId(1), start)]);
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = true;
-        bricks.dead(&map, start + ms(600));
+        heartbeats.dead(&map, start + ms(600));
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
-        bricks.dead(&map, start + ms(700));
-        assert_eq!(bricks.missed(&map), [(BrickId(1), start + ms(700))]);
+        heartbeats.dead(&map, start + ms(700));
+        assert_eq!(heartbeats.missed(&map), [(BrickId(1), start + ms(700))]);
     }
 
     /// Invariant 2.
     #[test]
     fn a_restart_of_all_is_told_apart() {
-        let (mut bricks, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
+        let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         let (a, b) = (BrickId(0), BrickId(1));
         let report = BrickReport::default();
-        // Brick a restarts alone: b is heard afterwards in its old life.
-        bricks.heard(b, BootId(1), MapEpoch(1), report.clone(), start);
-        let arrived = bricks.arrived(a, BootId(2), start + ms(100));
-        assert_eq!(bricks.stayed(&map, a, arrived), None);
-        bricks.heard(b, BootId(1), MapEpoch(1), report, start + ms(500));
-        assert_eq!(bricks.stayed(&map, a, arrived), Some(BTreeSet::from([b])));
-        // Both restart: each finds the other's registration, whoever is first.
-        let arrived_b = bricks.arrived(b, BootId(2), start + ms(600));
-        assert_eq!(bricks.stayed(&map, a, arrived), Some(BTreeSet::new()));
-        assert_eq!(bricks.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
-        // The first is done and heard of before the second is looked at: its new life began
-        // after the second's old one was heard last, so it proves nothing.
+        // Brick a restarts alone: b then sends a heartbeat in its old incarnation.
+        heartbeats.heard(b, BootId(1), MapEpoch(1), report.clone(), start);
+        let arrived = heartbeats.arrived(a, BootId(2), start + ms(100));
+        assert_eq!(heartbeats.stayed(&map, a, arrived), None);
+        heartbeats.heard(b, BootId(1), MapEpoch(1), report, start + ms(500));
+        assert_eq!(heartbeats.stayed(&map, a, arrived), Some(BTreeSet::from([b])));
+        // Both restart: each finds the other's registration, in either order.
+        let arrived_b = heartbeats.arrived(b, BootId(2), start + ms(600));
+        assert_eq!(heartbeats.stayed(&map, a, arrived), Some(BTreeSet::new()));
+        assert_eq!(heartbeats.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
+        // Brick a finishes its registration before b's is examined. Its new incarnation began after b's last heartbeat,
+        // so it is no survivor.
         map.bricks.get_mut(&a).unwrap().boot = BootId(2);
-        bricks.registered(a, BootId(2), start + ms(700));
-        assert_eq!(bricks.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
-        // A dead one proves nothing either.
+        heartbeats.registered(a, BootId(2), start + ms(700));
+        assert_eq!(heartbeats.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
+        // A dead brick is no survivor either.
         map.bricks.get_mut(&a).unwrap().alive = false;
-        assert_eq!(bricks.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
+        assert_eq!(heartbeats.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
     }
 }

@@ -1,6 +1,6 @@
-//! How far the disks of living bricks have come, as they tell with their heartbeats: see [`crate::bricks::replicated::high_water`].
+//! The high-water marks that live bricks report in their heartbeats. See [`crate::bricks::replicated::high_water`].
 //!
-//! 1. A disk counts as set back only where less was committed on it than it had told itself
+//! 1. A disk counts as rolled back only if its journal ends below a mark that it has reported itself
 //!    (`a_disk_that_lacks_what_it_told_was_set_back`).
 
 use wire::id::{BrickId, StoreId};
@@ -9,39 +9,41 @@ use wire::map::ClusterMap;
 use crate::bricks::replicated::high_water::merge;
 use crate::command::bricks::Records;
 
-/// See the module's head.
+/// The highest mark that each brick has reported in this leader term.
 #[derive(Debug, Default)]
 pub struct Reached {
     told: Records,
 }
 
 impl Reached {
-    /// A brick with this disk says how far that has come.
+    /// Records the mark that a brick reports for its disk.
     pub fn says(&mut self, brick: BrickId, store: StoreId, records: u64) {
         merge(&mut self.told, &Records::from([(brick, (store, records))]));
     }
 
-    /// What a brick has told is over: it was let in with less.
+    /// Forgets a brick's mark, because the brick was admitted with a lower one.
     pub fn forget(&mut self, brick: BrickId) {
         self.told.remove(&brick);
     }
 
-    /// Whether a brick with this disk, which says so, lacks what it has told, or what is noted of it.
-    pub fn is_set_back(&self, noted: &Records, brick: BrickId, store: StoreId, records: u64) -> bool {
-        let known = [self.told.get(&brick), noted.get(&brick)].into_iter().flatten();
+    /// Whether `records` is below the reported or the stored mark of this disk.
+    pub fn is_set_back(&self, stored: &Records, brick: BrickId, store: StoreId, records: u64) -> bool {
+        let known = [self.told.get(&brick), stored.get(&brick)].into_iter().flatten();
         known.filter(|(of, _)| *of == store).any(|(_, known)| *known > records)
     }
 
-    /// What was told of disks that are there and is not noted.
-    pub fn news(&self, map: &ClusterMap, noted: &Records) -> Records {
-        let is_noted = |brick: &BrickId, (store, records): &(StoreId, u64)| {
-            noted.get(brick).is_some_and(|(of, noted)| of == store && noted >= records)
+    /// The reported marks that are not stored yet, for the disks in the map.
+    pub fn news(&self, map: &ClusterMap, stored: &Records) -> Records {
+        let is_stored = |brick: &BrickId, (store, records): &(StoreId, u64)| {
+            stored.get(brick).is_some_and(|(of, stored)| of == store && stored >= records)
         };
-        let is_there =
+        let is_in_map =
             |brick: &BrickId, store: StoreId| map.bricks.get(brick).is_some_and(|info| info.store == store);
-        let news =
-            self.told.iter().filter(|(brick, of)| of.1 > 0 && is_there(brick, of.0) && !is_noted(brick, of));
-        news.map(|(brick, of)| (*brick, *of)).collect()
+        let unstored = self
+            .told
+            .iter()
+            .filter(|(brick, of)| of.1 > 0 && is_in_map(brick, of.0) && !is_stored(brick, of));
+        unstored.map(|(brick, of)| (*brick, *of)).collect()
     }
 }
 
@@ -71,22 +73,22 @@ mod tests {
     #[test]
     fn a_disk_that_lacks_what_it_told_was_set_back() {
         let (brick, one, other) = (BrickId(3), StoreId([1; 16]), StoreId([2; 16]));
-        let (mut reached, none, map) = (Reached::default(), Records::new(), map(brick, one));
-        assert!(!reached.is_set_back(&none, brick, one, 0) && reached.news(&map, &none).is_empty());
-        reached.says(brick, one, 0);
-        assert!(reached.news(&map, &none).is_empty(), "nothing was committed");
-        reached.says(brick, one, 7);
-        reached.says(brick, one, 5);
-        assert!(reached.is_set_back(&none, brick, one, 6) && !reached.is_set_back(&none, brick, one, 7));
-        assert!(!reached.is_set_back(&none, brick, other, 0), "that is another disk");
-        let news = reached.news(&map, &none);
-        assert_eq!(news, Records::from([(brick, (one, 7))]));
-        assert!(reached.news(&map, &news).is_empty());
-        // The next leader knows what was noted.
+        let (mut marks, none, map) = (Reached::default(), Records::new(), map(brick, one));
+        assert!(!marks.is_set_back(&none, brick, one, 0) && marks.news(&map, &none).is_empty());
+        marks.says(brick, one, 0);
+        assert!(marks.news(&map, &none).is_empty(), "nothing was committed");
+        marks.says(brick, one, 7);
+        marks.says(brick, one, 5);
+        assert!(marks.is_set_back(&none, brick, one, 6) && !marks.is_set_back(&none, brick, one, 7));
+        assert!(!marks.is_set_back(&none, brick, other, 0), "that is another disk");
+        let unstored = marks.news(&map, &none);
+        assert_eq!(unstored, Records::from([(brick, (one, 7))]));
+        assert!(marks.news(&map, &unstored).is_empty());
+        // The next leader has only the stored marks.
         let next = Reached::default();
-        assert!(next.is_set_back(&news, brick, one, 6) && !next.is_set_back(&news, brick, one, 8));
-        reached.says(brick, other, 1);
-        assert!(reached.news(&map, &none).is_empty(), "the map names another disk");
-        assert!(!reached.is_set_back(&none, brick, other, 1) && !reached.is_set_back(&none, brick, one, 1));
+        assert!(next.is_set_back(&unstored, brick, one, 6) && !next.is_set_back(&unstored, brick, one, 8));
+        marks.says(brick, other, 1);
+        assert!(marks.news(&map, &none).is_empty(), "the map names another disk");
+        assert!(!marks.is_set_back(&none, brick, other, 1) && !marks.is_set_back(&none, brick, one, 1));
     }
 }

@@ -98,8 +98,8 @@ impl State {
         for (chain, brick) in &effects.lost {
             tracing::error!(
                 %chain, %brick,
-                "the disk of a brick was replaced while it was the only one to hold everything of this chain: what it alone \
-                 had is given up, and the chain goes on with what others have"
+                "a brick's disk was replaced while it had the only complete copy of this chain; data that only \
+                 this disk had is lost, and the chain continues with the data of the other replicas"
             );
         }
     }

@@ -1,14 +1,16 @@
-//! Calls to bricks that this service can't reach though it hears them: a firewall on its own machine that lets nothing out, or one on theirs.
-//! They go with the answers to heartbeats, and bricks tell what came of them.
+//! Requests to bricks that send heartbeats but are unreachable from the leader, because of a firewall on either host.
+//! The requests travel in heartbeat replies, and the bricks send the results back.
 //!
 //! ```text
-//!   left ──── heartbeat of the brick ────> on its way ──── the brick tells ────> answered
-//!     └──────────────── who asked has gone ──────┴────────> forgotten
+//! queued ──── the brick's heartbeat ────> sent ──── the brick's result ────> answered
+//!    └──────── the caller stops waiting ────┴──────────────────────────────> forgotten
 //! ```
 //!
-//! 1. Each is given to its brick once, and answered once (`errands_are_run_once`).
-//! 2. A brick that has run one, and was not reached since, is sent the next ones at once (`errands_are_run_once`).
-//! 3. One that was not reached since it was stopping is not told of (`only_who_lives_on_unreached_is_told_of`).
+//! 1. Each request is sent once and answered once (`errands_are_run_once`).
+//! 2. After a brick has run a piggybacked request, the leader piggybacks the next ones without delay until it reaches
+//!    the brick again (`errands_are_run_once`).
+//! 3. The leader does not warn of a brick that was unreachable only because it was stopping
+//!    (`only_who_lives_on_unreached_is_told_of`).
 
 use std::collections::BTreeMap;
 
@@ -17,88 +19,93 @@ use wire::brick::{BrickReply, BrickRequest};
 use wire::id::{BootId, BrickId};
 use wire::status::Status;
 
-/// Most that one heartbeat brings.
-const AT_ONCE: usize = 64;
-/// A life of a brick that is heard so often after it was not reached is not about to end.
-const LIVES_ON_BEATS: u64 = 3;
+/// The most requests in one heartbeat reply.
+const MAX_PER_HEARTBEAT: usize = 64;
+/// An unreachable incarnation that sends this many further heartbeats is not just stopping.
+const HEARTBEATS_BEFORE_WARNING: u64 = 3;
 
-/// What a brick said.
+/// A brick's result of a request.
 pub type Answer = Result<BrickReply, Status>;
 
-struct Errand {
+struct Pending {
     brick: BrickId,
-    /// Until it is on its way.
-    call: Option<BrickRequest>,
-    tell: oneshot::Sender<Answer>,
+    /// The request, until it is sent.
+    request: Option<BrickRequest>,
+    reply_to: oneshot::Sender<Answer>,
 }
 
-/// See the module's head.
+/// The piggybacked requests that await their results.
 #[derive(Default)]
 pub struct Errands {
     last: u64,
-    waiting: BTreeMap<u64, Errand>,
-    /// Bricks that are known to be asked like this only: in which life, and how often that was heard since.
-    only_so: BTreeMap<BrickId, (BootId, u64)>,
+    waiting: BTreeMap<u64, Pending>,
+    /// The bricks that only piggybacked requests reach, each with its incarnation and its number of heartbeats since.
+    piggyback_only: BTreeMap<BrickId, (BootId, u64)>,
 }
 
 impl Errands {
-    /// None yet; their numbers will be above `last`.
+    /// An empty queue whose requests get numbers above `last`.
     pub fn after(last: u64) -> Self {
         Self { last, ..Self::default() }
     }
 
-    /// Leaves a call for a brick. The answer fails if this service does not lead any more.
-    pub fn leave(&mut self, brick: BrickId, call: BrickRequest) -> oneshot::Receiver<Answer> {
-        // Who asked may have gone, with the answer.
-        self.waiting.retain(|_, errand| !errand.tell.is_closed());
-        let (tell, answer) = oneshot::channel();
+    /// Queues a request for a brick. The receiver fails if this server loses the leadership.
+    pub fn leave(&mut self, brick: BrickId, request: BrickRequest) -> oneshot::Receiver<Answer> {
+        // Drops the requests whose callers have stopped waiting.
+        self.waiting.retain(|_, pending| !pending.reply_to.is_closed());
+        let (reply_to, answer) = oneshot::channel();
         self.last += 1;
-        self.waiting.insert(self.last, Errand { brick, call: Some(call), tell });
+        self.waiting.insert(self.last, Pending { brick, request: Some(request), reply_to });
         answer
     }
 
-    /// What a brick is to do, which is heard now.
+    /// Takes the requests for the reply to a brick's heartbeat.
     pub fn take(&mut self, brick: BrickId) -> Vec<(u64, BrickRequest)> {
-        let left =
-            self.waiting.iter_mut().filter(|(_, errand)| errand.brick == brick && !errand.tell.is_closed());
-        left.filter_map(|(number, errand)| Some((*number, errand.call.take()?))).take(AT_ONCE).collect()
+        let queued = self
+            .waiting
+            .iter_mut()
+            .filter(|(_, pending)| pending.brick == brick && !pending.reply_to.is_closed());
+        queued
+            .filter_map(|(number, pending)| Some((*number, pending.request.take()?)))
+            .take(MAX_PER_HEARTBEAT)
+            .collect()
     }
 
-    /// A brick tells what came of one. The brick, if this was the first that was heard of it: it may be one that can't be reached, or one
-    /// that took its time.
+    /// Passes a result to its caller. Returns the brick if the caller was still waiting and the brick is not known to
+    /// be unreachable. Such a brick may be unreachable, or only slow.
     pub fn carried(&mut self, number: u64, answer: Answer) -> Option<BrickId> {
-        let Errand { brick, tell, .. } = self.waiting.remove(&number)?;
-        (tell.send(answer).is_ok() && !self.is_only_so(brick)).then_some(brick)
+        let Pending { brick, reply_to, .. } = self.waiting.remove(&number)?;
+        (reply_to.send(answer).is_ok() && !self.is_only_so(brick)).then_some(brick)
     }
 
-    /// A brick that tells what came of errands did not answer at its address.
+    /// Records that a brick which runs piggybacked requests did not answer at its address.
     pub fn not_reached(&mut self, brick: BrickId, boot: BootId) {
-        self.only_so.entry(brick).or_insert((boot, 0));
+        self.piggyback_only.entry(brick).or_insert((boot, 0));
     }
 
-    /// A life of a brick is heard. Whether it has just become certain that it goes on and is not reached.
+    /// Counts a heartbeat. Returns true once, when it is certain that the brick keeps running and is unreachable.
     pub fn heard(&mut self, brick: BrickId, boot: BootId) -> bool {
-        match self.only_so.get_mut(&brick) {
-            Some((unreached, beats)) if *unreached == boot => {
-                *beats += 1;
-                *beats == LIVES_ON_BEATS
+        match self.piggyback_only.get_mut(&brick) {
+            Some((unreachable, heartbeats)) if *unreachable == boot => {
+                *heartbeats += 1;
+                *heartbeats == HEARTBEATS_BEFORE_WARNING
             }
-            // A new life was reached when it was let in.
+            // The leader reached a new incarnation when it admitted it.
             _ => {
-                self.only_so.remove(&brick);
+                self.piggyback_only.remove(&brick);
                 false
             }
         }
     }
 
-    /// A brick has answered at its address. Whether it did not before.
+    /// Records that a brick has answered at its address. Returns whether it was unreachable before.
     pub fn reached(&mut self, brick: BrickId) -> bool {
-        self.only_so.remove(&brick).is_some()
+        self.piggyback_only.remove(&brick).is_some()
     }
 
-    /// Whether a brick is known to answer like this, and not at its address.
+    /// Whether only piggybacked requests are known to reach the brick.
     pub fn is_only_so(&self, brick: BrickId) -> bool {
-        self.only_so.contains_key(&brick)
+        self.piggyback_only.contains_key(&brick)
     }
 }
 
@@ -110,58 +117,60 @@ mod tests {
     const A: BrickId = BrickId(1);
     const B: BrickId = BrickId(2);
 
-    /// Rule 3.
+    /// Invariant 3.
     #[test]
     fn only_who_lives_on_unreached_is_told_of() {
-        let mut errands = Errands::default();
-        errands.not_reached(A, BootId(1));
-        errands.not_reached(B, BootId(1));
-        assert_eq!([1; 5].map(|boot| errands.heard(A, BootId(boot))), [false, false, true, false, false]);
-        assert_eq!([1, 2, 2, 2, 2].map(|boot| errands.heard(B, BootId(boot))), [false; 5]);
-        assert!(errands.is_only_so(A) && !errands.is_only_so(B));
-        errands.not_reached(A, BootId(1));
-        assert_eq!([1; 5].map(|boot| errands.heard(A, BootId(boot))), [false; 5], "it is told once");
+        let mut queue = Errands::default();
+        queue.not_reached(A, BootId(1));
+        queue.not_reached(B, BootId(1));
+        assert_eq!([1; 5].map(|boot| queue.heard(A, BootId(boot))), [false, false, true, false, false]);
+        assert_eq!([1, 2, 2, 2, 2].map(|boot| queue.heard(B, BootId(boot))), [false; 5]);
+        assert!(queue.is_only_so(A) && !queue.is_only_so(B));
+        queue.not_reached(A, BootId(1));
+        assert_eq!([1; 5].map(|boot| queue.heard(A, BootId(boot))), [false; 5], "the leader warns once");
     }
 
-    /// What a brick was asked by an earlier leader is no answer to this one.
     #[test]
     fn an_answer_to_an_earlier_leader_counts_for_nothing() {
         let mut earlier = Errands::default();
         let _asked = earlier.leave(A, BrickRequest::Ping);
         let number = earlier.take(A)[0].0;
-        let mut errands = Errands::after(number);
-        let mut answer = errands.leave(A, BrickRequest::Commit);
-        assert_eq!(errands.carried(number, Ok(BrickReply::Done)), None);
+        let mut queue = Errands::after(number);
+        let mut answer = queue.leave(A, BrickRequest::Commit);
+        assert_eq!(queue.carried(number, Ok(BrickReply::Done)), None);
         assert!(answer.try_recv().is_err());
     }
 
-    /// Rules 1 and 2.
+    /// Invariants 1 and 2.
     #[test]
     fn errands_are_run_once() {
-        let mut errands = Errands::default();
-        let mut first = errands.leave(A, BrickRequest::Ping);
-        let gone = errands.leave(A, BrickRequest::Commit);
-        let mut other = errands.leave(B, BrickRequest::Ping);
-        drop(gone);
-        assert_eq!(errands.take(A), [(1, BrickRequest::Ping)]);
-        assert!(errands.take(A).is_empty() && !errands.is_only_so(A));
-        assert_eq!(errands.carried(1, Ok(BrickReply::Done)), Some(A));
-        assert_eq!(errands.carried(1, Err(Status::Busy)), None);
-        assert!(!errands.is_only_so(A), "it may have taken its time");
-        errands.not_reached(A, BootId(1));
+        let mut queue = Errands::default();
+        let mut first = queue.leave(A, BrickRequest::Ping);
+        let abandoned = queue.leave(A, BrickRequest::Commit);
+        let mut other = queue.leave(B, BrickRequest::Ping);
+        drop(abandoned);
+        assert_eq!(queue.take(A), [(1, BrickRequest::Ping)]);
+        assert!(queue.take(A).is_empty() && !queue.is_only_so(A));
+        assert_eq!(queue.carried(1, Ok(BrickReply::Done)), Some(A));
+        assert_eq!(queue.carried(1, Err(Status::Busy)), None);
+        assert!(!queue.is_only_so(A), "the brick may only have been slow");
+        queue.not_reached(A, BootId(1));
         assert_eq!(first.try_recv().unwrap(), Ok(BrickReply::Done));
-        assert!(errands.is_only_so(A) && !errands.is_only_so(B));
-        assert!(errands.reached(A) && !errands.reached(A) && !errands.is_only_so(A));
+        assert!(queue.is_only_so(A) && !queue.is_only_so(B));
+        assert!(queue.reached(A) && !queue.reached(A) && !queue.is_only_so(A));
         assert!(other.try_recv().is_err());
-        let late = errands.leave(A, BrickRequest::Ping);
-        assert_eq!(errands.take(A).len(), 1);
+        let late = queue.leave(A, BrickRequest::Ping);
+        assert_eq!(queue.take(A).len(), 1);
         drop(late);
-        assert_eq!(errands.carried(4, Ok(BrickReply::Done)), None, "it was heard from the address");
-        assert!(!errands.is_only_so(A));
-        for _ in 0..AT_ONCE {
-            drop(errands.leave(B, BrickRequest::Ping));
+        assert_eq!(queue.carried(4, Ok(BrickReply::Done)), None, "the brick has answered at its address");
+        assert!(!queue.is_only_so(A));
+        for _ in 0..MAX_PER_HEARTBEAT {
+            drop(queue.leave(B, BrickRequest::Ping));
         }
-        let many: Vec<_> = (0..=AT_ONCE).map(|_| errands.leave(B, BrickRequest::Ping)).collect();
-        assert_eq!((errands.take(B).len(), errands.take(B).len(), many.len()), (AT_ONCE, 2, AT_ONCE + 1));
+        let many: Vec<_> = (0..=MAX_PER_HEARTBEAT).map(|_| queue.leave(B, BrickRequest::Ping)).collect();
+        assert_eq!(
+            (queue.take(B).len(), queue.take(B).len(), many.len()),
+            (MAX_PER_HEARTBEAT, 2, MAX_PER_HEARTBEAT + 1)
+        );
     }
 }

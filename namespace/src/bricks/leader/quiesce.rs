@@ -1,11 +1,11 @@
-//! A moment in which no file is cut or freed, for bricks that are to enter chains: they may only while they owe no cut, and where many programs
-//! write files anew that is never so by itself.
+//! A quiesce: a short pause in which the leader truncates and frees no file. A brick may enter a chain only while it
+//! has no pending truncation, and under a steady stream of truncations that never happens without a pause.
 //!
-//! 1. A brick comes back, and chains are moved, while files are cut all the time (`steady_cuts_keep_no_brick_from_coming_back`,
+//! 1. Bricks rejoin and replicas move despite steady truncations (`steady_cuts_keep_no_brick_from_coming_back`,
 //!    `steady_cuts_keep_no_chain_from_moving`).
-//! 2. A lull waits for bricks a second at most, and ten times as long passes before the next: a brick that can't cut stops nobody
-//!    (`a_missed_cut_that_fails_keeps_no_other`).
-//! 3. Nothing is right because of it: the state machine looks for itself who owes something.
+//! 2. A quiesce waits at most a second, and the next one begins only after ten times its duration. A brick that cannot
+//!    truncate therefore does not block clients (`a_missed_cut_that_fails_keeps_no_other`).
+//! 3. Correctness does not depend on a quiesce, because the state machine checks the pending truncations itself.
 
 use std::collections::BTreeSet;
 
@@ -17,39 +17,39 @@ use crate::bricks::Bricks;
 use crate::config::{QUIESCE_LONGEST, QUIESCE_REST};
 use crate::error::Error;
 
-/// For a brick that owes more cuts a lull is too short.
+/// A quiesce is too short for a brick with more pending truncations than this.
 pub const FEW_CUTS: u64 = 1024;
 
-/// It lasts until this is dropped.
+/// The quiesce lasts until this guard is dropped.
 pub type Lull<'a> = RwLockWriteGuard<'a, ()>;
 
-/// Keeps lulls apart.
+/// Begins each quiesce, and enforces the pause before the next.
 #[derive(Debug, Default)]
 pub struct Lulls {
     not_before: Option<Instant>,
 }
 
 impl Lulls {
-    /// Whether there may be one now.
+    /// Whether the pause after the last quiesce has passed.
     pub fn is_rested(&self) -> bool {
         self.not_before.is_none_or(|then| then <= Instant::now())
     }
 
-    /// Begins one, and returns when these bricks owe nothing, or its time is over.
+    /// Begins a quiesce. Returns when the `blocked` bricks have no pending truncation, or at the time limit.
     ///
     /// # Errors
-    /// If the state can't be read.
+    /// If the state cannot be read.
     pub async fn begin<'a>(
         &mut self,
         bricks: &'a Bricks,
         blocked: &BTreeSet<BrickId>,
     ) -> Result<Lull<'a>, Error> {
-        let lull = bricks.leader.quiesce.write().await;
-        let (begun, mut trimmed) = (Instant::now(), bricks.leader.truncation_progress.subscribe());
+        let guard = bricks.leader.quiesce.write().await;
+        let (begun, mut progress) = (Instant::now(), bricks.leader.truncation_progress.subscribe());
         while bricks.ctx.counters()?.owed.keys().any(|brick| blocked.contains(brick))
-            && matches!(timeout_at(begun + QUIESCE_LONGEST, trimmed.changed()).await, Ok(Ok(())))
+            && matches!(timeout_at(begun + QUIESCE_LONGEST, progress.changed()).await, Ok(Ok(())))
         {}
         self.not_before = Some(Instant::now() + begun.elapsed() * QUIESCE_REST);
-        Ok(lull)
+        Ok(guard)
     }
 }

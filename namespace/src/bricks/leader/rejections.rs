@@ -1,10 +1,10 @@
-//! Who came under a brick's number and was not let in, for people: the brick itself knows only that it was refused.
+//! The recently rejected registrations, for the status. The brick itself learns only that it was rejected.
 //!
-//! 1. Whoever is refused asks again all the time; one that does so no more is forgotten, except where its
-//!    service ends over it (`who_stops_trying_is_forgotten`).
-//! 2. Who is let in after all, or another brick at its address, is not told of any more
+//! 1. A rejected brick keeps retrying, and its entry expires soon after it stops. The entry lasts longer if the
+//!    rejection makes the brick exit (`who_stops_trying_is_forgotten`).
+//! 2. An entry is deleted when the leader admits the brick, or another incarnation at its address
 //!    (`who_is_let_in_is_not_told_of`).
-//! 3. So many of a number are remembered, the newest ones ([`MOST_OF_A_BRICK`]; `the_newest_are_remembered`).
+//! 3. The table keeps the newest [`MAX_PER_BRICK`] entries for each brick number (`the_newest_are_remembered`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use wire::meta::{BrickRegistration, RefusedBrick};
 use wire::net::Endpoint;
 use wire::status::Status;
 
-/// Who is not heard for so long has stopped trying. Bricks try twice a second.
-pub const STILL_TRIES: Duration = Duration::from_secs(10);
-/// The same of disks that are refused for good: their service ends when it hears that.
-pub const TOLD_FOR: Duration = Duration::from_secs(600);
-/// See 3 in the module's head.
-pub const MOST_OF_A_BRICK: usize = 4;
+/// A brick without an attempt in this time has stopped retrying. Bricks retry twice a second.
+pub const RETRYING_TTL: Duration = Duration::from_secs(10);
+/// The lifetime of the entry for a permanently rejected disk, whose brick exits at the rejection.
+pub const FINAL_TTL: Duration = Duration::from_secs(600);
+/// The most entries for one brick number.
+pub const MAX_PER_BRICK: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Refused {
+struct Rejection {
     boot: BootId,
     why: Status,
     host: String,
@@ -31,20 +31,20 @@ struct Refused {
     last: Instant,
 }
 
-impl Refused {
-    fn is_over(&self, now: Instant) -> bool {
-        let patience = if self.why == Status::OtherDisk { TOLD_FOR } else { STILL_TRIES };
-        now.saturating_duration_since(self.last) >= patience
+impl Rejection {
+    fn is_expired(&self, now: Instant) -> bool {
+        let ttl = if self.why == Status::OtherDisk { FINAL_TTL } else { RETRYING_TTL };
+        now.saturating_duration_since(self.last) >= ttl
     }
 }
 
-/// See the module's head.
+/// The recent rejections of each brick number.
 #[derive(Debug, Default)]
 pub struct Refusals {
-    by_brick: BTreeMap<BrickId, Vec<Refused>>,
+    by_brick: BTreeMap<BrickId, Vec<Rejection>>,
 }
 
-/// Whether this says that a disk is not the one it is taken for, or nobody reaches it: no matter of waiting a little.
+/// Whether the status rejects a brick for its disk or its address, so that a short wait does not help.
 pub fn is_refusal(status: Status) -> bool {
     matches!(
         status,
@@ -53,38 +53,39 @@ pub fn is_refusal(status: Status) -> bool {
 }
 
 impl Refusals {
-    /// Somebody was refused. Whether that is news.
+    /// Records a rejection. Returns whether it is new.
     pub fn refused(&mut self, brick: &BrickRegistration, why: Status, now: Instant) -> bool {
         let (boot, host, endpoint) = (brick.boot, brick.host.clone(), brick.endpoint);
         let list = self.by_brick.entry(brick.brick).or_default();
-        list.retain(|one| !one.is_over(now));
-        let known = list.iter().any(|one| one.boot == boot && one.why == why);
-        // Of one address only the last counts: two can't be there.
-        list.retain(|one| one.boot != boot && one.endpoint != endpoint);
-        list.push(Refused { boot, why, host, endpoint, last: now });
-        let over = list.len().saturating_sub(MOST_OF_A_BRICK);
-        list.drain(..over);
+        list.retain(|entry| !entry.is_expired(now));
+        let known = list.iter().any(|entry| entry.boot == boot && entry.why == why);
+        // An address has only one brick, so only its last entry is kept.
+        list.retain(|entry| entry.boot != boot && entry.endpoint != endpoint);
+        list.push(Rejection { boot, why, host, endpoint, last: now });
+        let excess = list.len().saturating_sub(MAX_PER_BRICK);
+        list.drain(..excess);
         !known
     }
 
-    /// Somebody was let in.
+    /// Deletes the entries of an admitted brick's incarnation and address.
     pub fn let_in(&mut self, brick: &BrickRegistration) {
         if let Some(list) = self.by_brick.get_mut(&brick.brick) {
-            list.retain(|one| one.boot != brick.boot && one.endpoint != brick.endpoint);
+            list.retain(|entry| entry.boot != brick.boot && entry.endpoint != brick.endpoint);
         }
     }
 
-    /// All that were refused lately, by their numbers.
+    /// The recent rejections, ordered by brick number.
     pub fn lately(&self, now: Instant) -> Vec<RefusedBrick> {
-        let all = self.by_brick.iter().flat_map(|(brick, list)| list.iter().map(|one| (*brick, one)));
-        let told = |(brick, one): (BrickId, &Refused)| RefusedBrick {
+        let all = self.by_brick.iter().flat_map(|(brick, list)| list.iter().map(|entry| (*brick, entry)));
+        let describe = |(brick, entry): (BrickId, &Rejection)| RefusedBrick {
             brick,
-            why: one.why,
-            host: one.host.clone(),
-            endpoint: one.endpoint,
-            heard_ms: u64::try_from(now.saturating_duration_since(one.last).as_millis()).unwrap_or(u64::MAX),
+            why: entry.why,
+            host: entry.host.clone(),
+            endpoint: entry.endpoint,
+            heard_ms: u64::try_from(now.saturating_duration_since(entry.last).as_millis())
+                .unwrap_or(u64::MAX),
         };
-        all.filter(|(_, one)| !one.is_over(now)).map(told).collect()
+        all.filter(|(_, entry)| !entry.is_expired(now)).map(describe).collect()
     }
 }
 
@@ -105,43 +106,50 @@ mod tests {
         }
     }
 
-    fn told(refusals: &Refusals, now: Instant) -> Vec<(String, Status)> {
-        refusals.lately(now).into_iter().map(|one| (one.host, one.why)).collect()
+    fn listed(rejections: &Refusals, now: Instant) -> Vec<(String, Status)> {
+        rejections.lately(now).into_iter().map(|entry| (entry.host, entry.why)).collect()
     }
 
     #[test]
     fn who_stops_trying_is_forgotten() {
-        let (mut refusals, start) = (Refusals::default(), Instant::now());
+        let (mut rejections, start) = (Refusals::default(), Instant::now());
         let at = |s: u64| start + Duration::from_secs(s);
-        assert!(refusals.refused(&brick(1, 1), Status::SetBack, at(0)));
-        assert!(refusals.refused(&brick(2, 2), Status::OtherDisk, at(0)));
-        assert!(!refusals.refused(&brick(1, 1), Status::SetBack, at(9)), "it was told already");
-        assert_eq!(refusals.lately(at(18))[1].heard_ms, 9000);
+        assert!(rejections.refused(&brick(1, 1), Status::SetBack, at(0)));
+        assert!(rejections.refused(&brick(2, 2), Status::OtherDisk, at(0)));
+        assert!(!rejections.refused(&brick(1, 1), Status::SetBack, at(9)), "the rejection is not new");
+        assert_eq!(rejections.lately(at(18))[1].heard_ms, 9000);
         let both = [("host2".to_owned(), Status::OtherDisk), ("host1".to_owned(), Status::SetBack)];
-        assert_eq!(told(&refusals, at(18)), both);
-        assert_eq!(told(&refusals, at(19)), both[..1]);
-        assert_eq!(told(&refusals, at(600)), []);
-        assert!(refusals.refused(&brick(1, 1), Status::SetBack, at(601)), "it has begun again");
+        assert_eq!(listed(&rejections, at(18)), both);
+        assert_eq!(listed(&rejections, at(19)), both[..1]);
+        assert_eq!(listed(&rejections, at(600)), []);
+        assert!(
+            rejections.refused(&brick(1, 1), Status::SetBack, at(601)),
+            "the brick has resumed its attempts"
+        );
     }
 
     #[test]
     fn who_is_let_in_is_not_told_of() {
-        let (mut refusals, now) = (Refusals::default(), Instant::now());
-        refusals.refused(&brick(1, 1), Status::Rival, now);
-        refusals.refused(&brick(2, 2), Status::SetBack, now);
-        refusals.let_in(&brick(1, 7));
-        assert_eq!(told(&refusals, now), [("host2".to_owned(), Status::SetBack)], "the first was let in");
-        refusals.let_in(&brick(9, 2));
-        assert_eq!(told(&refusals, now), [], "another one is at the second one's place");
+        let (mut rejections, now) = (Refusals::default(), Instant::now());
+        rejections.refused(&brick(1, 1), Status::Rival, now);
+        rejections.refused(&brick(2, 2), Status::SetBack, now);
+        rejections.let_in(&brick(1, 7));
+        assert_eq!(
+            listed(&rejections, now),
+            [("host2".to_owned(), Status::SetBack)],
+            "the first was admitted"
+        );
+        rejections.let_in(&brick(9, 2));
+        assert_eq!(listed(&rejections, now), [], "another incarnation has the second one's address");
     }
 
     #[test]
     fn the_newest_are_remembered() {
-        let (mut refusals, now) = (Refusals::default(), Instant::now());
+        let (mut rejections, now) = (Refusals::default(), Instant::now());
         for n in 0..100 {
-            refusals.refused(&brick(n.into(), n), Status::Rival, now);
+            rejections.refused(&brick(n.into(), n), Status::Rival, now);
         }
-        let hosts: Vec<String> = told(&refusals, now).into_iter().map(|(host, _)| host).collect();
+        let hosts: Vec<String> = listed(&rejections, now).into_iter().map(|(host, _)| host).collect();
         assert_eq!(hosts, ["host96", "host97", "host98", "host99"]);
     }
 }

@@ -1,18 +1,20 @@
-//! Which maps bricks say they have seen, and what follows where the state does not know one of them: it was set back to an earlier
-//! one, from a backup or with a member that had missed the last changes, and the bricks know better what they hold.
+//! Detects a rollback of the namespace from the maps that bricks have seen. If the state does not know one of these
+//! maps, it was restored from a backup, or from a server that had missed the last changes. The bricks then know better
+//! which data they hold.
 //!
 //! ```text
-//!            a brick saw what is not known here        all that may know more have said
-//!  as usual ──────────────────────────────────> behind ───────────────────────────────> the newest map is adopted
+//!          a brick has seen an unknown map               all awaited bricks have reported
+//! normal ─────────────────────────────────> rolled back ──────────────────────────────────> the newest map is adopted
 //! ```
 //!
-//! 1. From the first brick on that saw what the state does not know, until a map is adopted, the state is behind
+//! 1. The state counts as rolled back from the first report of an unknown map until a map is adopted
 //!    (`one_brick_that_saw_more_is_enough`).
-//! 2. A map is adopted when nobody can have seen a newer one: those that live by the newest map that is told of have all said what they
-//!    saw (`those_that_live_by_the_newest_map_are_waited_for`). Whoever is dead by that map has learned nothing since that one of them
-//!    has not: to go on without them somebody had to learn it first.
+//! 2. The leader adopts a map only when no brick can have seen a newer one: every brick that is alive in the newest map
+//!    has reported (`those_that_live_by_the_newest_map_are_waited_for`). A brick that is dead in that map knows no
+//!    later map which all of those lack, because one of them had to learn it before the cluster could continue without
+//!    them.
 //!
-//! In memory only, and of the leader: bricks say it again to the next one.
+//! Only the leader's memory holds this table. Bricks report again to the next leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,31 +22,31 @@ use wire::id::{BrickId, MapEpoch, StoreId};
 use wire::map::{BrickInfo, ClusterMap};
 use wire::meta::Behind;
 
-/// See the module's head.
+/// The reports of the bricks on the maps that they have seen.
 #[derive(Debug, Default)]
 pub struct Claims {
-    /// Bricks that have said what they saw, with what their disks are where that was said, too.
+    /// The bricks that have reported, each with its disk if the report named it.
     said: BTreeMap<BrickId, Option<StoreId>>,
-    /// Epoch of the newest map that a brick has seen and the state does not know, and which brick.
+    /// The epoch of the newest unknown map, and the brick that reported it.
     newest: Option<(MapEpoch, BrickId)>,
-    /// The newest such map of those that were told.
+    /// The newest unknown map that a brick has sent.
     told: Option<ClusterMap>,
 }
 
 impl Claims {
-    /// A brick says which map it saw last, none where it has seen none, and whether the state knows that one. Whether this is the
-    /// newest one heard of.
+    /// Records the epoch of the last map that a brick has seen, if any, and whether the state knows that map. Returns
+    /// whether it is the newest unknown map so far.
     pub fn says(
         &mut self,
         brick: BrickId,
         store: Option<StoreId>,
-        saw: Option<MapEpoch>,
+        seen: Option<MapEpoch>,
         is_known: bool,
     ) -> bool {
-        let said = self.said.entry(brick).or_insert(store);
-        // Without its disk being named it is the one that was let in.
-        *said = store.or(*said);
-        let Some(epoch) = saw.filter(|_| !is_known) else { return false };
+        let reported = self.said.entry(brick).or_insert(store);
+        // A report without a disk comes from the disk that was admitted.
+        *reported = store.or(*reported);
+        let Some(epoch) = seen.filter(|_| !is_known) else { return false };
         let newer = self.newest.is_none_or(|(newest, _)| newest < epoch);
         if newer {
             self.newest = Some((epoch, brick));
@@ -56,49 +58,49 @@ impl Claims {
         self.told.as_ref().is_some_and(|map| map.epoch == epoch)
     }
 
-    /// Whether a brick that saw this map is to tell it.
-    pub fn wants(&self, saw: MapEpoch) -> bool {
-        self.newest.is_some_and(|(newest, _)| newest == saw) && !self.has(saw)
+    /// Whether a brick that has seen this map should send it.
+    pub fn wants(&self, seen: MapEpoch) -> bool {
+        self.newest.is_some_and(|(newest, _)| newest == seen) && !self.has(seen)
     }
 
-    /// A brick tells the map it saw. One that was not asked for is none.
+    /// Keeps the map that a brick has sent, unless the leader did not ask for it.
     pub fn tells(&mut self, map: ClusterMap) {
         if self.wants(map.epoch) {
             self.told = Some(map);
         }
     }
 
-    /// Whether the state is behind.
+    /// Whether a brick has reported an unknown map.
     pub fn is_behind(&self) -> bool {
         self.newest.is_some()
     }
 
-    /// How far it is, if it is.
+    /// The details of the rollback, if there is one.
     pub fn behind(&self) -> Option<Behind> {
         let (newest, by) = self.newest?;
-        let lives = self.told.iter().flat_map(|map| map.bricks.values()).filter(|brick| brick.alive);
-        // A new disk in the place of one that is lost says nothing for that.
-        let has_said = |brick: &BrickInfo| {
+        let live = self.told.iter().flat_map(|map| map.bricks.values()).filter(|brick| brick.alive);
+        // A replacement disk cannot report for the disk that was lost.
+        let has_reported = |brick: &BrickInfo| {
             self.said.get(&brick.id).is_some_and(|store| store.is_none_or(|store| store == brick.store))
         };
         let mut waits_for: BTreeSet<BrickId> =
-            lives.filter(|brick| !has_said(brick)).map(|brick| brick.id).collect();
+            live.filter(|brick| !has_reported(brick)).map(|brick| brick.id).collect();
         if !self.has(newest) {
             waits_for.insert(by);
         }
         Some(Behind { newest, by, waits_for })
     }
 
-    /// The map that is to be adopted, if nobody is waited for but those that are given up.
+    /// The map to adopt, if the leader awaits no bricks except those in `without`.
     ///
     /// # Errors
-    /// Who is waited for; nobody where there is nothing to adopt.
+    /// The awaited bricks. The set is empty if there is no rollback.
     pub fn due(&self, without: &BTreeSet<BrickId>) -> Result<&ClusterMap, BTreeSet<BrickId>> {
-        let Some(behind) = self.behind() else { return Err(BTreeSet::new()) };
+        let Some(rollback) = self.behind() else { return Err(BTreeSet::new()) };
         match &self.told {
-            Some(map) if behind.waits_for.is_subset(without) => Ok(map),
-            // Without a map there is nothing to adopt, whoever is given up.
-            _ => Err(behind.waits_for),
+            Some(map) if rollback.waits_for.is_subset(without) => Ok(map),
+            // Without a map there is nothing to adopt, even if `without` has all awaited bricks.
+            _ => Err(rollback.waits_for),
         }
     }
 }
@@ -138,50 +140,54 @@ mod tests {
     /// Invariant 1.
     #[test]
     fn one_brick_that_saw_more_is_enough() {
-        let mut claims = Claims::default();
-        assert!(!claims.says(BrickId(0), None, at(9), true) && !claims.says(BrickId(1), None, None, true));
-        assert!(!claims.is_behind() && claims.behind().is_none());
-        assert_eq!(claims.due(&set(&[])), Err(set(&[])), "there is nothing to adopt");
-        assert!(claims.says(BrickId(2), None, at(12), false), "that is news");
-        assert!(!claims.says(BrickId(2), None, at(12), false), "that is none");
-        claims.says(BrickId(0), None, at(10), true);
+        let mut maps = Claims::default();
+        assert!(!maps.says(BrickId(0), None, at(9), true) && !maps.says(BrickId(1), None, None, true));
+        assert!(!maps.is_behind() && maps.behind().is_none());
+        assert_eq!(maps.due(&set(&[])), Err(set(&[])), "there is nothing to adopt");
+        assert!(maps.says(BrickId(2), None, at(12), false), "the first report is new");
+        assert!(!maps.says(BrickId(2), None, at(12), false), "the second is not");
+        maps.says(BrickId(0), None, at(10), true);
         assert_eq!(
-            claims.behind().unwrap(),
+            maps.behind().unwrap(),
             Behind { newest: MapEpoch(12), by: BrickId(2), waits_for: set(&[2]) }
         );
-        assert_eq!(claims.due(&set(&[2])), Err(set(&[2])), "nobody has told the map yet");
+        assert_eq!(maps.due(&set(&[2])), Err(set(&[2])), "no brick has sent the map yet");
     }
 
     /// Invariant 2.
     #[test]
     fn those_that_live_by_the_newest_map_are_waited_for() {
-        let mut claims = Claims::default();
-        claims.says(BrickId(0), None, at(5), true);
-        claims.says(BrickId(2), None, at(12), false);
-        assert!(claims.wants(MapEpoch(12)) && !claims.wants(MapEpoch(5)));
-        claims.tells(map(11, &[(2, true)]));
-        assert!(claims.wants(MapEpoch(12)), "that one was not asked for");
-        claims.tells(map(12, &[(0, true), (1, false), (2, true), (3, true), (4, true)]));
-        assert!(!claims.wants(MapEpoch(12)));
-        assert_eq!(claims.behind().unwrap().waits_for, set(&[3, 4]), "0 and 2 have said, 1 was dead");
-        assert_eq!(claims.due(&set(&[])), Err(set(&[3, 4])));
-        assert_eq!(claims.due(&set(&[3])), Err(set(&[3, 4])));
-        assert_eq!(claims.due(&set(&[3, 4, 7])).unwrap().epoch, MapEpoch(12));
-        // One of them saw a newer one, by which the other one was dead.
-        assert!(claims.says(BrickId(3), None, at(15), false));
+        let mut maps = Claims::default();
+        maps.says(BrickId(0), None, at(5), true);
+        maps.says(BrickId(2), None, at(12), false);
+        assert!(maps.wants(MapEpoch(12)) && !maps.wants(MapEpoch(5)));
+        maps.tells(map(11, &[(2, true)]));
+        assert!(maps.wants(MapEpoch(12)), "the leader did not ask for that map");
+        maps.tells(map(12, &[(0, true), (1, false), (2, true), (3, true), (4, true)]));
+        assert!(!maps.wants(MapEpoch(12)));
+        assert_eq!(maps.behind().unwrap().waits_for, set(&[3, 4]), "0 and 2 have reported, 1 was dead");
+        assert_eq!(maps.due(&set(&[])), Err(set(&[3, 4])));
+        assert_eq!(maps.due(&set(&[3])), Err(set(&[3, 4])));
+        assert_eq!(maps.due(&set(&[3, 4, 7])).unwrap().epoch, MapEpoch(12));
+        // Brick 3 has seen a newer map, in which brick 4 is dead.
+        assert!(maps.says(BrickId(3), None, at(15), false));
         assert_eq!(
-            claims.behind().unwrap(),
+            maps.behind().unwrap(),
             Behind { newest: MapEpoch(15), by: BrickId(3), waits_for: set(&[3, 4]) }
         );
-        assert_eq!(claims.due(&set(&[3, 4])).unwrap().epoch, MapEpoch(12), "it is lost before it has told");
-        claims.tells(map(15, &[(0, false), (2, true), (3, true), (4, false)]));
-        assert_eq!(claims.due(&set(&[])).unwrap().epoch, MapEpoch(15));
-        // Another disk has not seen what this one has.
-        claims.says(BrickId(2), Some(StoreId([9; 16])), None, true);
-        assert_eq!(claims.behind().unwrap().waits_for, set(&[2]));
-        claims.says(BrickId(2), Some(StoreId([1; 16])), at(15), false);
-        // What is older changes nothing.
-        claims.says(BrickId(4), None, at(14), false);
-        assert_eq!(claims.due(&set(&[])).unwrap().epoch, MapEpoch(15));
+        assert_eq!(
+            maps.due(&set(&[3, 4])).unwrap().epoch,
+            MapEpoch(12),
+            "brick 3 is lost before it sends its map"
+        );
+        maps.tells(map(15, &[(0, false), (2, true), (3, true), (4, false)]));
+        assert_eq!(maps.due(&set(&[])).unwrap().epoch, MapEpoch(15));
+        // A report from another disk does not count.
+        maps.says(BrickId(2), Some(StoreId([9; 16])), None, true);
+        assert_eq!(maps.behind().unwrap().waits_for, set(&[2]));
+        maps.says(BrickId(2), Some(StoreId([1; 16])), at(15), false);
+        // An older map changes nothing.
+        maps.says(BrickId(4), None, at(14), false);
+        assert_eq!(maps.due(&set(&[])).unwrap().epoch, MapEpoch(15));
     }
 }

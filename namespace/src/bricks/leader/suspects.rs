@@ -1,17 +1,19 @@
-//! Living bricks of which somebody says that they do not answer: what this service found when it asked them itself.
+//! The suspects: live bricks that were reported unreachable, with the results of the leader's own probes.
 //!
-//! Heartbeats go out through a firewall that lets nothing in. A brick behind one is heard, so it stays head of its chains, and nobody can
-//! reach it there.
+//! Heartbeats pass outward through a firewall that blocks all incoming traffic. A brick behind it would stay the head
+//! of its chains, although no client can reach it.
 //!
 //! ```text
-//!        told of                    asked, no answer                UNREACHED_AFTER
-//! quiet ─────────> doubted ────────────────────────────> silent ────────────────────> out of reach
-//!   ^                 │ not told again    ^                 │                              │
-//!   └─────────────────┘ FORGOTTEN_AFTER   └─ any answer ────┴──────────────────────────────┘
+//!           reported                 a probe fails            UNREACHABLE_AFTER
+//! healthy ──────────> suspect ─────────────────────> silent ───────────────────> unreachable
+//!    ^                 │   ^                           │                              │
+//!    └── REPORT_TTL ───┘   └──── a probe succeeds ─────┴──────────────────────────────┘
 //! ```
 //!
-//! 1. One witness is not enough: what is broken may be that one's own (`it_takes_two_to_find_a_brick_out_of_reach`).
-//! 2. Who was found silent is asked until it answers, told of or not (`who_is_silent_is_asked_until_it_answers`).
+//! 1. A report alone is not enough, because the reporter's own network may be broken
+//!    (`it_takes_two_to_find_a_brick_out_of_reach`).
+//! 2. The leader probes a silent brick until it answers, even without further reports
+//!    (`who_is_silent_is_asked_until_it_answers`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,55 +24,59 @@ use wire::map::ClusterMap;
 
 use crate::command::bricks::Life;
 
-/// See the picture in the module's head. Who can't reach a brick says so once a second.
-pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
-/// How long a brick may give no answer to this service, after others said so: about as long as one may be silent that is not heard.
-pub const UNREACHED_AFTER: Duration = Duration::from_secs(2);
+/// The lifetime of a report. A reporter repeats it once a second.
+pub const REPORT_TTL: Duration = Duration::from_secs(5);
+/// How long a suspect may fail the leader's probes. This is about as long as a brick may miss heartbeats.
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-struct Doubt {
+struct Suspicion {
     boot: BootId,
-    told: Instant,
-    silent: Option<Instant>,
+    reported: Instant,
+    silent_since: Option<Instant>,
 }
 
-/// See the module's head.
+/// The suspicion against each suspect.
 #[derive(Debug, Default)]
-pub struct Doubts(BTreeMap<BrickId, Doubt>);
+pub struct Doubts(BTreeMap<BrickId, Suspicion>);
 
 impl Doubts {
-    /// Somebody says that a brick does not answer.
+    /// Records a report that a brick is unreachable.
     pub fn told(&mut self, (brick, boot): Life, now: Instant) {
-        let doubt = self.0.entry(brick).or_insert(Doubt { boot, told: now, silent: None });
-        if doubt.boot != boot {
-            *doubt = Doubt { boot, told: now, silent: None };
+        let suspicion = self.0.entry(brick).or_insert(Suspicion { boot, reported: now, silent_since: None });
+        if suspicion.boot != boot {
+            *suspicion = Suspicion { boot, reported: now, silent_since: None };
         }
-        doubt.told = now;
+        suspicion.reported = now;
     }
 
-    /// Who is to be asked.
+    /// Drops the suspicions that have ended, and returns the bricks to probe.
     pub fn doubted(&mut self, map: &ClusterMap, now: Instant) -> Vec<Life> {
-        self.0.retain(|brick, doubt| {
-            let lives = map.bricks.get(brick).is_some_and(|info| info.alive && info.boot == doubt.boot);
-            let told = now.saturating_duration_since(doubt.told) < FORGOTTEN_AFTER;
-            lives && (told || doubt.silent.is_some())
+        self.0.retain(|brick, suspicion| {
+            let is_alive =
+                map.bricks.get(brick).is_some_and(|info| info.alive && info.boot == suspicion.boot);
+            let is_recent = now.saturating_duration_since(suspicion.reported) < REPORT_TTL;
+            is_alive && (is_recent || suspicion.silent_since.is_some())
         });
-        self.0.iter().map(|(brick, doubt)| (*brick, doubt.boot)).collect()
+        self.0.iter().map(|(brick, suspicion)| (*brick, suspicion.boot)).collect()
     }
 
-    /// A brick was asked at `begun`, and answered or not.
-    pub fn asked(&mut self, (brick, boot): Life, begun: Instant, answers: bool) {
-        if let Some(doubt) = self.0.get_mut(&brick).filter(|doubt| doubt.boot == boot) {
-            doubt.silent = if answers { None } else { doubt.silent.or(Some(begun)) };
+    /// Records the result of a probe that started at `begun`.
+    pub fn asked(&mut self, (brick, boot): Life, begun: Instant, answered: bool) {
+        if let Some(suspicion) = self.0.get_mut(&brick).filter(|suspicion| suspicion.boot == boot) {
+            suspicion.silent_since = if answered { None } else { suspicion.silent_since.or(Some(begun)) };
         }
     }
 
-    /// Who is out of reach, and since when.
+    /// The unreachable bricks, each with the start of its silence.
     pub fn unreached(&self, now: Instant) -> Vec<(Life, Instant)> {
-        let since = |doubt: &Doubt| {
-            doubt.silent.filter(|since| now.saturating_duration_since(*since) >= UNREACHED_AFTER)
+        let since = |suspicion: &Suspicion| {
+            suspicion.silent_since.filter(|since| now.saturating_duration_since(*since) >= UNREACHABLE_AFTER)
         };
-        self.0.iter().filter_map(|(brick, doubt)| Some(((*brick, doubt.boot), since(doubt)?))).collect()
+        self.0
+            .iter()
+            .filter_map(|(brick, suspicion)| Some(((*brick, suspicion.boot), since(suspicion)?)))
+            .collect()
     }
 }
 
@@ -99,48 +105,50 @@ mod tests {
         map
     }
 
-    /// Rule 1.
+    /// Invariant 1.
     #[test]
     fn it_takes_two_to_find_a_brick_out_of_reach() {
-        let (mut doubts, start, map) = (Doubts::default(), Instant::now(), map(true));
+        let (mut suspects, start, map) = (Doubts::default(), Instant::now(), map(true));
         let at = |ms| start + Duration::from_millis(ms);
-        doubts.asked(A, at(0), false);
+        suspects.asked(A, at(0), false);
         assert!(
-            doubts.unreached(at(9000)).is_empty() && doubts.doubted(&map, at(0)).is_empty(),
-            "nobody told"
+            suspects.unreached(at(9000)).is_empty() && suspects.doubted(&map, at(0)).is_empty(),
+            "there was no report"
         );
-        doubts.told(A, at(0));
-        assert_eq!(doubts.doubted(&map, at(0)), [A]);
-        doubts.asked(A, at(0), true);
-        assert!(doubts.unreached(at(3000)).is_empty(), "it answers here");
-        assert_eq!(doubts.doubted(&map, at(4999)), [A]);
-        assert!(doubts.doubted(&map, at(5000)).is_empty(), "not told again");
-        doubts.told(A, at(6000));
-        doubts.asked(A, at(6000), false);
-        assert!(doubts.unreached(at(7999)).is_empty());
-        assert_eq!(doubts.unreached(at(8000)), [(A, at(6000))]);
+        suspects.told(A, at(0));
+        assert_eq!(suspects.doubted(&map, at(0)), [A]);
+        suspects.asked(A, at(0), true);
+        assert!(suspects.unreached(at(3000)).is_empty(), "the brick answers the leader");
+        assert_eq!(suspects.doubted(&map, at(4999)), [A]);
+        assert!(suspects.doubted(&map, at(5000)).is_empty(), "the report has expired");
+        suspects.told(A, at(6000));
+        suspects.asked(A, at(6000), false);
+        assert!(suspects.unreached(at(7999)).is_empty());
+        assert_eq!(suspects.unreached(at(8000)), [(A, at(6000))]);
     }
 
-    /// Rule 2.
+    /// Invariant 2.
     #[test]
     fn who_is_silent_is_asked_until_it_answers() {
-        let (mut doubts, start) = (Doubts::default(), Instant::now());
+        let (mut suspects, start) = (Doubts::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        doubts.told(A, at(0));
-        doubts.asked(A, at(0), false);
-        doubts.asked(A, at(1000), false);
-        assert_eq!(doubts.doubted(&map(true), at(60_000)), [A]);
-        assert_eq!(doubts.unreached(at(60_000)), [(A, at(0))]);
-        doubts.asked(A, at(60_000), true);
-        assert!(doubts.unreached(at(60_000)).is_empty() && doubts.doubted(&map(true), at(60_000)).is_empty());
-        // Another life is another matter, and a dead one is none.
-        doubts.told(A, at(70_000));
-        doubts.asked(A, at(70_000), false);
-        doubts.asked((A.0, BootId(8)), at(71_000), true);
-        assert_eq!(doubts.unreached(at(72_000)), [(A, at(70_000))]);
-        doubts.told((A.0, BootId(8)), at(72_000));
-        assert!(doubts.unreached(at(80_000)).is_empty());
-        doubts.told(A, at(80_000));
-        assert!(doubts.doubted(&map(false), at(80_000)).is_empty());
+        suspects.told(A, at(0));
+        suspects.asked(A, at(0), false);
+        suspects.asked(A, at(1000), false);
+        assert_eq!(suspects.doubted(&map(true), at(60_000)), [A]);
+        assert_eq!(suspects.unreached(at(60_000)), [(A, at(0))]);
+        suspects.asked(A, at(60_000), true);
+        assert!(
+            suspects.unreached(at(60_000)).is_empty() && suspects.doubted(&map(true), at(60_000)).is_empty()
+        );
+        // A suspicion applies to one incarnation, and ends with its death.
+        suspects.told(A, at(70_000));
+        suspects.asked(A, at(70_000), false);
+        suspects.asked((A.0, BootId(8)), at(71_000), true);
+        assert_eq!(suspects.unreached(at(72_000)), [(A, at(70_000))]);
+        suspects.told((A.0, BootId(8)), at(72_000));
+        assert!(suspects.unreached(at(80_000)).is_empty());
+        suspects.told(A, at(80_000));
+        assert!(suspects.doubted(&map(false), at(80_000)).is_empty());
     }
 }

@@ -22,15 +22,15 @@ use crate::command::Op;
 use crate::command::bricks::{Life, Verdict};
 use crate::sync::lock;
 
-/// Processes that end together are missed within so long.
-const TOGETHER: Duration = Duration::from_millis(50);
+/// The leader notices processes that end together within this time.
+const SAME_FAILURE_WINDOW: Duration = Duration::from_millis(50);
 
-/// Bricks whose connections have ended and whose processes are not there any more.
+/// The bricks whose connection has closed and whose address refuses a probe.
 async fn ended(bricks: &Bricks) -> BTreeSet<Life> {
     let map = bricks.ctx.map();
-    let hung_up = lock(&bricks.leader.heartbeats).hung_up(&map);
+    let disconnected = lock(&bricks.leader.heartbeats).hung_up(&map);
     let mut probes = JoinSet::new();
-    for (brick, boot) in hung_up {
+    for (brick, boot) in disconnected {
         let Some(to) = map.endpoint_of(brick).copied() else { continue };
         let (net, within) = (bricks.ctx.net.clone(), bricks.ctx.config.probe_timeout);
         probes.spawn(async move { (brick, boot, net.probe(&to, within).await) });
@@ -39,7 +39,7 @@ async fn ended(bricks: &Bricks) -> BTreeSet<Life> {
     while let Some(probed) = probes.join_next().await {
         bricks.ctx.metrics.probed();
         let Ok((brick, boot, Probed::Refused)) = probed else { continue };
-        // It may have been heard again while it was looked for.
+        // The brick may have sent a heartbeat during the probe.
         if lock(&bricks.leader.heartbeats).hung_up(&bricks.ctx.map()).contains(&(brick, boot)) {
             ended.insert((brick, boot));
         }
@@ -47,60 +47,62 @@ async fn ended(bricks: &Bricks) -> BTreeSet<Life> {
     ended
 }
 
-/// Has lives of bricks count as over.
-pub(super) async fn give_up(bricks: &Bricks, lives: &[Life]) {
+/// Declares these incarnations dead.
+pub(super) async fn give_up(bricks: &Bricks, incarnations: &[Life]) {
     bricks.note_reached().await;
-    for (brick, _) in lives {
+    for (brick, _) in incarnations {
         bricks.ctx.metrics.brick_died();
         lock(&bricks.leader.heartbeats).died(*brick, Instant::now());
     }
-    if let Err(status) = bricks.ctx.propose(Op::BricksDead(lives.to_vec())).await {
-        warn!(?lives, %status, "could not declare bricks dead; trying again");
+    if let Err(status) = bricks.ctx.propose(Op::BricksDead(incarnations.to_vec())).await {
+        warn!(?incarnations, %status, "could not declare bricks dead; retrying");
     }
 }
 
 pub(crate) async fn declare_dead(bricks: &Bricks, now: Instant) {
     let mut ended = ended(bricks).await;
     if !ended.is_empty() {
-        sleep(TOGETHER).await;
+        sleep(SAME_FAILURE_WINDOW).await;
         ended.extend(self::ended(bricks).await);
     }
-    let are_missed = !lock(&bricks.leader.heartbeats).nearly_dead(&bricks.ctx.map(), now).is_empty();
-    if are_missed && bricks.ctx.log.read_lease().await.is_err() {
-        // It is this member that is cut off.
+    let any_overdue = !lock(&bricks.leader.heartbeats).nearly_dead(&bricks.ctx.map(), now).is_empty();
+    if any_overdue && bricks.ctx.log.read_lease().await.is_err() {
+        // This server is the one that is partitioned.
         lock(&bricks.leader.heartbeats).reprieve(Instant::now());
         return;
     }
     let map = bricks.ctx.map();
-    let mut over = ended.clone();
+    let mut dead = ended.clone();
     {
         let mut heartbeats = lock(&bricks.leader.heartbeats);
-        over.extend(heartbeats.dead(&map, now));
-        if over.is_empty() || leaves_chains_to(&map, &over, &heartbeats.nearly_dead(&map, now)) {
+        dead.extend(heartbeats.dead(&map, now));
+        if dead.is_empty() || should_defer(&map, &dead, &heartbeats.nearly_dead(&map, now)) {
             return;
         }
-        over.iter().for_each(|(brick, boot)| heartbeats.condemn(*brick, *boot));
+        dead.iter().for_each(|(brick, boot)| heartbeats.condemn(*brick, *boot));
     }
-    for life in &over {
-        if ended.contains(life) {
-            warn!(brick = %life.0, "a brick's process has ended");
+    for incarnation in &dead {
+        if ended.contains(incarnation) {
+            warn!(brick = %incarnation.0, "a brick's process has ended");
         } else {
-            warn!(brick = %life.0, "a brick was not heard in time and counts as dead");
+            warn!(brick = %incarnation.0, "a brick missed its heartbeat deadline and is declared dead");
         }
     }
-    give_up(bricks, &Vec::from_iter(over)).await;
+    give_up(bricks, &Vec::from_iter(dead)).await;
 }
 
-/// Whether without these lives some chain would be served by nobody but those that are `nearly` dead.
-fn leaves_chains_to(map: &ClusterMap, over: &BTreeSet<Life>, nearly: &BTreeSet<BrickId>) -> bool {
-    let is_over = |brick: &BrickId| over.iter().any(|(of, _)| of == brick);
+/// Whether declaring `dead` would leave a chain with only serving replicas that are about to expire (invariant 2).
+fn should_defer(map: &ClusterMap, dead: &BTreeSet<Life>, nearly_expired: &BTreeSet<BrickId>) -> bool {
+    let is_dead = |brick: &BrickId| dead.iter().any(|(of, _)| of == brick);
     map.chains.values().any(|chain| {
-        let (over, left): (Vec<_>, Vec<_>) = chain.serving().partition(is_over);
-        !over.is_empty() && !left.is_empty() && left.iter().all(|brick| nearly.contains(brick))
+        let (dead, remaining): (Vec<_>, Vec<_>) = chain.serving().partition(is_dead);
+        !dead.is_empty()
+            && !remaining.is_empty()
+            && remaining.iter().all(|brick| nearly_expired.contains(brick))
     })
 }
 
-/// Where a head can't reach a living member, one of them stops serving.
+/// Stops one brick from serving for each head that cannot reach a live replica.
 pub(crate) async fn resolve_partitions(bricks: &Bricks, now: Instant) {
     let verdicts = {
         let heartbeats = lock(&bricks.leader.heartbeats);
@@ -109,14 +111,14 @@ pub(crate) async fn resolve_partitions(bricks: &Bricks, now: Instant) {
     };
     let map = bricks.ctx.map();
     for verdict in verdicts {
-        let Verdict { head, member, out } = verdict;
-        let concerned = map.chains.values().any(|c| would_cut_off(c, head, member, out));
-        if !concerned {
+        let Verdict { head, member: replica, out: demoted } = verdict;
+        let applies = map.chains.values().any(|c| would_cut_off(c, head, replica, demoted));
+        if !applies {
             continue;
         }
-        warn!(%head, %member, %out, "two bricks can't reach each other: one of them is brought up to date later");
+        warn!(%head, %replica, %demoted, "two bricks cannot reach each other; one stops serving their chains and resyncs later");
         if let Err(status) = bricks.ctx.propose(Op::CutOff(verdict)).await {
-            warn!(%head, %member, %status, "could not part two bricks that can't reach each other; trying again");
+            warn!(%head, %replica, %status, "could not separate two bricks that cannot reach each other; retrying");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Has members join and leave chains, as [`crate::bricks::chain::plan`] says, and new files go where there is room, as
-//! [`crate::bricks::chain::tables`] says.
+//! Moves replicas as [`crate::bricks::chain::plan`] decides, and chooses the chains for new files as
+//! [`crate::bricks::chain::tables`] decides.
 //!
-//! Period: `plan_every`, and at once when a member that leaves is known to know it. Nobody is moved before all bricks had their time to
-//! be heard of after a start: who seems dead then may only not have spoken yet. Budget: the plan's own, so many copies a
-//! brick at a time.
+//! The loop runs every `plan_every`, and at once when a leaving replica reports the current map. It moves no replica
+//! during the grace period after a start, because a brick that seems dead may not have reported yet. The plan itself
+//! limits the number of concurrent resyncs on each brick.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
 use crate::sync::lock;
 
-/// Runs until told to stop.
+/// Runs until the leader term ends.
 pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
-    let all_heard = Instant::now() + bricks.ctx.config.brick_grace;
+    let grace_end = Instant::now() + bricks.ctx.config.brick_grace;
     let mut ticks = interval(bricks.ctx.config.plan_every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut lulls = Lulls::default();
+    let mut quiescer = Lulls::default();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -40,10 +40,10 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
         if bricks.ctx.is_behind() {
             continue;
         }
-        let is_early = Instant::now() < all_heard;
-        let passed = pass(&bricks, is_early, &mut lulls).await;
-        // Afterwards: who has just caught up is waited for until it has joined.
-        match passed.and_then(|()| kept_out(&bricks, is_early, u64::MAX)) {
+        let in_grace = Instant::now() < grace_end;
+        let passed = pass(&bricks, in_grace, &mut quiescer).await;
+        // This follows the pass, so that the throttle waits for a brick that has just caught up until it has joined.
+        match passed.and_then(|()| blocked_by_truncations(&bricks, in_grace, u64::MAX)) {
             Ok(blocked) => drop(bricks.leader.blocked_bricks.send_replace(blocked)),
             Err(error) => {
                 bricks.ctx.failed(&error);
@@ -52,76 +52,88 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
     }
 }
 
-/// Plans once and has the steps taken.
-async fn pass(bricks: &Bricks, is_early: bool, lulls: &mut Lulls) -> Result<(), Error> {
-    let is_due = lulls.is_rested() && !bricks.leader.blocked_bricks.borrow().is_empty();
-    let kept_out = if is_due { kept_out(bricks, is_early, FEW_CUTS)? } else { BTreeSet::new() };
-    let _lull = if kept_out.is_empty() { None } else { Some(lulls.begin(bricks, &kept_out).await?) };
-    let (map, wishes) = bricks.map_and_wishes()?;
+/// Plans once and proposes the steps.
+async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Lulls) -> Result<(), Error> {
+    let is_due = quiescer.is_rested() && !bricks.leader.blocked_bricks.borrow().is_empty();
+    let blocked = if is_due { blocked_by_truncations(bricks, in_grace, FEW_CUTS)? } else { BTreeSet::new() };
+    let _quiesce = if blocked.is_empty() { None } else { Some(quiescer.begin(bricks, &blocked).await?) };
+    let (map, desired) = bricks.map_and_wishes()?;
     lock(&bricks.leader.heartbeats).forget_removed(&map);
-    let facts = bricks.facts(&map, &wishes)?;
-    lay_out(bricks, &map, &facts, is_early).await;
-    if is_early {
+    let facts = bricks.facts(&map, &desired)?;
+    update_layout(bricks, &map, &facts, in_grace).await;
+    if in_grace {
         return Ok(());
     }
-    let planned = plan_by_what_is_known(&map, wishes, &facts);
+    let planned = plan_with_known_sizes(&map, desired, &facts);
     if !planned.steps.is_empty() {
         for step in &planned.steps {
             match step {
-                Step::Join { chain, brick, .. } => info!(%chain, %brick, "a brick is to join a chain"),
-                Step::Leave { chain, brick, .. } => info!(%chain, %brick, "a brick is to leave a chain"),
-                Step::Stay { chain, brick, .. } => info!(%chain, %brick, "a brick fell behind in a chain"),
+                Step::Join { chain, brick, .. } => info!(%chain, %brick, "a brick is joining a chain"),
+                Step::Leave { chain, brick, .. } => info!(%chain, %brick, "a brick is leaving a chain"),
+                Step::Stay { chain, brick, .. } => {
+                    info!(%chain, %brick, "a brick fell behind in a chain and will resync")
+                }
             }
         }
         match bricks.ctx.propose(Op::Move(planned.steps)).await {
-            Ok(Outcome::Moved(members)) => bricks.ctx.metrics.moved(members),
+            Ok(Outcome::Moved(replicas)) => bricks.ctx.metrics.moved(replicas),
             Ok(_) => {}
-            Err(status) => warn!(%status, "could not move members of chains; trying again"),
+            Err(status) => warn!(%status, "could not move replicas of chains; retrying"),
         }
     } else if planned.even {
-        info!("all bricks have their share");
+        info!("rebalancing is complete");
         if let Err(status) = bricks.ctx.propose(Op::Rebalance { on: false }).await {
-            warn!(%status, "could not note that all bricks have their share; trying again");
+            warn!(%status, "could not record the end of rebalancing; retrying");
         }
     }
     Ok(())
 }
 
-/// What is even is not known before the heads of all chains have said what they hold.
-fn plan_by_what_is_known(map: &ClusterMap, wishes: Wishes, facts: &Facts) -> Plan {
+/// Plans, but rebalances only after the heads of all chains have reported their sizes.
+fn plan_with_known_sizes(map: &ClusterMap, desired: Wishes, facts: &Facts) -> Plan {
     let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
-    plan(map, &Wishes { rebalancing: wishes.rebalancing && known, ..wishes }, facts)
+    plan(map, &Wishes { rebalancing: desired.rebalancing && known, ..desired }, facts)
 }
 
-/// Living bricks that would come back or join a chain now, but for cuts that they owe, `most` at most.
-fn kept_out(bricks: &Bricks, is_early: bool, most: u64) -> Result<BTreeSet<BrickId>, Error> {
-    let (map, wishes) = bricks.map_and_wishes()?;
-    let owed = bricks.ctx.counters()?.owed.into_iter();
-    let mut blocked: BTreeSet<BrickId> =
-        owed.filter(|(brick, cuts)| *cuts <= most && map.is_alive(*brick)).map(|(brick, _)| brick).collect();
+/// The live bricks that only their pending truncations, at most `max_pending`, keep from rejoining or joining a chain.
+fn blocked_by_truncations(
+    bricks: &Bricks,
+    in_grace: bool,
+    max_pending: u64,
+) -> Result<BTreeSet<BrickId>, Error> {
+    let (map, desired) = bricks.map_and_wishes()?;
+    let pending = bricks.ctx.counters()?.owed.into_iter();
+    let mut blocked: BTreeSet<BrickId> = pending
+        .filter(|(brick, count)| *count <= max_pending && map.is_alive(*brick))
+        .map(|(brick, _)| brick)
+        .collect();
     let mut steps = Vec::new();
-    if !blocked.is_empty() && !is_early {
-        let mut facts = bricks.facts(&map, &wishes)?;
+    if !blocked.is_empty() && !in_grace {
+        let mut facts = bricks.facts(&map, &desired)?;
         facts.owing.retain(|brick| !blocked.contains(brick));
-        steps = plan_by_what_is_known(&map, wishes, &facts).steps;
+        steps = plan_with_known_sizes(&map, desired, &facts).steps;
     }
     let joins = |one| steps.iter().any(|step| matches!(step, Step::Join { brick, .. } if *brick == one));
     blocked.retain(|brick| is_coming_back(&map, *brick) || joins(*brick));
     Ok(blocked)
 }
 
-/// Has new files laid out by the chains that have room, once all living bricks have said how much they have; `is_early`:
-/// any brick may be living (`the_table_for_new_files_waits_for_dead_bricks_after_a_start`).
-async fn lay_out(bricks: &Bricks, map: &ClusterMap, facts: &Facts, is_early: bool) {
-    if map.bricks.values().any(|brick| (brick.alive || is_early) && !facts.space.contains_key(&brick.id)) {
+/// Directs new files to the chains with free space, once all live bricks have reported. During the grace period any
+/// brick may be alive, so all must have reported (`the_table_for_new_files_waits_for_dead_bricks_after_a_start`).
+async fn update_layout(bricks: &Bricks, map: &ClusterMap, facts: &Facts, in_grace: bool) {
+    if map.bricks.values().any(|brick| (brick.alive || in_grace) && !facts.space.contains_key(&brick.id)) {
         return;
     }
     let open = tables::open(map, &facts.space);
     if tables::choose(map, &open, Forms::Both) == Choice::Stay {
         return;
     }
-    info!(chains = open.len(), of = map.chains.len(), "new files go to other chains, by the room there is");
+    info!(
+        chains = open.len(),
+        of = map.chains.len(),
+        "changing the chains for new files because of free space"
+    );
     if let Err(status) = bricks.ctx.propose(Op::LayOut(open)).await {
-        warn!(%status, "could not have new files go elsewhere; trying again");
+        warn!(%status, "could not change the chains for new files; retrying");
     }
 }

@@ -1,11 +1,12 @@
-//! Asks bricks that others can't reach, and has those set aside that answer nobody ([`crate::bricks::leader::suspects`]).
+//! Probes the suspects ([`crate::bricks::leader::suspects`]), and takes the unreachable ones out of service.
 //!
-//! Period: `ask_every` while somebody is doubted.
+//! The loop runs every `probe_suspects_every` while there is a suspect.
 //!
-//! 1. A brick that is heard may serve by the map it has. So it first leaves its chains in good order, as far as others serve them, and
-//!    is given up once it serves nothing. It comes up again at once, and is let in when it can be reached.
-//! 2. Where nobody else serves a chain it stays: somebody may reach it.
-//! 3. Who reaches no other brick either is itself out of reach, and judges nobody.
+//! 1. A brick that sends heartbeats may serve under the map that it has. It therefore first leaves the chains that
+//!    other replicas serve, and the leader declares it dead once it serves none. The brick registers again at once, and
+//!    the leader admits it when it is reachable.
+//! 2. The brick stays in a chain that no other replica serves, because some clients may still reach it.
+//! 3. A leader that reaches no other brick either is itself partitioned, and takes no action.
 
 use std::sync::Arc;
 
@@ -24,18 +25,18 @@ use crate::command::bricks::Life;
 use crate::context::stop::{Stop, stopped};
 use crate::sync::lock;
 
-/// Other bricks that are asked, to know whether this process reaches anybody.
-const ASKED_FOR_COMPARISON: usize = 8;
+/// The number of other bricks that the leader probes to test its own network.
+const CONTROL_PROBES: usize = 8;
 
-/// Runs until told to stop.
+/// Runs until the leader term ends.
 pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
     loop {
-        let is_busy = tokio::select! {
+        let has_suspects = tokio::select! {
             () = stopped(&mut stop) => return,
-            is_busy = round(&bricks) => is_busy,
+            has_suspects = round(&bricks) => has_suspects,
         };
         let wait = async {
-            if is_busy {
+            if has_suspects {
                 sleep(bricks.ctx.config.ask_every).await;
             } else {
                 bricks.leader.new_suspect.notified().await;
@@ -48,50 +49,51 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
     }
 }
 
-/// Asks all that are doubted, and does what follows. Whether any are.
+/// Probes all suspects, and demotes the unreachable ones. Returns whether there was any suspect.
 async fn round(bricks: &Arc<Bricks>) -> bool {
     let map = bricks.ctx.map();
-    let doubted = lock(&bricks.leader.suspects).doubted(&map, Instant::now());
-    if doubted.is_empty() {
+    let suspects = lock(&bricks.leader.suspects).doubted(&map, Instant::now());
+    if suspects.is_empty() {
         return false;
     }
-    let mut asks = JoinSet::new();
-    for life in doubted {
-        let Some(endpoint) = map.endpoint_of(life.0).copied() else { continue };
+    let mut probes = JoinSet::new();
+    for incarnation in suspects {
+        let Some(endpoint) = map.endpoint_of(incarnation.0).copied() else { continue };
         let (bricks, begun) = (bricks.clone(), Instant::now());
-        asks.spawn(async move { (life, begun, bricks.reaches(life.0, &endpoint).await) });
+        probes.spawn(async move { (incarnation, begun, bricks.reaches(incarnation.0, &endpoint).await) });
     }
-    while let Some(done) = asks.join_next().await {
-        // What panicked told nothing.
-        let Ok((life, begun, answers)) = done else { continue };
-        lock(&bricks.leader.suspects).asked(life, begun, answers);
+    while let Some(done) = probes.join_next().await {
+        // A probe that panicked has no result.
+        let Ok((incarnation, begun, answers)) = done else { continue };
+        lock(&bricks.leader.suspects).asked(incarnation, begun, answers);
     }
-    let unreached = lock(&bricks.leader.suspects).unreached(Instant::now());
-    if !unreached.is_empty() && !bricks.ctx.is_behind() && reaches_another(bricks, &map, &unreached).await {
+    let unreachable = lock(&bricks.leader.suspects).unreached(Instant::now());
+    if !unreachable.is_empty() && !bricks.ctx.is_behind() && reaches_another(bricks, &map, &unreachable).await
+    {
         let mut steps = JoinSet::new();
-        for (life, _) in unreached {
+        for (incarnation, _) in unreachable {
             let bricks = bricks.clone();
-            steps.spawn(async move { step_back(&bricks, life).await });
+            steps.spawn(async move { demote(&bricks, incarnation).await });
         }
         while let Some(done) = steps.join_next().await {
             if let Err(error) = done {
-                warn!(%error, "the chains of a brick out of reach were not seen to; trying again");
+                warn!(%error, "could not take an unreachable brick out of its chains; retrying");
             }
         }
     }
     true
 }
 
-/// Rule 3.
-async fn reaches_another(bricks: &Arc<Bricks>, map: &ClusterMap, unreached: &[(Life, Instant)]) -> bool {
-    let is_other = |brick: &BrickId| !unreached.iter().any(|((of, _), _)| of == brick);
+/// Whether the leader reaches any brick outside `unreachable` (invariant 3).
+async fn reaches_another(bricks: &Arc<Bricks>, map: &ClusterMap, unreachable: &[(Life, Instant)]) -> bool {
+    let is_other = |brick: &BrickId| !unreachable.iter().any(|((of, _), _)| of == brick);
     let others = map.bricks.values().filter(|info| info.alive && is_other(&info.id));
-    let mut asks = JoinSet::new();
-    for info in others.take(ASKED_FOR_COMPARISON) {
+    let mut probes = JoinSet::new();
+    for info in others.take(CONTROL_PROBES) {
         let (bricks, brick, endpoint) = (bricks.clone(), info.id, info.endpoint);
-        asks.spawn(async move { bricks.reaches(brick, &endpoint).await });
+        probes.spawn(async move { bricks.reaches(brick, &endpoint).await });
     }
-    while let Some(done) = asks.join_next().await {
+    while let Some(done) = probes.join_next().await {
         if matches!(done, Ok(true)) {
             return true;
         }
@@ -99,29 +101,29 @@ async fn reaches_another(bricks: &Arc<Bricks>, map: &ClusterMap, unreached: &[(L
     false
 }
 
-/// Rules 1 and 2.
-async fn step_back(bricks: &Bricks, (brick, boot): Life) {
+/// Takes an unreachable brick out of service (invariants 1 and 2).
+async fn demote(bricks: &Bricks, (brick, boot): Life) {
     if bricks.ctx.map().chains.values().any(|chain| would_step_back(chain, brick)) {
-        warn!(%brick, "a brick that is heard can't be reached at its address: others go on with its chains");
+        warn!(%brick, "a brick sends heartbeats but is unreachable at its address; other replicas take over its chains");
         if let Err(status) = bricks.ctx.propose(Op::StepBack(brick)).await {
-            warn!(%brick, %status, "could not have others go on with the chains of a brick; trying again");
+            warn!(%brick, %status, "could not move the chains of an unreachable brick to other replicas; retrying");
             return;
         }
     }
     if serves(&bricks.ctx.map(), brick) {
         return;
     }
-    // It leaves, and is to know that. It tells with a heartbeat.
+    // The brick must learn that it is leaving. Its heartbeat confirms that it has the new map.
     let deadline = Instant::now() + bricks.ctx.config.brick_dead_after;
-    let mut heard = bricks.leader.heartbeat_events.subscribe();
+    let mut events = bricks.leader.heartbeat_events.subscribe();
     while !lock(&bricks.leader.heartbeats).informed(&bricks.ctx.map()).contains(&brick) {
-        match timeout_at(deadline, heard.changed()).await {
+        match timeout_at(deadline, events.changed()).await {
             Ok(Ok(())) => {}
             _ => return,
         }
     }
     if !serves(&bricks.ctx.map(), brick) {
-        warn!(%brick, "a brick that can't be reached at its address is kept out until it can");
+        warn!(%brick, "a brick is unreachable at its address and is kept out until it is reachable");
         give_up(bricks, &[(brick, boot)]).await;
     }
 }

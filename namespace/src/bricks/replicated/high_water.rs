@@ -1,14 +1,16 @@
-//! How far the disk of each brick has come: a disk that is behind that was set back, also within one life of its brick, of which
-//! the lives that it knows say nothing.
+//! The stored high-water mark of each brick's disk. A disk below its mark was rolled back. The marks also reveal a
+//! rollback within one incarnation, which the disk's list of incarnations does not.
 //!
-//! Each record of a brick's journal has a number, and numbers only grow. Bricks tell that of the last one on stable storage with
-//! every heartbeat, and with what they come up; the leader remembers it, and notes it here at times and when a brick goes.
+//! The records of a brick's journal have increasing numbers. A brick reports the number of its last durable record when
+//! it registers and in every heartbeat. The leader keeps that mark in memory, and stores it here periodically and when
+//! a brick dies or stops.
 //!
-//! A disk that was set back is let in if somebody says so: snapshots of several machines are hardly ever of one moment, and what they
-//! have may be all that there is. It is then as far as it says, and counts like one that was away.
+//! The administrator can force the admission of a rolled-back disk, because snapshots of several hosts are rarely
+//! simultaneous and may be the only data left. The disk's reported mark then counts, and the brick is treated like one
+//! that was down.
 //!
-//! 1. What is noted of a disk only grows, and is of the disk that the map names (`only_the_right_disk_counts`).
-//! 2. That a disk is let in all the same holds for that disk, and once (`a_disk_is_taken_back_once`).
+//! 1. A stored mark only grows, and belongs to the disk that the map names (`only_the_right_disk_counts`).
+//! 2. A forced admission applies to one disk, once (`a_disk_is_taken_back_once`).
 
 use std::collections::BTreeMap;
 
@@ -20,36 +22,37 @@ use crate::error::Error;
 use crate::store::{Read, keys};
 use crate::txn::{Do, Txn, load};
 
-/// Disks that are to be let in all the same.
-type TakenBack = BTreeMap<BrickId, StoreId>;
+/// The disks to admit despite a rollback.
+type ForceAdmitted = BTreeMap<BrickId, StoreId>;
 
-/// Whether a disk that was set back is to be let in all the same.
+/// Whether this disk is to be admitted despite a rollback.
 ///
 /// # Errors
-/// If the state can't be read.
+/// If the state cannot be read.
 pub fn is_taken_back(state: &dyn Read, brick: BrickId, store: StoreId) -> Result<bool, Error> {
-    let taken: TakenBack = load(state, keys::TAKEN_BACK)?.unwrap_or_default();
-    Ok(taken.get(&brick) == Some(&store))
+    let allowed: ForceAdmitted = load(state, keys::TAKEN_BACK)?.unwrap_or_default();
+    Ok(allowed.get(&brick) == Some(&store))
 }
 
-/// A brick whose disk was set back is to be let in with what that has. Not one that is alive: its next disk would be meant.
+/// Allows a brick's rolled-back disk to register. A live brick is rejected, because the permission would apply to a
+/// future rollback.
 pub fn take_back(txn: &mut Txn<'_>, brick: BrickId) -> Do<Option<BrickRefusal>> {
     let Some(info) = txn.map.bricks.get(&brick) else { return Ok(Some(BrickRefusal::Unknown)) };
     if info.alive {
         return Ok(Some(BrickRefusal::Alive));
     }
     let store = info.store;
-    let mut taken: TakenBack = txn.load(keys::TAKEN_BACK)?.unwrap_or_default();
-    taken.insert(brick, store);
-    txn.put(keys::TAKEN_BACK.to_vec(), &taken)?;
+    let mut allowed: ForceAdmitted = txn.load(keys::TAKEN_BACK)?.unwrap_or_default();
+    allowed.insert(brick, store);
+    txn.put(keys::TAKEN_BACK.to_vec(), &allowed)?;
     Ok(None)
 }
 
-/// A brick was let in: what was said of its disk before is over.
+/// Consumes the forced admission of a brick that has registered, if it has one, and deletes its old mark.
 pub fn let_in(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
-    let mut taken: TakenBack = txn.load(keys::TAKEN_BACK)?.unwrap_or_default();
-    if taken.remove(&brick).is_some() {
-        txn.put(keys::TAKEN_BACK.to_vec(), &taken)?;
+    let mut allowed: ForceAdmitted = txn.load(keys::TAKEN_BACK)?.unwrap_or_default();
+    if allowed.remove(&brick).is_some() {
+        txn.put(keys::TAKEN_BACK.to_vec(), &allowed)?;
         let mut known: Records = txn.load(keys::RECORDS)?.unwrap_or_default();
         known.remove(&brick);
         txn.put(keys::RECORDS.to_vec(), &known)?;
@@ -57,17 +60,17 @@ pub fn let_in(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
     Ok(())
 }
 
-/// What is noted.
+/// Reads the stored marks.
 ///
 /// # Errors
-/// If the state can't be read.
+/// If the state cannot be read.
 pub fn noted(state: &dyn Read) -> Result<Records, Error> {
     Ok(load(state, keys::RECORDS)?.unwrap_or_default())
 }
 
-/// Takes what was told into what is known.
-pub fn merge(known: &mut Records, told: &Records) {
-    for (brick, (store, records)) in told {
+/// Raises the known marks to the reported ones. The mark of another disk replaces the known one.
+pub fn merge(known: &mut Records, reported: &Records) {
+    for (brick, (store, records)) in reported {
         let entry = known.entry(*brick).or_insert((*store, 0));
         if entry.0 != *store {
             *entry = (*store, 0);
@@ -76,16 +79,16 @@ pub fn merge(known: &mut Records, told: &Records) {
     }
 }
 
-/// Notes what was told, of disks that are there.
-pub fn note(txn: &mut Txn<'_>, told: &Records) -> Do<()> {
+/// Stores the reported marks of the disks in the map.
+pub fn note(txn: &mut Txn<'_>, reported: &Records) -> Do<()> {
     let map = txn.map.clone();
-    let is_there =
+    let is_in_map =
         |brick: &BrickId, of: &(StoreId, u64)| map.bricks.get(brick).is_some_and(|info| info.store == of.0);
     let mut known: Records = txn.load(keys::RECORDS)?.unwrap_or_default();
-    let told: Records =
-        told.iter().filter(|(brick, of)| is_there(brick, of)).map(|(brick, of)| (*brick, *of)).collect();
-    merge(&mut known, &told);
-    known.retain(|brick, of| is_there(brick, of));
+    let reported: Records =
+        reported.iter().filter(|(brick, of)| is_in_map(brick, of)).map(|(brick, of)| (*brick, *of)).collect();
+    merge(&mut known, &reported);
+    known.retain(|brick, of| is_in_map(brick, of));
     txn.put(keys::RECORDS.to_vec(), &known)?;
     Ok(())
 }

@@ -12,27 +12,27 @@ use crate::error::Error;
 use crate::store::{Read, keys};
 use crate::txn::{Txn, load};
 
-/// Marks that are remembered: of so many maps.
+/// The number of maps whose fingerprints are kept.
 pub const MARKS: u64 = 1 << 14;
 
-/// Whether a state with this map comes after a map that somebody has seen. Of those that are older than the marks go back it does.
+/// Whether the state with this map descends from the map `seen`. A map older than the history counts as known.
 ///
 /// # Errors
-/// If the state can't be read.
-pub fn knows(state: &dyn Read, map: &ClusterMap, saw: MapMemory) -> Result<bool, Error> {
-    if saw.epoch > map.epoch {
+/// If the state cannot be read.
+pub fn knows(state: &dyn Read, map: &ClusterMap, seen: MapMemory) -> Result<bool, Error> {
+    if seen.epoch > map.epoch {
         return Ok(false);
     }
-    let ours: Option<MapMark> = load(state, &keys::mark(saw.epoch))?;
-    // A state of before there were marks has none of its own map either.
-    let ours = ours.or_else(|| (saw.epoch == map.epoch).then(|| MapMark::of(map)));
-    Ok(ours.is_none_or(|mark| mark == saw.mark))
+    let ours: Option<MapMark> = load(state, &keys::mark(seen.epoch))?;
+    // A state from before the history existed has no stored fingerprint of its current map.
+    let ours = ours.or_else(|| (seen.epoch == map.epoch).then(|| MapMark::of(map)));
+    Ok(ours.is_none_or(|fingerprint| fingerprint == seen.mark))
 }
 
-/// Remembers the mark of the map, and forgets an old one.
+/// Stores the fingerprint of the current map, and deletes the one that leaves the history.
 ///
 /// # Errors
-/// Never for a map; the encoder's signature allows it.
+/// If the encoder fails, which it never does for a fingerprint.
 pub fn note(txn: &mut Txn<'_>) -> Result<(), Error> {
     let map = txn.map.clone();
     txn.set(keys::mark(map.epoch), Some(crate::store::records::encode(&MapMark::of(&map))?));

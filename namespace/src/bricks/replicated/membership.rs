@@ -1,4 +1,5 @@
-//! Bricks come and go; what follows for their chains is the law of [`crate::bricks::chain`].
+//! Applies the addition, registration and death of bricks to the map. [`crate::bricks::chain`] has the rules for their
+//! chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,12 +27,12 @@ fn info(brick: &BrickRegistration) -> BrickInfo {
     }
 }
 
-/// Adds bricks, and makes chains of them; chains that exist are kept, and so are the tables that files were laid out by.
+/// Adds bricks and creates chains of them. Existing chains and tables stay.
 pub fn add(txn: &mut Txn<'_>, bricks: &[BrickRegistration]) -> Do<()> {
-    let mut wishes = desired_state::load(txn)?;
-    // A number that was given and is not in the map is that of a brick which was removed.
+    let mut desired = desired_state::load(txn)?;
+    // An allocated number that is not in the map belongs to a removed brick.
     let is_new =
-        |b: &&BrickRegistration| !txn.map.bricks.contains_key(&b.brick) && b.brick.0 >= wishes.next_brick;
+        |b: &&BrickRegistration| !txn.map.bricks.contains_key(&b.brick) && b.brick.0 >= desired.next_brick;
     let new: Vec<_> = bricks.iter().filter(is_new).collect();
     if new.is_empty() {
         return Ok(());
@@ -39,15 +40,15 @@ pub fn add(txn: &mut Txn<'_>, bricks: &[BrickRegistration]) -> Do<()> {
     let map = txn.change_map();
     for brick in new {
         map.bricks.insert(brick.brick, info(brick));
-        wishes.next_brick = wishes.next_brick.max(brick.brick.0.saturating_add(1));
+        desired.next_brick = desired.next_brick.max(brick.brick.0.saturating_add(1));
     }
-    desired_state::store(txn, &wishes)?;
+    desired_state::store(txn, &desired)?;
     let all: Vec<_> = txn.map.bricks.values().map(|b| (b.id, b.host.as_str())).collect();
     let groups = growth::of(&txn.map, &all);
     make_chains(txn, groups)
 }
 
-/// Makes the chains that are due, of bricks that are there, and has new files go to them as well.
+/// Creates the chains that are due on the live bricks, and adds them to the table for new files.
 pub fn grow(txn: &mut Txn<'_>) -> Do<()> {
     let due = growth::due(&txn.map, &desired_state::load(txn)?);
     make_chains(txn, due)
@@ -68,9 +69,9 @@ fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> Do<()> {
         let id = ChainId(map.chains.keys().next_back().map_or(1, |last| last.0 + 1));
         let members = group.iter().map(|b| Member { brick: *b, state: MemberState::Serving }).collect();
         let mut chain = Chain { id, epoch: ChainEpoch(1), members };
-        let is_away = |brick: &BrickId| !map.is_alive(*brick);
-        let away: Vec<BrickId> = group.into_iter().filter(is_away).collect();
-        chain::gone(&mut chain, &away);
+        let is_down = |brick: &BrickId| !map.is_alive(*brick);
+        let down: Vec<BrickId> = group.into_iter().filter(is_down).collect();
+        chain::gone(&mut chain, &down);
         map.chains.insert(id, chain);
         table.insert(id);
     }
@@ -78,7 +79,7 @@ fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> Do<()> {
     Ok(())
 }
 
-/// Has new files go to these chains.
+/// Directs new files to these chains.
 pub fn lay_out_by(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) -> Do<()> {
     let forms = forms(txn)?;
     let open = chains.iter().copied().filter(|chain| txn.map.chains.contains_key(chain)).collect();
@@ -90,24 +91,24 @@ pub fn lay_out_by(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) -> Do<()> {
     Ok(())
 }
 
-/// A brick has come up.
-pub fn register(txn: &mut Txn<'_>, brick: &BrickRegistration, stayed: &BTreeSet<BrickId>) -> Do<()> {
+/// Applies the registration of a brick.
+pub fn register(txn: &mut Txn<'_>, brick: &BrickRegistration, survivors: &BTreeSet<BrickId>) -> Do<()> {
     let id = brick.brick;
     let Some(before) = txn.map.bricks.get(&id).cloned() else {
-        // It may be about to be added. A number that was given and is not there was taken back.
+        // The brick may be about to be added. If its number is allocated already, it was removed.
         let removed = id.0 < desired_state::load(txn)?.next_brick;
         return Err(if removed { Status::Forbidden } else { Status::Busy }.into());
     };
     if before.alive && before == info(brick) {
         return Ok(());
     }
-    let is_other = before.store != StoreId([0; 16]) && before.store != brick.store;
-    if is_other {
+    let is_new_disk = before.store != StoreId([0; 16]) && before.store != brick.store;
+    if is_new_disk {
         may_take_the_place(txn, &txn.map, brick)?;
     }
     txn.change_map().bricks.insert(id, info(brick));
     high_water::let_in(txn, id)?;
-    if is_other {
+    if is_new_disk {
         let mut former: BTreeSet<StoreId> = txn.load(keys::FORMER_STORES)?.unwrap_or_default();
         former.insert(before.store);
         txn.put(keys::FORMER_STORES.to_vec(), &former)?;
@@ -124,35 +125,36 @@ pub fn register(txn: &mut Txn<'_>, brick: &BrickRegistration, stayed: &BTreeSet<
         admit(txn, id)?;
     } else if before.boot != brick.boot && before.boot != BootId(0) {
         for chain in txn.change_map().chains.values_mut() {
-            chain::restarted(chain, id, stayed);
+            chain::restarted(chain, id, survivors);
         }
     }
     grow(txn)
 }
 
-/// Refuses a disk that another one has taken the place of, or that is another brick's: it would serve what is long outdated, or
-/// what is not its. And one that would take the place of the only one with all data of a chain, unless that was given up for it.
+/// Checks that a disk may replace the brick's current one. A former disk would serve outdated data, and another brick's
+/// disk would serve the wrong data. A disk that has the only complete copy of a chain is replaced only if the
+/// administrator has accepted the loss.
 pub fn may_take_the_place(state: &dyn Read, map: &ClusterMap, brick: &BrickRegistration) -> Do<()> {
     let former: BTreeSet<StoreId> = load(state, keys::FORMER_STORES)?.unwrap_or_default();
-    let is_anothers = map.bricks.values().any(|b| b.id != brick.brick && b.store == brick.store);
-    if is_anothers || former.contains(&brick.store) {
+    let is_in_use = map.bricks.values().any(|b| b.id != brick.brick && b.store == brick.store);
+    if is_in_use || former.contains(&brick.store) {
         return Err(Status::OtherDisk.into());
     }
-    let given_up: GivenUp = load(state, keys::GIVEN_UP)?.unwrap_or_default();
-    let may_lose = given_up.get(&brick.brick) == Some(&brick.store);
-    if may_lose || only_there(map, brick.brick).is_empty() { Ok(()) } else { Err(Status::OnlyDisk.into()) }
+    let accepted: AcceptedLosses = load(state, keys::GIVEN_UP)?.unwrap_or_default();
+    let may_lose = accepted.get(&brick.brick) == Some(&brick.store);
+    if may_lose || sole_copies(map, brick.brick).is_empty() { Ok(()) } else { Err(Status::OnlyDisk.into()) }
 }
 
-/// For which new disk of a brick it was said that data may be lost.
-type GivenUp = BTreeMap<BrickId, StoreId>;
+/// For each brick, the new disk for which the administrator has accepted a loss of data.
+type AcceptedLosses = BTreeMap<BrickId, StoreId>;
 
-/// Chains of which nobody but the brick holds everything.
-fn only_there(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
+/// The chains of which only this brick has a complete copy.
+fn sole_copies(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
     map.chains.values().filter(|chain| chain::is_only_with_all(chain, brick)).map(|chain| chain.id).collect()
 }
 
-/// A new disk is to take the place of a brick's. Whether that loses data is judged again when it comes up, so only
-/// that it may is remembered.
+/// Announces a new disk for a brick. Only the permission to lose data is stored, because the registration checks again
+/// whether data would be lost.
 pub fn replace(
     txn: &mut Txn<'_>,
     brick: BrickId,
@@ -162,7 +164,7 @@ pub fn replace(
     if !txn.map.bricks.contains_key(&brick) {
         return Ok(Some(BrickRefusal::Unknown));
     }
-    let only = only_there(&txn.map, brick);
+    let only = sole_copies(&txn.map, brick);
     if !lose_data && !only.is_empty() {
         return Ok(Some(BrickRefusal::OnlyCopy(only)));
     }
@@ -170,9 +172,9 @@ pub fn replace(
     Ok(None)
 }
 
-/// Remembers for which disk of a brick data may be lost, if for any.
+/// Stores the new disk for which the brick may lose data, or with `None` deletes that permission.
 pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, store: Option<StoreId>) -> Do<()> {
-    let before: GivenUp = txn.load(keys::GIVEN_UP)?.unwrap_or_default();
+    let before: AcceptedLosses = txn.load(keys::GIVEN_UP)?.unwrap_or_default();
     let mut after = before.clone();
     match store {
         Some(store) => after.insert(brick, store),
@@ -181,7 +183,7 @@ pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, store: Option<StoreId>) -> Do<
     if after == before { Ok(()) } else { txn.put(keys::GIVEN_UP.to_vec(), &after) }
 }
 
-/// Lets a living brick back into its chains, once it owes no cuts.
+/// Readmits a live brick to its chains if it has no pending truncation.
 pub fn admit(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
     if is_coming_back(&txn.map, brick) && !txn.counters.owed.contains_key(&brick) {
         for chain in txn.change_map().chains.values_mut() {
@@ -191,7 +193,7 @@ pub fn admit(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
     Ok(())
 }
 
-/// Whether a brick lives, and is not back in its chains.
+/// Whether a brick is alive but not yet readmitted to its chains.
 pub fn is_coming_back(map: &ClusterMap, brick: BrickId) -> bool {
     map.is_alive(brick)
         && map
@@ -199,11 +201,11 @@ pub fn is_coming_back(map: &ClusterMap, brick: BrickId) -> bool {
             .any(|c| matches!(c.state_of(brick), Some(MemberState::Offline | MemberState::LastServing)))
 }
 
-/// Bricks are not heard any more, in the lives they were known in.
-pub fn dead(txn: &mut Txn<'_>, lives: &[Life]) -> Do<()> {
+/// Declares bricks dead. An incarnation that the map does not name is ignored.
+pub fn dead(txn: &mut Txn<'_>, incarnations: &[Life]) -> Do<()> {
     let is_known =
         |(brick, boot): &&Life| txn.map.bricks.get(brick).is_some_and(|b| b.alive && b.boot == *boot);
-    let dead: Vec<BrickId> = lives.iter().filter(is_known).map(|(brick, _)| *brick).collect();
+    let dead: Vec<BrickId> = incarnations.iter().filter(is_known).map(|(brick, _)| *brick).collect();
     if dead.is_empty() {
         return Ok(());
     }
@@ -216,22 +218,22 @@ pub fn dead(txn: &mut Txn<'_>, lives: &[Life]) -> Do<()> {
     for chain in map.chains.values_mut() {
         chain::gone(chain, &dead);
     }
-    // Whoever waits for its cuts waits no more.
+    // Requests stop waiting for the truncations of a dead brick.
     txn.effects.trimmed = true;
     Ok(())
 }
 
-/// A head can't reach a living member: one of them begins to leave the chains of that head.
+/// Makes one brick of a partitioned pair begin to leave the chains of the head.
 pub fn cut_off(txn: &mut Txn<'_>, verdict: Verdict) {
     change_chains(txn, |chain| chain::cut_off(chain, verdict.head, verdict.member, verdict.out));
 }
 
-/// A living brick can't be reached: it begins to leave the chains that others serve.
+/// Makes a live but unreachable brick begin to leave the chains that other replicas serve.
 pub fn step_back(txn: &mut Txn<'_>, brick: BrickId) {
     change_chains(txn, |chain| chain::steps_back(chain, brick));
 }
 
-/// Changes chains, and the map if any changed.
+/// Applies `change` to every chain. The map changes only if a chain does.
 fn change_chains(txn: &mut Txn<'_>, mut change: impl FnMut(&mut Chain) -> bool) {
     let mut after = txn.map.chains.clone();
     let mut changed = false;
@@ -243,7 +245,7 @@ fn change_chains(txn: &mut Txn<'_>, mut change: impl FnMut(&mut Chain) -> bool) 
     }
 }
 
-/// A member has been brought up to date.
+/// Records that a replica has finished its resync.
 pub fn sync_done(txn: &mut Txn<'_>, chain: ChainId, epoch: ChainEpoch, brick: BrickId) -> Do<()> {
     let mut after = txn.map.chains.get(&chain).ok_or(Status::WrongMember)?.clone();
     match chain::sync_done(&mut after, epoch, brick) {

@@ -1,14 +1,15 @@
-//! Chunks that have to go: recorded with the change that makes them superfluous, done by the
-//! bricks afterwards, for as long as it takes: those of files that are gone one by one, those of files that stay by all that live at once
-//! (see [`crate::reclaim::loops::truncation_rounds`]).
+//! The pending truncations. The command that makes chunks obsolete records a truncation, and the bricks complete it
+//! later, however long that takes. Each brick purges a deleted file independently. All live bricks truncate an existing
+//! file together (see [`crate::reclaim::loops::truncation_rounds`]).
 //!
-//! A brick that was dead when its chunks should have been cut owes that before it may be in
-//! a chain again: a later cut would take data that were synced to it meanwhile. So
-//! [`crate::bricks::replicated::membership`] lets it back in only when it owes nothing.
+//! A brick that was dead at a truncation must complete it before it rejoins a chain. A later truncation would delete
+//! data that the brick has resynced since. [`crate::bricks::replicated::membership`] therefore readmits only a brick
+//! without pending truncations.
 //!
-//! How much a file with holes has after a cut, only bricks know. They tell what they have freed, and that is taken off what the file counts:
-//! never more than that, so that a file that has lost all its data still says that it had some
-//! (`a_file_counts_what_bricks_have_left_of_it`). Where somebody may have written what was never told, the size alone counts.
+//! Only the bricks know how many bytes a sparse file occupies after a truncation. They report the bytes that they have
+//! freed, and the file's allocated bytes drop by no more than that. A file that has lost all its data therefore still
+//! shows that it had some (`a_file_counts_what_bricks_have_left_of_it`). If a client may have written data that it
+//! never reported, only the size determines the allocated bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,23 +25,23 @@ use crate::store::records::{Freeing, Inode, Trim};
 use crate::store::{Read, keys};
 use crate::txn::{Do, Txn, load};
 
-/// Where superfluous chunks may be.
+/// The bricks that may have obsolete chunks of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Targets {
-    /// Anywhere: somebody wrote without telling.
+    /// All bricks, because a client may have written data without reporting it.
     AllBricks,
-    /// Where the layout puts the bytes from here to there.
+    /// The bricks on which the layout places this range of bytes.
     Range(u64, u64),
 }
 
-/// The bricks meant by `targets`.
+/// Resolves `targets` to bricks.
 fn bricks_of(map: &ClusterMap, layout: &FileLayout, targets: Targets) -> BTreeSet<BrickId> {
     let Targets::Range(from, to) = targets else { return map.bricks.keys().copied().collect() };
     let chains = layout.chains_of(map, from..to).filter_map(|id| map.chains.get(&id));
-    chains.flat_map(|chain| chain.members.iter().map(|member| member.brick)).collect()
+    chains.flat_map(|chain| chain.members.iter().map(|replica| replica.brick)).collect()
 }
 
-/// Records that nothing of the file beyond `size` is to exist.
+/// Records a truncation of the file to `size`, if it may have chunks.
 pub fn record(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, size: u64, targets: Targets) -> Do<()> {
     if inode.kind != FileKind::File || !inode.written {
         return Ok(());
@@ -49,7 +50,7 @@ pub fn record(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, size: u64, targets: Ta
     owe(txn, ino, inode.layout.chunk_bytes, size, bricks)
 }
 
-/// Makes bricks owe it that nothing of the file beyond `size` is there.
+/// Adds a pending truncation of the file to `size` for each of these bricks.
 pub(crate) fn owe(
     txn: &mut Txn<'_>,
     ino: Ino,
@@ -58,32 +59,31 @@ pub(crate) fn owe(
     bricks: BTreeSet<BrickId>,
 ) -> Do<()> {
     let before: Option<Trim> = txn.load(&keys::trim(ino))?;
-    let mut owed = before.as_ref().map(|t| t.owed.clone()).unwrap_or_default();
-    // What a brick owes already stays owed: all it has beyond the smaller size is older.
-    for kept in owed.values_mut() {
-        *kept = (*kept).min(size);
+    let mut pending = before.as_ref().map(|t| t.owed.clone()).unwrap_or_default();
+    // An earlier pending truncation stays, with the smaller size: all of that brick's data beyond it is obsolete.
+    for pending_size in pending.values_mut() {
+        *pending_size = (*pending_size).min(size);
     }
     for brick in bricks {
-        owed.entry(brick).or_insert(size);
+        pending.entry(brick).or_insert(size);
     }
-    store(txn, ino, before, Trim { chunk_bytes, owed })?;
+    store(txn, ino, before, Trim { chunk_bytes, owed: pending })?;
     txn.effects.trims.push(ino);
     Ok(())
 }
 
-/// Whether living bricks owe cuts of a file.
+/// Whether a live brick has a pending truncation of the file.
 ///
 /// # Errors
 /// If the state cannot be read.
 pub fn is_under_way(state: &dyn Read, map: &ClusterMap, ino: Ino) -> Result<bool, Error> {
-    let Some(trim) = load::<Trim>(state, &keys::trim(ino))? else { return Ok(false) };
-    Ok(trim.owed.keys().any(|brick| map.is_alive(*brick)))
+    let Some(truncation) = load::<Trim>(state, &keys::trim(ino))? else { return Ok(false) };
+    Ok(truncation.owed.keys().any(|brick| map.is_alive(*brick)))
 }
 
-/// Bricks have cut what they owed. An acknowledgement of more than the least that stays now
-/// settles nothing.
+/// Applies the acknowledgements for deleted files. One whose size differs from the pending size has no effect.
 pub fn done(txn: &mut Txn<'_>, acks: &[TrimAck]) -> Do<()> {
-    let mut settled = BTreeSet::new();
+    let mut completed = BTreeSet::new();
     for ack in acks {
         let Some(before) = txn.load::<Trim>(&keys::trim(ack.ino))? else { continue };
         if before.owed.get(&ack.brick) != Some(&ack.size) {
@@ -92,49 +92,49 @@ pub fn done(txn: &mut Txn<'_>, acks: &[TrimAck]) -> Do<()> {
         let mut after = before.clone();
         after.owed.remove(&ack.brick);
         store(txn, ack.ino, Some(before), after)?;
-        settled.insert(ack.brick);
+        completed.insert(ack.brick);
     }
     txn.effects.trimmed = true;
-    for brick in settled {
+    for brick in completed {
         membership::admit(txn, brick)?;
     }
     Ok(())
 }
 
-/// Files that stay were cut, by the map of the acknowledgement. By another one there may be members that have what was cut, and may give
-/// it back: nothing is settled then.
+/// Applies the acknowledgements for existing files. One from another map has no effect, because a new replica may have
+/// the truncated data and copy it back.
 pub fn cuts_done(txn: &mut Txn<'_>, acks: &[CutAck]) -> Do<()> {
     let epoch = txn.map.epoch;
-    let mut settled = BTreeSet::new();
+    let mut completed = BTreeSet::new();
     for ack in acks.iter().filter(|ack| ack.map == epoch) {
         let Some(before) = txn.load::<Trim>(&keys::trim(ack.ino))? else { continue };
         let mut after = before.clone();
         for (brick, size) in &ack.bricks {
             if after.owed.get(brick) == Some(size) {
                 after.owed.remove(brick);
-                settled.insert(*brick);
+                completed.insert(*brick);
             }
         }
         store(txn, ack.ino, Some(before), after)?;
     }
     txn.effects.trimmed = true;
-    for brick in settled {
+    for brick in completed {
         membership::admit(txn, brick)?;
     }
     Ok(())
 }
 
-/// Bricks are to tell what the cut of a file frees that was just recorded.
-pub fn expect_freed(txn: &mut Txn<'_>, ino: Ino, cut: Freeing) -> Do<()> {
+/// Notes that the bricks will report the bytes freed by the truncation that was just recorded.
+pub fn expect_freed(txn: &mut Txn<'_>, ino: Ino, added: Freeing) -> Do<()> {
     if !is_under_way(txn, &txn.map, ino)? {
         return Ok(());
     }
     let before: Freeing = txn.load(&keys::freeing(ino))?.unwrap_or_default();
-    let (taken, most) = (before.taken.saturating_add(cut.taken), before.most.saturating_add(cut.most));
+    let (taken, most) = (before.taken.saturating_add(added.taken), before.most.saturating_add(added.most));
     txn.put(keys::freeing(ino), &Freeing { taken, most })
 }
 
-/// What bricks free of a file from now on has no say in what it counts.
+/// Makes further reports of freed bytes leave the file's allocated bytes unchanged.
 pub fn expect_nothing(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     let key = keys::freeing(ino);
     if txn.get(&key)?.is_some() {
@@ -143,7 +143,7 @@ pub fn expect_nothing(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     Ok(())
 }
 
-/// Bricks have freed so many bytes of a file, of one copy.
+/// Applies a report that the bricks have freed this many bytes in one copy of a file.
 pub fn count_freed(txn: &mut Txn<'_>, ino: Ino, bytes: u64) -> Do<()> {
     let Some(Freeing { taken, most }) = txn.load(&keys::freeing(ino))? else { return Ok(()) };
     if bytes > most {
@@ -160,14 +160,15 @@ pub fn count_freed(txn: &mut Txn<'_>, ino: Ino, bytes: u64) -> Do<()> {
     Ok(())
 }
 
-/// Who takes part in a chain, and is given what its head has.
-fn takes_part(chain: &Chain) -> BTreeSet<BrickId> {
+/// The replicas that take part in a chain and receive its head's data.
+fn active_replicas(chain: &Chain) -> BTreeSet<BrickId> {
     let is_up = |state| matches!(state, MemberState::Serving | MemberState::Syncing | MemberState::Leaving);
-    chain.members.iter().filter(|member| is_up(member.state)).map(|member| member.brick).collect()
+    chain.members.iter().filter(|replica| is_up(replica.state)).map(|replica| replica.brick).collect()
 }
 
-/// Chains have changed since `before`: who takes part in one from now on owes the cuts that those owe who did already, since it is given
-/// copies by them. Nobody was told yet that these are done, so nothing was written in their place.
+/// Passes pending truncations on to the replicas that became active since `before`, because they receive copies from
+/// replicas that have not truncated yet. No client has a reply to these truncations, so no new data lies in the
+/// truncated ranges.
 pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
     if txn.map.epoch == before.epoch || txn.counters.owed.is_empty() {
         return Ok(());
@@ -175,34 +176,34 @@ pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
     let mut joined: Vec<(ChainId, BTreeSet<BrickId>, BTreeSet<BrickId>)> = Vec::new();
     for chain in txn.map.chains.values() {
         let Some(old) = before.chains.get(&chain.id).filter(|old| old.epoch != chain.epoch) else { continue };
-        let were = takes_part(old);
-        let new: BTreeSet<BrickId> = takes_part(chain).difference(&were).copied().collect();
-        let owing: BTreeSet<BrickId> =
-            were.into_iter().filter(|brick| txn.counters.owed.contains_key(brick)).collect();
-        if !new.is_empty() && !owing.is_empty() {
-            joined.push((chain.id, owing, new));
+        let previous = active_replicas(old);
+        let new: BTreeSet<BrickId> = active_replicas(chain).difference(&previous).copied().collect();
+        let truncating: BTreeSet<BrickId> =
+            previous.into_iter().filter(|brick| txn.counters.owed.contains_key(brick)).collect();
+        if !new.is_empty() && !truncating.is_empty() {
+            joined.push((chain.id, truncating, new));
         }
     }
     if joined.is_empty() {
         return Ok(());
     }
     for (key, value) in txn.all(b"T")? {
-        let trim: Trim = crate::store::records::decode(&key, &value)?;
+        let truncation: Trim = crate::store::records::decode(&key, &value)?;
         let Some(ino) = keys::first(&key).map(Ino) else { continue };
-        // Of one that is gone nothing can come back.
+        // Copied chunks cannot bring a deleted file back.
         let Some(inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
         let Some(table) = txn.map.table(inode.layout.table).map(<[_]>::to_vec) else { continue };
-        for (_, owing, new) in joined.iter().filter(|(chain, ..)| table.contains(chain)) {
-            let least = owing.iter().filter_map(|brick| trim.owed.get(brick)).min();
+        for (_, truncating, new) in joined.iter().filter(|(chain, ..)| table.contains(chain)) {
+            let least = truncating.iter().filter_map(|brick| truncation.owed.get(brick)).min();
             if let Some(size) = least {
-                owe(txn, ino, trim.chunk_bytes, *size, new.clone())?;
+                owe(txn, ino, truncation.chunk_bytes, *size, new.clone())?;
             }
         }
     }
     Ok(())
 }
 
-/// The brick's disk was replaced: it has nothing to cut.
+/// Deletes the pending truncations of a brick whose disk was replaced or removed.
 pub fn forget_brick(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
     for (key, value) in txn.all(b"T")? {
         let before: Trim = crate::store::records::decode(&key, &value)?;
@@ -218,9 +219,10 @@ pub fn forget_brick(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
     Ok(())
 }
 
-/// By a map with other bricks and chains than cuts were recorded by: of a file that ends where they cut, all bricks owe it anew,
-/// since what lies behind that is of no use wherever it is. Of one that has grown again only those owed it that were not in its
-/// chains; they have been brought up to date since, or will be.
+/// Records the pending truncations again after the adoption of a map with other bricks and chains. If a file still ends
+/// at the truncated size, all bricks must truncate it, because data beyond that size is obsolete everywhere. If it has
+/// grown, the truncation is dropped. It was pending only on bricks outside the file's chains, and those have been or
+/// will be resynced.
 pub fn renew(txn: &mut Txn<'_>) -> Do<()> {
     let all: BTreeSet<BrickId> = txn.map.bricks.keys().copied().collect();
     for (key, value) in txn.all(b"T")? {
@@ -244,7 +246,7 @@ pub fn renew(txn: &mut Txn<'_>) -> Do<()> {
     Ok(())
 }
 
-/// Writes a trim, or deletes it when nobody owes anything, and keeps count.
+/// Writes a pending truncation, or deletes it if it names no brick, and updates the counters.
 fn store(txn: &mut Txn<'_>, ino: Ino, before: Option<Trim>, after: Trim) -> Do<()> {
     let empty = BTreeMap::new();
     let old = before.as_ref().map_or(&empty, |t| &t.owed);

@@ -17,29 +17,29 @@ use crate::command::Op;
 use crate::sync::lock;
 
 impl Bricks {
-    /// A brick is alive.
+    /// Handles a heartbeat.
     pub(crate) async fn heartbeat(
         &self,
         brick: BrickId,
         boot: BootId,
-        (has, mark): (MapEpoch, Option<MapMark>),
+        (map_epoch, mark): (MapEpoch, Option<MapMark>),
         report: BrickReport,
         connection: Weak<Peer>,
     ) -> Result<ClusterReply, Status> {
         let map = self.ctx.map();
-        // One that has no map in this life speaks when it comes up.
-        let behind = match mark {
-            Some(mark) => self.heard_of(brick, None, Some(MapMemory { epoch: has, mark }))?.is_some(),
+        // An incarnation without a map reports its last map when it registers.
+        let is_rolled_back = match mark {
+            Some(mark) => self.heard_of(brick, None, Some(MapMemory { epoch: map_epoch, mark }))?.is_some(),
             None => self.ctx.is_behind(),
         };
-        if behind {
+        if is_rolled_back {
             return Err(Status::NamespaceBehind);
         }
         let fence = Duration::from_millis(u64::from(report.fence_after_ms));
         if fence >= self.ctx.config.brick_dead_after {
             tracing::error!(
                 %brick, fence_ms = report.fence_after_ms, dead_ms = self.ctx.config.brick_dead_after.as_millis() as u64,
-                "a brick would serve for longer than it takes to be declared dead; its heartbeats are refused"
+                "a brick's fence timeout is not shorter than the time until it is declared dead; rejecting its heartbeats"
             );
             return Err(Status::Forbidden);
         }
@@ -50,27 +50,27 @@ impl Bricks {
         let known = known.is_some();
         if let Some(why) = &report.failed {
             if known {
-                tracing::error!(%brick, why, "a brick says that it can serve no more; others take over");
+                tracing::error!(%brick, why, "a brick reports that it can no longer serve; other replicas take over");
                 self.ctx.metrics.brick_died();
                 self.ctx.propose(Op::BrickDead { brick, boot }).await?;
             }
-            // What is told of a directory that is not served is no news of a brick that is served elsewhere.
+            // A failure report from another directory must not replace the report of the live brick with that number.
             if known || !self.ctx.map().is_alive(brick) {
                 lock(&self.leader.heartbeats).failed(brick, report);
             }
             return Ok(ClusterReply::Heartbeat { map: self.ctx.map().epoch, register: false });
         }
         if known {
-            let mut bricks = lock(&self.leader.heartbeats);
-            if bricks.is_condemned(brick, boot) {
-                // It registers again when the map says that it is dead.
+            let mut heartbeats = lock(&self.leader.heartbeats);
+            if heartbeats.is_condemned(brick, boot) {
+                // The brick registers again when the map shows it as dead.
                 return Err(Status::Busy);
             }
-            bricks.heard(brick, boot, has, report, Instant::now());
-            bricks.came_over(brick, connection);
-            drop(bricks);
+            heartbeats.heard(brick, boot, map_epoch, report, Instant::now());
+            heartbeats.came_over(brick, connection);
+            drop(heartbeats);
             self.leader.heartbeat_events.send_modify(|n| *n += 1);
-            if has >= map.epoch
+            if map_epoch >= map.epoch
                 && map.chains_of(brick).any(|c| c.state_of(brick) == Some(MemberState::Leaving))
             {
                 self.leader.replica_informed.notify_one();
@@ -80,32 +80,32 @@ impl Bricks {
         Ok(ClusterReply::Heartbeat { map: map.epoch, register: true })
     }
 
-    /// A brick stops in good order.
+    /// Handles the clean shutdown of a brick.
     pub(crate) async fn farewell(&self, brick: BrickId, boot: BootId) -> Result<ClusterReply, Status> {
         self.note_reached().await;
         self.ctx.propose(Op::BrickDead { brick, boot }).await?;
-        tracing::info!(%brick, "a brick has said goodbye");
+        tracing::info!(%brick, "a brick has shut down");
         Ok(ClusterReply::Done)
     }
 
-    /// Notes how far the disks of bricks have come, where that is not noted.
+    /// Stores the high-water marks that have advanced.
     pub(crate) async fn note_reached(&self) {
-        let noted = match noted(&*self.ctx.db) {
-            Ok(noted) => noted,
+        let stored = match noted(&*self.ctx.db) {
+            Ok(stored) => stored,
             Err(error) => {
                 self.ctx.failed(&error);
                 return;
             }
         };
-        let news = lock(&self.leader.high_water).news(&self.ctx.map(), &noted);
-        if !news.is_empty()
-            && let Err(status) = self.ctx.propose(Op::NoteRecords(news)).await
+        let unstored = lock(&self.leader.high_water).news(&self.ctx.map(), &stored);
+        if !unstored.is_empty()
+            && let Err(status) = self.ctx.propose(Op::NoteRecords(unstored)).await
         {
-            tracing::debug!(%status, "could not note how far disks have come; trying again");
+            tracing::debug!(%status, "could not store the high-water marks of bricks; retrying");
         }
     }
 
-    /// What a brick holds of its chains.
+    /// Records the bytes that a brick holds of each chain.
     pub(crate) fn holdings(&self, brick: BrickId, boot: BootId, bytes: Vec<(ChainId, u64)>) -> ClusterReply {
         if self.ctx.map().bricks.get(&brick).is_some_and(|b| b.alive && b.boot == boot) {
             lock(&self.leader.heartbeats).holds(brick, bytes);
@@ -113,7 +113,7 @@ impl Bricks {
         ClusterReply::Done
     }
 
-    /// A member has been brought up to date.
+    /// Handles a head's report that a replica has finished its resync.
     pub(crate) async fn sync_done(
         &self,
         chain: ChainId,
@@ -124,7 +124,7 @@ impl Bricks {
             lock(&self.leader.partitions).reached(head, brick);
         }
         self.ctx.propose(Op::SyncDone { chain, epoch, brick }).await?;
-        tracing::info!(%chain, %brick, "a member of a chain is up to date");
+        tracing::info!(%chain, %brick, "a replica has finished its resync");
         Ok(self.ctx.map_reply())
     }
 }

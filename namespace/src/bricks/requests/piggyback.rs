@@ -1,9 +1,9 @@
-//! Calls to bricks that somebody waits for: at their address, and where that does not answer with their heartbeats
+//! Sends urgent requests to bricks: directly, and in heartbeat replies if the brick does not answer at its address
 //! ([`crate::bricks::leader::piggyback`]).
 //!
-//! 1. A call may be carried out twice, and both ways: only what may be repeated is asked like this.
-//! 2. A brick that can be reached again is asked there again at once, not when an earlier attempt is over
-//!    (`tests`: `a_namespace_that_is_let_out_nowhere_cuts_files`).
+//! 1. A request may run twice, once on each path, so it must be idempotent.
+//! 2. The leader uses a brick's address again as soon as it is reachable, and does not wait for an earlier attempt to
+//!    end (`a_namespace_that_is_let_out_nowhere_cuts_files`).
 
 use std::time::Duration;
 
@@ -20,18 +20,18 @@ use crate::bricks::Bricks;
 use crate::bricks::leader::piggyback::Answer;
 use crate::sync::lock;
 
-/// A brick that has not answered for so long may be one that this service can't reach.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// And one of which nothing is heard with its heartbeats either for so long is asked for a sign of life.
-const DOUBTED_AFTER: Duration = Duration::from_secs(2);
-/// Pause before it is asked again.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The leader also piggybacks a request that has no reply after this time.
+const PIGGYBACK_AFTER: Duration = Duration::from_secs(1);
+/// A brick that has replied on neither path after this time becomes a suspect.
+const SUSPECT_AFTER: Duration = Duration::from_secs(2);
+/// The pause before a retry.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Bricks {
-    /// Asks a living brick something that does no harm when it is done twice.
+    /// Sends an idempotent request to a live brick.
     ///
     /// # Errors
-    /// What it said last, or the net, when nothing came of it until `deadline`.
+    /// The last error of the brick or the network, if it is permanent or `deadline` has come.
     pub(crate) async fn ask_brick(
         &self,
         brick: &BrickInfo,
@@ -39,24 +39,25 @@ impl Bricks {
         request: BrickRequest,
         deadline: Instant,
     ) -> Result<BrickReply, CallError> {
-        let errand = async {
+        let piggybacked = async {
             if !lock(&self.leader.piggyback).is_only_so(brick.id) {
-                sleep(PATIENCE).await;
+                sleep(PIGGYBACK_AFTER).await;
             }
             loop {
                 let answer = lock(&self.leader.piggyback).leave(brick.id, request.clone());
                 match answer.await {
                     Ok(Ok(reply)) => break reply,
-                    Ok(Err(status)) if status.advice() != Advice::GiveUp => sleep(PAUSE).await,
-                    // What it says at its address counts, or this service does not lead any more.
+                    Ok(Err(status)) if status.advice() != Advice::GiveUp => sleep(RETRY_PAUSE).await,
+                    // The direct request reports a permanent error. A closed channel means that this server no longer
+                    // leads.
                     Ok(Err(_)) | Err(_) => std::future::pending().await,
                 }
             }
         };
-        let doubt = async {
-            sleep(DOUBTED_AFTER).await;
+        let suspicion = async {
+            sleep(SUSPECT_AFTER).await;
             if !lock(&self.leader.piggyback).is_only_so(brick.id) {
-                // A program may wait for it, as it does for a brick that it can't reach itself.
+                // A program may be waiting for this brick, as it does for one that its client cannot reach.
                 self.doubt((brick.id, brick.boot));
             }
             std::future::pending().await
@@ -64,55 +65,57 @@ impl Bricks {
         let call = BrickCall { brick: brick.id, map, request: request.clone() };
         tokio::select! {
             biased;
-            answer = self.ask_there(brick, call, deadline) => answer,
-            reply = errand => Ok(reply),
-            never = doubt => never,
+            answer = self.request_directly(brick, call, deadline) => answer,
+            reply = piggybacked => Ok(reply),
+            never = suspicion => never,
         }
     }
 
-    /// Asks a brick at its address until it does it, or says that it never will.
-    async fn ask_there(
+    /// Sends the request to the brick's address until it succeeds, fails permanently or times out.
+    async fn request_directly(
         &self,
         brick: &BrickInfo,
         mut call: BrickCall,
         deadline: Instant,
     ) -> Result<BrickReply, CallError> {
         loop {
-            let asked =
+            let result =
                 self.ctx.net.request::<BrickProtocol>(&brick.endpoint, &call, Bytes::new(), deadline).await;
-            if !matches!(asked, Err(CallError::Net(_))) && lock(&self.leader.piggyback).reached(brick.id) {
+            if !matches!(result, Err(CallError::Net(_))) && lock(&self.leader.piggyback).reached(brick.id) {
                 tracing::info!(brick = %brick.id, "a brick answers at its address again");
             }
-            match asked {
+            match result {
                 Ok((reply, _)) => return Ok(reply),
-                Err(error) if error.advice() == Advice::GiveUp || Instant::now() + PAUSE >= deadline => {
+                Err(error)
+                    if error.advice() == Advice::GiveUp || Instant::now() + RETRY_PAUSE >= deadline =>
+                {
                     return Err(error);
                 }
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(RETRY_PAUSE).await,
             }
-            // What is asked by an earlier map than the brick has may be refused.
+            // The brick may reject a request with an older map than its own.
             call.map = call.map.max(self.ctx.map().epoch);
         }
     }
 
-    /// The answer to a heartbeat of a brick that lives, with what it is to do.
+    /// The reply to a live brick's heartbeat, with its piggybacked requests.
     pub(super) fn beaten(&self, brick: BrickId, boot: BootId, map: MapEpoch) -> ClusterReply {
-        let mut errands = lock(&self.leader.piggyback);
-        if errands.heard(brick, boot) {
+        let mut queue = lock(&self.leader.piggyback);
+        if queue.heard(brick, boot) {
             tracing::warn!(
                 %brick,
-                "a brick is heard and can't be reached from here: it is asked by its heartbeats, and would not be let in again; look at \
-                 the firewalls between the two machines"
+                "a brick sends heartbeats but is unreachable from this server; requests travel in heartbeat \
+                 replies, and the brick would not be readmitted; check the firewalls between the two hosts"
             );
         }
-        match errands.take(brick) {
+        match queue.take(brick) {
             calls if calls.is_empty() => ClusterReply::Heartbeat { map, register: false },
             calls => ClusterReply::Errands { map, calls },
         }
     }
 
-    /// A brick tells what came of something that it was asked with a heartbeat. Nobody waits for the answer to that, so there is time to
-    /// see whether its address answers.
+    /// Handles the result of a piggybacked request. The brick does not wait for this reply, so there is time to probe
+    /// its address.
     pub(crate) async fn carried(&self, number: u64, answer: Answer) -> Result<ClusterReply, Status> {
         let Some(brick) = lock(&self.leader.piggyback).carried(number, answer) else {
             return Ok(ClusterReply::Done);

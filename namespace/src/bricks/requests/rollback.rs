@@ -15,63 +15,69 @@ use crate::config::MAP_WAIT_MS;
 use crate::sync::lock;
 
 impl Bricks {
-    /// A brick says which map it saw last. An answer if it can't be let in now.
+    /// Checks the last map that a brick has seen. Returns the reply for the brick if the state is rolled back.
     pub(super) fn heard_of(
         &self,
         brick: BrickId,
         store: Option<StoreId>,
-        saw: Option<MapMemory>,
+        seen: Option<MapMemory>,
     ) -> Result<Option<ClusterReply>, Status> {
         let map = self.ctx.map();
-        let known = saw.map_or(Ok(true), |saw| map_history::knows(&*self.ctx.db, &map, saw));
+        let known = seen.map_or(Ok(true), |seen| map_history::knows(&*self.ctx.db, &map, seen));
         let known = known.map_err(|error| self.ctx.failed(&error))?;
-        Ok(self.says(brick, store, saw.map(|saw| saw.epoch), known).then(|| {
-            let tell_map = saw.is_some_and(|saw| lock(&self.leader.seen_maps).wants(saw.epoch));
+        Ok(self.record_seen_map(brick, store, seen.map(|seen| seen.epoch), known).then(|| {
+            let tell_map = seen.is_some_and(|seen| lock(&self.leader.seen_maps).wants(seen.epoch));
             ClusterReply::Behind { tell_map }
         }))
     }
 
-    /// The same, judged. Whether the state is behind.
-    fn says(&self, brick: BrickId, store: Option<StoreId>, saw: Option<MapEpoch>, known: bool) -> bool {
-        let mut claims = lock(&self.leader.seen_maps);
-        let is_newest = claims.says(brick, store, saw, known);
-        self.ctx.set_rolled_back(claims.is_behind());
+    /// Records a brick's report, and returns whether the state is rolled back.
+    fn record_seen_map(
+        &self,
+        brick: BrickId,
+        store: Option<StoreId>,
+        seen: Option<MapEpoch>,
+        known: bool,
+    ) -> bool {
+        let mut seen_maps = lock(&self.leader.seen_maps);
+        let is_newest = seen_maps.says(brick, store, seen, known);
+        self.ctx.set_rolled_back(seen_maps.is_behind());
         if is_newest {
             tracing::error!(
-                %brick, saw = saw.map_or(0, |epoch| epoch.0), here = self.ctx.map().epoch.0,
-                "a brick has seen a map that this state does not know: it was set back; nothing is done by it until the bricks have \
-                 said what they know"
+                %brick, seen = seen.map_or(0, |epoch| epoch.0), here = self.ctx.map().epoch.0,
+                "a brick has seen a map that this state does not know; the namespace was rolled back and makes \
+                 no changes until the bricks have reported their maps"
             );
         }
-        claims.is_behind()
+        seen_maps.is_behind()
     }
 
-    /// The map after the one a brick has.
+    /// Waits up to `wait_ms` for a map newer than the brick's, and returns the changes.
     pub(crate) async fn next_map(
         &self,
         brick: BrickId,
-        saw: MapMemory,
+        seen: MapMemory,
         wait_ms: u32,
     ) -> Result<ClusterReply, Status> {
-        if let Some(behind) = self.heard_of(brick, None, Some(saw))? {
-            return Ok(behind);
+        if let Some(reply) = self.heard_of(brick, None, Some(seen))? {
+            return Ok(reply);
         }
         let wait = Duration::from_millis(u64::from(wait_ms.min(MAP_WAIT_MS)));
         let mut map = self.ctx.maps.subscribe();
         tokio::select! {
-            _ = timeout_at(Instant::now() + wait, map.wait_for(|m| m.epoch > saw.epoch)) => {}
+            _ = timeout_at(Instant::now() + wait, map.wait_for(|m| m.epoch > seen.epoch)) => {}
             () = self.ctx.stopped() => {}
         }
-        Ok(self.ctx.map_since(saw.epoch))
+        Ok(self.ctx.map_since(seen.epoch))
     }
 
-    /// A brick tells the map it saw.
+    /// Handles the unknown map that a brick sends after a rollback.
     pub(crate) fn tells(&self, map: ClusterMap) -> Result<ClusterReply, Status> {
         if map.cluster != self.ctx.map().cluster || map.verify().is_err() {
             return Err(Status::Malformed);
         }
-        let mut claims = lock(&self.leader.seen_maps);
-        claims.tells(map);
-        Ok(if claims.is_behind() { ClusterReply::Behind { tell_map: false } } else { ClusterReply::Done })
+        let mut seen_maps = lock(&self.leader.seen_maps);
+        seen_maps.tells(map);
+        Ok(if seen_maps.is_behind() { ClusterReply::Behind { tell_map: false } } else { ClusterReply::Done })
     }
 }

@@ -21,23 +21,23 @@ impl Bricks {
         sessions: Vec<SessionStatus>,
         lost_inodes: Vec<(Ino, Ino)>,
     ) -> Result<ClusterStatus, Error> {
-        let ((map, wishes), now) = (self.map_and_wishes()?, Instant::now());
-        let facts = self.facts(&map, &wishes)?;
-        let stuck = plan(&map, &wishes, &facts).stuck;
+        let ((map, desired), now) = (self.map_and_wishes()?, Instant::now());
+        let facts = self.facts(&map, &desired)?;
+        let stuck = plan(&map, &desired, &facts).stuck;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let bricks = lock(&self.leader.heartbeats);
-        let apart = lock(&self.leader.partitions).pairs(now);
-        let missed = bricks.missed(&map);
-        let irreplaceable = hindrances(&map, &wishes, &facts, &missed);
-        let held = |brick: &BrickId| bricks.held(&map, *brick, now).map(|left| (*brick, ms(left)));
+        let heartbeats = lock(&self.leader.heartbeats);
+        let partitions = lock(&self.leader.partitions).pairs(now);
+        let down = heartbeats.missed(&map);
+        let irreplaceable = hindrances(&map, &desired, &facts, &down);
+        let quarantine = |brick: &BrickId| heartbeats.held(&map, *brick, now).map(|left| (*brick, ms(left)));
         Ok(ClusterStatus {
             map: map.as_ref().clone(),
-            bricks: bricks.reports(),
-            wishes,
+            bricks: heartbeats.reports(),
+            wishes: desired,
             stuck,
             irreplaceable,
-            missed_ms: missed.into_iter().map(|(b, at)| (b, ms(now.saturating_duration_since(at)))).collect(),
-            apart_ms: apart
+            missed_ms: down.into_iter().map(|(b, at)| (b, ms(now.saturating_duration_since(at)))).collect(),
+            apart_ms: partitions
                 .into_iter()
                 .map(|(pair, at)| (pair, ms(now.saturating_duration_since(at))))
                 .collect(),
@@ -46,11 +46,11 @@ impl Bricks {
                 .into_iter()
                 .map(|((brick, _), at)| (brick, ms(now.saturating_duration_since(at))))
                 .collect(),
-            held_ms: map.bricks.values().filter(|b| !b.alive).filter_map(|b| held(&b.id)).collect(),
+            held_ms: map.bricks.values().filter(|b| !b.alive).filter_map(|b| quarantine(&b.id)).collect(),
             refused: lock(&self.leader.rejections).lately(now),
             behind: lock(&self.leader.seen_maps).behind(),
             lost_inodes,
-            unheard: bricks.unheard(&map),
+            unheard: heartbeats.unheard(&map),
             members: self.ctx.members(),
             damage: self.ctx.store_failure.get().cloned(),
             sessions,

@@ -14,26 +14,26 @@ impl Bricks {
         drop(self.leader.quiesce.read().await);
     }
 
-    /// Waits until no living brick owes cuts of `ino`. Those that are dead do it before they
-    /// are in a chain again.
+    /// Waits until no live brick has a pending truncation of `ino`. Dead bricks complete theirs before they rejoin a
+    /// chain.
     ///
     /// # Errors
-    /// "Busy" if that takes too long, or the service stops: the same call may be made again.
+    /// [`Status::Busy`] at the timeout or when the server stops. The client may repeat the request.
     pub(crate) async fn wait_for_trims(&self, ino: Ino) -> Result<(), Status> {
         let deadline = Instant::now() + self.ctx.config.trim_wait;
-        let mut trimmed = self.leader.truncation_progress.subscribe();
-        let mut next_asking = Instant::now();
+        let mut progress = self.leader.truncation_progress.subscribe();
+        let mut next_enqueue = Instant::now();
         loop {
-            trimmed.borrow_and_update();
-            if !self.is_being_cut(ino)? {
+            progress.borrow_and_update();
+            if !self.is_truncating(ino)? {
                 return Ok(());
             }
-            // It may lie in the backlog of a brick that is coming back, or be put there by a new map.
-            if Instant::now() >= next_asking && self.leader.truncation_queue.try_send(ino).is_ok() {
-                next_asking = Instant::now() + ASK_FOR_CUT;
+            // The file may be in the backlog of a rejoining brick, or a new map may put it there.
+            if Instant::now() >= next_enqueue && self.leader.truncation_queue.try_send(ino).is_ok() {
+                next_enqueue = Instant::now() + ASK_FOR_CUT;
             }
             tokio::select! {
-                changed = timeout_at(deadline, trimmed.changed()) => match changed {
+                changed = timeout_at(deadline, progress.changed()) => match changed {
                     Ok(Ok(())) => {}
                     _ => return Err(Status::Busy),
                 },
@@ -42,8 +42,8 @@ impl Bricks {
         }
     }
 
-    /// Whether living bricks owe cuts of a file.
-    fn is_being_cut(&self, ino: Ino) -> Result<bool, Status> {
+    /// Whether a live brick has a pending truncation of the file.
+    fn is_truncating(&self, ino: Ino) -> Result<bool, Status> {
         truncations::is_under_way(&*self.ctx.db, &self.ctx.map(), ino)
             .map_err(|error| self.ctx.failed(&error))
     }

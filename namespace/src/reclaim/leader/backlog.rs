@@ -1,8 +1,9 @@
-//! Files whose cuts bricks have missed, and that nobody waits for: what [`crate::reclaim::loops::truncations`] works off while those come back.
+//! The files whose truncations only rejoining bricks have missed, and for which no request waits.
+//! [`crate::reclaim::loops::truncations`] works through them in batches.
 //!
-//! 1. A batch is owed by the same bricks throughout, and fits a call. Bricks take turns, so that none waits for all of another's
-//!    (`bricks_take_turns`).
-//! 2. No more than [`TRIM_QUEUE`] are kept: the state has them all.
+//! 1. All files of a batch are pending on the same bricks, and a batch fits in one request. The sets of bricks take
+//!    turns, so that none waits for the whole backlog of another (`bricks_take_turns`).
+//! 2. The backlog holds at most [`TRIM_QUEUE`] files. The replicated state has all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -12,29 +13,29 @@ use wire::id::{BrickId, Ino};
 
 use crate::config::TRIM_QUEUE;
 
-/// See the module's head.
+/// The files that wait for a batch.
 #[derive(Debug, Default)]
 pub struct Backlog {
-    /// By who has missed them. None of the sets is empty.
+    /// The files, grouped by the bricks that have missed their truncation. No set is empty.
     files: BTreeMap<Vec<BrickId>, BTreeSet<Ino>>,
     len: usize,
     last_turn: Vec<BrickId>,
 }
 
 impl Backlog {
-    /// Whether it takes no more.
+    /// Whether the backlog accepts no more files.
     pub fn is_full(&self) -> bool {
         self.len >= TRIM_QUEUE
     }
 
-    /// Notes a file, if there is room.
+    /// Adds a file, unless the backlog is full.
     pub fn add(&mut self, ino: Ino, missed_by: Vec<BrickId>) {
         if !self.is_full() {
             self.len += usize::from(self.files.entry(missed_by).or_default().insert(ino));
         }
     }
 
-    /// Takes the next batch out: who has missed it, and its files.
+    /// Takes the next batch: the bricks that have missed it, and its files.
     pub fn take(&mut self) -> Option<(Vec<BrickId>, Vec<Ino>)> {
         let later = self.files.range::<Vec<_>, _>((Excluded(&self.last_turn), Unbounded));
         self.last_turn = later.chain(&self.files).next()?.0.clone();

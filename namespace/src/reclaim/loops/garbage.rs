@@ -1,14 +1,14 @@
-//! Looks on the bricks for chunks of no use, those of files that are gone or that end before
-//! them, and has them cut. There should be none: removing and shortening files cuts chunks by
-//! itself. This is for what slips through in crashes, so that nothing leaks space for good.
+//! Searches the bricks for garbage chunks, whose files are deleted or end before them, and records their truncation.
+//! There should be none, because deletion and truncation remove chunks themselves. This loop catches the chunks that
+//! crashes leave behind, so that no space leaks permanently.
 //!
-//! Period: when all bricks have come up after a start, and again after `sweep`, twice that and
-//! so on up to `collect`; a brick that comes up begins that anew. Budget: one brick, and
-//! [`COLLECT_PAGE`] of its chunks, at a time; two bytes of its link for each file.
+//! The first pass runs when all bricks have reported after a start. The pause then doubles from `sweep` up to
+//! `collect`, and starts over when a brick registers. A pass lists one brick and [`COLLECT_PAGE`] chunks at a time, and
+//! transfers about two bytes for each file.
 //!
-//! 1. A chunk counts only if a brick had it after the state said that it is of no use; and what
-//!    is proposed is judged again when it is applied. So a file made, opened or being cut
-//!    meanwhile is left alone (`collecting_leaves_what_is_of_use`).
+//! 1. A chunk is garbage only if the brick still has it after the state showed it to be obsolete, and the state machine
+//!    checks it again. A file that is created, opened or truncated meanwhile is not affected
+//!    (`collecting_leaves_what_is_of_use`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,13 +33,13 @@ use crate::store::keys;
 use crate::store::records::Counters;
 use crate::txn::load;
 
-/// A brick's list, page by page.
+/// One page of a brick's list of chunks.
 struct Page {
     chunks: Vec<ChunkKey>,
     end: bool,
 }
 
-/// Runs until told to stop.
+/// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
     let mut map = reclaim.ctx.maps.subscribe();
     tokio::select! {
@@ -47,7 +47,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
         () = all_up(&reclaim.bricks) => {}
     }
     let mut pause = reclaim.ctx.config.sweep;
-    let mut lives = lives(&map.borrow_and_update());
+    let mut incarnations = incarnations(&map.borrow_and_update());
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -56,7 +56,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
         tokio::select! {
             () = stopped(&mut stop) => return,
             () = sleep(pause) => pause = (pause * 2).min(reclaim.ctx.config.collect),
-            () = comes_up(&mut map, &mut lives) => {
+            () = new_incarnation(&mut map, &mut incarnations) => {
                 pause = reclaim.ctx.config.sweep;
                 tokio::select! {
                     () = stopped(&mut stop) => return,
@@ -67,22 +67,25 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
     }
 }
 
-/// Bricks that live, and in which life.
-fn lives(map: &ClusterMap) -> BTreeSet<(BrickId, BootId)> {
+/// The incarnations of the live bricks.
+fn incarnations(map: &ClusterMap) -> BTreeSet<(BrickId, BootId)> {
     map.bricks.values().filter(|b| b.alive).map(|b| (b.id, b.boot)).collect()
 }
 
-/// Returns when a brick has begun a life that is not among those known.
-async fn comes_up(map: &mut watch::Receiver<Arc<ClusterMap>>, known: &mut BTreeSet<(BrickId, BootId)>) {
+/// Returns when the map has a live incarnation that is not in `known`.
+async fn new_incarnation(
+    map: &mut watch::Receiver<Arc<ClusterMap>>,
+    known: &mut BTreeSet<(BrickId, BootId)>,
+) {
     while map.changed().await.is_ok() {
-        let before = std::mem::replace(known, lives(&map.borrow_and_update()));
+        let before = std::mem::replace(known, incarnations(&map.borrow_and_update()));
         if known.difference(&before).next().is_some() {
             return;
         }
     }
 }
 
-/// Looks at all bricks once.
+/// Searches all live bricks once.
 async fn pass(reclaim: &Arc<Reclaim>) {
     if reclaim.ctx.is_behind() {
         return;
@@ -90,8 +93,8 @@ async fn pass(reclaim: &Arc<Reclaim>) {
     let mut files = 0;
     let map = reclaim.ctx.map();
     for brick in map.bricks.values().filter(|b| b.alive) {
-        match one(reclaim, brick.id).await {
-            Ok(some) => files += some,
+        match collect_brick(reclaim, brick.id).await {
+            Ok(count) => files += count,
             Err(error) => {
                 reclaim.ctx.failed(&error);
             }
@@ -99,25 +102,25 @@ async fn pass(reclaim: &Arc<Reclaim>) {
     }
     if files > 0 {
         reclaim.ctx.metrics.collect(files);
-        info!(files, "found chunks of no use on bricks; they are cut");
+        info!(files, "found garbage chunks on bricks; deleting them");
     }
 }
 
-/// Looks at all chunks of a brick. Returns how many files are cut for it.
-async fn one(reclaim: &Arc<Reclaim>, brick: BrickId) -> Result<u64, Error> {
+/// Searches all chunks of a brick. Returns the number of files for which it recorded a truncation.
+async fn collect_brick(reclaim: &Arc<Reclaim>, brick: BrickId) -> Result<u64, Error> {
     let mut files = 0;
     let mut after = None;
     loop {
         let Some(page) = list(reclaim, brick, after).await else { return Ok(files) };
         let last = page.chunks.last().copied();
-        let mut found = judge(reclaim, page.chunks).await?;
+        let mut found = find_garbage(reclaim, page.chunks).await?;
         if !found.is_empty() {
             let Some(again) = list(reclaim, brick, after).await else { return Ok(files) };
             let still: BTreeSet<ChunkKey> = again.chunks.into_iter().collect();
             found.retain(|chunk| still.contains(chunk));
             files += propose(reclaim, &found).await;
         }
-        // A page that is neither full nor the last would make this loop for ever.
+        // A page that is not the last and makes no progress would repeat forever.
         if page.end || last <= after {
             return Ok(files);
         }
@@ -125,7 +128,8 @@ async fn one(reclaim: &Arc<Reclaim>, brick: BrickId) -> Result<u64, Error> {
     }
 }
 
-/// A page of a brick's chunks, of each file the last: if any is of no use, that one is. None if it can't be had now.
+/// Lists a page with the last chunk of each file on a brick. If any chunk of a file is garbage, the last one is.
+/// Returns `None` if the brick cannot list it now.
 async fn list(reclaim: &Reclaim, brick: BrickId, after: Option<ChunkKey>) -> Option<Page> {
     let map = reclaim.ctx.map();
     let to = map.bricks.get(&brick).filter(|b| b.alive)?.endpoint;
@@ -144,10 +148,10 @@ async fn list(reclaim: &Reclaim, brick: BrickId, after: Option<ChunkKey>) -> Opt
     }
 }
 
-/// Those chunks that are of no use by the state now.
-async fn judge(reclaim: &Arc<Reclaim>, chunks: Vec<ChunkKey>) -> Result<Vec<ChunkKey>, Error> {
+/// The chunks that are garbage in the current state.
+async fn find_garbage(reclaim: &Arc<Reclaim>, chunks: Vec<ChunkKey>) -> Result<Vec<ChunkKey>, Error> {
     let reclaim = reclaim.clone();
-    let judged = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         reclaim.ctx.db.at_moment(|state| {
             let Some(counters) = load::<Counters>(state, keys::COUNTERS)? else { return Ok(Vec::new()) };
             let mut found = Vec::new();
@@ -157,17 +161,17 @@ async fn judge(reclaim: &Arc<Reclaim>, chunks: Vec<ChunkKey>) -> Result<Vec<Chun
             Ok(found)
         })
     });
-    judged.await.map_err(|error| Error::Thread(std::io::Error::other(error)))?
+    task.await.map_err(|error| Error::Thread(std::io::Error::other(error)))?
 }
 
-/// Has them cut, if they are still of no use.
+/// Proposes the collection of these chunks. Returns the number of files for which a truncation was recorded.
 async fn propose(reclaim: &Reclaim, found: &[ChunkKey]) -> u64 {
     let mut files = 0;
-    for some in found.chunks(COLLECT_CHUNKS) {
-        match reclaim.ctx.propose(Op::Collect(some.to_vec())).await {
+    for batch in found.chunks(COLLECT_CHUNKS) {
+        match reclaim.ctx.propose(Op::Collect(batch.to_vec())).await {
             Ok(Outcome::Collected(collected)) => files += collected,
             Ok(_) => {}
-            Err(status) => warn!(%status, "could not have chunks of no use cut; trying again"),
+            Err(status) => warn!(%status, "could not record the truncation of garbage chunks; retrying"),
         }
     }
     files

@@ -1,7 +1,8 @@
-//! Frees inodes without a name that nobody has open: when one was unlinked, and every
-//! `sweep`. After a start it waits until all sessions have said what they have open, or are given up
-//! (`removed_files_do_not_wait_for_the_silent`). Those that have just lost their name are left for the next time: somebody may have found them by it
-//! and be about to open them.
+//! Frees the orphans that no session has open. The loop runs after an unlink and every `sweep`.
+//!
+//! After a start it waits until every session has reported its open files or was evicted
+//! (`removed_files_do_not_wait_for_the_silent`). An inode that has just lost its last link is left for the next pass,
+//! because a client may have looked it up and be about to open it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -23,16 +24,16 @@ use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::txn::load;
 
-/// Files that are removed one after the other are freed together, each when it had no name for so long. Not for longer: until then they count for
-/// their owners.
-const TOGETHER: Duration = Duration::from_millis(20);
-/// The pause after a pass that had to leave many orphans. Each pass looks at all of them again.
+/// An orphan is freed only at this age, so that files which are unlinked in a row are freed together. The time is short
+/// because an orphan still counts toward its owner's usage.
+const MIN_AGE: Duration = Duration::from_millis(20);
+/// The pause after a pass that deferred many orphans, because each pass examines all of them again.
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
-const MANY_LEFT: usize = 64;
+const MANY_DEFERRED: usize = 64;
 
-/// Runs until told to stop.
+/// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
-    let (mut pace, mut pause) = (Pace::default(), TOGETHER);
+    let (mut throttle, mut pause) = (Pace::default(), MIN_AGE);
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -50,14 +51,15 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
                 continue;
             }
         }
-        match pass(&reclaim, &mut pace, &mut stop).await {
-            Ok(deferred) => pause = if deferred < MANY_LEFT { TOGETHER } else { BUSY_PAUSE },
+        match pass(&reclaim, &mut throttle, &mut stop).await {
+            Ok(deferred) => pause = if deferred < MANY_DEFERRED { MIN_AGE } else { BUSY_PAUSE },
             Err(error) => drop(reclaim.ctx.failed(&error)),
         }
     }
 }
 
-/// Whether some have not said yet what they have open. Those that are not heard are in the way of what is to be freed.
+/// Whether a session has not reported its open files yet. If there are orphans, this also marks such sessions as
+/// blocking, so that unresponsive ones are evicted.
 fn waits_for_sessions(reclaim: &Reclaim) -> Result<bool, Error> {
     if reclaim.coherence.sessions().all_told() {
         return Ok(false);
@@ -69,9 +71,9 @@ fn waits_for_sessions(reclaim: &Reclaim) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Looks at all orphans once. Not at files that are made meanwhile: older ones would wait as long as those come and go
-/// (`an_old_file_is_freed_among_steady_removals`). Returns how many were too young or had a writer.
-async fn pass(reclaim: &Reclaim, pace: &mut Pace, stop: &mut Stop) -> Result<usize, Error> {
+/// Examines all orphans once. The pass skips files that are created meanwhile, or a steady stream of them would starve
+/// older ones (`an_old_file_is_freed_among_steady_removals`). Returns how many orphans were too young or had a writer.
+async fn pass(reclaim: &Reclaim, throttle: &mut Pace, stop: &mut Stop) -> Result<usize, Error> {
     let mut deferred = 0;
     let (mut from, end) = (Ino(0), Ino(reclaim.ctx.counters()?.next_ino));
     loop {
@@ -81,13 +83,13 @@ async fn pass(reclaim: &Reclaim, pace: &mut Pace, stop: &mut Stop) -> Result<usi
         let is_last = orphans.len() < RECLAIM_INODES || from >= end;
         tokio::select! {
             () = stopped(stop) => return Ok(deferred),
-            waited = pace.before_freeing(&reclaim.bricks, orphans.len()) => waited?,
+            waited = throttle.before_freeing(&reclaim.bricks, orphans.len()) => waited?,
         }
-        let mut unwritten = Vec::with_capacity(orphans.len());
+        let mut without_writer = Vec::with_capacity(orphans.len());
         for ino in orphans {
             let holders = write_leases::get(&*reclaim.ctx.db, ino)?.others(None);
             if holders.is_empty() && !is_young(reclaim, ino)? {
-                unwritten.push(ino);
+                without_writer.push(ino);
             } else if !reclaim.coherence.opens().is_open(ino) {
                 deferred += 1;
                 holders
@@ -95,13 +97,13 @@ async fn pass(reclaim: &Reclaim, pace: &mut Pace, stop: &mut Stop) -> Result<usi
                     .for_each(|grant| reclaim.coherence.ask_to_release(ino, grant, RecalledFor::Reader));
             }
         }
-        let free = reclaim.coherence.opens().free(&unwritten);
+        let free = reclaim.coherence.opens().free(&without_writer);
         if !free.is_empty() {
             let freed = reclaim.ctx.propose(Op::Reclaim(free.clone())).await;
             reclaim.coherence.opens().freed(&free);
             match freed {
                 Ok(_) => reclaim.ctx.metrics.reclaim(free.len() as u64),
-                Err(status) => warn!(%status, "could not free removed files; trying again"),
+                Err(status) => warn!(%status, "could not free removed files; retrying"),
             }
         }
         if is_last {
@@ -110,15 +112,15 @@ async fn pass(reclaim: &Reclaim, pace: &mut Pace, stop: &mut Stop) -> Result<usi
     }
 }
 
-/// Whether it may have lost its name just now. A client that held a read lease on it may have opened it without asking,
-/// and has a second to say so.
+/// Whether the inode may have just lost its last link. A client that held a read lease on it may have opened it without
+/// a request, and has a second to report that.
 fn is_young(reclaim: &Reclaim, ino: Ino) -> Result<bool, Error> {
     if reclaim.coherence.read_leases().was_just_recalled(ino, Instant::now()) {
         return Ok(true);
     }
     let now = SystemTime::now();
-    // What lies ahead was written by another clock.
-    let young = Timestamp::from(now - TOGETHER)..=Timestamp::from(now);
+    // A `ctime` in the future comes from another clock.
+    let young = Timestamp::from(now - MIN_AGE)..=Timestamp::from(now);
     let inode: Option<Inode> = load(&*reclaim.ctx.db, &keys::inode(ino))?;
     Ok(inode.is_some_and(|inode| young.contains(&inode.ctime)))
 }

@@ -1,10 +1,13 @@
-//! Has what was long in a trash go for good, and the oldest of it earlier where the cluster is nearly full.
+//! Deletes expired files from the trash, and the oldest files early if the cluster is nearly full.
 //!
-//! Period: `sweep`. Budget: one command at a time, of [`DISCARD_NAMES`] names, so that a large tree stands in nobody's way.
+//! The loop runs every `sweep`. It proposes one command of at most [`DISCARD_NAMES`] entries at a time, so that a large
+//! tree does not delay other requests.
 //!
-//! 1. What is in a trash stays there for as long as its directory says, and less than a day longer (`a_day_ends_when_its_time_is_over`).
-//!    By the machine's clock: one that was set ahead takes nothing with it ([`WallClock`]; `a_clock_that_was_ahead_takes_nothing`).
-//! 2. Where room is short the oldest days of all trashes go first, and no more than it takes (`a_full_cluster_takes_from_the_trash`).
+//! 1. A file stays in a trash for the retention time of its directory, and less than a day longer
+//!    (`a_day_ends_when_its_time_is_over`). The system clock decides, but a clock that has jumped ahead expires nothing
+//!    ([`WallClock`]; `a_clock_that_was_ahead_takes_nothing`).
+//! 2. When space is low, the oldest days of all trashes are deleted first, and no more than necessary
+//!    (`a_full_cluster_takes_from_the_trash`).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,14 +31,14 @@ use crate::store::records::{Inode, Listed, Trashes, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::{flags, trash};
 
-/// After files went to make room, bricks have this long to cut them and to say so before more go,
-const SETTLE: Duration = Duration::from_secs(3);
-/// or this long if they are not done.
-const SETTLE_MOST: Duration = Duration::from_secs(60);
+/// After an early deletion, the bricks have this long to free the space and report it before the next one.
+const MIN_SETTLE: Duration = Duration::from_secs(3);
+/// The longest wait while orphans or pending truncations remain.
+const MAX_SETTLE: Duration = Duration::from_secs(60);
 
-/// Runs until told to stop.
+/// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
-    let mut made_room = None;
+    let mut last_early_free = None;
     let mut clock = WallClock::new(reclaim.ctx.wall_now(), uptime());
     loop {
         tokio::select! {
@@ -47,7 +50,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
         }
         let done = tokio::select! {
             () = stopped(&mut stop) => return,
-            done = pass(&reclaim, &mut clock, &mut made_room) => done,
+            done = pass(&reclaim, &mut clock, &mut last_early_free) => done,
         };
         if let Err(error) = done {
             reclaim.ctx.failed(&error);
@@ -55,169 +58,171 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
     }
 }
 
-/// Time since the machine was started, also while it slept.
+/// The time since the host booted, including suspension.
 fn uptime() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }
 
-/// Up to when days are over, in seconds since 1970. Not by the clock of tokens, which stays ahead where the machine's was once.
-fn present_s(clock: &mut WallClock, wall: Timestamp) -> i64 {
-    let was_doubted = clock.is_doubted();
+/// The time up to which days have expired, in seconds since 1970. It does not use the clock of tokens, which stays
+/// ahead once the system clock has been ahead.
+fn expiry_time_s(clock: &mut WallClock, wall: Timestamp) -> i64 {
+    let was_suspect = clock.is_doubted();
     if clock.is_right(wall, uptime()) {
         return wall.secs;
     }
-    if !was_doubted {
+    if !was_suspect {
         warn!(
-            "the machine's clock was set ahead: for a day nothing in the trash goes because its time is over; put the clock right if it is wrong"
+            "the system clock has jumped ahead; nothing in the trash expires for a day; correct the clock if it is wrong"
         );
     }
     i64::MIN
 }
 
-/// What was removed on one day below one directory, or a part of it.
-struct Heap {
+/// A directory in a trash, with all or some of the files that were removed on one day.
+struct DayDir {
     day: Day,
-    /// The directory that has the trash.
+    /// The directory that owns the trash.
     of: Ino,
-    /// The trash.
+    /// The trash directory.
     home: Ino,
-    /// What it is called there.
+    /// The name of this directory in the trash.
     name: Name,
     ino: Ino,
-    /// When it goes, in seconds since 1970.
-    over_s: i64,
+    /// When it expires, in seconds since 1970.
+    expires_s: i64,
 }
 
-/// Looks at all trashes once.
+/// Examines all trashes once.
 async fn pass(
     reclaim: &Reclaim,
     clock: &mut WallClock,
-    made_room: &mut Option<Instant>,
+    last_early_free: &mut Option<Instant>,
 ) -> Result<(), Error> {
     let trashes = trash::read(&*reclaim.ctx.db)?;
     if trashes.is_empty() {
         return Ok(());
     }
-    tidy(reclaim, &trashes).await?;
-    let now_s = present_s(clock, reclaim.ctx.wall_now());
-    let (over, mut left): (Vec<Heap>, Vec<Heap>) =
-        heaps(reclaim, &trashes)?.into_iter().partition(|heap| heap.over_s <= now_s);
-    for heap in &over {
-        discard(reclaim, heap, u64::MAX).await?;
+    remove_unused(reclaim, &trashes).await?;
+    let now_s = expiry_time_s(clock, reclaim.ctx.wall_now());
+    let (expired, mut left): (Vec<DayDir>, Vec<DayDir>) =
+        day_dirs(reclaim, &trashes)?.into_iter().partition(|day_dir| day_dir.expires_s <= now_s);
+    for day_dir in &expired {
+        discard(reclaim, day_dir, u64::MAX).await?;
     }
-    if is_settling(reclaim, *made_room)? {
+    if is_settling(reclaim, *last_early_free)? {
         return Ok(());
     }
     let short = free_space::short_bytes(&reclaim.ctx.map(), &reclaim.bricks.heartbeats().reports());
     if short == 0 || left.is_empty() {
         return Ok(());
     }
-    left.sort_by_key(|heap| (heap.day, heap.of, heap.ino));
+    left.sort_by_key(|day_dir| (day_dir.day, day_dir.of, day_dir.ino));
     let mut freed = 0;
-    for heap in &left {
-        freed += discard(reclaim, heap, short.saturating_sub(freed)).await?;
+    for day_dir in &left {
+        freed += discard(reclaim, day_dir, short.saturating_sub(freed)).await?;
         if freed >= short {
             break;
         }
     }
     if freed > 0 {
-        info!(
-            bytes = freed,
-            "the cluster is nearly full: the oldest files in the trash were freed before their time"
-        );
+        info!(bytes = freed, "the cluster is nearly full; deleted the oldest files in the trash early");
     }
-    *made_room = Some(Instant::now());
+    *last_early_free = Some(Instant::now());
     Ok(())
 }
 
-/// Whether what was freed to make room may still be on its way.
+/// Whether the space from the last early deletion may not be reported yet.
 fn is_settling(reclaim: &Reclaim, since: Option<Instant>) -> Result<bool, Error> {
     let Some(passed) = since.map(|since| since.elapsed()) else { return Ok(false) };
     let counters = reclaim.ctx.counters()?;
-    Ok(passed < SETTLE || (passed < SETTLE_MOST && counters.orphans + counters.trims > 0))
+    Ok(passed < MIN_SETTLE || (passed < MAX_SETTLE && counters.orphans + counters.trims > 0))
 }
 
-/// Trashes that get nothing any more go when they are empty.
-async fn tidy(reclaim: &Reclaim, trashes: &Trashes) -> Result<(), Error> {
+/// Removes the empty trashes that no longer receive files.
+async fn remove_unused(reclaim: &Reclaim, trashes: &Trashes) -> Result<(), Error> {
     for (of, trash) in trashes {
-        let is_over = trash.home != Ino(0) && !matches!(trash.rule, TrashRule::Keep { .. });
-        if is_over
+        let is_unused = trash.home != Ino(0) && !matches!(trash.rule, TrashRule::Keep { .. });
+        if is_unused
             && !reclaim.ctx.db.any(&keys::listing(trash.home))?
             && !flags::protect_entry(&*reclaim.ctx.db, *of, trash.home)?
         {
-            let tidied = reclaim.ctx.propose(Op::Discard { of: *of, names: Vec::new() }).await;
-            tracing::debug!(dir = %of, ?tidied, "a trash that gets nothing any more is empty");
+            let result = reclaim.ctx.propose(Op::Discard { of: *of, names: Vec::new() }).await;
+            tracing::debug!(dir = %of, ?result, "proposed the removal of an empty, unused trash");
         }
     }
     Ok(())
 }
 
-/// All days of all trashes.
-fn heaps(reclaim: &Reclaim, trashes: &Trashes) -> Result<Vec<Heap>, Error> {
-    let mut heaps = Vec::new();
+/// The day directories of all trashes.
+fn day_dirs(reclaim: &Reclaim, trashes: &Trashes) -> Result<Vec<DayDir>, Error> {
+    let mut day_dirs = Vec::new();
     for (of, trash) in trashes.iter().filter(|(_, trash)| trash.home != Ino(0)) {
         let listing = keys::listing(trash.home);
         reclaim.ctx.db.scan(&listing, &keys::after(&listing), &mut |key, value| {
             let Listed { name, ino, kind } = decode(key, value)?;
             if let Some(day) = Day::called(name.as_bytes()).filter(|_| kind == FileKind::Directory) {
-                let over_s = day.end_s().saturating_add(i64::from(trash.for_s));
-                heaps.push(Heap { day, of: *of, home: trash.home, name, ino, over_s });
+                let expires_s = day.end_s().saturating_add(i64::from(trash.for_s));
+                day_dirs.push(DayDir { day, of: *of, home: trash.home, name, ino, expires_s });
             }
             Ok(ControlFlow::Continue(()))
         })?;
     }
-    Ok(heaps)
+    Ok(day_dirs)
 }
 
-/// A directory whose entries are gone through.
-struct Place {
+/// The position of the traversal in one directory.
+struct Cursor {
     dir: Ino,
-    /// Those up to this one were.
+    /// The cookie of the last visited entry.
     after: DirCookie,
-    /// Its own entry, which goes last. `None` if file flags protect that entry or one below it.
+    /// The directory's own entry, which is deleted last. `None` if file flags protect that entry or one below it.
     name: Option<(Ino, Name)>,
 }
 
-/// Removes what is in a heap, the oldest first, and the heap itself; or only so much that these bytes are freed. How many were.
-async fn discard(reclaim: &Reclaim, heap: &Heap, enough: u64) -> Result<u64, Error> {
+/// Deletes a day directory with its contents, oldest first. Stops early once `enough` bytes are freed. Returns the
+/// bytes freed.
+async fn discard(reclaim: &Reclaim, day_dir: &DayDir, enough: u64) -> Result<u64, Error> {
     let entry = |parent: Ino, name: Name, ino: Ino| {
         flags::protect_entry(&*reclaim.ctx.db, parent, ino)
             .map(|is_protected| (!is_protected).then_some((parent, name)))
     };
-    let top =
-        Place { dir: heap.ino, after: DirCookie(0), name: entry(heap.home, heap.name.clone(), heap.ino)? };
-    let mut way = vec![top];
+    let top = Cursor {
+        dir: day_dir.ino,
+        after: DirCookie(0),
+        name: entry(day_dir.home, day_dir.name.clone(), day_dir.ino)?,
+    };
+    let mut stack = vec![top];
     let (mut names, mut expected, mut freed) = (Vec::new(), 0u64, 0u64);
-    while let Some(place) = way.last_mut() {
-        let removed = match next(reclaim, place)? {
+    while let Some(cursor) = stack.last_mut() {
+        let removed = match next(reclaim, cursor)? {
             Some(Listed { name, ino, kind: FileKind::Directory }) => {
-                let name = entry(place.dir, name, ino)?;
-                way.push(Place { dir: ino, after: DirCookie(0), name });
+                let name = entry(cursor.dir, name, ino)?;
+                stack.push(Cursor { dir: ino, after: DirCookie(0), name });
                 continue;
             }
             Some(Listed { name, ino, .. }) => {
-                let name = entry(place.dir, name, ino)?;
+                let name = entry(cursor.dir, name, ino)?;
                 if name.is_some() && enough < u64::MAX {
                     expected = expected.saturating_add(size(reclaim, ino)?);
                 }
                 name
             }
-            None => way.pop().and_then(|place| place.name),
+            None => stack.pop().and_then(|cursor| cursor.name),
         };
-        match (removed, way.last_mut()) {
+        match (removed, stack.last_mut()) {
             (Some(name), _) => names.push(name),
             (None, Some(parent)) => parent.name = None,
             (None, None) => {}
         }
-        if names.is_empty() || (names.len() < DISCARD_NAMES && expected < enough && !way.is_empty()) {
+        if names.is_empty() || (names.len() < DISCARD_NAMES && expected < enough && !stack.is_empty()) {
             continue;
         }
-        let (of, batch) = (heap.of, std::mem::take(&mut names));
+        let (of, batch) = (day_dir.of, std::mem::take(&mut names));
         match reclaim.ctx.propose(Op::Discard { of, names: batch }).await {
             Ok(Outcome::Discarded { bytes, .. }) => freed = freed.saturating_add(bytes),
             Ok(_) => {}
             Err(status) => {
-                warn!(%status, "could not free what is long in the trash; trying again");
+                warn!(%status, "could not delete files from the trash; retrying");
                 return Ok(freed);
             }
         }
@@ -229,19 +234,19 @@ async fn discard(reclaim: &Reclaim, heap: &Heap, enough: u64) -> Result<u64, Err
     Ok(freed)
 }
 
-/// The next entry of a directory. From where the last one was: what was removed before it is not gone through again.
-fn next(reclaim: &Reclaim, place: &mut Place) -> Result<Option<Listed>, Error> {
-    let from = keys::listed(place.dir, DirCookie(place.after.0.saturating_add(1)));
+/// The next entry of a directory. The scan resumes at the cursor, so it does not pass over deleted entries again.
+fn next(reclaim: &Reclaim, cursor: &mut Cursor) -> Result<Option<Listed>, Error> {
+    let from = keys::listed(cursor.dir, DirCookie(cursor.after.0.saturating_add(1)));
     let mut next = None;
-    reclaim.ctx.db.scan(&from, &keys::after(&keys::listing(place.dir)), &mut |key, value| {
-        place.after = DirCookie(keys::second(key).unwrap_or(u64::MAX));
+    reclaim.ctx.db.scan(&from, &keys::after(&keys::listing(cursor.dir)), &mut |key, value| {
+        cursor.after = DirCookie(keys::second(key).unwrap_or(u64::MAX));
         next = Some(decode(key, value)?);
         Ok(ControlFlow::Break(()))
     })?;
     Ok(next)
 }
 
-/// Bytes that a file has, of one copy.
+/// The allocated bytes of one copy of a file.
 fn size(reclaim: &Reclaim, ino: Ino) -> Result<u64, Error> {
     let key = keys::inode(ino);
     let inode: Option<Inode> = crate::txn::load(&*reclaim.ctx.db, &key)?;

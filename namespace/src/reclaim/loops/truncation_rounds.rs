@@ -1,18 +1,20 @@
-//! Has bricks cut a file that stays: in rounds, until one of them finds nothing to cut, or a few were made.
+//! Truncates an existing file on its bricks in rounds, until a round finds nothing to delete or the limit is reached.
 //!
-//! Every member of a chain is asked by itself, and one that was not asked yet has what another has cut. It may give it back: a head
-//! levels the copies of the others by its own, a new head takes what only another one has. So it does not count that all have cut,
-//! each at some time. It counts when, after all have, all are asked again and nobody has anything any more: what is given back from now on
-//! would have to come from somebody who had it then. (What is still on its way to a syncing member, its head takes back before that one serves.)
+//! Each replica gets its own request, so a replica that has not truncated yet can copy the data back to one that has. A
+//! head reconciles the other copies with its own, and a new head takes chunks that only another replica has. One
+//! truncation on every replica is therefore not enough. It is enough when a further round finds nothing on any replica,
+//! because data could then only return from a replica that had it in that round. The head itself withdraws data in
+//! flight to a syncing replica before that replica serves.
 //!
-//! What is found in every round is being written just now, by a machine that does not know of the cut yet. A few rounds are enough, then: more would
-//! only take what it writes from it.
+//! Chunks that appear in every round come from a client that is writing and does not know of the truncation yet. The
+//! rounds stop at a limit, because more would only delete that client's writes.
 //!
-//! 1. A cut is settled by rounds of all living bricks that owe it, by one map from the beginning of the last to its end
-//!    (`what_was_given_back_is_cut_again`). Who becomes a member meanwhile owes it, too (see [`crate::bricks::replicated::truncations`]).
-//! 2. Files whose cuts the same bricks have missed share their rounds, and the calls of those (`missed_cuts_are_made_together`); but not their
-//!    failures (`a_missed_cut_that_fails_keeps_no_other`).
-//! 3. Rounds count for the cuts that they were made of (`rounds_begin_anew_when_their_cuts_change`).
+//! 1. A truncation is complete after rounds on all live bricks on which it is pending, with one map throughout the last
+//!    round (`what_was_given_back_is_cut_again`). A brick that becomes a replica meanwhile must truncate too (see
+//!    [`crate::bricks::replicated::truncations`]).
+//! 2. Files whose truncations the same bricks have missed share their rounds and requests
+//!    (`missed_cuts_are_made_together`), but not their failures (`a_missed_cut_that_fails_keeps_no_other`).
+//! 3. The count of rounds restarts when the pending truncations change (`rounds_begin_anew_when_their_cuts_change`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -33,172 +35,179 @@ use crate::store::keys;
 use crate::store::records::Trim;
 use crate::txn::load;
 
-/// Rounds of one file at most: the second one finds what was given back during the first, the third what was during the second.
-const MOST_ROUNDS: u32 = 4;
+/// The most rounds for one file. Each round finds the data that was copied back during the previous one.
+const MAX_ROUNDS: u32 = 4;
 
-/// What became of a file's cuts.
+/// The outcome of the rounds for one file.
 #[derive(Debug)]
 pub enum Rounds {
-    /// Nobody alive owes any, or has anything left.
+    /// No live brick has a pending truncation, or all have completed theirs.
     Settled(Option<CutAck>),
-    /// Somebody did not answer: later again.
+    /// A brick did not answer, so the truncation is retried later.
     Later,
-    /// Other bricks owe them than its batch was made for.
+    /// The truncation is pending on other bricks than those of its batch.
     Anew,
 }
 
-/// The living ones among the bricks that owe a cut, if all of those are coming back: they serve nowhere.
-pub fn missed_by(map: &ClusterMap, owing: impl Iterator<Item = BrickId>) -> Option<Vec<BrickId>> {
-    let serves = |brick| map.chains_of(brick).any(|chain| chain.serving().any(|member| member == brick));
-    owing.filter(|brick| map.is_alive(*brick)).map(|brick| (!serves(brick)).then_some(brick)).collect()
+/// The live bricks among `pending`, if none of them serves any chain.
+pub fn missed_by(map: &ClusterMap, pending: impl Iterator<Item = BrickId>) -> Option<Vec<BrickId>> {
+    let serves = |brick| map.chains_of(brick).any(|chain| chain.serving().any(|replica| replica == brick));
+    pending.filter(|brick| map.is_alive(*brick)).map(|brick| (!serves(brick)).then_some(brick)).collect()
 }
 
-/// What a round has found.
+/// The result of one round for one file.
 struct Found {
-    /// How many chunks were cut; nothing if somebody did not answer.
+    /// The number of chunks that were truncated, or `None` if a brick did not answer.
     chunks: Option<u64>,
-    /// Bytes that became free, of one copy, where that was answered.
+    /// The bytes freed in one copy, as far as the bricks have answered.
     freed_bytes: u64,
 }
 
-/// A file, what became of its cuts, and how many bytes became free, of one copy. An error: its state can't be read.
+/// A file with the outcome of its rounds and the bytes freed in one copy, or with the error of reading its state.
 pub type FileCut = (Ino, Result<(Rounds, u64), Error>);
 
-/// The cuts of one file that living bricks owe.
-type Owed = BTreeMap<BrickId, Cut>;
+/// The pending truncation of one file on each live brick.
+type Pending = BTreeMap<BrickId, Cut>;
 
-/// Has a file cut wherever living bricks owe it.
+/// Truncates a file on all live bricks on which that is pending.
 pub async fn cut(reclaim: &Reclaim, ino: Ino) -> Vec<FileCut> {
-    together(reclaim, vec![ino], None).await
+    run_rounds(reclaim, vec![ino], None).await
 }
 
-/// Has files cut that were [`missed_by`] these bricks; no more than fit [one call](wire::brick::MOST_CUTS).
+/// Truncates files that were [`missed_by`] these bricks. The files must fit in [one
+/// request](wire::brick::MAX_TRUNCATIONS).
 pub async fn cut_missed(reclaim: &Reclaim, files: Vec<Ino>, bricks: &[BrickId]) -> Vec<FileCut> {
-    let all = together(reclaim, files, Some(bricks)).await;
-    // A brick refuses a call for the sake of one file. Who serves nowhere frees nothing that counts.
-    let (failed, mut through): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|(_, cut)| matches!(cut, Ok((Rounds::Later, _))));
-    through
+    let all = run_rounds(reclaim, files, Some(bricks)).await;
+    // A brick may reject a whole request because of one file, so the failed files are retried singly. No freed bytes
+    // are lost by that, because those of a brick that does not serve do not count.
+    let (failed, mut finished): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(_, result)| matches!(result, Ok((Rounds::Later, _))));
+    finished
         .extend(join_all(failed.into_iter().map(|(ino, _)| cut(reclaim, ino))).await.into_iter().flatten());
-    through
+    finished
 }
 
-async fn together(reclaim: &Reclaim, mut files: Vec<Ino>, missed_by: Option<&[BrickId]>) -> Vec<FileCut> {
+async fn run_rounds(reclaim: &Reclaim, mut files: Vec<Ino>, missed_by: Option<&[BrickId]>) -> Vec<FileCut> {
     let mut maps = reclaim.ctx.maps.subscribe();
-    let (mut rounds, mut asked, mut through) = (0, BTreeMap::new(), Vec::new());
-    // By the first round that came to its end: what later ones find was given back, or written since.
+    let (mut rounds, mut previous, mut finished) = (0, BTreeMap::new(), Vec::new());
+    // Only the first complete round counts. Later ones find data that was copied back or written since.
     let mut freed: BTreeMap<Ino, u64> = BTreeMap::new();
     while !files.is_empty() {
         let map = maps.borrow_and_update().clone();
-        let mut owed = BTreeMap::new();
+        let mut pending = BTreeMap::new();
         for ino in files.drain(..) {
-            match owed_of(reclaim, &map, ino) {
-                Ok(cuts) if cuts.is_empty() => through.push((ino, Ok(Rounds::Settled(None)))),
-                Ok(cuts) if missed_by.is_some_and(|bricks| cuts.keys().ne(bricks)) => {
-                    through.push((ino, Ok(Rounds::Anew)));
+            match pending_of(reclaim, &map, ino) {
+                Ok(truncations) if truncations.is_empty() => finished.push((ino, Ok(Rounds::Settled(None)))),
+                Ok(truncations) if missed_by.is_some_and(|bricks| truncations.keys().ne(bricks)) => {
+                    finished.push((ino, Ok(Rounds::Anew)));
                 }
-                Ok(cuts) => drop(owed.insert(ino, cuts)),
-                Err(error) => through.push((ino, Err(error))),
+                Ok(truncations) => drop(pending.insert(ino, truncations)),
+                Err(error) => finished.push((ino, Err(error))),
             }
         }
-        if owed != asked {
-            (rounds, asked) = (0, owed.clone());
+        if pending != previous {
+            (rounds, previous) = (0, pending.clone());
         }
         let found = tokio::select! {
-            found = round(reclaim, &map, &owed) => found,
-            // Some may have been declared dead, or be members that were not.
+            found = round(reclaim, &map, &pending) => found,
+            // Bricks may have been declared dead, or have become replicas.
             Ok(()) = maps.changed() => {
                 rounds = 0;
-                files.extend(owed.keys());
+                files.extend(pending.keys());
                 continue;
             }
         };
         rounds += 1;
-        let goes_on = rounds < MOST_ROUNDS && found.values().any(|found| found.chunks > Some(0));
-        for ((ino, cuts), found) in owed.into_iter().zip(found.into_values()) {
+        let needs_round = rounds < MAX_ROUNDS && found.values().any(|found| found.chunks > Some(0));
+        for ((ino, truncations), found) in pending.into_iter().zip(found.into_values()) {
             freed.entry(ino).or_insert(found.freed_bytes);
             match found.chunks {
-                None => through.push((ino, Ok(Rounds::Later))),
-                Some(_) if goes_on => files.push(ino),
+                None => finished.push((ino, Ok(Rounds::Later))),
+                Some(_) if needs_round => files.push(ino),
                 Some(found) => {
                     if found > 0 {
-                        debug!(%ino, found, "somebody writes behind the end that a file was cut at");
+                        debug!(%ino, found, "a client is writing beyond the truncated size of a file");
                     }
-                    let bricks = cuts.into_iter().map(|(brick, cut)| (brick, cut.size)).collect();
-                    through.push((ino, Ok(Rounds::Settled(Some(CutAck { ino, map: map.epoch, bricks })))));
+                    let bricks =
+                        truncations.into_iter().map(|(brick, truncation)| (brick, truncation.size)).collect();
+                    finished.push((ino, Ok(Rounds::Settled(Some(CutAck { ino, map: map.epoch, bricks })))));
                 }
             }
         }
     }
     let freed = |ino| freed.get(&ino).copied().unwrap_or_default();
-    through.into_iter().map(|(ino, rounds)| (ino, rounds.map(|rounds| (rounds, freed(ino))))).collect()
+    finished.into_iter().map(|(ino, rounds)| (ino, rounds.map(|rounds| (rounds, freed(ino))))).collect()
 }
 
-fn owed_of(reclaim: &Reclaim, map: &ClusterMap, ino: Ino) -> Result<Owed, Error> {
+fn pending_of(reclaim: &Reclaim, map: &ClusterMap, ino: Ino) -> Result<Pending, Error> {
     let Some(Trim { owed, chunk_bytes, .. }) = load::<Trim>(&*reclaim.ctx.db, &keys::trim(ino))? else {
-        return Ok(Owed::new());
+        return Ok(Pending::new());
     };
-    let living = owed.into_iter().filter(|(brick, _)| map.is_alive(*brick));
-    Ok(living.map(|(brick, size)| (brick, Cut { ino, chunk_bytes, size })).collect())
+    let live = owed.into_iter().filter(|(brick, _)| map.is_alive(*brick));
+    Ok(live.map(|(brick, size)| (brick, Cut { ino, chunk_bytes, size })).collect())
 }
 
-/// Has a brick make some cuts. For each: what it has taken, if it was made.
+/// Sends truncations to a brick. Returns the result of each, or `None` if it failed.
 pub async fn ask(
     reclaim: &Reclaim,
     brick: &BrickInfo,
     map: MapEpoch,
-    cuts: &[Cut],
+    truncations: &[Cut],
     order: TrimOrder,
     deadline: Instant,
 ) -> Vec<Option<Trimmed>> {
-    let request = BrickRequest::Trim { cuts: cuts.to_vec(), order };
-    let made = match reclaim.bricks.ask_brick(brick, map, request, deadline).await {
-        Ok(BrickReply::Trimmed(made)) if made.len() == cuts.len() => made,
+    let request = BrickRequest::Trim { cuts: truncations.to_vec(), order };
+    let result = match reclaim.bricks.ask_brick(brick, map, request, deadline).await {
+        Ok(BrickReply::Trimmed(result)) if result.len() == truncations.len() => result,
         answer => {
-            debug!(brick = %brick.id, ?cuts, ?answer, "a brick could not cut files yet");
-            return vec![None; cuts.len()];
+            debug!(brick = %brick.id, ?truncations, ?answer, "a brick could not truncate files yet");
+            return vec![None; truncations.len()];
         }
     };
-    let told = |(cut, made): (&Cut, Result<Trimmed, Status>)| {
-        made.inspect_err(
-            |status| debug!(ino = %cut.ino, brick = %brick.id, %status, "a brick could not cut a file"),
+    let log_failure = |(truncation, result): (&Cut, Result<Trimmed, Status>)| {
+        result.inspect_err(
+            |status| debug!(ino = %truncation.ino, brick = %brick.id, %status, "a brick could not truncate a file"),
         )
         .ok()
     };
-    cuts.iter().zip(made).map(told).collect()
+    truncations.iter().zip(result).map(log_failure).collect()
 }
 
-/// Asks all of them at once, each by one call. Tells of every file.
-async fn round(reclaim: &Reclaim, map: &ClusterMap, owed: &BTreeMap<Ino, Owed>) -> BTreeMap<Ino, Found> {
+/// Runs one round, with one concurrent request to each brick. The result has an entry for every file.
+async fn round(
+    reclaim: &Reclaim,
+    map: &ClusterMap,
+    pending: &BTreeMap<Ino, Pending>,
+) -> BTreeMap<Ino, Found> {
     let deadline = Instant::now() + reclaim.ctx.config.trim_timeout;
     let order = reclaim.next_trim();
     let mut calls: BTreeMap<BrickId, Vec<Cut>> = BTreeMap::new();
-    for (brick, cut) in owed.values().flatten() {
-        calls.entry(*brick).or_default().push(*cut);
+    for (brick, truncation) in pending.values().flatten() {
+        calls.entry(*brick).or_default().push(*truncation);
     }
-    // All are heard out: nobody is to be asked while it is still at it.
-    let answers = join_all(calls.iter().map(|(brick, cuts)| async move {
+    // The round waits for all replies, so that no brick gets the next request while it still works on this one.
+    let answers = join_all(calls.iter().map(|(brick, truncations)| async move {
         match map.bricks.get(brick) {
-            Some(info) => ask(reclaim, info, map.epoch, cuts, order, deadline).await,
-            None => vec![None; cuts.len()],
+            Some(info) => ask(reclaim, info, map.epoch, truncations, order, deadline).await,
+            None => vec![None; truncations.len()],
         }
     }))
     .await;
     let mut all = BTreeMap::new();
-    for (cut, answer) in calls.values().flatten().zip(answers.into_iter().flatten()) {
-        let found = all.entry(cut.ino).or_insert(Found { chunks: Some(0), freed_bytes: 0 });
+    for (truncation, answer) in calls.values().flatten().zip(answers.into_iter().flatten()) {
+        let found = all.entry(truncation.ino).or_insert(Found { chunks: Some(0), freed_bytes: 0 });
         found.chunks = found.chunks.zip(answer).map(|(sum, more)| sum + more.cut_chunks);
-        found.freed_bytes = found.freed_bytes.saturating_add(answer.map_or(0, |made| made.freed_bytes));
+        found.freed_bytes = found.freed_bytes.saturating_add(answer.map_or(0, |result| result.freed_bytes));
     }
     all
 }
 
 impl Reclaim {
-    /// The next order to trim.
+    /// Allocates the next truncation order.
     pub(super) fn next_trim(&self) -> TrimOrder {
         let term = match *self.ctx.log.leadership().borrow() {
             Leadership::Leading { term } => term,
-            // Deposed a moment ago: later than nothing.
+            // This server has just lost the leadership. Term 0 supersedes no other order.
             Leadership::Following { .. } => 0,
         };
         TrimOrder { term, number: self.last_order.fetch_add(1, Ordering::Relaxed) + 1 }

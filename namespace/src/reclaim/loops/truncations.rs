@@ -1,13 +1,13 @@
-//! Has bricks cut what nobody needs any more: at once what was recorded just now, and every
-//! `sweep` what is still owed. A dead brick is asked when it lives again.
+//! Sends the pending truncations to the bricks: new ones at once, and the remaining ones every `sweep`. A dead brick
+//! gets its truncations when it returns.
 //!
-//! Of files that are gone each brick is asked by itself, for several in one call: what another one gives it back is of no use to
-//! anybody, and collected some day. A file that stays is cut in rounds, see [`truncation_rounds`]: by itself, so that it waits for
-//! no other, unless only bricks that are coming back owe it and nobody asks for it. That backlog is worked off beside the others,
-//! in batches (`nobody_waits_behind_missed_cuts`).
+//! Each brick purges deleted files independently, several in one request. If another replica copies a chunk back, that
+//! chunk is garbage and is collected later. An existing file is truncated in rounds (see [`truncation_rounds`]). It has
+//! its own rounds, so that it waits for no other file, unless only rejoining bricks have missed it and no request waits
+//! for it. That backlog runs in batches beside the other work (`nobody_waits_behind_missed_cuts`).
 //!
-//! The same cut is never under way twice on one brick, and never more than
-//! [`TRIMS_A_BRICK`] at a time; of files that stay never more than [`CUT_FILES`], and [`CUT_BATCHES`].
+//! The same truncation is never in flight twice on one brick, and a brick has at most [`TRIMS_A_BRICK`] purges in
+//! flight. At most [`CUT_FILES`] existing files and [`CUT_BATCHES`] batches are in flight.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
@@ -32,155 +32,162 @@ use crate::store::records::{Inode, Trim, decode};
 use crate::store::{Read, keys};
 use crate::txn::load;
 
-/// A cut that was asked for, and whether it was done.
-struct Tried {
+/// A purge that was sent to a brick, and whether it succeeded.
+struct Attempt {
     ack: TrimAck,
     done: bool,
 }
 
-struct Trimmer {
+struct Truncator {
     reclaim: Arc<Reclaim>,
     waiting: BTreeMap<BrickId, VecDeque<Cut>>,
-    /// Waiting or under way.
+    /// The purges that are waiting or in flight.
     known: HashSet<(Ino, BrickId)>,
     running: BTreeMap<BrickId, usize>,
-    calls: JoinSet<Vec<Tried>>,
-    /// Files that stay: those to be cut, in turn, and those at work, or to be looked at again when they are through.
+    purges: JoinSet<Vec<Attempt>>,
+    /// The existing files that wait for their rounds, in order.
     files: VecDeque<Ino>,
-    at_work: HashMap<Ino, Again>,
-    cutting: JoinSet<Vec<FileCut>>,
-    /// Its files are not at work until their batch begins.
+    /// The existing files that are waiting or in flight.
+    active: HashMap<Ino, Recheck>,
+    rounds_in_flight: JoinSet<Vec<FileCut>>,
+    /// A file of the backlog becomes active only when its batch begins.
     backlog: Backlog,
     batches: JoinSet<Vec<FileCut>>,
 }
 
-/// Why a file is looked at.
+/// Why a file is examined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// Its cut was recorded just now, or somebody waits for it.
-    Asked,
-    /// Something of it may be left to do.
-    Left,
+    /// Its truncation was just recorded, or a request waits for it.
+    Requested,
+    /// Part of its truncation may remain.
+    Leftover,
 }
 
-/// Whether a file is to be looked at again when it is through: its cuts were recorded anew meanwhile.
+/// Whether to examine a file again after its rounds, because another truncation was recorded meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Again {
+enum Recheck {
     No,
     Yes,
 }
 
-/// Runs until told to stop.
+/// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
     let mut queue = reclaim.truncation_queue.lock().await;
     let mut sweeps = interval(reclaim.ctx.config.sweep);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut map = reclaim.ctx.maps.subscribe();
     let mut alive = BTreeSet::new();
-    let mut trimmer = Trimmer {
+    let mut truncator = Truncator {
         reclaim: reclaim.clone(),
         waiting: BTreeMap::new(),
         known: HashSet::new(),
         running: BTreeMap::new(),
-        calls: JoinSet::new(),
+        purges: JoinSet::new(),
         files: VecDeque::new(),
-        at_work: HashMap::new(),
-        cutting: JoinSet::new(),
+        active: HashMap::new(),
+        rounds_in_flight: JoinSet::new(),
         backlog: Backlog::default(),
         batches: JoinSet::new(),
     };
     loop {
         let outcome = tokio::select! {
             () = stopped(&mut stop) => return,
-            Some(ino) = queue.recv() => trimmer.look(ino, Cause::Asked),
-            Some(tried) = trimmer.calls.join_next() => {
-                let mut all = vec![tried];
+            Some(ino) = queue.recv() => truncator.enqueue_file(ino, Cause::Requested),
+            Some(attempt) = truncator.purges.join_next() => {
+                let mut all = vec![attempt];
                 while all.len() < TRIM_ACKS / MOST_CUTS {
-                    match trimmer.calls.try_join_next() {
-                        Some(tried) => all.push(tried),
+                    match truncator.purges.try_join_next() {
+                        Some(attempt) => all.push(attempt),
                         None => break,
                     }
                 }
-                trimmer.settle(all).await
+                truncator.record_purges(all).await
             }
-            Some(cut) = trimmer.cutting.join_next() => {
-                let mut all = vec![cut];
+            Some(outcome) = truncator.rounds_in_flight.join_next() => {
+                let mut all = vec![outcome];
                 while all.len() < TRIM_ACKS {
-                    match trimmer.cutting.try_join_next() {
-                        Some(cut) => all.push(cut),
+                    match truncator.rounds_in_flight.try_join_next() {
+                        Some(outcome) => all.push(outcome),
                         None => break,
                     }
                 }
-                trimmer.settle_files(all).await
+                truncator.record_rounds(all).await
             }
-            Some(cuts) = trimmer.batches.join_next() => trimmer.settle_files(vec![cuts]).await,
-            _ = sweeps.tick() => trimmer.sweep(),
+            Some(outcomes) = truncator.batches.join_next() => truncator.record_rounds(vec![outcomes]).await,
+            _ = sweeps.tick() => truncator.sweep(),
             Ok(()) = map.changed() => {
-                // A brick that came back is waited for by its chains.
-                let before = std::mem::replace(&mut alive, living(&map.borrow_and_update()));
-                if alive.difference(&before).next().is_some() { trimmer.sweep() } else { Ok(()) }
+                // The chains of a brick that has returned wait for its truncations.
+                let before = std::mem::replace(&mut alive, live_bricks(&map.borrow_and_update()));
+                if alive.difference(&before).next().is_some() { truncator.sweep() } else { Ok(()) }
             }
         };
         if let Err(error) = outcome {
-            trimmer.reclaim.ctx.failed(&error);
+            truncator.reclaim.ctx.failed(&error);
         }
-        trimmer.start();
+        truncator.start();
     }
 }
 
-fn living(map: &ClusterMap) -> BTreeSet<BrickId> {
+fn live_bricks(map: &ClusterMap) -> BTreeSet<BrickId> {
     map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect()
 }
 
-/// Has a brick make these cuts.
-async fn ask(reclaim: Arc<Reclaim>, brick: BrickInfo, map: MapEpoch, cuts: Vec<Cut>) -> Vec<Tried> {
+/// Sends the truncations of deleted files to a brick.
+async fn purge(
+    reclaim: Arc<Reclaim>,
+    brick: BrickInfo,
+    map: MapEpoch,
+    truncations: Vec<Cut>,
+) -> Vec<Attempt> {
     let deadline = Instant::now() + reclaim.ctx.config.trim_timeout;
-    let made = truncation_rounds::ask(&reclaim, &brick, map, &cuts, reclaim.next_trim(), deadline).await;
-    let tried = |(Cut { ino, size, .. }, made): (Cut, Option<_>)| Tried {
+    let result =
+        truncation_rounds::ask(&reclaim, &brick, map, &truncations, reclaim.next_trim(), deadline).await;
+    let attempt = |(Cut { ino, size, .. }, result): (Cut, Option<_>)| Attempt {
         ack: TrimAck { ino, brick: brick.id, size },
-        done: made.is_some(),
+        done: result.is_some(),
     };
-    cuts.into_iter().zip(made).map(tried).collect()
+    truncations.into_iter().zip(result).map(attempt).collect()
 }
 
-impl Trimmer {
-    /// Queues what is owed of one file.
-    fn look(&mut self, ino: Ino, cause: Cause) -> Result<(), Error> {
-        if let Some(trim) = load::<Trim>(&*self.reclaim.ctx.db, &keys::trim(ino))? {
+impl Truncator {
+    /// Queues the pending truncations of one file.
+    fn enqueue_file(&mut self, ino: Ino, cause: Cause) -> Result<(), Error> {
+        if let Some(truncation) = load::<Trim>(&*self.reclaim.ctx.db, &keys::trim(ino))? {
             let map = self.reclaim.ctx.map();
-            self.queue(&map, ino, &trim, cause)?;
+            self.queue(&map, ino, &truncation, cause)?;
         }
         Ok(())
     }
 
-    fn queue(&mut self, map: &ClusterMap, ino: Ino, trim: &Trim, cause: Cause) -> Result<(), Error> {
+    fn queue(&mut self, map: &ClusterMap, ino: Ino, truncation: &Trim, cause: Cause) -> Result<(), Error> {
         let alive = |brick: &BrickId| map.is_alive(*brick);
-        if !trim.owed.keys().any(alive) {
+        if !truncation.owed.keys().any(alive) {
             return Ok(());
         }
         if load::<Inode>(&*self.reclaim.ctx.db, &keys::inode(ino))?.is_some() {
-            if let Some(again) = self.at_work.get_mut(&ino) {
-                *again = Again::Yes;
-            } else if cause == Cause::Left
-                && let Some(bricks) = truncation_rounds::missed_by(map, trim.owed.keys().copied())
+            if let Some(recheck) = self.active.get_mut(&ino) {
+                *recheck = Recheck::Yes;
+            } else if cause == Cause::Leftover
+                && let Some(bricks) = truncation_rounds::missed_by(map, truncation.owed.keys().copied())
             {
                 self.backlog.add(ino, bricks);
-            } else if self.at_work.len() < TRIM_QUEUE {
-                self.at_work.insert(ino, Again::No);
+            } else if self.active.len() < TRIM_QUEUE {
+                self.active.insert(ino, Recheck::No);
                 self.files.push_back(ino);
             }
             return Ok(());
         }
-        for (brick, size) in &trim.owed {
+        for (brick, size) in &truncation.owed {
             if alive(brick) && self.known.len() < TRIM_QUEUE && self.known.insert((ino, *brick)) {
-                let cut = Cut { ino, chunk_bytes: trim.chunk_bytes, size: *size };
-                self.waiting.entry(*brick).or_default().push_back(cut);
+                let truncation = Cut { ino, chunk_bytes: truncation.chunk_bytes, size: *size };
+                self.waiting.entry(*brick).or_default().push_back(truncation);
             }
         }
         Ok(())
     }
 
-    /// Queues all that is owed, as far as there is room.
+    /// Queues all pending truncations, until the queues are full.
     fn sweep(&mut self) -> Result<(), Error> {
         let reclaim = self.reclaim.clone();
         if reclaim.ctx.counters()?.trims == 0 {
@@ -189,79 +196,79 @@ impl Trimmer {
         let map = reclaim.ctx.map();
         reclaim.ctx.db.scan(b"T", &keys::after(b"T"), &mut |key, value| {
             if let Some(ino) = keys::first(key) {
-                self.queue(&map, Ino(ino), &decode(key, value)?, Cause::Left)?;
+                self.queue(&map, Ino(ino), &decode(key, value)?, Cause::Leftover)?;
             }
-            let room = self.known.len() < TRIM_QUEUE && !self.backlog.is_full();
-            Ok(if room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            let has_capacity = self.known.len() < TRIM_QUEUE && !self.backlog.is_full();
+            Ok(if has_capacity { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })
     }
 
-    /// Asks bricks, as many at a time as they may be asked.
+    /// Starts queued work, up to the limits on concurrency.
     fn start(&mut self) {
         if self.reclaim.ctx.is_behind() {
-            // It may all be done, and by other bricks: asked anew by the map that is adopted.
+            // These truncations may be complete or belong to other bricks. The adoption of a map records them again.
             self.backlog = Backlog::default();
             for ino in self.files.drain(..) {
-                self.at_work.remove(&ino);
+                self.active.remove(&ino);
             }
-            for (brick, cuts) in &mut self.waiting {
-                for cut in cuts.drain(..) {
-                    self.known.remove(&(cut.ino, *brick));
+            for (brick, truncations) in &mut self.waiting {
+                for truncation in truncations.drain(..) {
+                    self.known.remove(&(truncation.ino, *brick));
                 }
             }
             return;
         }
-        while self.cutting.len() < CUT_FILES
+        while self.rounds_in_flight.len() < CUT_FILES
             && let Some(ino) = self.files.pop_front()
         {
             let reclaim = self.reclaim.clone();
-            // What was recorded before it begins is seen to.
-            self.at_work.insert(ino, Again::No);
-            self.cutting.spawn(async move { truncation_rounds::cut(&reclaim, ino).await });
+            // The rounds cover every truncation that was recorded before they begin.
+            self.active.insert(ino, Recheck::No);
+            self.rounds_in_flight.spawn(async move { truncation_rounds::cut(&reclaim, ino).await });
         }
         while self.batches.len() < CUT_BATCHES
             && let Some((bricks, mut files)) = self.backlog.take()
         {
             let reclaim = self.reclaim.clone();
-            files.retain(|ino| !self.at_work.contains_key(ino));
-            self.at_work.extend(files.iter().map(|ino| (*ino, Again::No)));
+            files.retain(|ino| !self.active.contains_key(ino));
+            self.active.extend(files.iter().map(|ino| (*ino, Recheck::No)));
             self.batches.spawn(async move { truncation_rounds::cut_missed(&reclaim, files, &bricks).await });
         }
         let map = self.reclaim.ctx.map();
-        for (brick, cuts) in &mut self.waiting {
+        for (brick, truncations) in &mut self.waiting {
             let running = self.running.entry(*brick).or_default();
             let Some(info) = map.bricks.get(brick).filter(|b| b.alive) else {
-                // Asked again when it lives.
-                for cut in cuts.drain(..) {
-                    self.known.remove(&(cut.ino, *brick));
+                // The purges are queued again when the brick returns.
+                for truncation in truncations.drain(..) {
+                    self.known.remove(&(truncation.ino, *brick));
                 }
                 continue;
             };
-            while *running < TRIMS_A_BRICK && !cuts.is_empty() {
-                let many = cuts.len().min(MOST_CUTS).min(TRIMS_A_BRICK - *running);
+            while *running < TRIMS_A_BRICK && !truncations.is_empty() {
+                let many = truncations.len().min(MOST_CUTS).min(TRIMS_A_BRICK - *running);
                 *running += many;
-                let cuts = cuts.drain(..many).collect();
-                self.calls.spawn(ask(self.reclaim.clone(), info.clone(), map.epoch, cuts));
+                let truncations = truncations.drain(..many).collect();
+                self.purges.spawn(purge(self.reclaim.clone(), info.clone(), map.epoch, truncations));
             }
         }
     }
 
-    /// Records that files were cut; what could not be done waits for the next sweep.
-    async fn settle_files(
+    /// Proposes the results of rounds. A file that failed waits for the next sweep.
+    async fn record_rounds(
         &mut self,
         all: Vec<Result<Vec<FileCut>, tokio::task::JoinError>>,
     ) -> Result<(), Error> {
         let mut acks: Vec<CutAck> = Vec::new();
         let mut freed: Vec<(Ino, u64)> = Vec::new();
-        let mut again = Vec::new();
-        for error in all.iter().filter_map(|cuts| cuts.as_ref().err()) {
-            // Which files they were is not known: all are looked at again.
-            warn!(%error, "cuts of files did not end");
-            self.at_work = self.files.iter().map(|ino| (*ino, Again::No)).collect();
+        let mut recheck = Vec::new();
+        for error in all.iter().filter_map(|outcomes| outcomes.as_ref().err()) {
+            // The task's files are unknown, so all files in flight must be examined again.
+            warn!(%error, "a task that truncates files panicked or was cancelled");
+            self.active = self.files.iter().map(|ino| (*ino, Recheck::No)).collect();
         }
         for (ino, rounds) in all.into_iter().flatten().flatten() {
-            if self.at_work.remove(&ino) == Some(Again::Yes) {
-                again.push((ino, Cause::Asked));
+            if self.active.remove(&ino) == Some(Recheck::Yes) {
+                recheck.push((ino, Cause::Requested));
             }
             match rounds {
                 Ok((rounds, bytes)) => {
@@ -269,41 +276,46 @@ impl Trimmer {
                     match rounds {
                         Rounds::Settled(ack) => acks.extend(ack),
                         Rounds::Later => self.reclaim.ctx.metrics.trim_failed(),
-                        Rounds::Anew => again.push((ino, Cause::Left)),
+                        Rounds::Anew => recheck.push((ino, Cause::Leftover)),
                     }
                 }
-                // The others are through all the same; this one waits for the next sweep.
+                // The other files are still recorded. This one waits for the next sweep.
                 Err(error) => {
                     self.reclaim.ctx.failed(&error);
                 }
             }
         }
         if !acks.is_empty() || !freed.is_empty() {
-            let cuts = acks.iter().map(|ack| ack.bricks.len() as u64).sum();
-            again.extend(acks.iter().map(|ack| (ack.ino, Cause::Left)));
+            let count = acks.iter().map(|ack| ack.bricks.len() as u64).sum();
+            recheck.extend(acks.iter().map(|ack| (ack.ino, Cause::Leftover)));
             match self.reclaim.ctx.propose(Op::CutsCounted { acks, freed }).await {
-                Ok(_) => self.reclaim.ctx.metrics.trimmed(cuts),
-                Err(status) => warn!(%status, "could not record cuts that were made; they are made again"),
+                Ok(_) => self.reclaim.ctx.metrics.trimmed(count),
+                Err(status) => {
+                    warn!(%status, "could not record completed truncations; they will be repeated")
+                }
             }
         }
-        // A smaller size may have been recorded, or the map have changed.
-        again.into_iter().try_for_each(|(ino, cause)| self.look(ino, cause))
+        // A smaller size may have been recorded, or the map may have changed.
+        recheck.into_iter().try_for_each(|(ino, cause)| self.enqueue_file(ino, cause))
     }
 
-    /// Records what was done; what failed waits for the next sweep.
-    async fn settle(&mut self, all: Vec<Result<Vec<Tried>, tokio::task::JoinError>>) -> Result<(), Error> {
+    /// Proposes the completed purges. One that failed waits for the next sweep.
+    async fn record_purges(
+        &mut self,
+        all: Vec<Result<Vec<Attempt>, tokio::task::JoinError>>,
+    ) -> Result<(), Error> {
         let mut acks = Vec::new();
-        let ended = all
-            .into_iter()
-            .filter_map(|call| call.inspect_err(|error| warn!(%error, "cuts did not end")).ok());
-        for tried in ended.flatten() {
-            if let Some(running) = self.running.get_mut(&tried.ack.brick) {
+        let ended = all.into_iter().filter_map(|call| {
+            call.inspect_err(|error| warn!(%error, "a task that purges files panicked or was cancelled")).ok()
+        });
+        for attempt in ended.flatten() {
+            if let Some(running) = self.running.get_mut(&attempt.ack.brick) {
                 *running = running.saturating_sub(1);
             }
-            if tried.done {
-                acks.push(tried.ack);
+            if attempt.done {
+                acks.push(attempt.ack);
             } else {
-                self.known.remove(&(tried.ack.ino, tried.ack.brick));
+                self.known.remove(&(attempt.ack.ino, attempt.ack.brick));
                 self.reclaim.ctx.metrics.trim_failed();
             }
         }
@@ -312,14 +324,14 @@ impl Trimmer {
         }
         match self.reclaim.ctx.propose(Op::TrimsDone(acks.clone())).await {
             Ok(_) => self.reclaim.ctx.metrics.trimmed(acks.len() as u64),
-            Err(status) => warn!(%status, "could not record cuts that were made; they are made again"),
+            Err(status) => warn!(%status, "could not record completed truncations; they will be repeated"),
         }
         for ack in &acks {
             self.known.remove(&(ack.ino, ack.brick));
         }
         // A smaller size may have been recorded meanwhile.
         for ack in acks {
-            self.look(ack.ino, Cause::Left)?;
+            self.enqueue_file(ack.ino, Cause::Leftover)?;
         }
         Ok(())
     }

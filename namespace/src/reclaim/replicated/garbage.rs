@@ -14,23 +14,23 @@ use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers;
 use crate::txn::{Do, Txn, load};
 
-/// How a file with a chunk that is of no use is to be cut.
+/// The truncation that removes a garbage chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Useless {
-    /// Chunk size of the file, in bytes.
+    /// The file's chunk size in bytes.
     pub chunk_bytes: u32,
-    /// Bytes that stay.
+    /// The size to which the file is truncated.
     pub size: u64,
 }
 
-/// Whether a chunk that a brick has is of no use: its file is gone, or ends before it and
-/// nobody writes to it. Nothing, if it may be of use or is about to be cut anyway.
+/// Returns the truncation for a chunk that is garbage: its file is deleted, or ends before the chunk and has no writer.
+/// Returns `None` if the chunk may be needed, or a truncation is pending anyway.
 ///
-/// Inode numbers are given once and before the first chunk is written, so a number that was
-/// given and has no inode is of a file that is gone for good. A number that was never given is
-/// of a later state than this one, which must not cut what it does not know; and so is one that
-/// a lost state may have given, see [`crate::tree::replicated::inode_numbers`]. One that a mount was given ahead
-/// may be of a file that it is about to tell of.
+/// An inode number is allocated once, before its first chunk is written. An allocated number without an inode therefore
+/// belongs to a deleted file. A number that was never allocated comes from a later state, whose chunks this state must
+/// not delete. The same holds for a number that a lost state may have allocated (see
+/// [`crate::tree::replicated::inode_numbers`]). A number that a client has reserved may belong to a file that it has
+/// yet to flush.
 ///
 /// # Errors
 /// If the state cannot be read.
@@ -51,7 +51,7 @@ pub fn useless(state: &dyn Read, next_ino: u64, chunk: ChunkKey) -> Result<Optio
     Ok(beyond.then_some(Useless { chunk_bytes, size: inode.size }))
 }
 
-/// Has all bricks cut the files of those `chunks` that are of no use now. Returns how many.
+/// Records a truncation on all bricks for each file with a garbage chunk among `chunks`. Returns the number of files.
 pub fn collect(txn: &mut Txn<'_>, chunks: &[ChunkKey]) -> Do<u64> {
     let mut files = 0;
     for chunk in chunks {

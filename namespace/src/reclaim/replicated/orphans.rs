@@ -9,8 +9,8 @@ use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::txn::{Do, Txn};
 
-/// Frees an inode without a name, unless a session writes to it. Others that have it open
-/// are known to the proposer only, who does not propose it then.
+/// Frees an orphan, unless a session has it open for writing. Only the leader knows the readers, and it does not
+/// propose an orphan that has one.
 pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
     if txn.get(&keys::orphan(ino))?.is_none() || txn.any(&keys::writers(ino))? {
         return Ok(());
